@@ -1,5 +1,5 @@
-//! The S3 backend of `arustio-ufs` against the S3 server of this crate, in all of its
-//! dialects: the suite that every backend passes, and what only S3 can get wrong.
+//! Tests of the S3 backend of `arustio-ufs` against every profile of this crate's S3 server: the
+//! conformance suite that all backends must pass, and S3-specific failure modes.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -63,7 +63,7 @@ fn open_with(
     UfsRegistry::with_all(7).open(&request).unwrap().ufs
 }
 
-async fn conforms(profile: Profile) {
+async fn run_conformance_suite(profile: Profile) {
     let server = start(profile).await;
     let ufs = open(&server, "s3://bucket/some/prefix");
     conformance::all(&StoreUnderTest::new(Arc::clone(&ufs), "")).await;
@@ -73,12 +73,12 @@ async fn conforms(profile: Profile) {
 
 #[tokio::test]
 async fn a_store_like_aws_conforms() {
-    conforms(Profile::Aws).await;
+    run_conformance_suite(Profile::Aws).await;
 }
 
 #[tokio::test]
 async fn a_store_like_minio_conforms() {
-    conforms(Profile::Minio).await;
+    run_conformance_suite(Profile::Minio).await;
 }
 
 async fn put(
@@ -97,7 +97,7 @@ async fn begin_upload(ufs: &dyn UnderFileSystem, key: &str) -> Box<dyn Upload> {
 }
 
 #[tokio::test]
-async fn w2_our_own_write_is_recognised_after_a_lost_reply() {
+async fn w2_own_write_is_recognized_after_a_lost_response() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     let rule = FaultRule::new(FaultAction::ApplyThenReset)
@@ -115,13 +115,13 @@ async fn w2_our_own_write_is_recognised_after_a_lost_reply() {
         Some(Bytes::from_static(b"mine"))
     );
 
-    let refused = put(&*ufs, "k", WriteMode::CreateOnly).await.unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::AlreadyExists);
+    let rejected = put(&*ufs, "k", WriteMode::CreateOnly).await.unwrap_err();
+    assert_eq!(rejected.kind(), ErrorKind::AlreadyExists);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn w2_our_own_completion_is_recognised_after_a_lost_reply() {
+async fn w2_own_multipart_completion_is_recognized_after_a_lost_response() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     let upload = begin_upload(&*ufs, "k").await;
@@ -141,7 +141,7 @@ async fn w2_our_own_completion_is_recognised_after_a_lost_reply() {
 }
 
 #[tokio::test]
-async fn p5_a_request_that_outlives_its_deadline_is_reported_as_unanswered() {
+async fn p5_request_that_exceeds_its_deadline_is_reported_as_in_doubt() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     server
@@ -175,7 +175,7 @@ async fn w3_an_upload_that_is_dropped_is_aborted() {
 }
 
 #[tokio::test]
-async fn u6_a_body_that_breaks_off_is_resumed() {
+async fn u6_truncated_body_is_resumed() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     let bytes: Bytes = (0..3_000_000u32).map(|n| (n % 251) as u8).collect();
@@ -195,7 +195,7 @@ async fn u6_a_body_that_breaks_off_is_resumed() {
 }
 
 #[tokio::test]
-async fn r1_a_body_that_breaks_off_is_never_mixed_with_another_version() {
+async fn r1_truncated_body_is_never_resumed_from_another_version() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     server.backdoor().put("bucket", "k", vec![b'a'; 3_000_000]);
@@ -214,7 +214,7 @@ async fn r1_a_body_that_breaks_off_is_never_mixed_with_another_version() {
 }
 
 #[tokio::test]
-async fn u6_busy_answers_are_repeated_and_the_final_error_says_how_often() {
+async fn u6_throttled_requests_are_retried_and_the_error_counts_the_attempts() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     server
@@ -226,10 +226,10 @@ async fn u6_busy_answers_are_repeated_and_the_final_error_says_how_often() {
     let error = ufs.head(&UfsKey::new("dir/k")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(!error.in_doubt());
-    let said = error.to_string();
+    let message = error.to_string();
     assert!(
-        said.contains("s3://bucket/dir/k") && said.contains("3 attempts in"),
-        "{said}"
+        message.contains("s3://bucket/dir/k") && message.contains("3 attempts in"),
+        "{message}"
     );
     server.stop().await;
 }
@@ -256,7 +256,7 @@ async fn u6_amplification_stays_below_three() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_mount_is_said_in_words() {
+async fn misconfigured_mount_produces_a_readable_error() {
     let server = start(Profile::Aws).await;
     let list = |ufs: Arc<dyn UnderFileSystem>| async move {
         let pages = ufs.list(UfsListOptions::all("")).try_collect::<Vec<_>>();
@@ -285,16 +285,18 @@ async fn what_is_wrong_with_a_mount_is_said_in_words() {
     server.stop().await;
     let dead = list(open_with(&endpoint, "s3://bucket", "hush-hush", None)).await;
     assert_eq!(dead.kind(), ErrorKind::Unavailable);
-    let said = dead.to_string();
+    let message = dead.to_string();
     assert!(
-        said.starts_with(&format!("the endpoint {endpoint} refused the connection")),
-        "{said}"
+        message.starts_with(&format!("the endpoint {endpoint} refused the connection")),
+        "{message}"
     );
-    assert!(said.contains("(3 attempts in") && said.contains(&format!("try: curl {endpoint}")));
+    assert!(
+        message.contains("(3 attempts in") && message.contains(&format!("try: curl {endpoint}"))
+    );
 }
 
 #[tokio::test]
-async fn u3_keys_that_cannot_be_sent_are_listed_all_the_same() {
+async fn u3_keys_that_cannot_be_sent_in_a_url_are_still_listed() {
     let server = start(Profile::Aws).await;
     for key in ["a/../b", "a/./b", "a//b", "a/\n", "plain"] {
         server.backdoor().put("bucket", key, "x");
@@ -310,9 +312,9 @@ async fn u3_keys_that_cannot_be_sent_are_listed_all_the_same() {
     server.stop().await;
 }
 
-/// What the probe has to find: conditions of writes, on a copy's source, and on its target and
-/// on deletes.
-const FOUND: [(Profile, [Support; 3]); 6] = {
+/// The precondition support that the probe must detect for each profile, in this order: writes, the
+/// source of a copy, and the target of a copy together with deletes.
+const EXPECTED_SUPPORT: [(Profile, [Support; 3]); 6] = {
     use Support::{Atomic, Checked};
     [
         (Profile::Aws, [Atomic, Atomic, Atomic]),
@@ -325,8 +327,8 @@ const FOUND: [(Profile, [Support; 3]); 6] = {
 };
 
 #[tokio::test]
-async fn u7_the_probe_sees_what_a_store_obeys() {
-    for (profile, [writes, source, others]) in FOUND {
+async fn u7_probe_detects_which_preconditions_a_store_enforces() {
+    for (profile, [writes, source, others]) in EXPECTED_SUPPORT {
         let server = start(profile).await;
         let ufs = open(&server, "s3://bucket/below");
         let found = probe(&*ufs, 0xabc, DEADLINE).await.unwrap().capabilities;
@@ -347,7 +349,8 @@ async fn u7_the_probe_sees_what_a_store_obeys() {
             "nothing is left"
         );
 
-        // A store that is opened with what was measured keeps its promises too.
+        // A store that is opened with the measured capabilities must also pass the conformance
+        // suite.
         let measured = found.to_mount();
         let ufs = open_measured(&server, "s3://bucket", measured);
         conformance::all(&StoreUnderTest::new(ufs, "measured/")).await;
@@ -355,13 +358,13 @@ async fn u7_the_probe_sees_what_a_store_obeys() {
     }
 }
 
-/// A right may be taken away at any moment, and may hold for some requests only.
+/// A permission can be revoked at any time, and may cover only some requests.
 #[tokio::test]
-async fn u7_whatever_is_refused_in_the_middle_of_a_probe_nothing_stays_behind() {
+async fn u7_probe_leaves_nothing_behind_whichever_request_is_denied() {
     use S3Operation::*;
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket/below");
-    let mut refused = 0;
+    let mut denied_count = 0;
     for operation in [
         HeadObject,
         GetObject,
@@ -371,16 +374,16 @@ async fn u7_whatever_is_refused_in_the_middle_of_a_probe_nothing_stays_behind() 
         UploadPart,
         CompleteMultipartUpload,
     ] {
-        for spared in 0..8 {
+        for skipped in 0..8 {
             let deny = FaultRule::new(FaultAction::Deny).on(operation);
-            // An upload is tried once more, with its body signed.
-            let rule = server.faults().add(deny.skip(spared).times(2));
+            // Deny twice, because a denied upload is retried once with a signed body.
+            let rule = server.faults().add(deny.skip(skipped).times(2));
             let probed = probe(&*ufs, 0xabc, DEADLINE).await;
             if server.faults().remove(rule) == Some(0) {
                 probed.unwrap();
                 break;
             }
-            refused += 1;
+            denied_count += 1;
             let error = probed.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
             assert!(error.to_string().contains("lack s3:"), "{error}");
@@ -390,16 +393,16 @@ async fn u7_whatever_is_refused_in_the_middle_of_a_probe_nothing_stays_behind() 
             );
             assert!(
                 objects.is_empty() && uploads.is_empty(),
-                "{operation} {spared}: {objects:?}"
+                "{operation} {skipped}: {objects:?}"
             );
         }
     }
-    assert!(refused > 20, "{refused}");
+    assert!(denied_count > 20, "{denied_count}");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_bucket_that_insists_on_digests_gets_them() {
+async fn digests_are_sent_to_a_bucket_that_requires_them() {
     let server = S3Server::builder().credentials("key", "hush-hush");
     let server = server
         .bucket("bucket")
@@ -407,7 +410,8 @@ async fn a_bucket_that_insists_on_digests_gets_them() {
         .require_signed_bodies();
     let server = server.start().await.unwrap();
     let ufs = open(&server, "s3://bucket");
-    // Parts and objects, whichever comes first.
+    // The backend must detect the requirement whether its first request is a part or a whole
+    // object.
     let upload = begin_upload(&*ufs, "u").await;
     upload.put_part(1, "part".into(), DEADLINE).await.unwrap();
     let found = probe(&*open(&server, "s3://bucket"), 0xabc, DEADLINE).await;
@@ -418,16 +422,16 @@ async fn a_bucket_that_insists_on_digests_gets_them() {
 }
 
 #[tokio::test]
-async fn a_bucket_of_another_region_says_which() {
+async fn wrong_region_error_names_the_region_of_the_bucket() {
     let server = S3Server::builder().credentials("key", "hush-hush");
     let server = server.bucket("bucket").region("eu-west-1");
     let server = server.start().await.unwrap();
     let ufs = open(&server, "s3://bucket");
-    let refused = [
+    let errors = [
         ufs.head(&UfsKey::new("k")).await.map(drop).unwrap_err(),
         put(&*ufs, "k", WriteMode::Replace).await.unwrap_err(),
     ];
-    for error in refused {
+    for error in errors {
         assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
         assert!(error.to_string().contains("-o region=eu-west-1"), "{error}");
     }
@@ -435,27 +439,31 @@ async fn a_bucket_of_another_region_says_which() {
 }
 
 #[tokio::test]
-async fn u7_a_condition_that_a_store_does_not_know_is_compared_and_left_out() {
+async fn u7_unsupported_precondition_is_omitted_and_checked_by_the_client() {
     let server = start(Profile::Oss).await;
     let ufs = open(&server, "s3://bucket");
     put(&*ufs, "k", WriteMode::CreateOnly).await.unwrap();
     assert_eq!(ufs.capabilities().create_only, Support::Checked);
     server.stats().reset();
     put(&*ufs, "l", WriteMode::CreateOnly).await.unwrap();
-    let asked = server.stats().snapshot();
+    let stats = server.stats().snapshot();
     assert_eq!(
-        asked.requests(S3Operation::PutObject),
+        stats.requests(S3Operation::PutObject),
         1,
         "it is not stated"
     );
-    let taken = put(&*ufs, "k", WriteMode::CreateOnly).await.unwrap_err();
-    assert_eq!(taken.kind(), ErrorKind::AlreadyExists, "it is kept");
+    let already_exists = put(&*ufs, "k", WriteMode::CreateOnly).await.unwrap_err();
+    assert_eq!(
+        already_exists.kind(),
+        ErrorKind::AlreadyExists,
+        "it is kept"
+    );
     server.stop().await;
 }
 
-/// Every request that is preceded by a look, where the store keeps no condition.
+/// Covers every request that is preceded by a `HEAD` when the store enforces no preconditions.
 #[tokio::test]
-async fn p5_what_follows_a_look_has_what_is_left_of_the_deadline() {
+async fn p5_request_after_a_head_check_gets_only_the_remaining_deadline() {
     let server = start(Profile::NoPreconditions).await;
     let opened = open(&server, "s3://bucket");
     let found = probe(&*opened, 0xabc, DEADLINE).await.unwrap();
@@ -466,39 +474,39 @@ async fn p5_what_follows_a_look_has_what_is_left_of_the_deadline() {
     let slow = FaultRule::new(FaultAction::Delay(Duration::from_secs(1)));
     server.faults().add(slow.on(S3Operation::HeadObject));
     server.stats().reset();
-    let brief = Duration::from_millis(500);
+    let short_deadline = Duration::from_millis(500);
     let (key, new) = (UfsKey::new("k"), UfsKey::new("new"));
-    let write = UfsWriteOptions::new(WriteMode::CreateOnly, WriteId::new(1), brief);
+    let write = UfsWriteOptions::new(WriteMode::CreateOnly, WriteId::new(1), short_deadline);
     let copy = UfsCopyOptions {
         source_version: version.clone(),
         mode: WriteMode::CreateOnly,
         write_id: WriteId::new(2),
-        deadline: brief,
+        deadline: short_deadline,
         condition_check: ConditionCheck::WithFallback,
     };
-    let complete = CompleteOptions::new(WriteMode::CreateOnly, brief);
-    let delete = UfsDeleteOptions::new(Some(version), brief);
+    let complete = CompleteOptions::new(WriteMode::CreateOnly, short_deadline);
+    let delete = UfsDeleteOptions::new(Some(version), short_deadline);
     let (written, copied, completed, deleted) = tokio::join!(
         ufs.write(&new, "late".into(), write),
         ufs.copy(&key, &new, copy),
         upload.complete(complete),
         ufs.delete(&key, delete),
     );
-    let ends = [written.err(), copied.err(), completed.err(), deleted.err()];
-    for error in ends {
+    let errors = [written.err(), copied.err(), completed.err(), deleted.err()];
+    for error in errors {
         let error = error.unwrap();
         assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
         assert!(!error.in_doubt(), "it was never sent: {error}");
     }
-    let asked = server.stats().snapshot();
-    for late in [
+    let stats = server.stats().snapshot();
+    for operation in [
         S3Operation::PutObject,
         S3Operation::CopyObject,
         S3Operation::CreateMultipartUpload,
         S3Operation::CompleteMultipartUpload,
         S3Operation::DeleteObject,
     ] {
-        assert_eq!(asked.requests(late), 0, "{late}");
+        assert_eq!(stats.requests(operation), 0, "{operation}");
     }
     server.stop().await;
 }
@@ -509,15 +517,15 @@ fn secrets(id: &str, key: &str) -> SecretOptions {
 }
 
 #[tokio::test]
-async fn u6_whoever_has_a_store_open_goes_on_when_its_keys_are_rotated() {
+async fn u6_open_store_keeps_working_after_its_keys_are_rotated() {
     let server = start(Profile::Aws).await;
     let endpoint = server.endpoint();
     let options = [("endpoint", endpoint.as_str())];
     let mut request = OpenRequest::parse("s3://bucket", options, Environment::default()).unwrap();
-    let ask = || futures::future::ready(Some(secrets("other", "hush"))).boxed();
+    let refresh = || futures::future::ready(Some(secrets("other", "hush"))).boxed();
     request.secrets = Some(Secrets::refreshable(
         secrets("key", "hush-hush"),
-        Box::new(ask),
+        Box::new(refresh),
     ));
     let ufs = UfsRegistry::with_all(7).open(&request).unwrap().ufs;
     let upload = begin_upload(&*ufs, "u").await;
@@ -526,14 +534,15 @@ async fn u6_whoever_has_a_store_open_goes_on_when_its_keys_are_rotated() {
     let complete = CompleteOptions::new(WriteMode::CreateOnly, DEADLINE);
     upload.complete(complete).await.unwrap();
     server.rotate_credentials("a third", "that nobody was told");
-    let refused = put(&*ufs, "k", WriteMode::Replace).await.unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::Unauthenticated, "{refused}");
+    let rejected = put(&*ufs, "k", WriteMode::Replace).await.unwrap_err();
+    assert_eq!(rejected.kind(), ErrorKind::Unauthenticated, "{rejected}");
     server.stop().await;
 }
 
-/// A server that says what it is told to say, by the beginning of a request.
-async fn saying(
-    mut answer: impl FnMut(&str) -> (&'static str, &'static str) + Send + 'static,
+/// Starts an HTTP server that passes the start of each request to `respond`, and replies with the
+/// status and body that it returns. Returns the server's URL.
+async fn start_scripted_server(
+    mut respond: impl FnMut(&str) -> (&'static str, &'static str) + Send + 'static,
 ) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -541,45 +550,46 @@ async fn saying(
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut request = [0; 4096];
             let read = stream.read(&mut request).await.unwrap_or_default();
-            let (status, body) = answer(&String::from_utf8_lossy(&request[..read]));
+            let (status, body) = respond(&String::from_utf8_lossy(&request[..read]));
             let length = body.len();
-            let answer = format!(
+            let response = format!(
                 "HTTP/1.1 {status}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{body}"
             );
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let _ = stream.write_all(response.as_bytes()).await;
             let _ = stream.shutdown().await;
         }
     });
     url
 }
 
-/// Lends the keys of the S3 server; the first who asks is sent away.
-async fn lender_that_fails_once() -> String {
+/// Starts a credential provider that returns the S3 server's keys, but fails its first request with
+/// 503. Returns its URL.
+async fn start_flaky_credential_provider() -> String {
     let keys = r#"{"AccessKeyId":"key","SecretAccessKey":"hush-hush","Token":"t",
         "Expiration":"2999-01-01T00:00:00Z"}"#;
-    let mut asked = 0;
-    let answer = move |_: &str| {
-        asked += 1;
-        match asked {
+    let mut request_count = 0;
+    let respond = move |_: &str| {
+        request_count += 1;
+        match request_count {
             1 => ("503 Service Unavailable", ""),
             _ => ("200 OK", keys),
         }
     };
-    format!("{}/keys", saying(answer).await)
+    format!("{}/keys", start_scripted_server(respond).await)
 }
 
 #[tokio::test]
-async fn p3_a_store_that_refuses_to_delete_what_nobody_named_is_not_believed() {
-    const THERE: &str = "<ListBucketResult>\
+async fn p3_batch_delete_fails_if_the_response_has_a_key_that_was_not_requested() {
+    const LIST_RESPONSE: &str = "<ListBucketResult>\
         <Contents><Key>a</Key><Size>1</Size><ETag>\"1\"</ETag>\
         <LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents>\
         <Contents><Key>b</Key><Size>1</Size><ETag>\"2\"</ETag>\
         <LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents></ListBucketResult>";
-    const REFUSED: &str = "<DeleteResult><Error><Key>c</Key><Code>AccessDenied</Code>\
+    const DELETE_RESPONSE: &str = "<DeleteResult><Error><Key>c</Key><Code>AccessDenied</Code>\
         <Message>no</Message></Error></DeleteResult>";
-    let endpoint = saying(|request| match request.starts_with("POST ") {
-        true => ("200 OK", REFUSED),
-        false => ("200 OK", THERE),
+    let endpoint = start_scripted_server(|request| match request.starts_with("POST ") {
+        true => ("200 OK", DELETE_RESPONSE),
+        false => ("200 OK", LIST_RESPONSE),
     })
     .await;
     let ufs = open_with(&endpoint, "s3://bucket", "hush-hush", None);
@@ -593,15 +603,15 @@ async fn p3_a_store_that_refuses_to_delete_what_nobody_named_is_not_believed() {
 }
 
 #[tokio::test]
-async fn u6_a_service_that_lends_keys_and_fails_once_is_asked_again() {
+async fn u6_failed_request_to_the_credential_provider_is_retried() {
     let server = start(Profile::Aws).await;
-    let folder = tempfile::tempdir().unwrap();
-    let token = folder.path().join("token");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let token = temp_dir.path().join("token");
     std::fs::write(&token, "let me in").unwrap();
     let variables = [
         (
             "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-            lender_that_fails_once().await,
+            start_flaky_credential_provider().await,
         ),
         (
             "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
@@ -619,7 +629,7 @@ async fn u6_a_service_that_lends_keys_and_fails_once_is_asked_again() {
 }
 
 #[tokio::test]
-async fn u7_a_delete_of_another_version_spares_it_where_the_store_ignores_conditions() {
+async fn u7_delete_keeps_a_newer_version_even_if_the_store_ignores_preconditions() {
     let server = start(Profile::Minio).await;
     let ufs = open(&server, "s3://bucket");
     let old = put(&*ufs, "k", WriteMode::CreateOnly).await.unwrap();
@@ -639,7 +649,7 @@ async fn u7_a_delete_of_another_version_spares_it_where_the_store_ignores_condit
 }
 
 #[tokio::test]
-async fn a_copy_takes_along_what_people_see() {
+async fn copy_handles_unusual_keys_and_sets_the_new_write_id() {
     let server = start(Profile::Minio).await;
     let ufs = open(&server, "s3://bucket");
     server.backdoor().put("bucket", "a//b", "hostile");
@@ -660,7 +670,7 @@ async fn a_copy_takes_along_what_people_see() {
 }
 
 #[tokio::test]
-async fn u4_the_marker_of_a_directory_is_copied_where_no_upload_can_be() {
+async fn u4_directory_marker_is_copied_without_a_multipart_upload() {
     for profile in [Profile::Aws, Profile::Minio] {
         let server = start(profile).await;
         let opened = open(&server, "s3://bucket");
@@ -681,13 +691,13 @@ async fn u4_the_marker_of_a_directory_is_copied_where_no_upload_can_be() {
                 .await
         };
         let copied = copy().await.unwrap();
-        let there = ufs.head(&UfsKey::new("new/")).await.unwrap().unwrap();
+        let target_info = ufs.head(&UfsKey::new("new/")).await.unwrap().unwrap();
         assert_eq!(
-            (there.version, there.size),
+            (target_info.version, target_info.size),
             (copied.version, 0),
             "{profile:?}"
         );
-        assert_eq!(there.write_id, Some(WriteId::new(9)));
+        assert_eq!(target_info.write_id, Some(WriteId::new(9)));
         let again = copy().await.unwrap_err();
         assert_eq!(again.kind(), ErrorKind::AlreadyExists, "{profile:?}");
         server.stop().await;

@@ -13,7 +13,8 @@ use crate::agent::Interface;
 use crate::operation::{Operation, Reply, TREE_FILES};
 
 pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
-/// The limit of the search. The workload keeps histories far below it.
+/// Maximum number of states that the linearizability search may visit. The workload keeps histories
+/// far below this limit.
 const MAX_SEARCH_STATES: usize = 5_000_000;
 /// How many histories are falsified in each way to prove that the check can fail.
 const MAX_FALSIFIED: usize = 10;
@@ -57,7 +58,7 @@ impl Record {
 
     fn event(&self) -> Event<u64> {
         let index = |name: &String| NAMES.iter().position(|known| known == name);
-        let answer = match self.reply() {
+        let outcome = match self.reply() {
             Some(Reply::Done) => CallOutcome::Done,
             Some(Reply::Content(token)) => CallOutcome::Seen(*token),
             Some(Reply::Entries(names)) => {
@@ -72,7 +73,7 @@ impl Record {
         let nanos = |time: Duration| time.as_nanos().try_into().unwrap_or(u64::MAX);
         Event {
             call: self.call,
-            outcome: answer,
+            outcome,
             called: nanos(self.called),
             returned: nanos(self.result.as_ref().map_or(Duration::MAX, |(at, _)| *at)),
         }

@@ -1,4 +1,4 @@
-//! What people get wrong, and what they are told.
+//! Tests of the error messages and exit codes for common user mistakes.
 
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT};
 use tokio::time::timeout;
@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use super::env::{TestEnv, server_command};
 
 #[tokio::test]
-async fn mounts_that_cannot_be_are_refused_with_the_reason() {
+async fn invalid_mounts_are_rejected_with_the_reason() {
     let env = TestEnv::mounted().await;
     let again = env.mount("/data", "s3a://test-bucket").await;
     assert!(again.ok().contains("already mounted"));
@@ -26,34 +26,36 @@ async fn mounts_that_cannot_be_are_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_wrong_key_a_dead_endpoint_an_unknown_option_and_scheme_say_what_to_do() {
+async fn bad_key_endpoint_option_or_scheme_gives_an_actionable_error() {
     let env = TestEnv::start().await;
     let endpoint = format!("endpoint={}", env.s3.endpoint());
-    let keys = ["-o", "access_key_id=a", "-o", "secret_access_key=b"];
+    let credentials = ["-o", "access_key_id=a", "-o", "secret_access_key=b"];
     let mount = |options: &[&str], uri: &'static str| {
-        let mut line = vec!["fs", "mount"];
-        line.extend(keys);
-        line.extend(options);
-        line.extend(["/data", uri]);
-        line.into_iter().map(str::to_owned).collect::<Vec<_>>()
+        let mut args = vec!["fs", "mount"];
+        args.extend(credentials);
+        args.extend(options);
+        args.extend(["/data", uri]);
+        args.into_iter().map(str::to_owned).collect::<Vec<_>>()
     };
-    let run = async |line: Vec<String>| {
-        let line: Vec<&str> = line.iter().map(String::as_str).collect();
-        env.run(&line).await
+    let run = async |args: Vec<String>| {
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        env.run(&args).await
     };
-    let wrong = run(mount(&["-o", &endpoint], "s3://test-bucket")).await;
+    let wrong_key = run(mount(&["-o", &endpoint], "s3://test-bucket")).await;
     assert!(
-        wrong.err.contains("error[PermissionDenied]")
-            || wrong.err.contains("error[Unauthenticated]"),
-        "{wrong:?}"
+        wrong_key.stderr.contains("error[PermissionDenied]")
+            || wrong_key.stderr.contains("error[Unauthenticated]"),
+        "{wrong_key:?}"
     );
-    assert_eq!(wrong.code, 5);
-    let dead = "endpoint=http://127.0.0.1:1";
-    run(mount(&["-o", dead], "s3://test-bucket")).await.fails(
-        "Unavailable",
-        7,
-        &["/data", "http://127.0.0.1:1", "refused", "curl"],
-    );
+    assert_eq!(wrong_key.code, 5);
+    let dead_endpoint = "endpoint=http://127.0.0.1:1";
+    run(mount(&["-o", dead_endpoint], "s3://test-bucket"))
+        .await
+        .fails(
+            "Unavailable",
+            7,
+            &["/data", "http://127.0.0.1:1", "refused", "curl"],
+        );
     run(mount(&["-o", "acess_key=x"], "s3://test-bucket"))
         .await
         .fails("InvalidArgument", 2, &["acess_key", "access_key_id"]);
@@ -72,7 +74,7 @@ async fn a_wrong_key_a_dead_endpoint_an_unknown_option_and_scheme_say_what_to_do
 }
 
 #[tokio::test]
-async fn a_proxy_that_is_gone_is_named_with_the_variable_that_says_so() {
+async fn unreachable_proxy_error_names_the_proxy_and_its_variable() {
     let env = TestEnv::start().await;
     let mut command = env.command();
     for variable in ["NO_PROXY", "no_proxy"] {
@@ -81,20 +83,20 @@ async fn a_proxy_that_is_gone_is_named_with_the_variable_that_says_so() {
     command.env("HTTP_PROXY", "http://me:hush@127.0.0.1:1");
     command.args(["fs", "mount", "-o", "access_key=a", "-o", "secret_key=b"]);
     command.args(["-o", "endpoint=http://store.test:9000", "/data", "s3://b"]);
-    let done = env.finish(command).await;
-    assert!(!done.err.contains("hush"), "{done:?}");
-    let words = [
+    let output = env.finish(command).await;
+    assert!(!output.stderr.contains("hush"), "{output:?}");
+    let expected_text = [
         "store.test:9000",
         "proxy 127.0.0.1:1",
         "HTTP_PROXY",
         "refused",
         "NO_PROXY",
     ];
-    done.fails("Unavailable", 7, &words);
+    output.fails("Unavailable", 7, &expected_text);
 }
 
 #[tokio::test]
-async fn n6_names_that_are_none_are_refused_by_component() {
+async fn n6_invalid_paths_are_rejected_naming_the_bad_component() {
     let env = TestEnv::mounted().await;
     env.run(&["fs", "ls", "/data/../x"])
         .await
@@ -120,13 +122,13 @@ async fn n6_names_that_are_none_are_refused_by_component() {
 }
 
 #[tokio::test]
-async fn copies_that_cannot_be_are_refused_before_anything_is_written() {
+async fn invalid_copies_are_rejected_before_anything_is_written() {
     let env = TestEnv::mounted().await;
     env.run(&["fs", "copy-from-local", "/nonexistent/f", "/data/f"])
         .await
         .fails("NotFound", 3, &["/nonexistent/f"]);
-    let folder = env.file("d/f", b"x").replace("/d/f", "/d");
-    env.run(&["fs", "copy-from-local", &folder, "/data/d"])
+    let dir = env.file("d/f", b"x").replace("/d/f", "/d");
+    env.run(&["fs", "copy-from-local", &dir, "/data/d"])
         .await
         .fails("IsADirectory", 9, &["-r"]);
     env.put("/data/f", b"old").await;
@@ -155,7 +157,7 @@ async fn copies_that_cannot_be_are_refused_before_anything_is_written() {
 async fn a_full_local_disk_has_its_own_message() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "f", vec![1; 1 << 20]);
-    // Every write to this device fails as a full disk does.
+    // Every write to `/dev/full` fails with `ENOSPC`.
     let full = std::fs::File::options().write(true).open("/dev/full");
     let mut command = env.command();
     command
@@ -164,21 +166,21 @@ async fn a_full_local_disk_has_its_own_message() {
         .stderr(std::process::Stdio::piped());
     let child = command.spawn().unwrap();
     let output = child.wait_with_output().await.unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(8), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(8), "{stderr}");
     assert!(
-        said.contains("error[NoSpace]") && said.contains("full"),
-        "{said}"
+        stderr.contains("error[NoSpace]") && stderr.contains("full"),
+        "{stderr}"
     );
 }
 
 #[tokio::test]
-async fn a_copy_to_a_local_disk_that_cannot_take_it_leaves_no_half_file() {
+async fn copy_to_a_full_local_disk_leaves_no_partial_file() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "f", vec![1; 1 << 20]);
     let target = env.path("out");
     std::fs::create_dir(&target).unwrap();
-    // A limit on the size of files stands for a disk that is full.
+    // A file size limit simulates a full disk.
     let limited = "trap '' XFSZ; ulimit -f 100; exec \"$@\"";
     let arustio = env.command().as_std().get_program().to_owned();
     let mut command = tokio::process::Command::new("sh");
@@ -188,16 +190,17 @@ async fn a_copy_to_a_local_disk_that_cannot_take_it_leaves_no_half_file() {
         .arg(&target);
     command.envs(env.environment());
     let output = command.output().await.unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_ne!(output.status.code(), Some(0), "{said}");
-    assert!(said.contains("out/f"), "{said}");
-    assert_eq!(std::fs::read_dir(&target).unwrap().count(), 0, "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_ne!(output.status.code(), Some(0), "{stderr}");
+    assert!(stderr.contains("out/f"), "{stderr}");
+    assert_eq!(std::fs::read_dir(&target).unwrap().count(), 0, "{stderr}");
 }
 
 #[tokio::test]
-async fn without_a_server_the_command_says_how_to_start_one() {
+async fn cli_suggests_starting_a_server_if_none_is_running() {
     let env = TestEnv::start().await;
-    // The promise is three seconds; what is checked is that nobody waits as for an answer.
+    // The CLI should fail within three seconds. To avoid depending on timing, the test only checks
+    // that it does not wait for the request timeout.
     let config = env.file("patience.toml", b"request_timeout = \"1h\"\n");
     let mut command = env.command();
     command
@@ -208,16 +211,16 @@ async fn without_a_server_the_command_says_how_to_start_one() {
         .unwrap()
         .unwrap();
     assert_eq!(output.status.code(), Some(7));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("cannot reach 127.0.0.1:1"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("cannot reach 127.0.0.1:1"), "{stderr}");
     assert!(
-        said.contains("is it running?") || said.contains("running?"),
-        "{said}"
+        stderr.contains("is it running?") || stderr.contains("running?"),
+        "{stderr}"
     );
 }
 
 #[tokio::test]
-async fn a_port_that_does_not_speak_grpc_is_said_not_to() {
+async fn connecting_to_the_http_port_reports_that_it_is_not_grpc() {
     let env = TestEnv::start().await;
     let config = env.file("patience.toml", b"request_timeout = \"10s\"\n");
     env.run(&["--config", &config, "--server", &env.http, "fs", "ls", "/"])
@@ -226,18 +229,18 @@ async fn a_port_that_does_not_speak_grpc_is_said_not_to() {
 }
 
 #[tokio::test]
-async fn a_host_that_is_not_there_is_said_to_be_out_of_reach() {
+async fn unknown_host_is_reported_as_unreachable() {
     let env = TestEnv::start().await;
     let address = "no-such-host.invalid:7411";
-    let reach = format!("cannot reach {address}");
+    let expected_message = format!("cannot reach {address}");
     let config = env.file("usual.toml", b"");
     env.run(&["--config", &config, "--server", address, "fs", "ls", "/"])
         .await
-        .fails("Unavailable", 7, &[&reach]);
+        .fails("Unavailable", 7, &[&expected_message]);
 }
 
 #[tokio::test]
-async fn n7_mount_points_are_neither_removed_nor_moved_and_a_name_above_them_is_not_removed() {
+async fn n7_removing_or_moving_a_mount_point_or_removing_its_parent_fails() {
     let env = TestEnv::start().await;
     env.run(&["fs", "mkdir", "/top"]).await.ok();
     env.mount("/top/data", "s3://test-bucket").await.ok();
@@ -260,7 +263,7 @@ async fn n7_mount_points_are_neither_removed_nor_moved_and_a_name_above_them_is_
 }
 
 #[tokio::test]
-async fn u5_a_read_only_mount_refuses_every_change() {
+async fn u5_read_only_mount_rejects_every_change() {
     let env = TestEnv::start().await;
     env.s3.backdoor().put(BUCKET, "f", "x");
     let endpoint = format!("endpoint={}", env.s3.endpoint());
@@ -294,7 +297,7 @@ async fn u5_a_read_only_mount_refuses_every_change() {
 }
 
 #[tokio::test]
-async fn w2_exclusive_create_of_a_name_that_only_the_bucket_has_is_refused() {
+async fn w2_exclusive_create_fails_if_the_key_exists_only_in_the_bucket() {
     let env = TestEnv::mounted().await;
     env.run(&["fs", "ls", "/data"]).await.ok();
     env.s3.backdoor().put(BUCKET, "f", "theirs");
@@ -306,7 +309,7 @@ async fn w2_exclusive_create_of_a_name_that_only_the_bucket_has_is_refused() {
 }
 
 #[tokio::test]
-async fn names_can_be_used_again_right_after_a_move_or_a_removal() {
+async fn paths_can_be_reused_immediately_after_a_move_or_a_removal() {
     let env = TestEnv::mounted().await;
     env.put("/data/a", b"first").await;
     env.run(&["fs", "mv", "/data/a", "/data/b"]).await.ok();
@@ -323,7 +326,7 @@ async fn names_can_be_used_again_right_after_a_move_or_a_removal() {
 }
 
 #[tokio::test]
-async fn u4_a_move_onto_a_name_that_somebody_just_put_into_the_bucket_destroys_nothing() {
+async fn u4_move_onto_an_externally_created_object_loses_no_data() {
     let env = TestEnv::mounted().await;
     env.put("/data/a", b"ours").await;
     env.run(&["fs", "ls", "/data"]).await.ok();
@@ -340,30 +343,30 @@ async fn u4_a_move_onto_a_name_that_somebody_just_put_into_the_bucket_destroys_n
 }
 
 #[tokio::test]
-async fn a_second_daemon_on_the_same_folder_is_refused() {
+async fn second_server_on_the_same_data_dir_fails_to_start() {
     let env = TestEnv::start().await;
     let output = server_command(&env.path("data")).output().await.unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success());
     assert!(
-        said.contains("in use") || said.contains("already"),
-        "{said}"
+        stderr.contains("in use") || stderr.contains("already"),
+        "{stderr}"
     );
 }
 
 #[tokio::test]
-async fn unknown_settings_of_the_daemon_are_refused_with_a_suggestion() {
+async fn unknown_server_setting_is_rejected_by_name() {
     let env = TestEnv::start().await;
     let config = env.file("server.toml", b"[metadata]\ndata_dirr = \"x\"\n");
     let mut command = server_command(&env.path("other"));
     let output = command.args(["--config", &config]).output().await.unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert!(said.contains("data_dirr"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("data_dirr"), "{stderr}");
 }
 
 #[tokio::test]
-async fn usage_errors_end_with_two_and_help_with_zero() {
+async fn usage_errors_exit_with_2_and_help_exits_with_0() {
     let env = TestEnv::start().await;
     assert_eq!(env.run(&["fs", "lss"]).await.code, 2);
     assert_eq!(env.run(&["fs", "cat"]).await.code, 2);

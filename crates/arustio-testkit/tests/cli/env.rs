@@ -1,4 +1,4 @@
-//! An S3 server that we control, a daemon in a process of its own, and the command, for one test.
+//! The fixture for one CLI test: an S3 test server, a server process, and helpers to run the CLI.
 
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
@@ -9,40 +9,43 @@ use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-/// Whoever is only slow is waited for, so that what is asked of whom does not depend on the machine.
-const PATIENT: &str = "late_request = \"0s\"\nconnect_timeout = \"60s\"\nrequest_timeout = \"60s\"\n\
+/// Client settings with long timeouts and no hedged reads, so that the requests a test sees do not
+/// depend on the speed of the machine.
+const CLIENT_CONFIG: &str = "late_request = \"0s\"\nconnect_timeout = \"60s\"\nrequest_timeout = \"60s\"\n\
     [read]\nnode_timeout = \"60s\"\nfill_wait = \"60s\"\nhedge = false\n";
 
-/// How a command ended and what it said.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
-pub(crate) struct Done {
+pub(crate) struct CommandOutput {
     pub(crate) code: i32,
-    pub(crate) out: String,
-    pub(crate) err: String,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
 }
 
-impl Done {
-    pub(crate) fn of(output: Output) -> Self {
+impl CommandOutput {
+    pub(crate) fn from_output(output: Output) -> Self {
         Self {
             code: output.status.code().unwrap_or(-1),
-            out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            err: String::from_utf8_lossy(&output.stderr).into_owned(),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         }
     }
 
-    /// It succeeded; gives what it printed.
+    /// Asserts that the command succeeded, and returns its stdout.
     #[track_caller]
     pub(crate) fn ok(self) -> String {
         assert_eq!(self.code, 0, "{self:?}");
-        self.out
+        self.stdout
     }
 
-    /// It failed with this kind and exit code; its message has all these words.
+    /// Asserts that the command exited with `code` and printed exactly one error line, which has
+    /// the error kind `kind` and contains every string in `expected_text`. Also asserts that stderr
+    /// contains no debug output and no secret key.
     #[track_caller]
-    pub(crate) fn fails(self, kind: &str, code: i32, words: &[&str]) {
+    pub(crate) fn fails(self, kind: &str, code: i32, expected_text: &[&str]) {
         assert_eq!(self.code, code, "{self:?}");
         let errors: Vec<&str> = self
-            .err
+            .stderr
             .lines()
             .filter(|l| l.starts_with("error["))
             .collect();
@@ -51,8 +54,8 @@ impl Done {
             errors[0].starts_with(&format!("error[{kind}]: ")),
             "{self:?}"
         );
-        for word in words {
-            assert!(errors[0].contains(word), "{word:?} is missing: {self:?}");
+        for text in expected_text {
+            assert!(errors[0].contains(text), "{text:?} is missing: {self:?}");
         }
         for noise in [
             "transport error",
@@ -62,7 +65,7 @@ impl Done {
             SECRET_KEY,
         ] {
             assert!(
-                !self.err.contains(noise),
+                !self.stderr.contains(noise),
                 "{noise:?} is no message: {self:?}"
             );
         }
@@ -71,38 +74,41 @@ impl Done {
 
 pub(crate) struct TestEnv {
     pub(crate) s3: S3Server,
-    pub(crate) folder: tempfile::TempDir,
+    pub(crate) temp_dir: tempfile::TempDir,
     server: Option<Process>,
     pub(crate) address: String,
-    /// Where the daemon serves HTTP.
+    /// The server's HTTP address.
     pub(crate) http: String,
-    /// Of the daemon, as variables of its environment.
+    /// The server's settings, as environment variables.
     settings: &'static [(&'static str, &'static str)],
 }
 
 impl TestEnv {
-    /// Everything runs, nothing is mounted.
+    /// Starts the S3 server and the Arustio server, without mounting the bucket.
     pub(crate) async fn start() -> Self {
         Self::with_profile(Profile::Aws).await
     }
 
     pub(crate) async fn with_profile(profile: Profile) -> Self {
-        Self::with_all(profile, &[]).await
+        Self::with_profile_and_settings(profile, &[]).await
     }
 
-    /// The bucket is mounted at /data, and the daemon has these settings.
+    /// Starts an environment with the given server settings and mounts the bucket at `/data`.
     pub(crate) async fn mounted_with(settings: &'static [(&'static str, &'static str)]) -> Self {
-        let env = Self::with(settings).await;
+        let env = Self::with_settings(settings).await;
         env.mount("/data", "s3a://test-bucket").await.ok();
         env
     }
 
-    /// Nothing is mounted, and the daemon has these settings.
-    pub(crate) async fn with(settings: &'static [(&'static str, &'static str)]) -> Self {
-        Self::with_all(Profile::Aws, settings).await
+    /// Starts an environment with the given server settings, without mounting the bucket.
+    pub(crate) async fn with_settings(settings: &'static [(&'static str, &'static str)]) -> Self {
+        Self::with_profile_and_settings(Profile::Aws, settings).await
     }
 
-    async fn with_all(profile: Profile, settings: &'static [(&'static str, &'static str)]) -> Self {
+    async fn with_profile_and_settings(
+        profile: Profile,
+        settings: &'static [(&'static str, &'static str)],
+    ) -> Self {
         let s3 = S3Server::builder()
             .profile(profile)
             .credentials(ACCESS_KEY, SECRET_KEY)
@@ -110,36 +116,36 @@ impl TestEnv {
             .start()
             .await
             .unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let (server, [address, http]) = start_server(&folder.path().join("data"), settings).await;
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (server, [address, http]) = start_server(&temp_dir.path().join("data"), settings).await;
         let env = Self {
             s3,
-            folder,
+            temp_dir,
             server: Some(server),
             address,
             http,
             settings,
         };
-        env.leases_of("60s");
+        env.set_session_ttl("60s");
         env
     }
 
-    /// How long the session of every command lives from now on: so long others wait for what it
-    /// leaves when it is killed. No request of a command outlives it, so that one that sends much
-    /// needs more than the least.
-    pub(crate) fn leases_of(&self, session_ttl: &str) {
-        let config = self.folder.path().join("config/arustio");
+    /// Sets the session TTL of all later commands. If a command is killed, other clients wait this
+    /// long before they take over its pending operations. No request may outlive its session, so a
+    /// command that uploads a lot of data needs more than the minimum TTL.
+    pub(crate) fn set_session_ttl(&self, session_ttl: &str) {
+        let config = self.temp_dir.path().join("config/arustio");
         std::fs::create_dir_all(&config).unwrap();
-        let lines = format!("session_ttl = \"{session_ttl}\"\n{PATIENT}");
+        let lines = format!("session_ttl = \"{session_ttl}\"\n{CLIENT_CONFIG}");
         std::fs::write(config.join("config.toml"), lines).unwrap();
     }
 
-    /// Everything runs and the bucket is mounted at /data.
+    /// Starts an environment and mounts the bucket at `/data`.
     pub(crate) async fn mounted() -> Self {
         Self::mounted_with(&[]).await
     }
 
-    pub(crate) async fn mount(&self, path: &str, uri: &str) -> Done {
+    pub(crate) async fn mount(&self, path: &str, uri: &str) -> CommandOutput {
         let endpoint = format!("endpoint={}", self.s3.endpoint());
         self.run(&[
             "fs",
@@ -156,7 +162,7 @@ impl TestEnv {
         .await
     }
 
-    /// The command, ready to run.
+    /// Returns a `Command` that runs the CLI against this environment's server.
     pub(crate) fn command(&self) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-under-test"));
         command.envs(self.environment());
@@ -164,29 +170,30 @@ impl TestEnv {
         command
     }
 
-    /// What makes the command find this server and these settings.
+    /// Returns the environment variables that point the CLI at this server and its client
+    /// configuration.
     pub(crate) fn environment(&self) -> [(&'static str, std::ffi::OsString); 2] {
-        let config = self.folder.path().join("config");
+        let config = self.temp_dir.path().join("config");
         [
             ("ARUSTIO_SERVER", self.address.clone().into()),
             ("XDG_CONFIG_HOME", config.into()),
         ]
     }
 
-    /// Runs a command to its end.
-    pub(crate) async fn run(&self, arguments: &[&str]) -> Done {
+    /// Runs the CLI with `arguments` and waits for it to exit.
+    pub(crate) async fn run(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = self.command();
         command.args(arguments);
         self.finish(command).await
     }
 
-    /// Runs a command that was changed to its end.
-    pub(crate) async fn finish(&self, mut command: Command) -> Done {
+    /// Runs a command that the caller has prepared, and waits for it to exit.
+    pub(crate) async fn finish(&self, mut command: Command) -> CommandOutput {
         let run = timeout(HANG_TIMEOUT, command.output()).await;
-        Done::of(run.expect("it never ended").unwrap())
+        CommandOutput::from_output(run.expect("it never ended").unwrap())
     }
 
-    /// Starts a command that a test will end.
+    /// Starts the CLI in the background with piped output. The caller waits for it or kills it.
     pub(crate) fn spawn(&self, arguments: &[&str]) -> Child {
         let mut command = self.command();
         command.args(arguments);
@@ -195,10 +202,10 @@ impl TestEnv {
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.temp_dir.path().join(name)
     }
 
-    /// A local file with this content; its path as text.
+    /// Creates a local file with `content` in the test's temporary directory, and returns its path.
     pub(crate) fn file(&self, name: &str, content: &[u8]) -> String {
         let path = self.path(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -206,7 +213,8 @@ impl TestEnv {
         path.to_str().unwrap().to_owned()
     }
 
-    /// Puts a local file of this content at a path of the namespace.
+    /// Writes `content` to `path` in the namespace with `fs copy-from-local`, replacing any
+    /// existing file.
     pub(crate) async fn put(&self, path: &str, content: &[u8]) {
         let local = self.file("put", content);
         self.run(&["fs", "copy-from-local", "-f", &local, path])
@@ -214,13 +222,13 @@ impl TestEnv {
             .ok();
     }
 
-    /// Ends the daemon as an operator does and starts it again on its folder.
+    /// Stops the server gracefully and restarts it on the same data directory.
     pub(crate) async fn restart(&mut self) {
         self.server.take().unwrap().stop().await.unwrap();
         self.start_again().await;
     }
 
-    /// Ends the daemon without a warning and starts it again on its folder.
+    /// Kills the server and restarts it on the same data directory.
     pub(crate) async fn crash(&mut self) {
         self.server.take().unwrap().kill().await.unwrap();
         self.start_again().await;
@@ -234,8 +242,9 @@ impl TestEnv {
     }
 }
 
-/// Whether this process may mount: the kernel's device can be opened, and either we have the right or a
-/// program of the system has it. Containers often have neither; a test that cannot run says so.
+/// Returns `true` if this process can create a FUSE mount: `/dev/fuse` can be opened, and either
+/// the process has `CAP_SYS_ADMIN` or `fusermount3` is installed. Containers often have neither.
+/// Prints a notice that the test is skipped if it returns `false`.
 pub(crate) fn can_mount() -> bool {
     const SYS_ADMIN: u32 = 21;
     let device = std::fs::File::options()
@@ -243,18 +252,18 @@ pub(crate) fn can_mount() -> bool {
         .write(true)
         .open("/dev/fuse");
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let rights = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let rights = u64::from_str_radix(rights.unwrap().trim(), 16).unwrap();
+    let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let capabilities = u64::from_str_radix(capabilities.unwrap().trim(), 16).unwrap();
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let helper = std::env::split_paths(&path).any(|folder| folder.join("fusermount3").exists());
-    let can = device.is_ok() && (rights >> SYS_ADMIN & 1 == 1 || helper);
-    if !can {
+    let has_fusermount = std::env::split_paths(&path).any(|dir| dir.join("fusermount3").exists());
+    let allowed = device.is_ok() && (capabilities >> SYS_ADMIN & 1 == 1 || has_fusermount);
+    if !allowed {
         eprintln!("skipped: this process may not mount ({device:?})");
     }
-    can
+    allowed
 }
 
-/// Sends a signal to a process that a test started.
+/// Sends a signal to a child process of the test.
 pub(crate) fn signal(child: &Child, signal: rustix::process::Signal) {
     let id = i32::try_from(child.id().unwrap()).unwrap();
     let pid = rustix::process::Pid::from_raw(id).unwrap();
@@ -266,7 +275,7 @@ pub(crate) fn server_command(data: &Path) -> Command {
     processes::server_command(program.as_ref(), data)
 }
 
-/// The daemon, and where it serves gRPC and HTTP.
+/// Starts a server, and returns its process and its gRPC and HTTP addresses.
 async fn start_server(data: &Path, settings: &[(&str, &str)]) -> (Process, [String; 2]) {
     let mut command = server_command(data);
     command.envs(settings.iter().copied());

@@ -1,7 +1,7 @@
-//! The namespace as a directory: programs that know nothing of Arustio, on real mounts.
+//! Tests that run ordinary programs on real FUSE mounts.
 //!
-//! A mount is a process of its own, and so is every program that uses one. Whatever hangs can be killed,
-//! and the end of a mount's process ends its connection to the kernel.
+//! Each mount and each program that uses it runs in its own process. Anything that hangs can
+//! therefore be killed, and killing a mount's process closes its connection to the kernel.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -14,34 +14,34 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::env::{Done, TestEnv, can_mount, signal};
+use super::env::{CommandOutput, TestEnv, can_mount, signal};
 
-/// A mounted directory, and the process that serves it.
-struct Mounted {
+/// A FUSE mount point and the process that serves it.
+struct FuseMount {
     dir: PathBuf,
     process: Child,
-    /// What it said when it was ready.
-    first: String,
+    /// The line that the mount process printed when it became ready.
+    ready_message: String,
 }
 
-impl Drop for Mounted {
+impl Drop for FuseMount {
     fn drop(&mut self) {
-        // Its process first: then nothing waits for an answer any more.
-        let _ended = self.process.start_kill();
-        let _gone = arustio_fuse::unmount(&self.dir, true);
+        // Kill the process first, so that nothing blocks waiting for a FUSE response.
+        let _killed = self.process.start_kill();
+        let _unmounted = arustio_fuse::unmount(&self.dir, true);
     }
 }
 
 impl TestEnv {
-    /// Mounts /data in a folder of the test.
-    async fn fuse(&self, name: &str) -> Mounted {
+    /// Mounts `/data` with FUSE at `name` in the test's temporary directory.
+    async fn fuse(&self, name: &str) -> FuseMount {
         self.fuse_with(name, &[]).await
     }
 
-    async fn fuse_with(&self, name: &str, options: &[&str]) -> Mounted {
+    async fn fuse_with(&self, name: &str, options: &[&str]) -> FuseMount {
         let dir = self.path(name);
         std::fs::create_dir_all(&dir).unwrap();
-        // Few descriptors, as a login has them: it has to take more.
+        // Start with a low soft limit on descriptors, like a login shell. The mount must raise it.
         let mut command = Command::new("bash");
         command.args(["-c", "ulimit -Sn 128; exec \"$0\" \"$@\""]);
         command.arg(env!("CARGO_BIN_EXE_arustio-under-test"));
@@ -56,19 +56,19 @@ impl TestEnv {
         command.stdin(Stdio::null()).kill_on_drop(true);
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let first = timeout(HANG_TIMEOUT, lines.next_line())
+        let ready_message = timeout(HANG_TIMEOUT, lines.next_line())
             .await
             .expect("it never mounted")
             .unwrap();
-        Mounted {
+        FuseMount {
             dir,
             process,
-            first: first.expect("it said why on stderr"),
+            ready_message: ready_message.expect("it said why on stderr"),
         }
     }
 }
 
-impl Mounted {
+impl FuseMount {
     fn script(&self, script: &str) -> Command {
         let mut command = Command::new("bash");
         command.args(["-euc", script]).current_dir(&self.dir);
@@ -76,89 +76,91 @@ impl Mounted {
         command
     }
 
-    /// Runs a script in the directory, to its end.
-    async fn run(&self, script: &str) -> Done {
+    /// Runs a shell script in the mount point and waits for it to exit.
+    async fn run(&self, script: &str) -> CommandOutput {
         let output = timeout(HANG_TIMEOUT, self.script(script).output()).await;
-        Done::of(
+        CommandOutput::from_output(
             output
                 .unwrap_or_else(|_| panic!("it never ended: {script}"))
                 .unwrap(),
         )
     }
 
-    /// What a script prints that succeeds.
-    async fn says(&self, script: &str) -> String {
+    /// Runs a shell script, asserts that it succeeds, and returns its stdout without trailing
+    /// whitespace.
+    async fn stdout_of(&self, script: &str) -> String {
         self.run(script).await.ok().trim_end().to_owned()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m1_an_open_sees_what_was_closed_anywhere_before() {
+async fn m1_open_sees_every_earlier_close_on_any_mount() {
     if !can_mount() {
         return;
     }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     for round in 0..10 {
-        one.says(&format!("echo {round} > f")).await;
-        assert_eq!(other.says("cat f").await, round.to_string());
-        // A listing gives the kernel the name and what it leads to for a moment.
+        one.stdout_of(&format!("echo {round} > f")).await;
+        assert_eq!(other.stdout_of("cat f").await, round.to_string());
+        // A listing makes the kernel cache the directory entry and its inode briefly.
         let (next, listed) = (round + 100, "ls -l > /dev/null");
         let script = format!(
             "{listed}; : > {0}/seen; {listed}; cat f",
-            env.folder.path().display()
+            env.temp_dir.path().display()
         );
-        other.says(listed).await;
-        one.says(&format!("echo {next} > f")).await;
-        assert_eq!(other.says(&script).await, next.to_string());
+        other.stdout_of(listed).await;
+        one.stdout_of(&format!("echo {next} > f")).await;
+        assert_eq!(other.stdout_of(&script).await, next.to_string());
     }
-    // One thread finds that a listed name is gone, and then opens one that was replaced.
+    // A single thread finds that a listed file was deleted, and then opens one that was replaced.
     let script = format!(
         "cat f > g; ls -l > /dev/null; rm {0}/g; echo last > {0}/f; read a < g && exit 1; read a < f; echo $a",
         one.dir.display()
     );
-    assert_eq!(other.says(&script).await, "last");
+    assert_eq!(other.stdout_of(&script).await, "last");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m2_attributes_that_are_changed_here_show_at_once_and_soon_elsewhere() {
+async fn m2_attribute_changes_show_immediately_locally_and_soon_on_other_mounts() {
     if !can_mount() {
         return;
     }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     let shown = one
-        .says("echo 12345 > f; chmod 640 f; touch -d @1000000000 f; truncate -s 3 f; stat -c '%s %a' f")
+        .stdout_of("echo 12345 > f; chmod 640 f; touch -d @1000000000 f; truncate -s 3 f; stat -c '%s %a' f")
         .await;
     assert_eq!(shown, "3 640");
     let until = "until [ \"$(stat -c '%s %a' f)\" = '3 640' ]; do sleep 0.01; done; cat f";
-    assert_eq!(other.says(until).await, "123");
+    assert_eq!(other.stdout_of(until).await, "123");
     assert_eq!(
-        one.says("mkdir d; mv d e; touch e/x; ls e; ls").await,
+        one.stdout_of("mkdir d; mv d e; touch e/x; ls e; ls").await,
         "x\ne\nf"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m3_others_see_a_file_whole_when_it_is_closed_and_its_own_mount_sees_every_write() {
+async fn m3_writes_show_immediately_locally_and_atomically_elsewhere_on_close() {
     if !can_mount() {
         return;
     }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
-    let go_on = env.path("go-on").display().to_string();
-    let written = env.path("written").display().to_string();
+    let resume_pipe = env.path("go-on").display().to_string();
+    let written_pipe = env.path("written").display().to_string();
     let writer = format!(
-        "mkfifo {go_on} {written}; exec 5> f; echo first >&5; echo > {written}; cat {go_on}; \
+        "mkfifo {resume_pipe} {written_pipe}; exec 5> f; echo first >&5; echo > {written_pipe}; cat {resume_pipe}; \
          echo second >&5; exec 5>&-"
     );
     let mut writer = one.script(&writer).spawn().unwrap();
-    let waits =
-        format!("until [ -p {written} ]; do sleep 0.01; done; cat {written}; cat f; stat -c %s f");
-    assert_eq!(one.says(&waits).await, "\nfirst\n6");
+    let wait_and_read = format!(
+        "until [ -p {written_pipe} ]; do sleep 0.01; done; cat {written_pipe}; cat f; stat -c %s f"
+    );
+    assert_eq!(one.stdout_of(&wait_and_read).await, "\nfirst\n6");
     assert_eq!(other.run("cat f").await.code, 1);
     assert!(env.s3.backdoor().list(BUCKET, "").is_empty());
-    one.says(&format!("echo > {go_on}")).await;
+    one.stdout_of(&format!("echo > {resume_pipe}")).await;
     assert!(
         timeout(HANG_TIMEOUT, writer.wait())
             .await
@@ -166,7 +168,7 @@ async fn m3_others_see_a_file_whole_when_it_is_closed_and_its_own_mount_sees_eve
             .unwrap()
             .success()
     );
-    assert_eq!(other.says("cat f").await, "first\nsecond");
+    assert_eq!(other.stdout_of("cat f").await, "first\nsecond");
     assert_eq!(
         env.s3.backdoor().get(BUCKET, "f").unwrap(),
         "first\nsecond\n"
@@ -180,40 +182,47 @@ async fn m4_an_edit_replaces_only_the_version_that_was_opened() {
     }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
-    one.says("echo old > f").await;
+    one.stdout_of("echo old > f").await;
     // The file is modified in place, and another host replaces it before it is closed.
     let pipe = env.path("pipe").display().to_string();
     let edit = format!("mkfifo {pipe}; exec 5<> f; echo more >&5; cat {pipe}; exec 5>&-");
     let mut edit = one.script(&edit).spawn().unwrap();
     other
-        .says(&format!(
+        .stdout_of(&format!(
             "until [ -p {pipe} ]; do sleep 0.01; done; echo new > f; echo > {pipe}"
         ))
         .await;
     timeout(HANG_TIMEOUT, edit.wait()).await.unwrap().unwrap();
-    assert_eq!(other.says("cat f").await, "new");
-    assert_eq!(one.says("cat f").await, "new");
-    // Who wants nothing of what was there replaces whatever there is.
-    one.says("echo last > f").await;
-    assert_eq!(other.says("cat f").await, "last");
+    assert_eq!(other.stdout_of("cat f").await, "new");
+    assert_eq!(one.stdout_of("cat f").await, "new");
+    // An open that truncates does not depend on the old content, so it replaces any version.
+    one.stdout_of("echo last > f").await;
+    assert_eq!(other.stdout_of("cat f").await, "last");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m5_what_a_dead_mount_has_not_published_is_named_by_the_next() {
+async fn m5_next_mount_reports_files_that_a_killed_mount_did_not_publish() {
     if !can_mount() {
         return;
     }
     let env = TestEnv::mounted().await;
     let mut one = env.fuse("one").await;
-    assert!(one.first.contains("Mounted /data at"), "{}", one.first);
+    assert!(
+        one.ready_message.contains("Mounted /data at"),
+        "{}",
+        one.ready_message
+    );
     let pipe = env.path("pipe").display().to_string();
     let writer =
         format!("mkfifo {pipe}; exec 5> lost; echo precious >&5; echo > {pipe}; exec sleep 1000");
     let mut writer = one.script(&writer).spawn().unwrap();
-    let there = format!("until [ -p {pipe} ]; do sleep 0.01; done; cat {pipe}");
-    let mut there = Command::new("bash").args(["-c", &there]).spawn().unwrap();
+    let wait_for_write = format!("until [ -p {pipe} ]; do sleep 0.01; done; cat {pipe}");
+    let mut wait_for_write = Command::new("bash")
+        .args(["-c", &wait_for_write])
+        .spawn()
+        .unwrap();
     assert!(
-        timeout(HANG_TIMEOUT, there.wait())
+        timeout(HANG_TIMEOUT, wait_for_write.wait())
             .await
             .unwrap()
             .unwrap()
@@ -227,7 +236,7 @@ async fn m5_what_a_dead_mount_has_not_published_is_named_by_the_next() {
     signal(&one.process, Signal::KILL);
     one.process.wait().await.unwrap();
     writer.kill().await.unwrap();
-    // A dead mount point answers, and the next mount takes its place.
+    // The mount point of a killed mount fails instead of hanging, and a new mount replaces it.
     let code = i32::from(arustio_types::ErrorKind::Unavailable.exit_code());
     env.run(&["fuse", "status", dir])
         .await
@@ -238,16 +247,16 @@ async fn m5_what_a_dead_mount_has_not_published_is_named_by_the_next() {
     command.args(["fuse", "mount", "--foreground", dir, "/data"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut next = command.spawn().unwrap();
-    let mut said = BufReader::new(next.stderr.take().unwrap()).lines();
-    let line = timeout(HANG_TIMEOUT, said.next_line())
+    let mut stderr_lines = BufReader::new(next.stderr.take().unwrap()).lines();
+    let line = timeout(HANG_TIMEOUT, stderr_lines.next_line())
         .await
         .unwrap()
         .unwrap()
         .unwrap();
-    let next = Mounted {
+    let next = FuseMount {
         dir: one.dir.clone(),
         process: next,
-        first: String::new(),
+        ready_message: String::new(),
     };
     assert!(line.contains("/data/lost"), "{line}");
     let file = line.rsplit(' ').next().unwrap();
@@ -256,19 +265,19 @@ async fn m5_what_a_dead_mount_has_not_published_is_named_by_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m6_a_file_that_is_replaced_all_the_time_is_always_there() {
+async fn m6_file_never_disappears_while_it_is_repeatedly_replaced() {
     if !can_mount() {
         return;
     }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
-    one.says("echo 000 000 > f").await;
+    one.stdout_of("echo 000 000 > f").await;
     let writes =
         "for i in $(seq 101 160); do echo $i $i > t; mv t f; done; echo end end > t; mv t f";
     let mut writes = one.script(writes).spawn().unwrap();
     let reads =
         "while read -r a b < f; do [ \"$a\" = \"$b\" ]; [ $a = end ] && exit 0; done; exit 1";
-    other.says(reads).await;
+    other.stdout_of(reads).await;
     assert!(
         timeout(HANG_TIMEOUT, writes.wait())
             .await
@@ -279,7 +288,7 @@ async fn m6_a_file_that_is_replaced_all_the_time_is_always_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m3_who_reads_a_large_file_sees_what_others_write_into_it() {
+async fn m3_reader_of_a_large_file_sees_writes_by_other_processes() {
     if !can_mount() {
         return;
     }
@@ -288,7 +297,11 @@ async fn m3_who_reads_a_large_file_sees_what_others_write_into_it() {
     for (name, options) in [("with", &[][..]), ("without", &["-o", "passthrough=no"])] {
         let mount = env.fuse_with(name, options).await;
         if !options.is_empty() {
-            assert!(mount.first.contains("no passthrough"), "{}", mount.first);
+            assert!(
+                mount.ready_message.contains("no passthrough"),
+                "{}",
+                mount.ready_message
+            );
         }
         let script = "head -c 3000000 /dev/zero > f; exec 5< f; exec 6< f
             printf abc | dd of=f conv=notrunc bs=1 seek=2000000 status=none
@@ -296,14 +309,17 @@ async fn m3_who_reads_a_large_file_sees_what_others_write_into_it() {
             tail -c +2000001 <&5 | head -c 3; stat -L -c ' %s' /proc/self/fd/5; tail -c 5 <&6
             exec 7< f; cmp f /proc/self/fd/7; mv f g; echo new > f; tail -c 5 <&7
             truncate -s 7 g; exec 8< g; wc -c <&8; : > g; wc -c < g; cat f";
-        let said = mount.says(script).await;
-        assert_eq!(said, "abc 3000005\nmore\nmore\n7\n0\nnew", "{name}");
-        assert_eq!(other.says("cat f; stat -c %s g; rm f g").await, "new\n0");
+        let stdout = mount.stdout_of(script).await;
+        assert_eq!(stdout, "abc 3000005\nmore\nmore\n7\n0\nnew", "{name}");
+        assert_eq!(
+            other.stdout_of("cat f; stat -c %s g; rm f g").await,
+            "new\n0"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m8_a_lock_keeps_others_out_until_its_holder_closes_the_file() {
+async fn m8_lock_excludes_others_until_its_holder_closes_the_file() {
     if !can_mount() {
         return;
     }
@@ -316,11 +332,11 @@ async fn m8_a_lock_keeps_others_out_until_its_holder_closes_the_file() {
             exec 6<> f; flock 6; flock -n f true && exit 1
             exec 6<&-
         done; echo held";
-    assert_eq!(mount.says(script).await, "held");
+    assert_eq!(mount.stdout_of(script).await, "held");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn programs_that_everybody_has_work_in_the_directory() {
+async fn common_unix_tools_work_on_the_mount() {
     if !can_mount() {
         return;
     }
@@ -351,8 +367,8 @@ async fn programs_that_everybody_has_work_in_the_directory() {
         "rm -rf copy t g h && [ \"$(ls | tr '\\n' ' ')\" = 'ab new s t.tar z ' ]".into(),
     ];
     for script in scripts {
-        let done = one.run(&script).await;
-        assert_eq!(done.code, 0, "{script}: {done:?}");
+        let output = one.run(&script).await;
+        assert_eq!(output.code, 0, "{script}: {output:?}");
     }
     env.run(&["fuse", "unmount", one.dir.to_str().unwrap()])
         .await
@@ -361,7 +377,7 @@ async fn programs_that_everybody_has_work_in_the_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_move_and_go_while_files_below_them_are_written() {
+async fn rename_and_delete_work_while_files_are_being_written() {
     if !can_mount() {
         return;
     }
@@ -369,12 +385,12 @@ async fn names_move_and_go_while_files_below_them_are_written() {
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     let large = "head -c 20000000 /dev/zero";
     let scripts = [
-        // What is refused changes nothing.
+        // A rejected operation changes nothing.
         "mkdir d; echo x > d/f; rmdir d 2> /dev/null && exit 1; [ $(cat d/f) = x ]".into(),
         "mkdir e; exec 5> e/f; rmdir e 2> /dev/null && exit 1; mv -T d e 2> /dev/null && exit 1; \
          echo y >&5; exec 5>&-; [ $(cat e/f) = y ]"
             .into(),
-        // A part of each file is on its way to the store.
+        // Part of each file is already being uploaded to the store.
         format!(
             "exec 5> f; {large} >&5; echo new > t; mv t f; echo more >&5; exec 5>&-; [ $(cat f) = new ]"
         ),
@@ -388,17 +404,17 @@ async fn names_move_and_go_while_files_below_them_are_written() {
         "[ \"$(find . -type f | sort | tr '\\n' ' ')\" = './d/f ./f ./h/f ./h/g ./k ' ]".into(),
     ];
     for script in scripts {
-        let done = one.run(&script).await;
-        assert_eq!(done.code, 0, "{script}: {done:?}");
+        let output = one.run(&script).await;
+        assert_eq!(output.code, 0, "{script}: {output:?}");
     }
-    let there = other
-        .says("cat f h/f; tail -c 5 h/g; tail -c 5 k; find . | wc -l")
+    let remote_view = other
+        .stdout_of("cat f h/f; tail -c 5 h/g; tail -c 5 k; find . | wc -l")
         .await;
-    assert_eq!(there, "new\ny\nmore\nmore\n8");
+    assert_eq!(remote_view, "new\ny\nmore\nmore\n8");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_program_saw_of_its_file_is_true_after_it_has_closed_it() {
+async fn attributes_seen_while_a_file_is_open_still_hold_after_close() {
     if !can_mount() {
         return;
     }
@@ -409,24 +425,26 @@ async fn what_a_program_saw_of_its_file_is_true_after_it_has_closed_it() {
          [ \"$a\" = \"$(stat -c '%i %y %a %s' f)\" ]",
         "chmod 750 f; echo new > f; [ $(stat -c %a f) = 750 ]; sed -i s/new/newer/ f; [ $(stat -c %a f) = 750 ]",
         "mkdir d; chmod g+s d; mkdir d/e; [ -g d/e ]",
-        // What is done to an open file is done to none that has its name by now.
+        // A change through an open descriptor does not affect the file that has since taken its
+        // name.
         "echo a > o; exec 5< o; echo b > p; mv p o; chmod 600 /proc/self/fd/5; chmod 640 o; \
          [ $(stat -L -c %a-%h /proc/self/fd/5) = 600-0 ]; sleep 1.1; [ $(stat -c %a-%h o) = 640-1 ]; [ $(cat <&5) = a ]",
     ];
     for script in scripts {
-        let done = one.run(script).await;
-        assert_eq!(done.code, 0, "{script}: {done:?}");
+        let output = one.run(script).await;
+        assert_eq!(output.code, 0, "{script}: {output:?}");
     }
-    // Who only reads it holds up nobody, and may ask for the bytes of others to be made safe.
+    // A read-only descriptor does not delay publishing, and its `fsync` publishes the writes made
+    // through other descriptors.
     let pipe = env.path("pipe").display().to_string();
     let reads = format!(
         "mkfifo {pipe}; exec 5> g 6> h 7< g; echo closed >&5; echo safe >&6; exec 5>&-; sync h; echo > {pipe}; \
          cat {pipe}"
     );
     let mut reads = one.script(&reads).spawn().unwrap();
-    let there =
+    let wait_and_read =
         format!("until [ -p {pipe} ]; do sleep 0.01; done; cat {pipe}; cat g h; echo > {pipe}");
-    assert_eq!(other.says(&there).await, "\nclosed\nsafe");
+    assert_eq!(other.stdout_of(&wait_and_read).await, "\nclosed\nsafe");
     assert!(
         timeout(HANG_TIMEOUT, reads.wait())
             .await
@@ -437,39 +455,47 @@ async fn what_a_program_saw_of_its_file_is_true_after_it_has_closed_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bytes_that_the_store_refused_are_not_taken_for_the_file() {
+async fn data_that_the_store_rejected_is_not_served_as_the_file_content() {
     if !can_mount() {
         return;
     }
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
-    one.says("echo old > f; cat f").await;
-    let refused = env
+    one.stdout_of("echo old > f; cat f").await;
+    let deny_rule = env
         .s3
         .faults()
         .add(FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject));
-    let done = one.run("exec 5<> f; echo bad >&5; cat f; sync f").await;
-    assert_ne!(done.code, 0, "{done:?}");
-    assert_eq!(done.out, "bad\n");
-    assert_eq!(one.says("cat f").await, "old");
-    let why = |name: &str| {
+    let output = one.run("exec 5<> f; echo bad >&5; cat f; sync f").await;
+    assert_ne!(output.code, 0, "{output:?}");
+    assert_eq!(output.stdout, "bad\n");
+    assert_eq!(one.stdout_of("cat f").await, "old");
+    let last_error = |name: &str| {
         let mut text = [0; 2048];
         let read = rustix::fs::getxattr(one.dir.join(name), "user.arustio.error", &mut text[..]);
         read.map(|length| String::from_utf8_lossy(&text[..length]).into_owned())
     };
     one.run("echo never > new").await;
-    assert!(why("f").unwrap().contains("s3:PutObject"), "{:?}", why("f"));
-    assert!(why(".").unwrap().contains("/data/new"), "{:?}", why("."));
-    env.s3.faults().remove(refused);
+    assert!(
+        last_error("f").unwrap().contains("s3:PutObject"),
+        "{:?}",
+        last_error("f")
+    );
+    assert!(
+        last_error(".").unwrap().contains("/data/new"),
+        "{:?}",
+        last_error(".")
+    );
+    env.s3.faults().remove(deny_rule);
     assert_eq!(
-        one.says("cat f; echo more >> f; cat f").await,
+        one.stdout_of("cat f; echo more >> f; cat f").await,
         "old\nold\nmore"
     );
-    assert_eq!(why("f"), Err(rustix::io::Errno::NODATA));
+    assert_eq!(last_error("f"), Err(rustix::io::Errno::NODATA));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m7_a_log_that_nobody_closes_is_published_while_it_is_written() {
+async fn m7_log_that_stays_open_is_published_while_it_is_written() {
     if !can_mount() {
         return;
     }
@@ -480,15 +506,15 @@ async fn m7_a_log_that_nobody_closes_is_published_while_it_is_written() {
         .spawn()
         .unwrap();
     let seen = other
-        .says("until [ -e log ]; do sleep 0.1; done; cat log; ls")
+        .stdout_of("until [ -e log ]; do sleep 0.1; done; cat log; ls")
         .await;
     assert_eq!(seen, "first\nlog");
     writer.kill().await.unwrap();
-    assert_eq!(one.says("cat file").await, "half");
+    assert_eq!(one.stdout_of("cat file").await, "half");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mount_says_why_it_cannot_be() {
+async fn failed_fuse_mount_reports_the_reason() {
     if !can_mount() {
         return;
     }
@@ -509,12 +535,12 @@ async fn a_mount_says_why_it_cannot_be() {
             "its parent directory",
         ),
     ];
-    for (dir, path, kind, code, words) in cases {
+    for (dir, path, kind, code, expected_text) in cases {
         let dir = env.path(dir);
-        let done = env
+        let output = env
             .run(&["fuse", "mount", dir.to_str().unwrap(), path])
             .await;
-        done.fails(kind, code, &[words]);
+        output.fails(kind, code, &[expected_text]);
     }
     let free = env.path("free").display().to_string();
     env.run(&["fuse", "mount", "-o", "nonsense", &free])
@@ -526,14 +552,14 @@ async fn a_mount_says_why_it_cannot_be() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mount_in_the_background_is_ready_when_it_returns_and_keeps_nothing_open() {
+async fn background_mount_is_ready_on_return_and_closes_inherited_descriptors() {
     if !can_mount() {
         return;
     }
     let env = TestEnv::mounted().await;
     let dir = env.path("one");
     std::fs::create_dir(&dir).unwrap();
-    // Whoever reads the pipe sees its end only if the mount does not keep it.
+    // The reader of the pipe sees end-of-file only if the mount closes its inherited copy.
     let script = "exec 7>&1; \"$0\" fuse mount \"$1\" /data; echo hello > \"$1/f\"";
     let mut command = Command::new("bash");
     command
@@ -542,8 +568,8 @@ async fn a_mount_in_the_background_is_ready_when_it_returns_and_keeps_nothing_op
     command
         .args(["-euc", script, env!("CARGO_BIN_EXE_arustio-under-test")])
         .arg(&dir);
-    let done = env.finish(command).await.ok();
-    assert!(done.contains("Mounted /data at"), "{done}");
+    let output = env.finish(command).await.ok();
+    assert!(output.contains("Mounted /data at"), "{output}");
     assert_eq!(env.s3.backdoor().get(BUCKET, "f").unwrap(), "hello\n");
     env.run(&["fuse", "unmount", dir.to_str().unwrap()])
         .await
@@ -551,7 +577,7 @@ async fn a_mount_in_the_background_is_ready_when_it_returns_and_keeps_nothing_op
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m9_in_a_tree_that_rests_names_are_as_old_as_was_allowed() {
+async fn m9_names_ttl_allows_stale_metadata_only_under_its_path() {
     if !can_mount() {
         return;
     }
@@ -563,40 +589,50 @@ async fn m9_in_a_tree_that_rests_names_are_as_old_as_was_allowed() {
         .await
         .ok();
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
-    one.says("echo old > rests/f; echo old > moves/f").await;
+    one.stdout_of("echo old > rests/f; echo old > moves/f")
+        .await;
     let both = "cat rests/f moves/f";
     let listed = format!("ls -l rests moves > /dev/null; {both}");
-    assert_eq!(other.says(&listed).await, "old\nold");
-    one.says("echo new > rests/f; echo new > moves/f").await;
-    assert_eq!(one.says(both).await, "new\nnew", "its own changes show");
-    assert_eq!(other.says(both).await, "old\nnew");
-    let own = "cd rests; ls; : > g; ls; mv g h; ls; rm f; ls";
-    assert_eq!(one.says(own).await.replace('\n', ""), "ffgfhh");
+    assert_eq!(other.stdout_of(&listed).await, "old\nold");
+    one.stdout_of("echo new > rests/f; echo new > moves/f")
+        .await;
+    assert_eq!(
+        one.stdout_of(both).await,
+        "new\nnew",
+        "its own changes show"
+    );
+    assert_eq!(other.stdout_of(both).await, "old\nnew");
+    let local_changes = "cd rests; ls; : > g; ls; mv g h; ls; rm f; ls";
+    assert_eq!(
+        one.stdout_of(local_changes).await.replace('\n', ""),
+        "ffgfhh"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_server_of_another_user_is_shown_the_token_that_is_named() {
+async fn token_option_authenticates_to_the_server_of_another_user() {
     if !can_mount() {
         return;
     }
     let runtime = tempfile::tempdir().unwrap();
-    let folder: &'static str = runtime.path().to_str().unwrap().to_owned().leak();
-    let env = TestEnv::with(vec![("XDG_RUNTIME_DIR", folder)].leak()).await;
-    let mut own = env.command();
-    own.env("XDG_RUNTIME_DIR", folder)
+    let runtime_dir: &'static str = runtime.path().to_str().unwrap().to_owned().leak();
+    let env = TestEnv::with_settings(vec![("XDG_RUNTIME_DIR", runtime_dir)].leak()).await;
+    let mut owner_command = env.command();
+    owner_command
+        .env("XDG_RUNTIME_DIR", runtime_dir)
         .args(["fs", "mkdir", "/data"]);
-    env.finish(own).await.ok();
-    let token = format!("token=@{folder}/arustio/{}.token", env.address);
+    env.finish(owner_command).await.ok();
+    let token = format!("token=@{runtime_dir}/arustio/{}.token", env.address);
     let one = env.fuse_with("one", &["-o", &token]).await;
-    assert_eq!(one.says("mkdir d; ls").await, "d");
-    let typed = env.run(&["fuse", "mount", "-o", "token=hush", "/"]).await;
-    assert!(!format!("{typed:?}").contains("hush"));
-    typed.fails("InvalidArgument", 2, &["token=@FILE"]);
+    assert_eq!(one.stdout_of("mkdir d; ls").await, "d");
+    let inline_token = env.run(&["fuse", "mount", "-o", "token=hush", "/"]).await;
+    assert!(!format!("{inline_token:?}").contains("hush"));
+    inline_token.fails("InvalidArgument", 2, &["token=@FILE"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_descriptor_that_somebody_else_has_mounted_is_served() {
-    // Only root mounts without the helper.
+async fn fd_option_serves_a_descriptor_mounted_by_another_process() {
+    // Only root can mount without `fusermount3`.
     if !can_mount() || !rustix::process::geteuid().is_root() {
         return;
     }
@@ -615,44 +651,44 @@ async fn a_descriptor_that_somebody_else_has_mounted_is_served() {
     env.finish(command).await.ok();
     assert_eq!(env.s3.backdoor().get(BUCKET, "f").unwrap(), "hello\n");
     for number in ["0", "99"] {
-        let done = env.run(&["fuse", "mount", "--fd", number, "/mnt"]).await;
-        done.fails("InvalidArgument", 2, &["not an open /dev/fuse"]);
+        let output = env.run(&["fuse", "mount", "--fd", number, "/mnt"]).await;
+        output.fails("InvalidArgument", 2, &["not an open /dev/fuse"]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_parts_of_a_file_that_have_changed_are_sent_again() {
+async fn edit_uploads_only_the_changed_parts_of_a_file() {
     if !can_mount() {
         return;
     }
     let env = TestEnv::mounted().await;
-    let (one, twin) = (env.fuse("one").await, env.path("twin"));
-    let both = format!("f {}", twin.display());
-    one.says(&format!(
+    let (one, local_copy) = (env.fuse("one").await, env.path("twin"));
+    let both = format!("f {}", local_copy.display());
+    one.stdout_of(&format!(
         "head -c 25M /dev/urandom | tee {both} > /dev/null"
     ))
     .await;
     let parts = async |change: &str| {
         env.s3.stats().reset();
-        one.says(&format!("for f in {both}; do {change}; done"))
+        one.stdout_of(&format!("for f in {both}; do {change}; done"))
             .await;
         let stored = env.s3.backdoor().get(BUCKET, "f").unwrap();
-        assert!(stored == std::fs::read(&twin).unwrap(), "{change}");
-        let seen = env.s3.stats().snapshot();
-        [S3Operation::UploadPart, S3Operation::UploadPartCopy].map(|kind| seen.requests(kind))
+        assert!(stored == std::fs::read(&local_copy).unwrap(), "{change}");
+        let stats = env.s3.stats().snapshot();
+        [S3Operation::UploadPart, S3Operation::UploadPartCopy].map(|kind| stats.requests(kind))
     };
     assert_eq!(parts("echo more >> $f").await, [1, 3]);
-    let poke = |at| format!("printf xy | dd of=$f bs=1 seek={at} conv=notrunc status=none");
-    assert_eq!(parts(&poke(9 << 20)).await, [1, 3]);
-    assert_eq!(parts(&poke((16 << 20) - 1)).await, [2, 2]);
+    let overwrite_at = |at| format!("printf xy | dd of=$f bs=1 seek={at} conv=notrunc status=none");
+    assert_eq!(parts(&overwrite_at(9 << 20)).await, [1, 3]);
+    assert_eq!(parts(&overwrite_at((16 << 20) - 1)).await, [2, 2]);
     assert_eq!(parts("truncate -s 17M $f").await, [0, 3]);
-    let refusal = FaultRule::new(FaultAction::Deny).on(S3Operation::UploadPartCopy);
-    env.s3.faults().add(refusal);
-    assert_eq!(parts(&poke(0)).await, [3, 2]);
+    let deny_copy = FaultRule::new(FaultAction::Deny).on(S3Operation::UploadPartCopy);
+    env.s3.faults().add(deny_copy);
+    assert_eq!(parts(&overwrite_at(0)).await, [3, 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r1_an_open_file_is_read_on_when_its_object_has_followed_a_move() {
+async fn r1_open_file_stays_readable_after_a_rename_moves_its_object() {
     if !can_mount() {
         return;
     }
@@ -661,8 +697,8 @@ async fn r1_an_open_file_is_read_on_when_its_object_has_followed_a_move() {
         env.s3.backdoor().put(BUCKET, key, vec![7; 2 << 20]);
     }
     let one = env.fuse("one").await;
-    let not_yet = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject);
-    let not_yet = env.s3.faults().add(not_yet);
+    let delay_copy = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject);
+    let delay_copy = env.s3.faults().add(delay_copy);
     let mut reader = one.script(
         "exec 5< d/before; mv d e; exec 6< e/after; echo; cat; cat <(cat <&5) - <&6 | wc -c",
     );
@@ -673,7 +709,7 @@ async fn r1_an_open_file_is_read_on_when_its_object_has_followed_a_move() {
         .unwrap();
     let mut lines = BufReader::new(reader.stdout.take().unwrap()).lines();
     with_timeout(lines.next_line()).await.unwrap();
-    env.s3.faults().remove(not_yet);
+    env.s3.faults().remove(delay_copy);
     eventually(async || {
         env.s3
             .backdoor()
@@ -690,7 +726,7 @@ async fn r1_an_open_file_is_read_on_when_its_object_has_followed_a_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn p2_nobody_waits_for_the_objects_of_a_tree_that_was_moved() {
+async fn p2_operations_do_not_wait_for_the_objects_of_a_renamed_tree() {
     if !can_mount() {
         return;
     }
@@ -700,7 +736,7 @@ async fn p2_nobody_waits_for_the_objects_of_a_tree_that_was_moved() {
     for key in first.chain(["d/z/1", "d/z/2", "d/z/3", "d/z/4", "few/f"].map(String::from)) {
         store.put(BUCKET, &key, format!("{key}\n"));
     }
-    // Neither move ever ends.
+    // Make both moves hang in the store, so that they stay pending.
     for key in ["e/a/0", "some/f"] {
         let rule = FaultRule::new(FaultAction::Hang).on(S3Operation::CopyObject);
         env.s3.faults().add(rule.key_prefix(key));
@@ -708,8 +744,10 @@ async fn p2_nobody_waits_for_the_objects_of_a_tree_that_was_moved() {
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     let script = "mv d e; mkdir -p d/z e/new; echo again > d/z/1; echo replaced > e/z/2; mv e/z/3 d/z/3
         rm e/z/4; echo new > e/new/f; mkdir e/gone; rmdir e/gone; mv few some; mkdir few; echo g > few/g";
-    one.says(script).await;
-    let seen = other.says("grep -r . d e/z e/new few some | sort").await;
+    one.stdout_of(script).await;
+    let seen = other
+        .stdout_of("grep -r . d e/z e/new few some | sort")
+        .await;
     let expected =
         "d/z/1:again d/z/3:d/z/3 e/new/f:new e/z/1:d/z/1 e/z/2:replaced few/g:g some/f:few/f";
     assert_eq!(seen.replace('\n', " "), expected);
@@ -717,7 +755,7 @@ async fn p2_nobody_waits_for_the_objects_of_a_tree_that_was_moved() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn small_files_that_are_read_as_a_set_are_fetched_ahead_of_their_program() {
+async fn reading_many_small_files_prefetches_their_directory() {
     if !can_mount() {
         return;
     }
@@ -728,22 +766,22 @@ async fn small_files_that_are_read_as_a_set_are_fetched_ahead_of_their_program()
             .put(BUCKET, &format!("set/{number}"), format!("{number}\n"));
     }
     let one = env.fuse("one").await;
-    let distant =
+    let latency =
         FaultRule::new(FaultAction::Delay(Duration::from_millis(15))).on(S3Operation::GetObject);
-    let fetched = env.s3.faults().add(distant.clone().key_prefix("set/100"));
-    env.s3.faults().add(distant);
-    one.says("cat set/1[4-9]?").await;
+    let fetched = env.s3.faults().add(latency.clone().key_prefix("set/100"));
+    env.s3.faults().add(latency);
+    one.stdout_of("cat set/1[4-9]?").await;
     eventually(async || {
         (env.s3.faults().hits(fetched) > 0)
             .then_some(())
             .ok_or("not fetched")
     })
     .await;
-    one.says("cat set/* | cmp - <(seq 100 199)").await;
+    one.stdout_of("cat set/* | cmp - <(seq 100 199)").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m3_no_page_that_is_read_during_a_write_outlives_it() {
+async fn m3_page_read_during_a_write_is_not_stale_after_the_write() {
     if !can_mount() {
         return;
     }
@@ -758,5 +796,5 @@ async fn m3_no_page_that_is_read_during_a_write_outlives_it() {
             read -r seen < f || true
             [ \"$seen\" = $all ] || echo $n
         done";
-    assert_eq!(one.says(script).await, "");
+    assert_eq!(one.stdout_of(script).await, "");
 }

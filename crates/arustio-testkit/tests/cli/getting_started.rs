@@ -1,8 +1,8 @@
-//! `docs/getting-started.md`, executed: every command of it, in its order.
+//! Runs every command in `docs/getting-started.md`, in order.
 //!
-//! A machine is a shell that stays open, with a home folder and a loopback address of its own.
-//! `scp` copies between the folders. What the page says of addresses is replaced by those of
-//! this test; nothing else is.
+//! Each machine is simulated by a long-lived shell with its own home directory and loopback
+//! address. A fake `scp` copies between the home directories. The test replaces the addresses and
+//! the local bucket path in the page with its own, and changes nothing else.
 
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
@@ -16,27 +16,28 @@ use tokio::time::timeout;
 
 use super::env::can_mount;
 
-/// A block may wait for three servers to found a cluster, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(300);
+/// Timeout for each line of output of a code block. A block may have to wait for three servers to
+/// bootstrap a cluster on a busy machine.
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(300);
 const MACHINES: [&str; 3] = ["node1", "node2", "node3"];
-const END: &str = "--- the block has ended";
+const END_MARKER: &str = "--- the block has ended";
 
-/// Commands, and whom they are for.
+/// A code block of the page, and the machine that it runs on.
 #[derive(Debug)]
-struct Block {
-    place: String,
+struct CodeBlock {
+    machine_name: String,
     commands: String,
 }
 
-/// The blocks of the page, each with the bold line above it.
-fn blocks(page: &str) -> Vec<Block> {
-    let mut found = Vec::new();
-    let mut place = String::new();
+/// Returns the page's code blocks. Each block's machine comes from the `**On ...:**` line above it.
+fn code_blocks(page: &str) -> Vec<CodeBlock> {
+    let mut parsed = Vec::new();
+    let mut machine_name = String::new();
     let mut open: Option<String> = None;
     for line in page.lines() {
         match open.take() {
-            Some(commands) if line == "```" => found.push(Block {
-                place: std::mem::take(&mut place),
+            Some(commands) if line == "```" => parsed.push(CodeBlock {
+                machine_name: std::mem::take(&mut machine_name),
                 commands,
             }),
             Some(commands) => open = Some(commands + line + "\n"),
@@ -48,14 +49,14 @@ fn blocks(page: &str) -> Vec<Block> {
                 let on = line
                     .strip_prefix("**On ")
                     .and_then(|l| l.strip_suffix(":**"));
-                place = on.map_or(std::mem::take(&mut place), str::to_owned);
+                machine_name = on.map_or(std::mem::take(&mut machine_name), str::to_owned);
             }
         }
     }
-    found
+    parsed
 }
 
-/// A shell on a machine.
+/// A shell that simulates one machine.
 struct Machine {
     name: &'static str,
     child: Child,
@@ -72,7 +73,8 @@ impl Machine {
         command.env("PATH", format!("{}:{path}", bin.display()));
         command.env("HOME", home).env("ARUSTIO_LOG", "warn");
         command.envs(variables.iter().map(|(name, value)| (name, value)));
-        // What it starts in the background ends with the test: its whole group is ended.
+        // Use a separate process group, so that the shell's background jobs are killed when the
+        // test ends.
         command.process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
@@ -88,18 +90,21 @@ impl Machine {
         machine
     }
 
-    /// Types the commands, and returns what they print.
+    /// Runs `commands` in the shell, and returns their combined stdout and stderr.
     async fn run(&mut self, commands: &str) -> String {
-        let typed = format!("{{ {commands}\n}} 2>&1\necho '{END}'\n");
-        self.input.write_all(typed.as_bytes()).await.unwrap();
-        let mut said = String::new();
+        let script = format!("{{ {commands}\n}} 2>&1\necho '{END_MARKER}'\n");
+        self.input.write_all(script.as_bytes()).await.unwrap();
+        let mut printed = String::new();
         loop {
-            let line = timeout(LIMIT, self.output.next_line()).await;
-            let line = line.unwrap_or_else(|_| panic!("{}: {commands}\n{said}", self.name));
+            let line = timeout(BLOCK_TIMEOUT, self.output.next_line()).await;
+            let line = line.unwrap_or_else(|_| panic!("{}: {commands}\n{printed}", self.name));
             match line.unwrap() {
-                Some(line) if line == END => return said,
-                Some(line) => said = said + &line + "\n",
-                None => panic!("on {}, a command failed of\n{commands}\n{said}", self.name),
+                Some(line) if line == END_MARKER => return printed,
+                Some(line) => printed = printed + &line + "\n",
+                None => panic!(
+                    "on {}, a command failed of\n{commands}\n{printed}",
+                    self.name
+                ),
             }
         }
     }
@@ -114,9 +119,10 @@ impl Drop for Machine {
     }
 }
 
-/// The programs under the names that the page has, and a copier between machines.
-fn programs(folder: &Path) -> PathBuf {
-    let bin = folder.join("bin");
+/// Creates a `bin` directory with a fake `scp` and with links to the binaries under the names that
+/// the page uses. Returns its path.
+fn install_programs(dir: &Path) -> PathBuf {
+    let bin = dir.join("bin");
     std::fs::create_dir_all(&bin).unwrap();
     symlink(
         env!("CARGO_BIN_EXE_arustio-under-test"),
@@ -125,8 +131,9 @@ fn programs(folder: &Path) -> PathBuf {
     .unwrap();
     let server = env!("CARGO_BIN_EXE_arustio-server-under-test");
     symlink(server, bin.join("arustio-server")).unwrap();
-    // `scp FILE ADDRESS:PATH`, where the last number of the address is 10 and the machine's.
-    let homes = folder.display();
+    // Implements `scp FILE ADDRESS:PATH`. The last octet of the address is 10 plus the machine's
+    // number.
+    let homes = dir.display();
     let scp =
         format!("#!/bin/sh\nto=${{2%%:*}}\ncp \"$1\" \"{homes}/node${{to##*.1}}/${{2#*:}}\"\n");
     std::fs::write(bin.join("scp"), scp).unwrap();
@@ -145,51 +152,60 @@ async fn every_command_of_getting_started_works() {
         .start()
         .await
         .unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let bin = programs(folder.path());
-    // Addresses of loopback that no other process of this machine has.
-    let own = std::process::id();
-    let net = format!("127.{}.{}", 1 + (own >> 8) % 250, own % 250);
-    let bucket = folder.path().join("bucket").display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let bin = install_programs(dir.path());
+    // Derive the loopback addresses from the process ID, so that no other process uses them.
+    let pid = std::process::id();
+    let net = format!("127.{}.{}", 1 + (pid >> 8) % 250, pid % 250);
+    let bucket = dir.path().join("bucket").display().to_string();
     let page = page
         .replace("http://192.168.10.20:9000", &s3.endpoint())
         .replace("192.168.10", &net)
         .replace("/tmp/bucket", &bucket);
 
-    // The one machine uses the usual ports of loopback; here they may be in use.
-    let alone = [
+    // The single-machine setup uses the default loopback address and ports, which may be in use
+    // here.
+    let single_node_env = [
         ("ARUSTIO_SERVER__LISTEN", format!("{net}.10:7411")),
         ("ARUSTIO_HTTP__LISTEN", format!("{net}.10:7413")),
         ("ARUSTIO_SERVER", format!("{net}.10:7411")),
     ];
-    let home = |name: &str| folder.path().join(name);
-    let mut one = Machine::open("one machine", &home("one"), &bin, &alone);
+    let home = |name: &str| dir.path().join(name);
+    let mut one = Machine::open("one machine", &home("one"), &bin, &single_node_env);
     let mut three = MACHINES.map(|name| Machine::open(name, &home(name), &bin, &[]));
 
-    let blocks = blocks(&page);
-    assert!(blocks.len() > 15, "the page has lost its commands");
-    let mut said = Vec::new();
+    let code_blocks = code_blocks(&page);
+    assert!(code_blocks.len() > 15, "the page has lost its commands");
+    let mut printed = Vec::new();
     let can_mount = can_mount();
-    for Block { place, commands } in blocks {
+    for CodeBlock {
+        machine_name,
+        commands,
+    } in code_blocks
+    {
         if commands.contains("arustio fuse") && !can_mount {
             continue;
         }
-        match place.as_str() {
-            "one machine" => said.push(one.run(&commands).await),
+        match machine_name.as_str() {
+            "one machine" => printed.push(one.run(&commands).await),
             "each machine" => {
                 for machine in &mut three {
-                    said.push(machine.run(&commands).await);
+                    printed.push(machine.run(&commands).await);
                 }
             }
-            place => {
-                let at = MACHINES.iter().position(|name| *name == place);
-                let at = at.unwrap_or_else(|| panic!("which machine is {place:?}? {commands}"));
-                said.push(three[at].run(&commands).await);
+            machine_name => {
+                let index = MACHINES.iter().position(|name| *name == machine_name);
+                let index = index
+                    .unwrap_or_else(|| panic!("which machine is {machine_name:?}? {commands}"));
+                printed.push(three[index].run(&commands).await);
             }
         }
     }
-    let said = said.concat();
-    for words in ["from outside", "mounted s3://training", "written with two"] {
-        assert!(said.contains(words), "{words:?} is missing in\n{said}");
+    let printed = printed.concat();
+    for expected_text in ["from outside", "mounted s3://training", "written with two"] {
+        assert!(
+            printed.contains(expected_text),
+            "{expected_text:?} is missing in\n{printed}"
+        );
     }
 }

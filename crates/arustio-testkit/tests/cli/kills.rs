@@ -1,4 +1,4 @@
-//! Clients that end in the middle: by ctrl-C, by kill -9, at every step that matters.
+//! Tests that interrupt a client with Ctrl-C or `SIGKILL` at each critical step of an operation.
 
 use std::time::Duration;
 
@@ -8,18 +8,19 @@ use rustix::process::Signal;
 
 use super::env::{TestEnv, signal};
 
-/// The session of a command that is killed at a small request: others wait no longer for what it
-/// leaves.
-const BRIEF: &str = "5s";
+/// Session TTL for a command that is killed during a small request. It bounds how long other
+/// clients wait before they take over the command's pending operations.
+const SHORT_SESSION_TTL: &str = "5s";
 
-/// How often the store has been asked for something, the probe of the mount included.
-struct Asked<'a> {
+/// Counts the store's requests for one operation, starting from a baseline that excludes earlier
+/// requests such as the mount's probe.
+struct RequestCounter<'a> {
     env: &'a TestEnv,
     operation: S3Operation,
     before: u64,
 }
 
-impl<'a> Asked<'a> {
+impl<'a> RequestCounter<'a> {
     fn from_now(env: &'a TestEnv, operation: S3Operation) -> Self {
         let before = env.s3.stats().snapshot().requests(operation);
         Self {
@@ -29,21 +30,22 @@ impl<'a> Asked<'a> {
         }
     }
 
-    /// Waits until it was asked so often since.
-    async fn times(self, times: u64) {
+    /// Waits until the store has received `at_least` requests or more since the counter was
+    /// created.
+    async fn at_least(self, at_least: u64) {
         eventually(async || {
-            let asked = self.env.s3.stats().snapshot().requests(self.operation);
-            let seen = asked - self.before;
-            if seen >= times {
+            let total = self.env.s3.stats().snapshot().requests(self.operation);
+            let seen = total - self.before;
+            if seen >= at_least {
                 return Ok(());
             }
-            Err(format!("{:?}: {seen} of {times}", self.operation))
+            Err(format!("{:?}: {seen} of {at_least}", self.operation))
         })
         .await;
     }
 }
 
-async fn nothing_pending(env: &TestEnv) {
+async fn wait_until_nothing_pending(env: &TestEnv) {
     eventually(async || {
         let pending = env.run(&["fs", "pending"]).await.ok();
         if pending.is_empty() {
@@ -55,15 +57,15 @@ async fn nothing_pending(env: &TestEnv) {
 }
 
 #[tokio::test]
-async fn ctrl_c_during_an_upload_leaves_no_object_no_name_and_no_upload() {
+async fn ctrl_c_during_an_upload_leaves_no_object_file_or_multipart_upload() {
     let env = TestEnv::mounted().await;
     let local = env.file("big", &vec![7; 64 << 20]);
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPart);
     let rule = env.s3.faults().add(hang);
-    let parts = Asked::from_now(&env, S3Operation::UploadPart);
-    env.leases_of(BRIEF);
+    let parts = RequestCounter::from_now(&env, S3Operation::UploadPart);
+    env.set_session_ttl(SHORT_SESSION_TTL);
     let mut child = env.spawn(&["fs", "copy-from-local", &local, "/data/big"]);
-    parts.times(1).await;
+    parts.at_least(1).await;
     signal(&child, Signal::INT);
     let status = child.wait().await.unwrap();
     assert_eq!(status.code(), Some(130));
@@ -73,23 +75,23 @@ async fn ctrl_c_during_an_upload_leaves_no_object_no_name_and_no_upload() {
     env.run(&["fs", "cat", "/data/big"])
         .await
         .fails("NotFound", 3, &["/data/big"]);
-    nothing_pending(&env).await;
+    wait_until_nothing_pending(&env).await;
 }
 
 #[tokio::test]
-async fn w3_a_writer_killed_before_the_commit_of_the_store_leaves_nothing() {
+async fn w3_writer_killed_before_the_store_commit_leaves_nothing() {
     let env = TestEnv::mounted().await;
-    // It has to send all of it meanwhile.
-    env.leases_of("20s");
+    // The session must last long enough to upload the whole file.
+    env.set_session_ttl("20s");
     let local = env.file("big", &vec![7; 20 << 20]);
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::CompleteMultipartUpload);
     let rule = env.s3.faults().add(hang);
-    let ends = Asked::from_now(&env, S3Operation::CompleteMultipartUpload);
+    let completions = RequestCounter::from_now(&env, S3Operation::CompleteMultipartUpload);
     let mut child = env.spawn(&["fs", "copy-from-local", &local, "/data/big"]);
-    ends.times(1).await;
+    completions.at_least(1).await;
     child.kill().await.unwrap();
     env.s3.faults().remove(rule);
-    nothing_pending(&env).await;
+    wait_until_nothing_pending(&env).await;
     assert_eq!(env.s3.backdoor().list(BUCKET, "big"), Vec::<String>::new());
     assert_eq!(env.s3.backdoor().uploads(BUCKET).len(), 0);
     env.run(&["fs", "cat", "/data/big"])
@@ -98,34 +100,34 @@ async fn w3_a_writer_killed_before_the_commit_of_the_store_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn w3_a_write_whose_writer_was_killed_after_the_commit_of_the_store_is_published_whole() {
+async fn w3_file_is_published_if_its_writer_is_killed_after_the_store_commit() {
     let env = TestEnv::mounted().await;
     let local = env.file("f", b"whole");
-    // The object is stored, the answer is lost, and the look that follows never ends.
+    // The object is stored, the response is lost, and the `HEAD` that follows hangs.
     let lost = FaultRule::new(FaultAction::ApplyThenReset).on(S3Operation::PutObject);
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::HeadObject);
     env.run(&["fs", "ls", "/data"]).await.ok();
     env.s3.faults().add(lost.key_prefix("f").times(1));
     env.s3.faults().add(hang.key_prefix("f").skip(1));
-    let writes = Asked::from_now(&env, S3Operation::PutObject);
-    env.leases_of(BRIEF);
+    let writes = RequestCounter::from_now(&env, S3Operation::PutObject);
+    env.set_session_ttl(SHORT_SESSION_TTL);
     let mut child = env.spawn(&["fs", "copy-from-local", &local, "/data/f"]);
-    writes.times(1).await;
+    writes.at_least(1).await;
     child.kill().await.unwrap();
     env.s3.faults().clear();
     eventually(async || {
         let read = env.run(&["fs", "cat", "/data/f"]).await;
-        if read.code == 0 && read.out == "whole" {
+        if read.code == 0 && read.stdout == "whole" {
             return Ok(());
         }
         Err(format!("{read:?}"))
     })
     .await;
-    nothing_pending(&env).await;
+    wait_until_nothing_pending(&env).await;
 }
 
 #[tokio::test]
-async fn p4_a_removal_whose_remover_was_killed_is_finished_by_another() {
+async fn p4_delete_is_completed_after_its_client_is_killed() {
     let env = TestEnv::mounted().await;
     for i in 0..20 {
         env.s3.backdoor().put(BUCKET, &format!("d/f{i}"), "x");
@@ -133,30 +135,30 @@ async fn p4_a_removal_whose_remover_was_killed_is_finished_by_another() {
     env.run(&["fs", "ls", "-R", "/data"]).await.ok();
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObjects);
     env.s3.faults().add(hang);
-    let removals = Asked::from_now(&env, S3Operation::DeleteObjects);
-    env.leases_of(BRIEF);
+    let removals = RequestCounter::from_now(&env, S3Operation::DeleteObjects);
+    env.set_session_ttl(SHORT_SESSION_TTL);
     let mut child = env.spawn(&["fs", "rm", "-r", "/data/d"]);
-    removals.times(1).await;
+    removals.at_least(1).await;
     child.kill().await.unwrap();
     env.s3.faults().clear();
-    nothing_pending(&env).await;
+    wait_until_nothing_pending(&env).await;
     assert_eq!(env.s3.backdoor().list(BUCKET, "d/"), Vec::<String>::new());
     assert_eq!(env.run(&["fs", "ls", "/data"]).await.ok(), "");
 }
 
 #[tokio::test]
-async fn p4_a_move_whose_mover_was_killed_is_finished_by_another() {
+async fn p4_move_is_completed_after_its_client_is_killed() {
     let env = TestEnv::mounted().await;
     env.put("/data/a", b"content").await;
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
     env.s3.faults().add(hang.key_prefix("a"));
-    let removals = Asked::from_now(&env, S3Operation::DeleteObject);
-    env.leases_of(BRIEF);
+    let removals = RequestCounter::from_now(&env, S3Operation::DeleteObject);
+    env.set_session_ttl(SHORT_SESSION_TTL);
     let mut child = env.spawn(&["fs", "mv", "--wait", "/data/a", "/data/b"]);
-    removals.times(1).await;
+    removals.at_least(1).await;
     child.kill().await.unwrap();
     env.s3.faults().clear();
-    nothing_pending(&env).await;
+    wait_until_nothing_pending(&env).await;
     assert_eq!(env.s3.backdoor().list(BUCKET, ""), ["b"]);
     assert_eq!(env.run(&["fs", "cat", "/data/b"]).await.ok(), "content");
     env.run(&["fs", "cat", "/data/a"])
@@ -165,31 +167,31 @@ async fn p4_a_move_whose_mover_was_killed_is_finished_by_another() {
 }
 
 #[tokio::test]
-async fn r1_a_reader_whose_object_is_replaced_gets_the_old_whole_version_or_stale() {
+async fn r1_reader_of_a_replaced_object_gets_one_complete_version_or_stale() {
     let env = TestEnv::mounted().await;
     let size = 48 << 20;
     env.s3.backdoor().put(BUCKET, "f", vec![b'a'; size]);
     env.run(&["fs", "stat", "/data/f"]).await.ok();
     let slow = FaultRule::new(FaultAction::Delay(Duration::from_millis(200)));
     env.s3.faults().add(slow.on(S3Operation::GetObject).skip(1));
-    let reads = Asked::from_now(&env, S3Operation::GetObject);
+    let reads = RequestCounter::from_now(&env, S3Operation::GetObject);
     let child = env.spawn(&["fs", "cat", "/data/f"]);
-    reads.times(2).await;
+    reads.at_least(2).await;
     env.s3.backdoor().put(BUCKET, "f", vec![b'b'; size]);
     let output = child.wait_with_output().await.unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let bytes = output.stdout;
     let one_version = bytes.iter().all(|b| *b == b'a') || bytes.iter().all(|b| *b == b'b');
     assert!(one_version, "a mixture of two versions");
     match output.status.code() {
         Some(0) => assert_eq!(bytes.len(), size),
-        Some(6) => assert!(said.contains("error[Stale]"), "{said}"),
-        other => panic!("ended with {other:?}: {said}"),
+        Some(6) => assert!(stderr.contains("error[Stale]"), "{stderr}"),
+        other => panic!("ended with {other:?}: {stderr}"),
     }
 }
 
 #[tokio::test]
-async fn w2_of_two_writers_of_one_path_one_wins_and_the_other_is_told() {
+async fn w2_one_of_two_concurrent_writers_wins_and_the_other_fails() {
     let env = TestEnv::mounted().await;
     let one = env.file("one", &vec![b'1'; 1 << 20]);
     let two = env.file("two", &vec![b'2'; 1 << 20]);

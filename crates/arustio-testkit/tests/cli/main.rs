@@ -1,5 +1,5 @@
-//! The command and the daemon as people meet them: real processes, a real S3 protocol,
-//! what is printed and how it ends.
+//! End-to-end tests of the CLI and the server. They run real processes against an S3 test server,
+//! and check the output and exit codes.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -9,14 +9,14 @@
 )]
 
 mod bad_input;
+mod basic_usage;
 mod cache;
 mod env;
 mod fuse;
 mod getting_started;
 mod kills;
-mod main_job;
 mod mirror;
 mod nodes;
 mod restarts;
-mod strangers;
 mod trees;
+mod untrusted_peers;

@@ -28,10 +28,10 @@ async fn t1_mirror_does_not_follow_links_in_the_target() {
     symlink("../outside", env.path("to/logs")).unwrap();
     for filter in ["", " --include today"] {
         let line = format!("fs mirror --delete{filter} /data local:@/to");
-        let done = env.line(&line).await;
+        let output = env.line(&line).await;
         assert!(
-            done.code != 0 && done.err.contains("symbolic link"),
-            "{done:?}"
+            output.code != 0 && output.stderr.contains("symbolic link"),
+            "{output:?}"
         );
     }
     assert_eq!(fs::read_dir(env.path("outside")).unwrap().count(), 1);
@@ -54,7 +54,7 @@ async fn t1_mirror_does_not_enter_a_mount_in_the_target() {
     env.file("src/d/disk/new", b"x");
     env.line("fs mirror --delete local:@/src /data")
         .await
-        .did_a_part(&["another mount"]);
+        .partially_fails(&["another mount"]);
     assert!(!env.path("disk/new").exists());
 }
 
@@ -69,9 +69,9 @@ async fn t1_a_dry_run_does_not_list_directories_that_are_kept() {
     env.line("fs mount /data/a/b/disk file://@/disk").await.ok();
     for dry_run in [" --dry-run", ""] {
         let line = format!("fs mirror -v --delete --exclude *.tmp{dry_run} local:@/src /data");
-        let done = env.line(&line).await;
-        let printed = format!("{}{}", done.out, done.err);
-        done.ok();
+        let output = env.line(&line).await;
+        let printed = format!("{}{}", output.stdout, output.stderr);
+        output.ok();
         let removals = printed
             .lines()
             .filter_map(|line| line.split_once("remove "));
@@ -97,7 +97,7 @@ async fn t2_a_source_mount_without_files_counts_as_empty() {
         env.line(mirror).await.ok();
         // An empty subdirectory and the files of the other mounts remain.
         fs::remove_file(env.path(&format!("{store}/sub/f"))).unwrap();
-        env.line(mirror).await.did_a_part(&["--force"]);
+        env.line(mirror).await.partially_fails(&["--force"]);
         let copy = env.path(&format!("copy/{copy}sub/f"));
         assert!(copy.exists(), "{store}");
         env.line(&format!("{mirror} --force")).await.ok();
@@ -126,10 +126,10 @@ async fn t2_a_missing_store_is_not_an_empty_directory() {
             "fs find /all",
             "fs copy-to-local -r -f /all @/other",
         ] {
-            let done = env.line(line).await;
+            let output = env.line(line).await;
             assert!(
-                done.code != 0 && done.err.contains("[Unavailable]"),
-                "{line}: {done:?}"
+                output.code != 0 && output.stderr.contains("[Unavailable]"),
+                "{line}: {output:?}"
             );
         }
     };
@@ -137,7 +137,7 @@ async fn t2_a_missing_store_is_not_an_empty_directory() {
     all_fail().await;
     // An unmounted disk leaves an empty directory.
     fs::create_dir(env.path("disk")).unwrap();
-    env.line(mirror).await.did_a_part(&["--force"]);
+    env.line(mirror).await.partially_fails(&["--force"]);
     env.s3.backdoor().delete(BUCKET, "k");
     assert!(env.s3.backdoor().delete_bucket(BUCKET));
     all_fail().await;
@@ -281,7 +281,7 @@ async fn t2_an_emptied_source_below_a_mount_root_counts_as_empty() {
     let mirror = "fs mirror --delete /s/sub local:@/copy";
     env.line(mirror).await.ok();
     fs::remove_file(env.path("outer/sub/own")).unwrap();
-    env.line(mirror).await.did_a_part(&["--force"]);
+    env.line(mirror).await.partially_fails(&["--force"]);
     assert!(env.path("copy/own").exists());
 }
 
@@ -351,8 +351,11 @@ async fn t7_mirror_rejects_a_followed_link_that_leads_into_the_target() {
         }
         symlink(env.path(leads_to), env.path("src/link")).unwrap();
         let mirror = "fs mirror --delete local:@/src local:@/to";
-        let done = env.line(mirror).await;
-        assert!(done.code != 0 && done.err.contains("overlaps"), "{done:?}");
+        let output = env.line(mirror).await;
+        assert!(
+            output.code != 0 && output.stderr.contains("overlaps"),
+            "{output:?}"
+        );
         assert!(env.path("to/d/f").exists() && !env.path("to/link").exists());
         env.line(&format!("{mirror} --exclude link")).await.ok();
     }
@@ -372,15 +375,19 @@ async fn t8_delete_replaces_files_with_directories_and_the_reverse() {
             env.line(&line).await
         };
         for flags in ["", " --dry-run"] {
-            let done = mirror(flags).await;
-            assert_ne!(done.code, 0);
-            assert_eq!(done.err.matches("use --delete").count(), 3, "{done:?}");
-            let done = mirror(&format!("{flags} --delete --exclude *.log")).await;
-            assert!(
-                done.code != 0 && done.err.contains("d/sub/x.log is excluded"),
-                "{done:?}"
+            let output = mirror(flags).await;
+            assert_ne!(output.code, 0);
+            assert_eq!(
+                output.stderr.matches("use --delete").count(),
+                3,
+                "{output:?}"
             );
-            assert!(done.out.contains("unchanged, 0 "), "{done:?}");
+            let output = mirror(&format!("{flags} --delete --exclude *.log")).await;
+            assert!(
+                output.code != 0 && output.stderr.contains("d/sub/x.log is excluded"),
+                "{output:?}"
+            );
+            assert!(output.stdout.contains("unchanged, 0 "), "{output:?}");
         }
         let predicted = mirror(" --delete --dry-run").await.ok();
         assert!(predicted.starts_with("2 files (2 B)"), "{predicted}");
@@ -407,7 +414,7 @@ async fn mirror_rejects_an_empty_local_path() {
     env.put("/data/f", b"x").await;
     let mut command = env.command();
     command.args(["fs", "mirror", "/data", "local:"]);
-    command.current_dir(env.folder.path());
+    command.current_dir(env.temp_dir.path());
     env.finish(command).await.fails("NotFound", 3, &["empty"]);
     assert!(!env.path("f").exists());
 }

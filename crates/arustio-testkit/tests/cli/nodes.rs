@@ -1,12 +1,13 @@
-//! What operators type about block nodes, and what they read.
+//! Tests of the commands that list and manage block nodes.
 
 use arustio_testkit::s3::S3Operation;
 use arustio_testkit::test_cluster::{BUCKET, eventually};
 
 use super::env::TestEnv;
 
-/// The only node, once it has said how full it is.
-async fn listed(env: &TestEnv) -> String {
+/// Waits until the only block node has reported its capacity, and returns the output of `admin node
+/// list`.
+async fn node_table(env: &TestEnv) -> String {
     eventually(async || {
         let text = env.run(&["--json", "admin", "node", "list"]).await.ok();
         match text.contains("\"capacity\":null") {
@@ -19,14 +20,14 @@ async fn listed(env: &TestEnv) -> String {
 }
 
 #[tokio::test]
-async fn a_node_is_listed_drained_weighed_and_removed_by_its_number() {
+async fn node_can_be_listed_drained_reweighted_and_removed_by_id() {
     let env = TestEnv::mounted().await;
     let content = vec![7; 6 << 20];
     env.s3.backdoor().put(BUCKET, "f", content.clone());
-    let table = listed(&env).await;
+    let table = node_table(&env).await;
     let row = table.lines().nth(1).unwrap();
-    for word in ["1 ", &env.address, "serves", "100"] {
-        assert!(row.contains(word), "{word} in {table}");
+    for text in ["1 ", &env.address, "serves", "100"] {
+        assert!(row.contains(text), "{text} in {table}");
     }
     env.run(&["fs", "cat", "/data/f"]).await;
     let capacity = env.run(&["admin", "report", "capacity"]).await.ok();
@@ -35,10 +36,10 @@ async fn a_node_is_listed_drained_weighed_and_removed_by_its_number() {
         "{capacity}"
     );
     assert!(capacity.contains("HITS"), "{capacity}");
-    let found = env.run(&["fs", "location", "/data/f"]).await.ok();
+    let location = env.run(&["fs", "location", "/data/f"]).await.ok();
     assert!(
-        found.contains("2 of 2 blocks") && found.contains("6 MiB"),
-        "{found}"
+        location.contains("2 of 2 blocks") && location.contains("6 MiB"),
+        "{location}"
     );
     let blocks = ["--json", "fs", "location", "--blocks", "/data/f"];
     let blocks = env.run(&blocks).await.ok();
@@ -51,10 +52,10 @@ async fn a_node_is_listed_drained_weighed_and_removed_by_its_number() {
         "{blocks}"
     );
 
-    let said = env.run(&["admin", "node", "drain", "1"]).await.ok();
-    assert!(said.contains("admin node remove 1"), "{said}");
-    assert!(listed(&env).await.contains("draining"));
-    // It is still read, and keeps the store out of it.
+    let stdout = env.run(&["admin", "node", "drain", "1"]).await.ok();
+    assert!(stdout.contains("admin node remove 1"), "{stdout}");
+    assert!(node_table(&env).await.contains("draining"));
+    // A draining node still serves reads, so the store receives no `GET`.
     let before = env.s3.stats().snapshot().requests(S3Operation::GetObject);
     env.run(&["fs", "cat", "/data/f"]).await;
     let after = env.s3.stats().snapshot().requests(S3Operation::GetObject);
@@ -62,23 +63,25 @@ async fn a_node_is_listed_drained_weighed_and_removed_by_its_number() {
     env.run(&["admin", "node", "drain", "1", "--undo"])
         .await
         .ok();
-    let weighed = env.run(&["admin", "node", "weight", "1", "40"]).await.ok();
-    assert_eq!(weighed, "block node 1 has weight 40\n");
+    let weight_output = env.run(&["admin", "node", "weight", "1", "40"]).await.ok();
+    assert_eq!(weight_output, "block node 1 has weight 40\n");
 
     let unknown = ["admin", "node", "drain", "9"];
-    let words = ["there is no block node 9", "admin node list"];
-    env.run(&unknown).await.fails("NotFound", 3, &words);
-    let heavy = ["admin", "node", "weight", "1", "4000000000"];
-    env.run(&heavy)
+    let expected_text = ["there is no block node 9", "admin node list"];
+    env.run(&unknown).await.fails("NotFound", 3, &expected_text);
+    let excessive_weight = ["admin", "node", "weight", "1", "4000000000"];
+    env.run(&excessive_weight)
         .await
         .fails("InvalidArgument", 2, &["at most 1000000"]);
     env.run(&["admin", "node", "remove", "1"]).await.ok();
-    let back = ["admin", "node", "drain", "1", "--undo"];
-    env.run(&back).await.fails("Conflict", 6, &["was removed"]);
-    // Its server holds metadata as well, and goes on with that.
+    let undo_drain = ["admin", "node", "drain", "1", "--undo"];
+    env.run(&undo_drain)
+        .await
+        .fails("Conflict", 6, &["was removed"]);
+    // The removed node's server is also the metadata server, and keeps serving metadata.
     let copy = env.path("copy");
-    let copied = ["fs", "copy-to-local", "/data/f", copy.to_str().unwrap()];
-    env.run(&copied).await.ok();
+    let copy_args = ["fs", "copy-to-local", "/data/f", copy.to_str().unwrap()];
+    env.run(&copy_args).await.ok();
     assert!(std::fs::read(&copy).unwrap() == content);
     let list = ["--json", "admin", "node", "list"];
     assert!(env.run(&list).await.ok().contains("\"state\":\"removed\""));

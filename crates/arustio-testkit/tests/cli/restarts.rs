@@ -1,19 +1,19 @@
-//! The daemon ends and starts again: everything is still there.
+//! Tests that metadata, cached blocks and files survive a server restart, a crash or a remount.
 
 use arustio_testkit::test_cluster::BUCKET;
 
 use super::env::TestEnv;
 
 #[tokio::test]
-async fn n3_everything_acknowledged_is_there_after_a_restart_and_after_a_crash() {
+async fn n3_acknowledged_changes_survive_a_restart_and_a_crash() {
     let mut env = TestEnv::mounted().await;
     env.put("/data/f", b"content").await;
     env.run(&["fs", "mkdir", "/plain"]).await.ok();
     env.run(&["fs", "set-conf", "/data", "sync.interval=never"])
         .await
         .ok();
-    for how in ["restart", "crash"] {
-        match how {
+    for stop_mode in ["restart", "crash"] {
+        match stop_mode {
             "restart" => env.restart().await,
             _ => env.crash().await,
         }
@@ -24,7 +24,7 @@ async fn n3_everything_acknowledged_is_there_after_a_restart_and_after_a_crash()
             .await
             .ok();
         assert_eq!(conf, "never\n");
-        let name = format!("/data/after-{how}");
+        let name = format!("/data/after-{stop_mode}");
         env.put(&name, b"more").await;
     }
     assert_eq!(
@@ -40,11 +40,15 @@ async fn cached_blocks_survive_a_restart() {
     env.run(&["fs", "cat", "/data/f"]).await.ok();
     env.restart().await;
     let warm = env.run(&["fs", "cat", "-v", "/data/f"]).await;
-    assert!(warm.err.contains("8 MiB cache, 0 B UFS"), "{}", warm.err);
+    assert!(
+        warm.stderr.contains("8 MiB cache, 0 B UFS"),
+        "{}",
+        warm.stderr
+    );
 }
 
 #[tokio::test]
-async fn n8_an_unmounted_bucket_is_untouched_and_mounted_again_it_is_all_there() {
+async fn n8_unmount_leaves_the_bucket_intact_and_a_remount_shows_its_files() {
     let env = TestEnv::mounted().await;
     env.put("/data/f", b"content").await;
     env.run(&["fs", "unmount", "/data"]).await.ok();

@@ -1,6 +1,7 @@
-//! Copies, moves and removals of many things: what is typed, what comes, and what stands there afterwards.
+//! Tests of copying, moving and removing multiple files and whole trees. They check each command's
+//! output and the resulting files.
 //!
-//! The examples are faults that users reported of other systems, and of this one.
+//! The cases come from bugs that users have reported in Arustio and in other systems.
 
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
@@ -10,10 +11,10 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::BUCKET;
 use tokio::io::AsyncWriteExt as _;
 
-use super::env::{Done, TestEnv};
+use super::env::{CommandOutput, TestEnv};
 
-/// Exit code of a command that did only a part.
-const PARTLY: i32 = 11;
+/// Exit code of a command that succeeded for only some of its files.
+const PARTIAL_FAILURE_EXIT_CODE: i32 = 11;
 
 impl TestEnv {
     pub(crate) fn objects(&self) -> Vec<String> {
@@ -25,37 +26,39 @@ impl TestEnv {
         String::from_utf8(bytes.unwrap_or_default().to_vec()).unwrap()
     }
 
-    /// Runs a line; words are parted by single spaces, and `@` is the folder of the test.
-    pub(crate) async fn line(&self, line: &str) -> Done {
-        let folder = self.folder.path().to_str().unwrap();
-        let words: Vec<String> = line
-            .split(' ')
-            .map(|word| word.replace('@', folder))
-            .collect();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        self.run(&words).await
+    /// Runs the CLI with the arguments in `line`, which are separated by single spaces. `@` expands
+    /// to the test's temporary directory.
+    pub(crate) async fn line(&self, line: &str) -> CommandOutput {
+        let dir = self.temp_dir.path().to_str().unwrap();
+        let args: Vec<String> = line.split(' ').map(|text| text.replace('@', dir)).collect();
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        self.run(&args).await
     }
 }
 
-impl Done {
-    /// Only a part was done; what was not is named with these words, one line each.
+impl CommandOutput {
+    /// Asserts that the command failed partially, with one error line for each string in `failed`,
+    /// and that each string appears in an error line.
     #[track_caller]
-    pub(crate) fn did_a_part(&self, failed: &[&str]) {
-        assert_eq!(self.code, PARTLY, "{self:?}");
-        let errors = self.err.lines().filter(|line| line.starts_with("error["));
+    pub(crate) fn partially_fails(&self, failed: &[&str]) {
+        assert_eq!(self.code, PARTIAL_FAILURE_EXIT_CODE, "{self:?}");
+        let errors = self
+            .stderr
+            .lines()
+            .filter(|line| line.starts_with("error["));
         let errors: Vec<&str> = errors.collect();
         assert_eq!(errors.len(), failed.len(), "{self:?}");
-        for word in failed {
+        for text in failed {
             assert!(
-                errors.iter().any(|line| line.contains(word)),
-                "{word}: {self:?}"
+                errors.iter().any(|line| line.contains(text)),
+                "{text}: {self:?}"
             );
         }
     }
 }
 
 #[tokio::test]
-async fn a_target_is_a_file_or_a_directory_as_with_cp() {
+async fn target_is_treated_as_a_file_or_a_directory_like_in_cp() {
     let env = TestEnv::mounted().await;
     for name in ["monday.csv", "tuesday.csv", "d/in"] {
         env.file(name, name.as_bytes());
@@ -67,14 +70,15 @@ async fn a_target_is_a_file_or_a_directory_as_with_cp() {
         .await
         .ok();
     assert_eq!(env.objects(), ["reports/monday.csv", "reports/tuesday.csv"]);
-    // A file is no directory, whatever is written behind it.
+    // A trailing slash does not turn an existing file into a directory.
     env.line("fs copy-from-local -f @/monday.csv /data/reports/monday.csv/")
         .await
         .fails("NotADirectory", 9, &["monday.csv"]);
     env.line("fs copy-from-local @/monday.csv @/tuesday.csv /data/none")
         .await
         .fails("NotADirectory", 9, &["/data/none", "slash"]);
-    // A tree takes a new name as its own, and goes into a directory that is there.
+    // If the target does not exist, it becomes the copy of the tree. If it is an existing
+    // directory, the tree is copied into it.
     env.line("fs copy-from-local -r @/d /data/new").await.ok();
     env.line("fs copy-from-local -r @/d /data/new").await.ok();
     env.line("fs mv --wait /data/new/in /data/reports/monday.csv /data/moved/")
@@ -103,14 +107,14 @@ async fn a_target_is_a_file_or_a_directory_as_with_cp() {
 }
 
 #[tokio::test]
-async fn two_sources_do_not_get_one_name_and_a_tree_not_into_itself() {
+async fn copy_rejects_colliding_targets_and_copying_a_tree_into_itself() {
     let env = TestEnv::mounted().await;
     env.file("a/x", b"first");
     env.file("b/x", b"second");
-    let done = env
+    let output = env
         .line("fs copy-from-local -f @/a/x @/b/x /data/to/")
         .await;
-    done.did_a_part(&["b/x"]);
+    output.partially_fails(&["b/x"]);
     assert_eq!(env.object("to/x"), "first");
     env.line("fs cp -r /data/to /data/to/deep")
         .await
@@ -126,7 +130,7 @@ async fn two_sources_do_not_get_one_name_and_a_tree_not_into_itself() {
 }
 
 #[tokio::test]
-async fn a_tree_is_copied_past_what_cannot_be_and_that_is_named() {
+async fn tree_copy_continues_after_bad_entries_and_reports_them() {
     let env = TestEnv::mounted().await;
     for number in 0..30 {
         env.file(&format!("tree/{number:02}"), b"x");
@@ -135,25 +139,25 @@ async fn a_tree_is_copied_past_what_cannot_be_and_that_is_named() {
     symlink("loop", env.path("tree/loop")).unwrap();
     symlink(".", env.path("tree/itself")).unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, env.path("tree/pipe"), 0o600.into()).unwrap();
-    let done = env.line("fs copy-from-local -r @/tree /data/tree").await;
-    done.did_a_part(&["dangling", "loop", "itself", "pipe"]);
+    let output = env.line("fs copy-from-local -r @/tree /data/tree").await;
+    output.partially_fails(&["dangling", "loop", "itself", "pipe"]);
     assert_eq!(env.objects().len(), 30, "{:?}", env.objects());
-    // A bucket has keys that cannot be names.
+    // A bucket can contain keys that are not valid paths.
     for key in ["tree/a//b", "tree/../c"] {
         env.s3.backdoor().put(BUCKET, key, "x");
     }
-    let done = env.line("fs copy-to-local -r /data/tree @/back").await;
-    done.did_a_part(&["tree/a//b", "tree/../c"]);
-    // The first of the two keys still makes a directory.
+    let output = env.line("fs copy-to-local -r /data/tree @/back").await;
+    output.partially_fails(&["tree/a//b", "tree/../c"]);
+    // The first of the two keys still implies a directory.
     assert_eq!(std::fs::read_dir(env.path("back")).unwrap().count(), 31);
     env.line("fs rm -r /data/tree")
         .await
-        .did_a_part(&["a//b", "../c"]);
+        .partially_fails(&["a//b", "../c"]);
     assert_eq!(env.objects(), ["tree/../c", "tree/a//b"]);
 }
 
 #[tokio::test]
-async fn a_small_file_of_a_new_tree_costs_one_request() {
+async fn small_file_in_a_new_tree_costs_one_store_request() {
     let env = TestEnv::mounted().await;
     for number in 0..300 {
         env.file(
@@ -165,21 +169,22 @@ async fn a_small_file_of_a_new_tree_costs_one_request() {
     env.line("fs copy-from-local -r @/tree /data/tree")
         .await
         .ok();
-    let asked = env.s3.stats().snapshot();
-    assert_eq!(asked.requests(S3Operation::PutObject), 300);
-    // One look at the name of the tree, and one for the keys that cannot be names.
-    assert!(asked.total().requests < 310, "{asked:?}");
+    let stats = env.s3.stats().snapshot();
+    assert_eq!(stats.requests(S3Operation::PutObject), 300);
+    // The extra requests are one sync of the tree's path, and one to find keys that are not valid
+    // paths.
+    assert!(stats.total().requests < 310, "{stats:?}");
 }
 
 #[tokio::test]
-async fn of_several_names_those_that_are_there_are_removed() {
+async fn rm_removes_existing_paths_even_if_others_are_missing() {
     let env = TestEnv::mounted().await;
     for path in ["/data/a", "/data/b", "/data/c"] {
         env.put(path, b"x").await;
     }
     env.line("fs rm /data/a /data/none /data/b")
         .await
-        .did_a_part(&["/data/none"]);
+        .partially_fails(&["/data/none"]);
     assert_eq!(env.objects(), ["c"]);
     env.line("fs rm /data/none")
         .await
@@ -189,7 +194,7 @@ async fn of_several_names_those_that_are_there_are_removed() {
 }
 
 #[tokio::test]
-async fn what_others_have_put_there_since_the_last_look_is_replaced_only_with_force() {
+async fn object_created_since_the_last_sync_is_replaced_only_with_force() {
     let env = TestEnv::mounted().await;
     env.put("/data/d/a", b"ours").await;
     env.line("fs ls /data/d").await.ok();
@@ -211,7 +216,7 @@ async fn what_others_have_put_there_since_the_last_look_is_replaced_only_with_fo
 }
 
 #[tokio::test]
-async fn a_file_that_changes_while_it_is_copied_is_refused() {
+async fn copy_fails_if_the_source_changes_during_the_upload() {
     let env = TestEnv::mounted().await;
     let local = env.file("growing", &vec![1; 40 << 20]);
     let slow = FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPart);
@@ -226,17 +231,17 @@ async fn a_file_that_changes_while_it_is_copied_is_refused() {
     std::io::Write::write_all(&mut file, b"more").unwrap();
     env.s3.faults().remove(rule);
     let output = child.wait_with_output().await.unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(6), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(6), "{stderr}");
     assert!(
-        said.contains("growing") && said.contains("changed"),
-        "{said}"
+        stderr.contains("growing") && stderr.contains("changed"),
+        "{stderr}"
     );
     assert!(env.objects().is_empty());
 }
 
 #[tokio::test]
-async fn bytes_come_from_a_pipe_and_go_into_one_and_devices_stay() {
+async fn copy_supports_pipes_and_does_not_replace_device_files() {
     let env = TestEnv::mounted().await;
     for source in ["-", "/dev/stdin"] {
         let mut command = env.command();
@@ -270,7 +275,7 @@ async fn bytes_come_from_a_pipe_and_go_into_one_and_devices_stay() {
 }
 
 #[tokio::test]
-async fn modes_and_times_go_both_ways_and_a_replaced_file_keeps_its_mode() {
+async fn copy_preserves_mode_and_mtime_and_a_replaced_file_keeps_its_mode() {
     let env = TestEnv::mounted().await;
     let local = env.file("script", b"#!/bin/sh\n");
     let chmod = |path: &str, mode| {
@@ -293,7 +298,7 @@ async fn modes_and_times_go_both_ways_and_a_replaced_file_keeps_its_mode() {
     env.line("fs copy-to-local /data/script @/back").await.ok();
     let back = std::fs::metadata(env.path("back")).unwrap();
     assert_eq!((back.mode() & 0o777, back.mtime()), (0o750, 1_000_000_000));
-    // Both sides keep the mode of what is replaced.
+    // In both directions, a replaced file keeps its previous mode.
     chmod(&local, 0o644);
     env.line("fs copy-from-local -f @/script /data/script")
         .await
@@ -315,7 +320,7 @@ async fn modes_and_times_go_both_ways_and_a_replaced_file_keeps_its_mode() {
 }
 
 #[tokio::test]
-async fn a_mirror_sends_what_differs_and_removes_only_what_it_knows_to_be_gone() {
+async fn mirror_copies_changes_and_deletes_only_files_known_to_be_missing() {
     let env = TestEnv::mounted().await;
     for name in ["same", "changes", "d/one", "d/two", "keep.log"] {
         env.file(&format!("src/{name}"), name.as_bytes());
@@ -332,11 +337,17 @@ async fn a_mirror_sends_what_differs_and_removes_only_what_it_knows_to_be_gone()
 
     env.file("src/changes", b"is longer now");
     std::fs::remove_dir_all(env.path("src/d")).unwrap();
-    let said = env.line(&format!("{mirror} --delete --dry-run")).await;
-    assert!(said.err.contains("copy /data/copy/changes"), "{said:?}");
-    assert!(said.err.contains("remove /data/copy/d\n"), "{said:?}");
+    let dry_run = env.line(&format!("{mirror} --delete --dry-run")).await;
+    assert!(
+        dry_run.stderr.contains("copy /data/copy/changes"),
+        "{dry_run:?}"
+    );
+    assert!(
+        dry_run.stderr.contains("remove /data/copy/d\n"),
+        "{dry_run:?}"
+    );
     assert_eq!(env.object("copy/d/one"), "d/one");
-    // What is left out on one side is left out on the other one.
+    // An exclude pattern applies to both the source and the target.
     std::fs::remove_file(env.path("src/keep.log")).unwrap();
     env.line(&format!("{mirror} --delete --exclude *.log"))
         .await
@@ -349,12 +360,12 @@ async fn a_mirror_sends_what_differs_and_removes_only_what_it_knows_to_be_gone()
     assert_eq!(files, ["copy/changes", "copy/keep.log", "copy/same"]);
     assert_eq!(env.object("copy/changes"), "is longer now");
 
-    // A part that cannot be read may hold what seems to be gone.
+    // An unreadable part of the source may contain the files that appear to be deleted.
     symlink("nowhere", env.path("src/dangling")).unwrap();
-    let done = env.line(&format!("{mirror} --delete")).await;
-    done.did_a_part(&["dangling", "were kept"]);
+    let output = env.line(&format!("{mirror} --delete")).await;
+    output.partially_fails(&["dangling", "were kept"]);
     assert_eq!(env.object("copy/keep.log"), "keep.log");
-    // A disk that is not mounted is an empty folder.
+    // An unmounted disk looks like an empty directory.
     std::fs::remove_dir_all(env.path("src")).unwrap();
     env.line(&format!("{mirror} --delete"))
         .await
@@ -387,34 +398,38 @@ async fn mirror_with_include_creates_only_directories_that_receive_a_file() {
 }
 
 #[tokio::test]
-async fn a_move_says_once_that_the_store_follows() {
+async fn mv_prints_one_notice_that_objects_move_in_the_background() {
     let env = TestEnv::mounted().await;
     for name in ["a", "b", "c", "d"] {
         env.put(&format!("/data/{name}"), b"x").await;
     }
-    let done = env.line("fs mv /data/a /data/b /data/c /data/to/").await;
-    assert_eq!(done.err.matches("the store follows").count(), 1, "{done:?}");
+    let output = env.line("fs mv /data/a /data/b /data/c /data/to/").await;
+    assert_eq!(
+        output.stderr.matches("the store follows").count(),
+        1,
+        "{output:?}"
+    );
     // A slow machine also prints that it is waiting for the new directory's marker.
-    let notices = done
-        .err
+    let notices = output
+        .stderr
         .lines()
         .filter(|line| !line.starts_with("waiting for"));
-    assert_eq!(notices.count(), 1, "{done:?}");
-    done.ok();
+    assert_eq!(notices.count(), 1, "{output:?}");
+    output.ok();
     let quiet = env.line("-q fs mv /data/d /data/to/").await;
-    assert_eq!(quiet.err, "");
+    assert_eq!(quiet.stderr, "");
     assert_eq!(env.line("ls /data/to").await.ok(), "a\nb\nc\nd\n");
 }
 
 #[tokio::test]
-async fn a_mirror_goes_back_to_the_disk_and_compares_bytes_where_it_is_told_to() {
+async fn mirror_to_local_disk_compares_contents_with_the_checksum_flag() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "src/a", "one");
     env.s3.backdoor().put(BUCKET, "src/d/b", "two");
     let mirror = "fs mirror /data/src local:@/copy";
     env.line(mirror).await.ok();
     assert!(env.line(mirror).await.ok().contains("2 unchanged"));
-    // The same size and time, and other bytes.
+    // Change the content, but keep the size and mtime.
     let copy = env.path("copy/a");
     let time = std::fs::metadata(&copy).unwrap().modified().unwrap();
     std::fs::write(&copy, "eno").unwrap();
@@ -436,7 +451,7 @@ async fn a_mirror_goes_back_to_the_disk_and_compares_bytes_where_it_is_told_to()
 }
 
 #[tokio::test]
-async fn patterns_mean_the_names_that_match_and_a_literal_name_is_meant_alone() {
+async fn globs_expand_to_matching_paths_unless_the_literal_path_exists() {
     let env = TestEnv::mounted().await;
     for key in ["a/1.md", "a/2.txt", "b/1.md", "b/c/3.md", "*"] {
         env.s3.backdoor().put(BUCKET, key, key);
@@ -450,10 +465,10 @@ async fn patterns_mean_the_names_that_match_and_a_literal_name_is_meant_alone() 
     ] {
         assert_eq!(env.line(line).await.ok(), expected, "{line}");
     }
-    // A slash at the end means directories, as in a shell.
+    // A trailing slash matches only directories, as in a shell.
     env.line("fs rm -r /data/b/*/ /data/a/*/")
         .await
-        .did_a_part(&["/data/a/*/"]);
+        .partially_fails(&["/data/a/*/"]);
     env.line("fs rm -r /data/a/1.md/")
         .await
         .fails("NotADirectory", 9, &["/data/a/1.md"]);
@@ -466,7 +481,7 @@ async fn patterns_mean_the_names_that_match_and_a_literal_name_is_meant_alone() 
 }
 
 #[tokio::test]
-async fn habits_from_other_tools_work_or_are_answered() {
+async fn syntax_from_other_tools_works_or_gets_a_suggestion() {
     let env = TestEnv::mounted().await;
     env.put("/data/f", b"one\ntwo\nthree\n").await;
     env.put("/data/d/g", b"x").await;
@@ -481,15 +496,15 @@ async fn habits_from_other_tools_work_or_are_answered() {
     ] {
         assert_eq!(env.line(line).await.ok(), expected, "{line}");
     }
-    for (line, word) in [
+    for (line, text) in [
         ("put a /data/a", "copy-from-local"),
         ("fs get /data/f .", "copy-to-local"),
         ("mount /x s3://b", "arustio fs mount"),
     ] {
-        let done = env.line(line).await;
+        let output = env.line(line).await;
         assert!(
-            done.code == 2 && done.err.contains(word),
-            "{line}: {done:?}"
+            output.code == 2 && output.stderr.contains(text),
+            "{line}: {output:?}"
         );
     }
     let local = env.file("local.txt", b"x");
@@ -502,7 +517,7 @@ async fn habits_from_other_tools_work_or_are_answered() {
 }
 
 #[tokio::test]
-async fn links_are_kept_where_that_is_asked_for_and_within_the_namespace_always() {
+async fn symlinks_are_preserved_on_request_and_always_within_the_namespace() {
     let env = TestEnv::mounted().await;
     env.file("tree/d/a", b"bytes");
     let links = [("dangling", "nowhere"), ("itself", "."), ("d/l", "a")];
@@ -528,9 +543,9 @@ async fn links_are_kept_where_that_is_asked_for_and_within_the_namespace_always(
     assert_eq!(found.lines().count(), links.len(), "{found}");
 
     env.line("fs cp -r /data/tree /data/copy").await.ok();
-    // Nobody can follow them on their way to the disk.
-    let done = env.line("fs copy-to-local -r /data/copy @/half").await;
-    done.did_a_part(&["copy/dangling", "copy/itself", "copy/d/l"]);
+    // Without `--links` the copy would have to follow the links, which the namespace never does.
+    let output = env.line("fs copy-to-local -r /data/copy @/half").await;
+    output.partially_fails(&["copy/dangling", "copy/itself", "copy/d/l"]);
     env.line("fs copy-to-local -r --links /data/copy @/back")
         .await
         .ok();
@@ -540,13 +555,13 @@ async fn links_are_kept_where_that_is_asked_for_and_within_the_namespace_always(
     }
     std::fs::remove_file(env.path("back/itself")).unwrap();
     symlink("d", env.path("back/itself")).unwrap();
-    let done = env.line("fs mirror --links local:@/back /data/copy").await;
-    assert!(done.ok().contains("1 file (1 B) copied, 3 unchanged"));
+    let output = env.line("fs mirror --links local:@/back /data/copy").await;
+    assert!(output.ok().contains("1 file (1 B) copied, 3 unchanged"));
     assert_eq!(env.object("copy/itself"), "d");
 }
 
 #[tokio::test]
-async fn nothing_is_written_through_a_link_that_a_copy_has_made() {
+async fn copy_never_writes_through_a_symlink_created_by_an_earlier_copy() {
     let env = TestEnv::mounted().await;
     let theirs = env.file("outside/file", b"theirs");
     std::fs::create_dir(env.path("tree")).unwrap();
@@ -558,7 +573,7 @@ async fn nothing_is_written_through_a_link_that_a_copy_has_made() {
     std::fs::create_dir(env.path("back")).unwrap();
     let copy = "fs copy-to-local -r -f --links /data/tree @/back";
     env.line(copy).await.ok();
-    // What was a link is a directory and a file now.
+    // Replace the two links in the source with a directory and a file.
     env.line("fs rm /data/tree/dir").await.ok();
     for path in ["dir/file", "dir/new/file", "file"] {
         env.put(&format!("/data/tree/{path}"), b"ours").await;
@@ -566,8 +581,8 @@ async fn nothing_is_written_through_a_link_that_a_copy_has_made() {
     env.line("fs mkdir /data/tree/dir/empty").await.ok();
     env.line(copy)
         .await
-        .did_a_part(&["back/tree/dir", "back/tree/dir", "back/tree/dir"]);
-    // The top of a tree may meet one as well.
+        .partially_fails(&["back/tree/dir", "back/tree/dir", "back/tree/dir"]);
+    // The target of the tree's top directory can also be a link.
     symlink(env.path("outside"), env.path("back/other")).unwrap();
     env.put("/data/other/file", b"ours").await;
     env.line("fs copy-to-local -r -f --links /data/other @/back")
@@ -581,23 +596,23 @@ async fn nothing_is_written_through_a_link_that_a_copy_has_made() {
 }
 
 #[tokio::test]
-async fn u3_a_file_that_a_directory_hides_is_named_when_its_tree_is_removed() {
+async fn u3_removing_a_tree_reports_a_file_hidden_by_a_directory() {
     for line in ["fs rm -r /data/t/d", "fs mirror --delete local:@/t /data/t"] {
         let env = TestEnv::mounted().await;
         env.file("t/kept", b"x");
         for key in ["t/d/both", "t/d/both/inside"] {
             env.s3.backdoor().put(BUCKET, key, "x");
         }
-        env.line(line).await.did_a_part(&["t/d/both"]);
+        env.line(line).await.partially_fails(&["t/d/both"]);
         assert_eq!(env.s3.backdoor().list(BUCKET, "t/d"), ["t/d/both"]);
     }
 }
 
 #[tokio::test]
-async fn a_copy_can_be_told_to_leave_the_cache_alone() {
+async fn copy_with_no_cache_bypasses_the_cache() {
     let env = TestEnv::mounted().await;
     env.file("t/f", b"bytes");
-    for (line, from_store) in [
+    for (line, expected_gets) in [
         ("fs copy-from-local --no-cache -r @/t /data/t", 0),
         ("fs mirror --no-cache /data/t local:@/a", 1),
         ("fs copy-to-local /data/t/f @/b", 1),
@@ -605,7 +620,11 @@ async fn a_copy_can_be_told_to_leave_the_cache_alone() {
     ] {
         env.s3.stats().reset();
         env.line(line).await.ok();
-        let asked = env.s3.stats().snapshot();
-        assert_eq!(asked.requests(S3Operation::GetObject), from_store, "{line}");
+        let stats = env.s3.stats().snapshot();
+        assert_eq!(
+            stats.requests(S3Operation::GetObject),
+            expected_gets,
+            "{line}"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Clients of a cluster of real processes, and its operator.
+//! Helpers that start a multi-process cluster and create clients and admin connections for it.
 
 use std::path::Path;
 use std::process::Output;
@@ -12,7 +12,7 @@ use arustio_testkit::cluster::LocalCluster;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, eventually, p};
 use futures::TryStreamExt as _;
 
-/// So many metadata servers and block nodes.
+/// Starts a cluster with `metadata` metadata servers and `block` block nodes.
 pub(crate) async fn start(metadata: usize, block: usize) -> LocalCluster {
     let program = Path::new(env!("CARGO_BIN_EXE_arustio-server-under-test"));
     let started = LocalCluster::temporary(program, metadata, block).await;
@@ -32,13 +32,13 @@ fn config(addresses: Vec<String>) -> ClientConfig {
     }
 }
 
-/// A client that knows all servers.
+/// Connects a client that is configured with the addresses of all metadata servers.
 pub(crate) async fn client(cluster: &LocalCluster) -> ArustioFileSystem {
     connect(cluster.plan().metadata()).await
 }
 
-/// A client that was told of one server only.
-pub(crate) async fn client_of(cluster: &LocalCluster, node: &str) -> ArustioFileSystem {
+/// Connects a client that is configured with only the address of the server named `node`.
+pub(crate) async fn client_for_server(cluster: &LocalCluster, node: &str) -> ArustioFileSystem {
     let address = cluster.plan().find(node).unwrap().grpc.to_string();
     connect(vec![address]).await
 }
@@ -48,7 +48,7 @@ pub(crate) fn admin(cluster: &LocalCluster) -> Admin {
     Admin::new(&config, Entropy::from_seed(1)).unwrap()
 }
 
-/// Waits until somebody leads whose name is not this one.
+/// Waits until a server other than `name` is the leader, and returns the leader's name.
 pub(crate) async fn leader_other_than(cluster: &LocalCluster, name: &str) -> String {
     let admin = &admin(cluster);
     eventually(async || {
@@ -64,24 +64,24 @@ pub(crate) async fn leader(cluster: &LocalCluster) -> String {
     leader_other_than(cluster, "").await
 }
 
-/// The command, as an operator types it.
-pub(crate) async fn command(cluster: &LocalCluster, words: &[&str]) -> Output {
+/// Runs the CLI with `args` against the cluster and waits for it to exit.
+pub(crate) async fn run_cli(cluster: &LocalCluster, args: &[&str]) -> Output {
     let command = tokio::process::Command::new(env!("CARGO_BIN_EXE_arustio-under-test"))
-        .args(words)
+        .args(args)
         .env("ARUSTIO_SERVER", cluster.plan().metadata().join(","))
         .env("XDG_CONFIG_HOME", &cluster.plan().dir)
         .output();
     command.await.unwrap()
 }
 
-/// Makes a directory that must not be there yet.
-pub(crate) async fn make(fs: &ArustioFileSystem, path: &str) -> Result<()> {
-    let made = fs.mkdir(&p(path), MkdirOptions::default()).await;
-    made.map(drop)
+/// Creates a directory. Fails if it already exists.
+pub(crate) async fn create_dir(fs: &ArustioFileSystem, path: &str) -> Result<()> {
+    let result = fs.mkdir(&p(path), MkdirOptions::default()).await;
+    result.map(drop)
 }
 
-/// Everything below a path, as names.
-pub(crate) async fn below(fs: &ArustioFileSystem, path: &str) -> Vec<String> {
+/// Returns the paths of all entries under `path`, recursively.
+pub(crate) async fn list_recursive(fs: &ArustioFileSystem, path: &str) -> Vec<String> {
     let options = ListOptions {
         recursive: true,
         ..ListOptions::default()

@@ -1,4 +1,4 @@
-//! Leaders that die or are held up under load.
+//! Tests that kill or pause the leader under load.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,109 +10,118 @@ use arustio_testkit::test_cluster::{HANG_TIMEOUT, p};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use crate::clients::{below, client, client_of, leader, leader_other_than, make, start};
+use crate::clients::{
+    client, client_for_server, create_dir, leader, leader_other_than, list_recursive, start,
+};
 
 const WRITERS: usize = 6;
 const KILLS: usize = 2;
-/// Directories that are made before, between and after the kills.
-const SOME: usize = 10 * WRITERS;
+/// Number of directories to create before, between and after the kills.
+const DIRS_PER_PHASE: usize = 10 * WRITERS;
 
-/// What all writers do.
+/// State shared by all writers: the stop flag and the number of directories created.
 #[derive(Debug, Default)]
-struct Load {
+struct Workload {
     stop: AtomicBool,
-    made: AtomicUsize,
+    created: AtomicUsize,
 }
 
-impl Load {
-    /// Waits until so much more was done.
-    async fn goes_on(&self) {
-        let enough = self.made.load(Ordering::Acquire) + SOME;
-        let going = async {
-            while self.made.load(Ordering::Acquire) < enough {
+impl Workload {
+    /// Waits until the writers have created `DIRS_PER_PHASE` more directories.
+    async fn wait_for_progress(&self) {
+        let target = self.created.load(Ordering::Acquire) + DIRS_PER_PHASE;
+        let progress = async {
+            while self.created.load(Ordering::Acquire) < target {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(HANG_TIMEOUT, going).await.expect("nobody gets on");
+        timeout(HANG_TIMEOUT, progress)
+            .await
+            .expect("nobody gets on");
     }
 }
 
-/// Makes directories until it is told to stop; none may fail. Returns what was made.
-async fn write(fs: ArustioFileSystem, base: String, load: Arc<Load>) -> Vec<String> {
-    make(&fs, &base).await.unwrap();
-    let mut made = vec![base.clone()];
-    while !load.stop.load(Ordering::Acquire) {
-        let path = format!("{base}/{}", made.len());
-        let result = make(&fs, &path).await;
+/// Creates directories until the stop flag is set, and returns their paths. Panics if any request
+/// fails.
+async fn write(fs: ArustioFileSystem, base: String, workload: Arc<Workload>) -> Vec<String> {
+    create_dir(&fs, &base).await.unwrap();
+    let mut created = vec![base.clone()];
+    while !workload.stop.load(Ordering::Acquire) {
+        let path = format!("{base}/{}", created.len());
+        let result = create_dir(&fs, &path).await;
         result.unwrap_or_else(|error| panic!("a user saw it: {error}"));
-        made.push(path);
-        load.made.fetch_add(1, Ordering::AcqRel);
+        created.push(path);
+        workload.created.fetch_add(1, Ordering::AcqRel);
     }
     fs.close().await.unwrap();
-    made
+    created
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n2_n3_a_leader_killed_under_load_loses_nothing_and_nothing_is_made_twice() {
+async fn n2_n3_killing_the_leader_under_load_loses_and_duplicates_nothing() {
     let mut cluster = start(3, 0).await;
-    let load = Arc::new(Load::default());
+    let workload = Arc::new(Workload::default());
     let mut writers = Vec::new();
     for writer in 0..WRITERS {
         let fs = client(&cluster).await;
-        let writing = write(fs, format!("/w{writer}"), Arc::clone(&load));
-        writers.push(tokio::spawn(writing));
+        let writer_task = write(fs, format!("/w{writer}"), Arc::clone(&workload));
+        writers.push(tokio::spawn(writer_task));
     }
     for _ in 0..KILLS {
-        load.goes_on().await;
+        workload.wait_for_progress().await;
         let leader = leader(&cluster).await;
         cluster.signal(&leader, Signal::KILL).await.unwrap();
         leader_other_than(&cluster, &leader).await;
         cluster.start(&leader).await.unwrap();
     }
-    load.goes_on().await;
-    load.stop.store(true, Ordering::Release);
-    // A directory that was made twice would have failed: it must not exist before.
+    workload.wait_for_progress().await;
+    workload.stop.store(true, Ordering::Release);
+    // A `mkdir` that was applied twice would have failed, because the directory must not exist yet.
     let mut acknowledged = BTreeSet::new();
     for writer in writers {
         acknowledged.extend(writer.await.unwrap());
     }
     let fs = client(&cluster).await;
-    let found: BTreeSet<String> = below(&fs, "/").await.into_iter().collect();
+    let found: BTreeSet<String> = list_recursive(&fs, "/").await.into_iter().collect();
     let found: BTreeSet<String> = found.into_iter().filter(|path| path != "/").collect();
     assert_eq!(found, acknowledged);
     fs.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n1_a_leader_that_was_held_up_answers_nothing_old() {
+async fn n1_paused_leader_serves_no_stale_reads_after_it_resumes() {
     let mut cluster = start(3, 0).await;
     let fs = client(&cluster).await;
-    make(&fs, "/before").await.unwrap();
+    create_dir(&fs, "/before").await.unwrap();
     let old = leader(&cluster).await;
-    let held = client_of(&cluster, &old).await;
-    // It knows where to ask.
-    held.stat(&p("/before"), StatOptions::default())
+    let old_leader_client = client_for_server(&cluster, &old).await;
+    // Make one request, so that this client is connected to the old leader.
+    old_leader_client
+        .stat(&p("/before"), StatOptions::default())
         .await
         .unwrap();
     cluster.signal(&old, Signal::STOP).await.unwrap();
-    // Only another leader can do it.
-    make(&fs, "/after").await.unwrap();
+    // This can only succeed once a new leader has been elected.
+    create_dir(&fs, "/after").await.unwrap();
     cluster.signal(&old, Signal::CONT).await.unwrap();
-    // It believes that it leads until it hears of the others.
+    // The old leader considers itself the leader until it receives a message from the other
+    // members.
     for _ in 0..50 {
-        let seen = held.stat(&p("/after"), StatOptions::default()).await;
+        let seen = old_leader_client
+            .stat(&p("/after"), StatOptions::default())
+            .await;
         seen.unwrap_or_else(|error| panic!("an old answer: {error}"));
     }
-    held.close().await.unwrap();
+    old_leader_client.close().await.unwrap();
     fs.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n3_all_servers_killed_at_once_come_back_with_everything() {
+async fn n3_no_data_is_lost_when_all_servers_are_killed_together() {
     let mut cluster = start(3, 1).await;
     let fs = client(&cluster).await;
     for number in 0..20 {
-        make(&fs, &format!("/d{number}")).await.unwrap();
+        create_dir(&fs, &format!("/d{number}")).await.unwrap();
     }
     let names = ["meta-1", "meta-2", "meta-3"];
     for name in names {
@@ -121,10 +130,10 @@ async fn n3_all_servers_killed_at_once_come_back_with_everything() {
     for name in names {
         cluster.launch(name).unwrap();
     }
-    // The same client goes on, in the same session.
-    make(&fs, "/more").await.unwrap();
+    // The same client continues in the same session.
+    create_dir(&fs, "/more").await.unwrap();
     assert_eq!(
-        below(&fs, "/")
+        list_recursive(&fs, "/")
             .await
             .iter()
             .filter(|path| *path != "/")

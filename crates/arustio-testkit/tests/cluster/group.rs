@@ -1,21 +1,22 @@
-//! The group changes: members come, get a vote, leave, and are refused.
+//! Tests of membership changes: adding, promoting and removing members, and rejecting invalid
+//! changes.
 
 use arustio_client::admin::{GroupChange, GroupRole};
 use arustio_client::{ErrorKind, FileSystem};
 use arustio_types::NodeId;
 use rustix::process::Signal;
 
-use crate::clients::{admin, client, leader, make, start};
+use crate::clients::{admin, client, create_dir, leader, start};
 
 fn id(number: u64) -> NodeId {
     NodeId::new(number)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_member_replaces_an_old_one_and_the_group_goes_on() {
+async fn group_stays_available_after_a_new_member_replaces_an_old_one() {
     let mut cluster = start(3, 0).await;
     let fs = client(&cluster).await;
-    make(&fs, "/before").await.unwrap();
+    create_dir(&fs, "/before").await.unwrap();
     let admin = admin(&cluster);
     let new = cluster.join(4).unwrap();
     let address = cluster.plan().find(&new).unwrap().grpc.to_string();
@@ -47,7 +48,7 @@ async fn a_new_member_replaces_an_old_one_and_the_group_goes_on() {
         .await
         .ok();
 
-    // The new one counts: without it the two that are left would be too few.
+    // Kill another original member. The group then has a quorum only if the new member votes.
     let third = group.members.iter().map(|member| member.id);
     let third = third
         .into_iter()
@@ -57,12 +58,12 @@ async fn a_new_member_replaces_an_old_one_and_the_group_goes_on() {
         .signal(&format!("meta-{third}"), Signal::KILL)
         .await
         .unwrap();
-    make(&fs, "/after").await.unwrap();
+    create_dir(&fs, "/after").await.unwrap();
     fs.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_is_handed_over_and_nobody_notices() {
+async fn leadership_transfer_is_transparent_to_clients() {
     let cluster = start(3, 0).await;
     let fs = client(&cluster).await;
     let admin = admin(&cluster);
@@ -72,17 +73,18 @@ async fn leadership_is_handed_over_and_nobody_notices() {
         .into_iter()
         .find(|id| *id != leader)
         .unwrap();
-    let (made, led) = tokio::join!(make(&fs, "/meanwhile"), admin.transfer(Some(to)));
-    made.unwrap();
-    assert_eq!(led.unwrap(), to);
-    make(&fs, "/afterwards").await.unwrap();
+    let (created, transferred) =
+        tokio::join!(create_dir(&fs, "/meanwhile"), admin.transfer(Some(to)));
+    created.unwrap();
+    assert_eq!(transferred.unwrap(), to);
+    create_dir(&fs, "/afterwards").await.unwrap();
     let snapshot = admin.snapshot().await.unwrap();
     assert!(snapshot.index.get() > 0);
     fs.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_lost_its_folder_is_told_what_to_do() {
+async fn member_that_lost_its_data_dir_fails_with_recovery_instructions() {
     let mut cluster = start(3, 0).await;
     let leader = leader(&cluster).await;
     let victim = ["meta-1", "meta-2", "meta-3"];
@@ -92,12 +94,12 @@ async fn a_member_that_lost_its_folder_is_told_what_to_do() {
     let error = cluster.start(victim).await.unwrap_err().to_string();
     assert!(error.contains("arustio admin raft remove"), "{error}");
     let fs = client(&cluster).await;
-    make(&fs, "/goes-on").await.unwrap();
+    create_dir(&fs, "/goes-on").await.unwrap();
     fs.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_makes_no_sense_is_refused_with_a_reason() {
+async fn invalid_membership_changes_are_rejected_with_a_reason() {
     let cluster = start(3, 0).await;
     let admin = admin(&cluster);
     let leader = admin.group().await.unwrap().leader.unwrap();

@@ -1,4 +1,4 @@
-//! The launcher and the command of operators, on one metadata server and on several.
+//! Tests of the cluster launcher and of the `admin raft` commands.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -8,10 +8,10 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::clients::{command, start};
+use crate::clients::{run_cli, start};
 
-/// The launcher, as `cargo xtask cluster` starts it.
-fn launcher(words: &[&str], dir: &Path) -> Command {
+/// Returns a command that runs the launcher the way `cargo xtask cluster` does.
+fn launcher(args: &[&str], dir: &Path) -> Command {
     let server = Path::new(env!("CARGO_BIN_EXE_arustio-server-under-test"));
     let bin = dir.parent().unwrap().join("bin");
     std::fs::create_dir_all(&bin).unwrap();
@@ -20,18 +20,22 @@ fn launcher(words: &[&str], dir: &Path) -> Command {
         std::os::unix::fs::symlink(server, link).unwrap();
     }
     let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-cluster"));
-    command.arg("--bin-dir").arg(bin).args(words);
+    command.arg("--bin-dir").arg(bin).args(args);
     command.arg("--dir").arg(dir);
     command.stdin(Stdio::null()).stdout(Stdio::piped());
     command.stderr(Stdio::piped()).kill_on_drop(true);
     command
 }
 
-async fn run(words: &[&str], dir: &Path) -> (bool, String, String) {
-    let done = tokio::time::timeout(3 * HANG_TIMEOUT, launcher(words, dir).output());
-    let done = done.await.unwrap().unwrap();
+async fn run(args: &[&str], dir: &Path) -> (bool, String, String) {
+    let output = tokio::time::timeout(3 * HANG_TIMEOUT, launcher(args, dir).output());
+    let output = output.await.unwrap().unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-    (done.status.success(), text(done.stdout), text(done.stderr))
+    (
+        output.status.success(),
+        text(output.stdout),
+        text(output.stderr),
+    )
 }
 
 fn running(line: &str) -> Vec<(String, bool)> {
@@ -49,9 +53,9 @@ fn running(line: &str) -> Vec<(String, bool)> {
 }
 
 #[tokio::test]
-async fn a_cluster_starts_is_hurt_and_ends_with_nothing_left_behind() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("cluster");
+async fn launcher_starts_kills_and_purges_a_cluster_without_leftovers() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("cluster");
     let (ok, out, err) = run(&["up", "--meta", "1", "--block", "2", "--detach"], &dir).await;
     assert!(ok, "{err}");
     assert_eq!(out.lines().count(), 1, "{out}");
@@ -70,7 +74,7 @@ async fn a_cluster_starts_is_hurt_and_ends_with_nothing_left_behind() {
     );
     let (ok, _, err) = run(&["start", "block-1"], &dir).await;
     assert!(ok, "{err}");
-    // What is stopped for a while is ended all the same.
+    // `down` must also terminate a process that is paused with `SIGSTOP`.
     assert!(run(&["kill", "--signal", "stop", "meta-1"], &dir).await.0);
     let (ok, _, err) = run(&["down", "--purge"], &dir).await;
     assert!(ok, "{err}");
@@ -78,9 +82,9 @@ async fn a_cluster_starts_is_hurt_and_ends_with_nothing_left_behind() {
 }
 
 #[tokio::test]
-async fn in_the_foreground_it_ends_with_its_daemons_when_it_is_told_to() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("cluster");
+async fn foreground_launcher_stops_its_servers_on_sigterm() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("cluster");
     let mut up = launcher(&["up", "--meta", "1", "--block", "0"], &dir);
     let mut up: Child = up.spawn().unwrap();
     let mut lines = BufReader::new(up.stdout.take().unwrap()).lines();
@@ -89,81 +93,81 @@ async fn in_the_foreground_it_ends_with_its_daemons_when_it_is_told_to() {
     assert_eq!(running(&line), [("meta-1".to_owned(), true)]);
     let pid = rustix::process::Pid::from_raw(i32::try_from(up.id().unwrap()).unwrap()).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-    let ended = tokio::time::timeout(HANG_TIMEOUT, up.wait())
+    let status = tokio::time::timeout(HANG_TIMEOUT, up.wait())
         .await
         .unwrap()
         .unwrap();
-    assert!(ended.success());
+    assert!(status.success());
     let (_, out, _) = run(&["status"], &dir).await;
     assert_eq!(running(&out), [("meta-1".to_owned(), false)]);
 }
 
 #[tokio::test]
-async fn a_daemon_that_does_not_start_is_shown_with_the_end_of_its_log() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("cluster");
+async fn launcher_prints_the_log_tail_of_a_server_that_fails_to_start() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("cluster");
     let mut command = launcher(&["up", "--meta", "1", "--block", "0"], &dir);
     command.env("ARUSTIO_METADATA__RAFT__TICK", "nonsense");
-    let done = tokio::time::timeout(HANG_TIMEOUT, command.output())
+    let output = tokio::time::timeout(HANG_TIMEOUT, command.output())
         .await
         .unwrap();
-    let done = done.unwrap();
-    let err = String::from_utf8(done.stderr).unwrap();
-    assert!(!done.status.success());
+    let output = output.unwrap();
+    let err = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success());
     assert!(err.contains("meta-1") && err.contains("nonsense"), "{err}");
 }
 
 #[tokio::test]
-async fn an_operator_sees_the_group_and_is_told_what_cannot_be() {
+async fn admin_raft_lists_the_group_and_rejects_invalid_changes() {
     let cluster = start(1, 0).await;
-    let done = command(&cluster, &["admin", "raft", "list"]).await;
-    let text = String::from_utf8(done.stdout).unwrap();
-    assert!(done.status.success(), "{text}");
+    let output = run_cli(&cluster, &["admin", "raft", "list"]).await;
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{text}");
     assert!(text.starts_with("ID  ADDRESS"), "{text}");
     assert!(
         text.contains("leader") && text.contains("Answered by member 1"),
         "{text}"
     );
-    let done = command(&cluster, &["--json", "admin", "raft", "list"]).await;
-    let line: Value = serde_json::from_slice(&done.stdout).unwrap();
+    let output = run_cli(&cluster, &["--json", "admin", "raft", "list"]).await;
+    let line: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(line["role"], "leader");
     assert_eq!(line["state"], "answers");
 
-    let done = command(&cluster, &["admin", "raft", "remove", "1"]).await;
-    let text = String::from_utf8(done.stderr).unwrap();
-    assert_eq!(done.status.code(), Some(6), "{text}");
+    let output = run_cli(&cluster, &["admin", "raft", "remove", "1"]).await;
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(6), "{text}");
     assert!(
         text.starts_with("error[Conflict]: cannot remove the member: "),
         "{text}"
     );
-    let done = command(&cluster, &["admin", "raft", "promote", "9"]).await;
-    assert_eq!(done.status.code(), Some(3));
-    let done = command(&cluster, &["admin", "raft", "add", "0", "h:1"]).await;
-    assert_eq!(done.status.code(), Some(2));
-    let done = command(&cluster, &["admin", "raft", "snapshot"]).await;
+    let output = run_cli(&cluster, &["admin", "raft", "promote", "9"]).await;
+    assert_eq!(output.status.code(), Some(3));
+    let output = run_cli(&cluster, &["admin", "raft", "add", "0", "h:1"]).await;
+    assert_eq!(output.status.code(), Some(2));
+    let output = run_cli(&cluster, &["admin", "raft", "snapshot"]).await;
     assert!(
-        done.status.success(),
+        output.status.success(),
         "{}",
-        String::from_utf8_lossy(&done.stderr)
+        String::from_utf8_lossy(&output.stderr)
     );
 }
 
 #[tokio::test]
-async fn an_operator_is_told_that_nothing_runs_long_before_a_request_is_given_up() {
+async fn admin_command_fails_before_the_request_timeout_if_no_server_runs() {
     let mut cluster = start(1, 0).await;
     cluster.down().await.unwrap();
     let config = cluster.plan().dir.join("patient.toml");
     std::fs::write(&config, "request_timeout = \"1h\"\n").unwrap();
-    let words = [
+    let args = [
         "--config",
         config.to_str().unwrap(),
         "admin",
         "raft",
         "list",
     ];
-    let done = tokio::time::timeout(HANG_TIMEOUT, command(&cluster, &words)).await;
-    let done = done.unwrap();
-    let text = String::from_utf8(done.stderr).unwrap();
-    assert_eq!(done.status.code(), Some(7), "{text}");
+    let output = tokio::time::timeout(HANG_TIMEOUT, run_cli(&cluster, &args)).await;
+    let output = output.unwrap();
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(7), "{text}");
     assert!(text.contains("cannot reach 127.0.0.1:"), "{text}");
 }

@@ -1,4 +1,5 @@
-//! A metadata cluster of real processes, which are killed, stopped, wiped and replaced.
+//! Tests of a metadata cluster whose servers run as real processes, which the tests kill, pause,
+//! wipe and replace.
 
 #![forbid(unsafe_code)]
 #![expect(

@@ -1,4 +1,5 @@
-//! Backups of servers that run, as an operator makes and restores them.
+//! Tests of the `admin metadata` commands: backing up, verifying and dumping running servers, and
+//! restoring a backup.
 
 use std::path::Path;
 use std::process::{Output, Stdio};
@@ -17,42 +18,44 @@ use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::clients::{client, command, leader, make, start};
+use crate::clients::{client, create_dir, leader, run_cli, start};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// It failed with this exit code; gives what it said.
+/// Asserts that the command failed with the exit code `code` and the error kind `kind`, and returns
+/// its stderr.
 #[track_caller]
-fn failed(done: &Output, code: i32, kind: &str) -> String {
-    let said = text(&done.stderr);
-    assert_eq!(done.status.code(), Some(code), "{said}");
-    assert!(said.contains(&format!("error[{kind}]: ")), "{said}");
-    said
+fn assert_failed(output: &Output, code: i32, kind: &str) -> String {
+    let printed = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{printed}");
+    assert!(printed.contains(&format!("error[{kind}]: ")), "{printed}");
+    printed
 }
 
 #[track_caller]
-fn succeeded(done: &Output) -> String {
-    assert!(done.status.success(), "{}", text(&done.stderr));
-    text(&done.stdout)
+fn assert_succeeded(output: &Output) -> String {
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    text(&output.stdout)
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let names = std::fs::read_dir(folder).into_iter().flatten();
-    let names = names.map(|entry| entry.unwrap().file_name());
-    names.map(|name| name.into_string().unwrap()).collect()
+fn file_names(dir: &Path) -> Vec<String> {
+    let file_names = std::fs::read_dir(dir).into_iter().flatten();
+    let file_names = file_names.map(|entry| entry.unwrap().file_name());
+    file_names.map(|name| name.into_string().unwrap()).collect()
 }
 
-/// A folder for backups, and the words that make one in it.
-fn target() -> (TempDir, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("metadata.backup");
+/// Returns a temporary directory and the path of a backup file in it.
+fn backup_target() -> (TempDir, String) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = temp_dir.path().join("metadata.backup");
     let file = file.to_str().unwrap().to_owned();
-    (folder, file)
+    (temp_dir, file)
 }
 
-/// A daemon of its own on a data folder, ended when it is dropped; and where it is.
+/// Starts a standalone metadata server on the data directory `data`. Returns the process, which is
+/// killed on drop, and its gRPC address.
 async fn daemon(data: &Path) -> (Process, String) {
     let program = Path::new(env!("CARGO_BIN_EXE_arustio-server-under-test"));
     let mut command = processes::server_command(program, data);
@@ -61,51 +64,51 @@ async fn daemon(data: &Path) -> (Process, String) {
     (daemon, grpc)
 }
 
-async fn offline(data: &Path, words: &[&str]) -> Output {
+async fn run_offline(data: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-server-under-test"));
-    command.arg("--data-dir").arg(data).args(words);
+    command.arg("--data-dir").arg(data).args(args);
     command.env_remove("ARUSTIO_CONFIG").output().await.unwrap()
 }
 
-/// Makes directories until it is told to stop; returns how many.
+/// Creates directories until `stop` is set, and returns how many it created.
 async fn write(fs: ArustioFileSystem, stop: Arc<AtomicBool>) -> usize {
-    make(&fs, "/load").await.unwrap();
-    let mut made = 0;
+    create_dir(&fs, "/load").await.unwrap();
+    let mut created = 0;
     while !stop.load(Ordering::Acquire) {
-        make(&fs, &format!("/load/{made}")).await.unwrap();
-        made += 1;
+        create_dir(&fs, &format!("/load/{created}")).await.unwrap();
+        created += 1;
     }
     fs.close().await.unwrap();
-    made
+    created
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n9_a_backup_under_load_is_restored_with_everything_acknowledged_before_it() {
+async fn n9_backup_under_load_restores_everything_acknowledged_before_it() {
     let cluster = start(3, 0).await;
     let fs = client(&cluster).await;
-    make(&fs, "/before").await.unwrap();
+    create_dir(&fs, "/before").await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));
-    let writing = tokio::spawn(write(client(&cluster).await, Arc::clone(&stop)));
+    let writer_task = tokio::spawn(write(client(&cluster).await, Arc::clone(&stop)));
     for number in 0..50 {
-        make(&fs, &format!("/before/{number}")).await.unwrap();
+        create_dir(&fs, &format!("/before/{number}")).await.unwrap();
     }
-    let (folder, file) = target();
-    let words = ["--json", "admin", "metadata", "backup", &file];
-    let made = succeeded(&command(&cluster, &words).await);
+    let (temp_dir, file) = backup_target();
+    let args = ["--json", "admin", "metadata", "backup", &file];
+    let summary = assert_succeeded(&run_cli(&cluster, &args).await);
     stop.store(true, Ordering::Release);
-    assert!(writing.await.unwrap() > 0);
-    let made: Value = serde_json::from_str(&made).unwrap();
+    assert!(writer_task.await.unwrap() > 0);
+    let summary: Value = serde_json::from_str(&summary).unwrap();
     let bytes = std::fs::metadata(&file).unwrap().len();
-    assert_eq!(made["bytes"], bytes);
-    assert!(made["records"].as_u64().unwrap() > 50, "{made}");
-    assert_eq!(names(folder.path()), ["metadata.backup"]);
-    let again = command(&cluster, &["admin", "metadata", "backup", &file]).await;
-    failed(&again, 4, "AlreadyExists");
+    assert_eq!(summary["bytes"], bytes);
+    assert!(summary["records"].as_u64().unwrap() > 50, "{summary}");
+    assert_eq!(file_names(temp_dir.path()), ["metadata.backup"]);
+    let again = run_cli(&cluster, &["admin", "metadata", "backup", &file]).await;
+    assert_failed(&again, 4, "AlreadyExists");
     assert_eq!(std::fs::metadata(&file).unwrap().len(), bytes);
 
-    let data = folder.path().join("data");
-    succeeded(&offline(&data, &["metadata", "restore", &file]).await);
-    succeeded(&offline(&data, &["metadata", "verify"]).await);
+    let data = temp_dir.path().join("data");
+    assert_succeeded(&run_offline(&data, &["metadata", "restore", &file]).await);
+    assert_succeeded(&run_offline(&data, &["metadata", "verify"]).await);
     let (_daemon, address) = daemon(&data).await;
     let restored = Builder::new().addresses([address]).connect().await.unwrap();
     for number in 0..50 {
@@ -117,20 +120,25 @@ async fn n9_a_backup_under_load_is_restored_with_everything_acknowledged_before_
 }
 
 #[tokio::test]
-async fn what_cannot_be_written_or_reached_is_said_and_leaves_nothing() {
+async fn failed_backup_reports_the_reason_and_leaves_no_file() {
     let mut cluster = start(1, 0).await;
-    let (folder, file) = target();
-    let nowhere = folder.path().join("no/such/folder/file");
-    let words = ["admin", "metadata", "backup", nowhere.to_str().unwrap()];
-    failed(&command(&cluster, &words).await, 3, "NotFound");
-    let plain = folder.path().join("plain");
+    let (temp_dir, file) = backup_target();
+    let in_missing_dir = temp_dir.path().join("no/such/folder/file");
+    let args = [
+        "admin",
+        "metadata",
+        "backup",
+        in_missing_dir.to_str().unwrap(),
+    ];
+    assert_failed(&run_cli(&cluster, &args).await, 3, "NotFound");
+    let plain = temp_dir.path().join("plain");
     std::fs::write(&plain, "x").unwrap();
-    let below = plain.join("file");
-    let words = ["admin", "metadata", "backup", below.to_str().unwrap()];
-    failed(&command(&cluster, &words).await, 9, "NotADirectory");
+    let under_file = plain.join("file");
+    let args = ["admin", "metadata", "backup", under_file.to_str().unwrap()];
+    assert_failed(&run_cli(&cluster, &args).await, 9, "NotADirectory");
     std::fs::remove_file(&plain).unwrap();
 
-    // A disk that takes nothing more.
+    // A file size limit of zero simulates a full disk.
     let mut full = Command::new("sh");
     let script = "trap '' XFSZ; ulimit -f 0; exec \"$@\"";
     let arustio = env!("CARGO_BIN_EXE_arustio-under-test");
@@ -140,34 +148,35 @@ async fn what_cannot_be_written_or_reached_is_said_and_leaves_nothing() {
     full.env("ARUSTIO_SERVER", cluster.plan().metadata().join(","));
     let full = full.output().await.unwrap();
     assert!(!full.status.success());
-    let said = text(&full.stderr);
-    assert!(said.contains("File too large"), "{said}");
-    assert_eq!(names(folder.path()), [""; 0]);
+    let printed = text(&full.stderr);
+    assert!(printed.contains("File too large"), "{printed}");
+    assert_eq!(file_names(temp_dir.path()), [""; 0]);
 
-    let restore = command(&cluster, &["admin", "metadata", "restore", &file]).await;
-    let said = failed(&restore, 9, "Unsupported");
-    let told = format!("arustio-server --data-dir DIR metadata restore {file}");
-    assert!(said.contains(&told), "{said}");
+    let restore = run_cli(&cluster, &["admin", "metadata", "restore", &file]).await;
+    let printed = assert_failed(&restore, 9, "Unsupported");
+    let expected_command = format!("arustio-server --data-dir DIR metadata restore {file}");
+    assert!(printed.contains(&expected_command), "{printed}");
 
     cluster.down().await.unwrap();
-    for verb in [&["backup", file.as_str()][..], &["verify"], &["dump"]] {
-        let words = [&["admin", "metadata"], verb].concat();
-        let said = failed(&command(&cluster, &words).await, 7, "Unavailable");
-        assert!(said.contains("cannot reach"), "{said}");
+    for subcommand in [&["backup", file.as_str()][..], &["verify"], &["dump"]] {
+        let args = [&["admin", "metadata"], subcommand].concat();
+        let printed = assert_failed(&run_cli(&cluster, &args).await, 7, "Unavailable");
+        assert!(printed.contains("cannot reach"), "{printed}");
     }
-    assert_eq!(names(folder.path()), [""; 0]);
+    assert_eq!(file_names(temp_dir.path()), [""; 0]);
 }
 
-/// A server whose state takes more than one piece, which leave it slowly.
-async fn slow() -> LocalCluster {
+/// Starts a server whose state spans more than one backup chunk, with a low `snapshot_rate` so that
+/// backups are slow.
+async fn cluster_with_slow_backups() -> LocalCluster {
     let mut cluster = start(1, 0).await;
     let fs = client(&cluster).await;
-    // Long names fill a state with few commands.
+    // Long names make the state large with few commands.
     let names = (0..5000).map(|number| format!("/{number}-{}", "x".repeat(240)));
     stream::iter(names)
         .for_each_concurrent(64, |name| {
             let fs = &fs;
-            async move { make(fs, &name).await.unwrap() }
+            async move { create_dir(fs, &name).await.unwrap() }
         })
         .await;
     fs.close().await.unwrap();
@@ -180,99 +189,100 @@ async fn slow() -> LocalCluster {
     cluster
 }
 
-async fn eventually(what: &str, mut look: impl FnMut() -> bool) {
+async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + HANG_TIMEOUT;
-    while !look() {
-        assert!(Instant::now() < deadline, "never happened: {what}");
+    while !condition() {
+        assert!(Instant::now() < deadline, "never happened: {description}");
         sleep(std::time::Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_interrupted_backup_and_one_whose_server_dies_leave_nothing_behind() {
-    let mut cluster = slow().await;
-    let (folder, file) = target();
+async fn backup_leaves_no_files_after_ctrl_c_or_a_server_crash() {
+    let mut cluster = cluster_with_slow_backups().await;
+    let (temp_dir, file) = backup_target();
     let server = cluster.plan().metadata().join(",");
     let data = cluster.plan().find("meta-1").unwrap().data.clone();
     let snapshots = data.join("meta/snapshots");
-    let begin = || {
+    let start_backup = || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-under-test"));
         command.args(["admin", "metadata", "backup", &file]);
         command.env("ARUSTIO_SERVER", &server).kill_on_drop(true);
         command.stderr(Stdio::piped()).spawn().unwrap()
     };
-    let half = || {
-        let entries = std::fs::read_dir(folder.path()).unwrap().flatten();
+    let first_chunk_written = || {
+        let entries = std::fs::read_dir(temp_dir.path()).unwrap().flatten();
         let mut sizes = entries.filter_map(|entry| entry.metadata().ok());
-        sizes.any(|found| found.len() >= 1 << 20)
+        sizes.any(|metadata| metadata.len() >= 1 << 20)
     };
-    let interrupted = begin();
-    eventually("the first piece is written", half).await;
-    assert_eq!(names(&snapshots).len(), 1);
+    let interrupted = start_backup();
+    eventually("the first piece is written", first_chunk_written).await;
+    assert_eq!(file_names(&snapshots).len(), 1);
     let pid = i32::try_from(interrupted.id().unwrap()).unwrap();
     kill_process(Pid::from_raw(pid).unwrap(), Signal::INT).unwrap();
-    let done = timeout(HANG_TIMEOUT, interrupted.wait_with_output())
+    let output = timeout(HANG_TIMEOUT, interrupted.wait_with_output())
         .await
         .unwrap();
-    assert_eq!(done.unwrap().status.code(), Some(130));
-    assert_eq!(names(folder.path()), [""; 0]);
+    assert_eq!(output.unwrap().status.code(), Some(130));
+    assert_eq!(file_names(temp_dir.path()), [""; 0]);
     eventually("the server's copy is removed", || {
-        names(&snapshots).is_empty()
+        file_names(&snapshots).is_empty()
     })
     .await;
 
-    let orphaned = begin();
-    eventually("the first piece is written", half).await;
+    let orphaned = start_backup();
+    eventually("the first piece is written", first_chunk_written).await;
     cluster.signal("meta-1", Signal::KILL).await.unwrap();
-    let done = timeout(HANG_TIMEOUT, orphaned.wait_with_output())
+    let output = timeout(HANG_TIMEOUT, orphaned.wait_with_output())
         .await
         .unwrap();
-    failed(&done.unwrap(), 7, "Unavailable");
-    assert_eq!(names(folder.path()), [""; 0]);
-    // What a server leaves that is killed, its next start removes.
+    assert_failed(&output.unwrap(), 7, "Unavailable");
+    assert_eq!(file_names(temp_dir.path()), [""; 0]);
+    // On startup, the server removes the copy that it left behind when it was killed.
     cluster.start("meta-1").await.unwrap();
-    assert_eq!(names(&snapshots), [""; 0]);
+    assert_eq!(file_names(&snapshots), [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operator_checks_and_dumps_servers_that_run() {
+async fn verify_and_dump_work_on_running_servers() {
     let mut cluster = start(3, 0).await;
     let fs = client(&cluster).await;
-    make(&fs, "/a").await.unwrap();
-    make(&fs, "/a/b").await.unwrap();
-    let said = succeeded(&command(&cluster, &["admin", "metadata", "verify"]).await);
-    assert!(said.contains("member 1 at 127.0.0.1:"), "{said}");
-    assert_eq!(said.matches(": sound at entry").count(), 3, "{said}");
+    create_dir(&fs, "/a").await.unwrap();
+    create_dir(&fs, "/a/b").await.unwrap();
+    let printed = assert_succeeded(&run_cli(&cluster, &["admin", "metadata", "verify"]).await);
+    assert!(printed.contains("member 1 at 127.0.0.1:"), "{printed}");
+    assert_eq!(printed.matches(": sound at entry").count(), 3, "{printed}");
     assert!(
-        said.contains("members 1, 2, 3 hold the same at entry"),
-        "{said}"
+        printed.contains("members 1, 2, 3 hold the same at entry"),
+        "{printed}"
     );
-    let words = ["--json", "admin", "metadata", "verify", "--member", "2"];
-    let said = succeeded(&command(&cluster, &words).await);
-    let report: Value = serde_json::from_str(&said).unwrap();
+    let args = ["--json", "admin", "metadata", "verify", "--member", "2"];
+    let printed = assert_succeeded(&run_cli(&cluster, &args).await);
+    let report: Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(report["member"], 2);
     assert_eq!(report["sound"], true);
     assert_eq!(report["sum"].as_str().unwrap().len(), 32);
 
-    let said = succeeded(&command(&cluster, &["admin", "metadata", "dump"]).await);
-    let lines = said.lines().map(serde_json::from_str::<Value>);
+    let printed = assert_succeeded(&run_cli(&cluster, &["admin", "metadata", "dump"]).await);
+    let lines = printed.lines().map(serde_json::from_str::<Value>);
     let families: Vec<_> = lines.map(|line| line.unwrap()["family"].clone()).collect();
-    assert!(families.contains(&Value::from("sessions")), "{said}");
-    let said = succeeded(&command(&cluster, &["admin", "metadata", "dump", "/a/b"]).await);
-    assert_eq!(said.lines().count(), 2, "{said}");
-    let done = command(&cluster, &["admin", "metadata", "dump", "/never"]).await;
-    failed(&done, 3, "NotFound");
-    let done = command(&cluster, &["admin", "metadata", "dump", "--member", "9"]).await;
-    failed(&done, 3, "NotFound");
+    assert!(families.contains(&Value::from("sessions")), "{printed}");
+    let printed =
+        assert_succeeded(&run_cli(&cluster, &["admin", "metadata", "dump", "/a/b"]).await);
+    assert_eq!(printed.lines().count(), 2, "{printed}");
+    let output = run_cli(&cluster, &["admin", "metadata", "dump", "/never"]).await;
+    assert_failed(&output, 3, "NotFound");
+    let output = run_cli(&cluster, &["admin", "metadata", "dump", "--member", "9"]).await;
+    assert_failed(&output, 3, "NotFound");
 
     let leader = leader(&cluster).await;
     let victim = ["meta-1", "meta-2", "meta-3"];
     let victim = victim.into_iter().find(|name| *name != leader).unwrap();
     cluster.signal(victim, Signal::KILL).await.unwrap();
-    let done = command(&cluster, &["admin", "metadata", "verify"]).await;
-    failed(&done, 7, "Unavailable");
-    let said = text(&done.stdout);
-    assert_eq!(said.matches(": sound at entry").count(), 2, "{said}");
-    assert!(said.contains("not checked: "), "{said}");
+    let output = run_cli(&cluster, &["admin", "metadata", "verify"]).await;
+    assert_failed(&output, 7, "Unavailable");
+    let printed = text(&output.stdout);
+    assert_eq!(printed.matches(": sound at entry").count(), 2, "{printed}");
+    assert!(printed.contains("not checked: "), "{printed}");
     fs.close().await.unwrap();
 }

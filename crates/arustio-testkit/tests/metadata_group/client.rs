@@ -1,4 +1,5 @@
-//! A client of a group that knows nothing but the protocol, and follows the leader.
+//! A minimal client of a metadata group that uses the gRPC protocol directly, and related test
+//! helpers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,32 +16,34 @@ use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, R
 use arustio_types::{ByteSize, SessionId, WriteId};
 use tonic::transport::Endpoint;
 
-/// Compacts early and keeps little, so that whoever was away needs a snapshot.
-pub(crate) fn forgetful(config: &mut ServerConfig) {
+/// Configures early log compaction that retains few entries, so that a member that was down needs a
+/// snapshot to catch up.
+pub(crate) fn compact_aggressively(config: &mut ServerConfig) {
     config.metadata.raft.compact_after = ByteSize::kib(4);
     config.metadata.raft.compact_keep = 4;
 }
 
-/// Waits for something.
+/// Polls `check` until it returns `Some`, and returns the value. Panics with `description` on
+/// timeout.
 pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(
-    what: &str,
-    look: impl Fn() -> F,
+    description: &str,
+    check: impl Fn() -> F,
 ) -> T {
-    let look = &look;
-    test_cluster::eventually(|| async move { look().await.ok_or(what) }).await
+    let check = &check;
+    test_cluster::eventually(|| async move { check().await.ok_or(description) }).await
 }
 
-/// Waits until a server has applied that a directory was made.
-pub(crate) async fn sees(server: &TestServer, path: &str) {
+/// Waits until `server` has applied the command that created `path`.
+pub(crate) async fn wait_until_visible(server: &TestServer, path: &str) {
     let address = server.address();
     eventually(&format!("{address} sees {path}"), async || {
-        let answer = query(&address, stat(path), Consistency::Stale).await.ok()?;
-        matches!(answer, QueryResponse::Status(_)).then_some(())
+        let response = query(&address, stat(path), Consistency::Stale).await.ok()?;
+        matches!(response, QueryResponse::Status(_)).then_some(())
     })
     .await;
 }
 
-/// Speaks to whoever leads, and repeats under the same request id.
+/// A client that tries each server until one accepts its command. Retries reuse the request ID.
 pub(crate) struct Client {
     addresses: Vec<String>,
     nonce: u128,
@@ -49,7 +52,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn of(cluster: &TestCluster) -> Self {
+    pub(crate) fn for_cluster(cluster: &TestCluster) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         Self {
             addresses: cluster.client_config().addresses,
@@ -92,8 +95,11 @@ impl Client {
     }
 
     pub(crate) async fn mkdir(&mut self, path: &str) {
-        let made = self.propose(&mkdir(path)).await;
-        assert!(matches!(made, Outcome::DirectoryCreated { .. }), "{made:?}");
+        let outcome = self.propose(&mkdir(path)).await;
+        assert!(
+            matches!(outcome, Outcome::DirectoryCreated { .. }),
+            "{outcome:?}"
+        );
     }
 }
 
@@ -116,9 +122,9 @@ pub(crate) async fn propose(
         command: convert::encode_command_with_secrets(command).into(),
         more: Vec::new(),
     };
-    let answer = service(address).await?.propose(request).await;
-    let answer = answer.map_err(|status| Failure::from(&status))?;
-    Ok(convert::decode_outcome(&answer.into_inner().outcome).unwrap())
+    let response = service(address).await?.propose(request).await;
+    let response = response.map_err(|status| Failure::from(&status))?;
+    Ok(convert::decode_outcome(&response.into_inner().outcome).unwrap())
 }
 
 pub(crate) async fn query(
@@ -131,9 +137,9 @@ pub(crate) async fn query(
         query: Some((&query).into()),
         ..meta::QueryRequest::default()
     };
-    let answer = service(address).await?.query(request).await;
-    let answer = answer.map_err(|status| Failure::from(&status))?;
-    Ok(answer.into_inner().answer.unwrap().try_into().unwrap())
+    let response = service(address).await?.query(request).await;
+    let response = response.map_err(|status| Failure::from(&status))?;
+    Ok(response.into_inner().answer.unwrap().try_into().unwrap())
 }
 
 pub(crate) fn stat(path: &str) -> Query {
@@ -155,7 +161,7 @@ pub(crate) fn mkdir(path: &str) -> Command {
     }
 }
 
-/// What `/readyz` says.
+/// Returns the server's response to `GET /readyz`.
 pub(crate) async fn readyz(server: &Server) -> http_client::HttpTextResponse {
     let address = server.addresses().http.to_string();
     http_client::http_get(&address, "/readyz").await.unwrap()

@@ -1,4 +1,4 @@
-//! What a group of three survives.
+//! Tests of the faults that a group of three metadata servers tolerates.
 
 use arustio_meta::store::MetadataStore as _;
 use arustio_proto::failure::Failure;
@@ -7,12 +7,14 @@ use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, free_address};
 use arustio_types::meta::{Consistency, QueryResponse};
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 
-use crate::client::{Client, eventually, forgetful, query, sees, service, stat};
+use crate::client::{
+    Client, compact_aggressively, eventually, query, service, stat, wait_until_visible,
+};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n3_what_was_acknowledged_survives_the_loss_of_a_minority_and_a_new_leader_goes_on() {
+async fn n3_acknowledged_changes_survive_the_loss_of_the_leader() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    let mut client = Client::of(&cluster);
+    let mut client = Client::for_cluster(&cluster);
     client.mkdir("/first").await;
     let lost = cluster.leader().await;
     cluster.servers[lost].stop().await;
@@ -21,34 +23,34 @@ async fn n3_what_was_acknowledged_survives_the_loss_of_a_minority_and_a_new_lead
     assert_ne!(leader, lost);
     for path in ["/first", "/second"] {
         let address = &cluster.servers[leader].address();
-        let answer = query(address, stat(path), Consistency::Linearizable).await;
+        let response = query(address, stat(path), Consistency::Linearizable).await;
         assert!(
-            matches!(answer.unwrap(), QueryResponse::Status(_)),
+            matches!(response.unwrap(), QueryResponse::Status(_)),
             "{path}"
         );
     }
-    // Who was lost catches up.
+    // The old leader restarts and catches up.
     cluster.servers[lost].start().await;
-    sees(&cluster.servers[lost], "/second").await;
+    wait_until_visible(&cluster.servers[lost], "/second").await;
     cluster.stop_all().await;
-    // All of them come back from what they kept.
+    // All members recover from their stored state.
     cluster.start_all().await;
-    for at in 0..3 {
-        sees(&cluster.servers[at], "/second").await;
+    for index in 0..3 {
+        wait_until_visible(&cluster.servers[index], "/second").await;
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_away_for_too_long_gets_a_snapshot() {
-    let mut cluster = TestCluster::group(3, forgetful).await;
+async fn member_behind_the_compacted_log_catches_up_from_a_snapshot() {
+    let mut cluster = TestCluster::group(3, compact_aggressively).await;
     cluster.start_all().await;
-    let mut client = Client::of(&cluster);
+    let mut client = Client::for_cluster(&cluster);
     client.mkdir("/before").await;
-    let away = cluster.follower().await;
-    cluster.servers[away].stop().await;
-    for number in 0..300 {
-        client.mkdir(&format!("/while-away/{number}")).await;
+    let lagging = cluster.follower().await;
+    cluster.servers[lagging].stop().await;
+    for member_id in 0..300 {
+        client.mkdir(&format!("/while-away/{member_id}")).await;
     }
     let leader = cluster.leader().await;
     let first = cluster.servers[leader]
@@ -58,84 +60,86 @@ async fn a_member_that_was_away_for_too_long_gets_a_snapshot() {
         .unwrap()
         .log_first;
     assert!(first.get() > 100, "the log was not compacted: {first}");
-    cluster.servers[away].start().await;
-    sees(&cluster.servers[away], "/while-away/299").await;
-    let group = cluster.servers[away]
+    cluster.servers[lagging].start().await;
+    wait_until_visible(&cluster.servers[lagging], "/while-away/299").await;
+    let group = cluster.servers[lagging]
         .metadata()
         .group_status()
         .await
         .unwrap();
     assert!(group.log_first.get() > 100, "it came without a snapshot");
     client.mkdir("/after").await;
-    sees(&cluster.servers[away], "/after").await;
+    wait_until_visible(&cluster.servers[lagging], "/after").await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_has_moved_is_found_and_bound_to_its_new_address() {
+async fn member_that_restarts_on_a_new_address_updates_the_membership() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let moved = cluster.follower().await;
     let server = &mut cluster.servers[moved];
     server.stop().await;
-    let (number, address) = (server.member_id(), free_address());
+    let (member_id, address) = (server.member_id(), free_address());
     server.config.server.listen.clone_from(&address);
-    server.config.cluster.members[moved] = format!("{number}={address}");
+    server.config.cluster.members[moved] = format!("{member_id}={address}");
     server.start().await;
     let leader = cluster.leader().await;
     let store = cluster.servers[leader].metadata();
     eventually("the group knows the new address", async || {
         let members = store.membership();
-        (members.address(NodeId::new(number)) == Some(&address)).then_some(())
+        (members.address(NodeId::new(member_id)) == Some(&address)).then_some(())
     })
     .await;
-    Client::of(&cluster).mkdir("/after").await;
-    sees(&cluster.servers[moved], "/after").await;
+    Client::for_cluster(&cluster).mkdir("/after").await;
+    wait_until_visible(&cluster.servers[moved], "/after").await;
     cluster.stop_all().await;
 }
 
-/// What it waits for comes from the others, whose streams to it end when it stops.
+/// The query waits for log entries that depend on the other members. Their streams to the leader
+/// close when it stops, so the wait could never finish.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_stops_sends_away_at_once_who_waits_in_it() {
+async fn stopping_leader_fails_waiting_queries_immediately() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    let at = cluster.follower().await;
-    cluster.servers[at].stop().await;
-    let mut config = cluster.servers[at].config.clone();
+    let index = cluster.follower().await;
+    cluster.servers[index].stop().await;
+    let mut config = cluster.servers[index].config.clone();
     config.server.shutdown_grace = 3 * HANG_TIMEOUT;
-    cluster.servers[at].open_with(config).await.unwrap();
-    cluster.servers[at].ready().await.unwrap();
-    let own = NodeId::new(cluster.servers[at].member_id());
+    cluster.servers[index].open_with(config).await.unwrap();
+    cluster.servers[index].ready().await.unwrap();
+    let member_id = NodeId::new(cluster.servers[index].member_id());
     eventually("it leads", async || {
         let store = cluster.servers[cluster.leader().await].metadata();
-        let leads = store.status().member == own;
-        (leads
+        let is_leader = store.status().member == member_id;
+        (is_leader
             || store
-                .transfer_leadership(Some(own), HANG_TIMEOUT)
+                .transfer_leadership(Some(member_id), HANG_TIMEOUT)
                 .await
                 .is_ok())
         .then_some(())
     })
     .await;
 
-    let applied = cluster.servers[at].metadata().status().applied;
-    let never = Consistency::AtLeast(LogIndex::new(applied.get() + 1_000_000));
+    let applied = cluster.servers[index].metadata().status().applied;
+    let unreachable_index = Consistency::AtLeast(LogIndex::new(applied.get() + 1_000_000));
     let request = meta::QueryRequest {
-        consistency: Some((&never).into()),
+        consistency: Some((&unreachable_index).into()),
         query: Some((&stat("/")).into()),
         deadline_millis: 2 * HANG_TIMEOUT.as_millis() as u64,
         ..meta::QueryRequest::default()
     };
-    let mut first = service(&cluster.servers[at].address()).await.unwrap();
+    let mut first = service(&cluster.servers[index].address()).await.unwrap();
     let mut second = first.clone();
-    let member = &mut cluster.servers[at];
+    let member = &mut cluster.servers[index];
     let stopping = async {
-        // Goes behind the question on the same connection, so that one has arrived.
+        // This RPC follows the query on the same connection, so its response proves that the query
+        // has arrived.
         let hello = second.hello(meta::HelloRequest::default()).await;
         hello.unwrap();
         tokio::time::timeout(HANG_TIMEOUT, member.stop()).await
     };
-    let (answer, stopped) = tokio::join!(first.query(request), stopping);
+    let (response, stopped) = tokio::join!(first.query(request), stopping);
     stopped.expect("it waited for what never comes");
-    let failure = Failure::from(&answer.unwrap_err());
+    let failure = Failure::from(&response.unwrap_err());
     assert_eq!(failure.kind, ErrorKind::Unavailable, "{failure}");
     assert!(failure.message.contains("stopping"), "{failure}");
     cluster.stop_all().await;

@@ -1,12 +1,12 @@
-//! Several metadata servers in this process, on loopback: how they form a cluster, what
-//! they survive, and how members come and go.
+//! Tests of several metadata servers that run in this process on loopback: bootstrap, fault
+//! tolerance and membership changes.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
 
+mod bootstrap;
 mod client;
-mod forming;
 mod forwarding;
 mod group;
 mod members;
 mod state;
-mod strangers;
+mod untrusted_peers;

@@ -1,4 +1,4 @@
-//! Members that come and go.
+//! Tests of adding, promoting and removing members.
 
 use std::time::Duration;
 
@@ -7,15 +7,18 @@ use arustio_meta::consensus::MembershipChange;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster};
 use arustio_types::{Classify as _, ErrorKind, NodeId};
 
-use crate::client::{Client, eventually, forgetful, sees};
+use crate::client::{Client, compact_aggressively, eventually, wait_until_visible};
 
-const CHANGE: Duration = Duration::from_secs(5);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Changes the group at its leader; what cannot be done yet is tried again.
+/// Applies a membership change at the leader, retrying while the change is not yet possible.
 async fn change(cluster: &TestCluster, change: MembershipChange) {
     eventually("the group changes", async || {
         let store = cluster.servers[cluster.leader().await].metadata();
-        match store.change_membership(change.clone(), CHANGE).await {
+        match store
+            .change_membership(change.clone(), MEMBERSHIP_CHANGE_TIMEOUT)
+            .await
+        {
             Ok(_) => Some(()),
             Err(StoreError::ChangeRejected {
                 kind: ErrorKind::AlreadyExists | ErrorKind::NotFound,
@@ -31,15 +34,15 @@ async fn change(cluster: &TestCluster, change: MembershipChange) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fourth_joins_learns_by_a_snapshot_and_replaces_another() {
-    let mut cluster = TestCluster::group(3, forgetful).await;
+async fn fourth_member_joins_from_a_snapshot_and_replaces_a_follower() {
+    let mut cluster = TestCluster::group(3, compact_aggressively).await;
     cluster.start_all().await;
-    let mut client = Client::of(&cluster);
+    let mut client = Client::for_cluster(&cluster);
     for number in 0..200 {
         client.mkdir(&format!("/early/{number}")).await;
     }
 
-    // It waits, and says which command makes it a member.
+    // The new server waits, and reports the command that adds it to the group.
     cluster.add_server(4);
     cluster.servers[3].open().await.unwrap();
     let address = cluster.servers[3].address();
@@ -53,7 +56,7 @@ async fn a_fourth_joins_learns_by_a_snapshot_and_replaces_another() {
     let id = NodeId::new(4);
     change(&cluster, MembershipChange::AddLearner { id, address }).await;
     cluster.servers[3].ready().await.unwrap();
-    sees(&cluster.servers[3], "/early/199").await;
+    wait_until_visible(&cluster.servers[3], "/early/199").await;
     let store = cluster.servers[3].metadata();
     eventually("it is a learner, bound to its folder", async || {
         let members = store.membership();
@@ -62,7 +65,7 @@ async fn a_fourth_joins_learns_by_a_snapshot_and_replaces_another() {
     })
     .await;
 
-    // It replaces a follower, which ends and is told why.
+    // The new member replaces a follower, which stops with an error that explains why.
     let old = cluster.follower().await;
     let replacing = Some(NodeId::new(cluster.servers[old].member_id()));
     change(&cluster, MembershipChange::Promote { id, replacing }).await;
@@ -73,9 +76,10 @@ async fn a_fourth_joins_learns_by_a_snapshot_and_replaces_another() {
     assert!(error.to_string().contains("removed"), "{error}");
     cluster.servers[old].stop().await;
     client.mkdir("/late").await;
-    sees(&cluster.servers[3], "/late").await;
+    wait_until_visible(&cluster.servers[3], "/late").await;
 
-    // It does not come back under its number, with its old folder or an empty one.
+    // The removed member cannot rejoin under its member ID, with either its old data directory or
+    // an empty one.
     cluster.servers[old].open().await.unwrap();
     let error = cluster.servers[old].server().failed();
     let error = tokio::time::timeout(HANG_TIMEOUT, error).await.unwrap();
@@ -89,9 +93,9 @@ async fn a_fourth_joins_learns_by_a_snapshot_and_replaces_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_one_grows() {
+async fn single_member_cluster_can_add_a_voter() {
     let mut cluster = TestCluster::bootstrapped(1).await;
-    Client::of(&cluster).mkdir("/alone").await;
+    Client::for_cluster(&cluster).mkdir("/alone").await;
     cluster.add_server(2);
     cluster.servers[1].open().await.unwrap();
     let (id, address) = (NodeId::new(2), cluster.servers[1].address());
@@ -99,7 +103,7 @@ async fn a_cluster_of_one_grows() {
     cluster.servers[1].ready().await.unwrap();
     let replacing = None;
     change(&cluster, MembershipChange::Promote { id, replacing }).await;
-    sees(&cluster.servers[1], "/alone").await;
+    wait_until_visible(&cluster.servers[1], "/alone").await;
     let store = cluster.servers[1].metadata();
     eventually("it votes", async || {
         (store.membership().voters.len() == 2).then_some(())
@@ -109,15 +113,15 @@ async fn a_cluster_of_one_grows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_without_a_vote_that_was_removed_while_it_was_away_is_told() {
+async fn learner_removed_while_it_was_down_reports_its_removal_on_restart() {
     let mut cluster = TestCluster::bootstrapped(1).await;
     cluster.add_server(2);
     cluster.servers[1].open().await.unwrap();
     let (id, address) = (NodeId::new(2), cluster.servers[1].address());
     change(&cluster, MembershipChange::AddLearner { id, address }).await;
     cluster.servers[1].ready().await.unwrap();
-    Client::of(&cluster).mkdir("/a").await;
-    sees(&cluster.servers[1], "/a").await;
+    Client::for_cluster(&cluster).mkdir("/a").await;
+    wait_until_visible(&cluster.servers[1], "/a").await;
     cluster.servers[1].stop().await;
     change(&cluster, MembershipChange::Remove { id }).await;
     cluster.servers[1].open().await.unwrap();

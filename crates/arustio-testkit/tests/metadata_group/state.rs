@@ -1,4 +1,4 @@
-//! Backups, checks and dumps of servers that run.
+//! Tests of backing up, verifying and dumping the state of running metadata servers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,11 +24,11 @@ use arustio_types::{ByteSize, ClusterId, ErrorKind, FsPath, Incarnation, NodeId}
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::client::{Client, eventually, sees};
+use crate::client::{Client, eventually, wait_until_visible};
 
 const SECRET: &str = "a-secret-that-nobody-may-see";
 
-fn operator(cluster: &TestCluster) -> Admin {
+fn admin_client(cluster: &TestCluster) -> Admin {
     let config = ClientConfig {
         addresses: cluster.client_config().addresses,
         ..ClientConfig::default()
@@ -36,35 +36,36 @@ fn operator(cluster: &TestCluster) -> Admin {
     Admin::new(&config, Entropy::from_seed(1)).unwrap()
 }
 
-/// Makes directories until it is told to stop; returns how many.
-fn writer(cluster: &TestCluster, name: &str) -> (Arc<AtomicBool>, JoinHandle<u64>) {
+/// Spawns a task that creates directories under `name`. Returns the flag that stops the task, and a
+/// handle that yields the number of directories created.
+fn spawn_writer(cluster: &TestCluster, name: &str) -> (Arc<AtomicBool>, JoinHandle<u64>) {
     let stop = Arc::new(AtomicBool::new(false));
-    let (mut client, stopped) = (Client::of(cluster), Arc::clone(&stop));
+    let (mut client, stopped) = (Client::for_cluster(cluster), Arc::clone(&stop));
     let base = name.to_owned();
     let runtime = Handle::current();
-    let writing = spawn_blocking(move || {
+    let writer_task = spawn_blocking(move || {
         runtime.block_on(async {
-            let mut made = 0;
+            let mut created = 0;
             while !stopped.load(Ordering::Acquire) {
-                client.mkdir(&format!("{base}/{made}")).await;
-                made += 1;
+                client.mkdir(&format!("{base}/{created}")).await;
+                created += 1;
             }
-            made
+            created
         })
     });
-    (stop, writing)
+    (stop, writer_task)
 }
 
-async fn received(backup: &mut BackupStream) -> Result<Vec<u8>, FsError> {
+async fn read_backup(backup: &mut BackupStream) -> Result<Vec<u8>, FsError> {
     let mut bytes = Vec::new();
-    while let Some(piece) = backup.next().await? {
-        bytes.extend_from_slice(&piece);
+    while let Some(chunk) = backup.next().await? {
+        bytes.extend_from_slice(&chunk);
     }
     Ok(bytes)
 }
 
-/// What a restore makes of a backup.
-fn restored(bytes: &[u8]) -> Namespace {
+/// Restores a backup into an in-memory engine, and returns the resulting namespace.
+fn restore_namespace(bytes: &[u8]) -> Namespace {
     let log = MemEngine::new(EngineKind::Log);
     let state = Arc::new(MemEngine::new(EngineKind::State));
     let identity = MemberIdentity {
@@ -72,65 +73,66 @@ fn restored(bytes: &[u8]) -> Namespace {
         incarnation: Incarnation::new(77),
         member: NodeId::new(1),
     };
-    let mut from = bytes;
-    let done = backup::restore(&mut from, &log, &*state, identity).unwrap();
+    let mut reader = bytes;
+    let report = backup::restore(&mut reader, &log, &*state, identity).unwrap();
     assert!(
-        done.verified.is_consistent(),
+        report.verified.is_consistent(),
         "{:?}",
-        done.verified.problems
+        report.verified.problems
     );
-    let cluster = done.summary.header.cluster;
+    let cluster = report.summary.header.cluster;
     Namespace::open(state, cluster, identity.incarnation).unwrap()
 }
 
-/// Copies of the state that lie in a data folder.
-fn copies(data: &Path) -> usize {
-    let folder = std::fs::read_dir(data.join("meta/snapshots"));
-    let names = folder.into_iter().flatten();
+/// Returns the number of temporary state copies in the data directory `data`.
+fn count_state_copies(data: &Path) -> usize {
+    let entries = std::fs::read_dir(data.join("meta/snapshots"));
+    let names = entries.into_iter().flatten();
     let names = names.map(|entry| entry.unwrap().file_name());
     names
         .filter(|name| name.to_string_lossy().starts_with("copy-"))
         .count()
 }
 
-async fn no_copies(data: &Path) {
+async fn wait_until_no_state_copies(data: &Path) {
     eventually("the copy is removed", async || {
-        (copies(data) == 0).then_some(())
+        (count_state_copies(data) == 0).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_under_load_holds_everything_that_was_acknowledged_before() {
+async fn backup_under_load_contains_everything_acknowledged_before_it() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    let mut client = Client::of(&cluster);
-    let (stop, writing) = writer(&cluster, "/load");
+    let mut client = Client::for_cluster(&cluster);
+    let (stop, writer_task) = spawn_writer(&cluster, "/load");
     for number in 0..20 {
         client.mkdir(&format!("/before/{number}")).await;
-        let mut backup = operator(&cluster).back_up().await.unwrap();
-        let bytes = received(&mut backup).await.unwrap();
-        let made = backup.completed().unwrap().clone();
-        assert_eq!(made.bytes, bytes.len() as u64);
+        let mut backup = admin_client(&cluster).back_up().await.unwrap();
+        let bytes = read_backup(&mut backup).await.unwrap();
+        let summary = backup.completed().unwrap().clone();
+        assert_eq!(summary.bytes, bytes.len() as u64);
         for member in &cluster.servers {
-            assert_eq!(copies(member.data_dir()), 0);
+            assert_eq!(count_state_copies(member.data_dir()), 0);
         }
-        let state = restored(&bytes);
+        let state = restore_namespace(&bytes);
         let path = FsPath::new(&format!("/before/{number}")).unwrap();
-        let found = state
+        let response = state
             .query(Query::Stat {
                 path,
                 guards: Vec::new(),
             })
             .unwrap();
-        assert!(matches!(found, QueryResponse::Status(_)), "{found:?}");
+        assert!(matches!(response, QueryResponse::Status(_)), "{response:?}");
     }
     stop.store(true, Ordering::Release);
-    assert!(writing.await.unwrap() > 0);
+    assert!(writer_task.await.unwrap() > 0);
     cluster.stop_all().await;
 }
 
-/// A server whose state takes several pieces, and minutes to leave.
-async fn slow() -> TestCluster {
+/// Starts a server whose state spans several backup chunks, with a low `snapshot_rate` so that
+/// backups are slow.
+async fn cluster_with_slow_backups() -> TestCluster {
     let mut cluster = TestCluster::group(1, |_| ()).await;
     cluster.servers[0].start().await;
     cluster.stop_all().await;
@@ -150,74 +152,77 @@ async fn slow() -> TestCluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_that_is_given_up_leaves_nothing_and_the_next_one_has_its_turn() {
-    let mut cluster = slow().await;
-    let admin = operator(&cluster);
+async fn canceled_backup_is_cleaned_up_and_the_next_one_can_start() {
+    let mut cluster = cluster_with_slow_backups().await;
+    let admin = admin_client(&cluster);
     let data = cluster.servers[0].data_dir().to_owned();
     let mut backup = admin.back_up().await.unwrap();
     assert_eq!(backup.next().await.unwrap().unwrap().len(), 1 << 20);
-    assert_eq!(copies(&data), 1);
+    assert_eq!(count_state_copies(&data), 1);
     let error = admin.back_up().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
     let error = admin.dump(None, None).await.unwrap_err();
     assert!(error.message().contains("under way"), "{error}");
-    // A server at a backup goes on with everything else.
-    Client::of(&cluster).mkdir("/meanwhile").await;
+    // The server keeps serving other requests during a backup.
+    Client::for_cluster(&cluster).mkdir("/meanwhile").await;
     drop(backup);
-    no_copies(&data).await;
+    wait_until_no_state_copies(&data).await;
     eventually("the next one has its turn", async || {
         admin.back_up().await.ok().map(drop)
     })
     .await;
-    no_copies(&data).await;
+    wait_until_no_state_copies(&data).await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_stops_ends_a_backup_and_leaves_nothing() {
-    let mut cluster = slow().await;
-    let admin = operator(&cluster);
+async fn server_shutdown_aborts_a_backup_and_removes_its_state_copy() {
+    let mut cluster = cluster_with_slow_backups().await;
+    let admin = admin_client(&cluster);
     let mut backup = admin.back_up().await.unwrap();
     backup.next().await.unwrap();
     let stopped = tokio::time::timeout(HANG_TIMEOUT, cluster.stop_all());
     stopped.await.expect("the backup holds up the end");
-    let error = received(&mut backup).await.unwrap_err();
+    let error = read_backup(&mut backup).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert_eq!(copies(cluster.servers[0].data_dir()), 0);
-    let error = operator(&cluster).back_up().await.unwrap_err();
+    assert_eq!(count_state_copies(cluster.servers[0].data_dir()), 0);
+    let error = admin_client(&cluster).back_up().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.message().contains("cannot reach"), "{error}");
 }
 
-async fn verified(cluster: &TestCluster) -> Verification {
-    let found = operator(cluster).verify(None, 20, |_, _| {}).await;
-    found.unwrap()
+async fn verify_all(cluster: &TestCluster) -> Verification {
+    let verification = admin_client(cluster).verify(None, 20, |_, _| {}).await;
+    verification.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_hold_the_same_are_found_to_at_rest_and_under_load() {
+async fn verify_passes_for_identical_members_when_idle_and_under_load() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    Client::of(&cluster).mkdir("/a/b").await;
-    for at in 0..3 {
-        sees(&cluster.servers[at], "/a/b").await;
+    Client::for_cluster(&cluster).mkdir("/a/b").await;
+    for index in 0..3 {
+        wait_until_visible(&cluster.servers[index], "/a/b").await;
     }
-    let found = verified(&cluster).await;
-    found.verdict().unwrap();
-    for check in &found.members {
+    let verification = verify_all(&cluster).await;
+    verification.verdict().unwrap();
+    for check in &verification.members {
         let report = check.report.as_ref().unwrap();
         assert_eq!((report.files, report.directories), (0, 3));
         assert_eq!(report.problem_count(), 0);
     }
-    let (stop, writing) = writer(&cluster, "/load");
+    let (stop, writer_task) = spawn_writer(&cluster, "/load");
     for _ in 0..5 {
-        let found = verified(&cluster).await;
-        found.verdict().unwrap();
-        let sums = found.compared.unwrap().unwrap();
-        assert!(sums.agree() && sums.hashes.len() == 3, "{sums:?}");
+        let verification = verify_all(&cluster).await;
+        verification.verdict().unwrap();
+        let checksums = verification.compared.unwrap().unwrap();
+        assert!(
+            checksums.agree() && checksums.hashes.len() == 3,
+            "{checksums:?}"
+        );
     }
     stop.store(true, Ordering::Release);
-    assert!(writing.await.unwrap() > 0);
-    let admin = operator(&cluster);
+    assert!(writer_task.await.unwrap() > 0);
+    let admin = admin_client(&cluster);
     let only = admin.verify(Some(NodeId::new(2)), 20, |_, _| {});
     let only = only.await.unwrap();
     only.verdict().unwrap();
@@ -226,8 +231,9 @@ async fn members_that_hold_the_same_are_found_to_at_rest_and_under_load() {
     cluster.stop_all().await;
 }
 
-/// What a majority acknowledged may reach the last member later.
-async fn same_applied(cluster: &TestCluster) {
+/// Waits until every member has applied the leader's commit index. An entry that a quorum has
+/// acknowledged may reach the last member later.
+async fn wait_until_all_applied(cluster: &TestCluster) {
     let leader = cluster.leader().await;
     let commit = cluster.servers[leader].metadata().status().commit;
     eventually("all have applied the same", async || {
@@ -238,45 +244,48 @@ async fn same_applied(cluster: &TestCluster) {
     .await;
 }
 
-/// Changes what a stopped follower holds, and starts it again.
-async fn tampered(cluster: &mut TestCluster, change: impl FnOnce(&Arc<dyn KvEngine>)) -> NodeId {
-    same_applied(cluster).await;
-    let at = cluster.follower().await;
-    cluster.servers[at].stop().await;
-    let Engine::Retained { state, .. } = &cluster.servers[at].engine else {
+/// Stops a follower, applies `change` to its state engine, and restarts it. Returns its member ID.
+async fn tamper_with_follower(
+    cluster: &mut TestCluster,
+    change: impl FnOnce(&Arc<dyn KvEngine>),
+) -> NodeId {
+    wait_until_all_applied(cluster).await;
+    let index = cluster.follower().await;
+    cluster.servers[index].stop().await;
+    let Engine::Retained { state, .. } = &cluster.servers[index].engine else {
         panic!("an engine of tests");
     };
     change(state);
-    cluster.servers[at].start().await;
-    NodeId::new(cluster.servers[at].member_id())
+    cluster.servers[index].start().await;
+    NodeId::new(cluster.servers[index].member_id())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_record_is_found_and_its_member_named() {
+async fn verify_detects_a_damaged_record_and_reports_its_member() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    Client::of(&cluster).mkdir("/a/b").await;
-    let bad = tampered(&mut cluster, |state| {
+    Client::for_cluster(&cluster).mkdir("/a/b").await;
+    let damaged_member = tamper_with_follower(&mut cluster, |state| {
         let names = state.scan_to_vec(Family::Dentries, Scan::all()).unwrap();
         let mut batch = Batch::new();
         batch.delete(Family::Dentries, names.last().unwrap().0.clone());
         state.write(batch, Durability::Synced).unwrap();
     })
     .await;
-    let found = verified(&cluster).await;
-    for check in &found.members {
-        let wrong = check.report.as_ref().unwrap().problem_count();
-        assert_eq!(wrong > 0, check.id == bad, "{check:?}");
+    let verification = verify_all(&cluster).await;
+    for check in &verification.members {
+        let problem_count = check.report.as_ref().unwrap().problem_count();
+        assert_eq!(problem_count > 0, check.id == damaged_member, "{check:?}");
     }
-    let error = found.verdict().unwrap_err();
+    let error = verification.verdict().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
-    let told = format!("member {bad} has");
-    assert!(error.message().contains(&told), "{error}");
+    let expected_text = format!("member {damaged_member} has");
+    assert!(error.message().contains(&expected_text), "{error}");
     cluster.stop_all().await;
 }
 
-/// Applies a command of nobody else at the position that the state has, with all that
-/// belongs to it: a state that is sound and another one.
-fn deviate(state: &Arc<dyn KvEngine>, identity: (ClusterId, Incarnation)) {
+/// Applies an extra command at the state's current log position, through the normal apply path. The
+/// resulting state is internally consistent but differs from that of the other members.
+fn diverge(state: &Arc<dyn KvEngine>, identity: (ClusterId, Incarnation)) {
     let (cluster, incarnation) = identity;
     let mut namespace = Namespace::open(Arc::clone(state), cluster, incarnation).unwrap();
     let open = Command::OpenSession {
@@ -296,59 +305,66 @@ fn deviate(state: &Arc<dyn KvEngine>, identity: (ClusterId, Incarnation)) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_deviates_is_named_at_rest_and_under_load() {
+async fn verify_reports_a_diverged_member_when_idle_and_under_load() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    Client::of(&cluster).mkdir("/a").await;
+    Client::for_cluster(&cluster).mkdir("/a").await;
     let identity = cluster.servers[0].metadata().identity();
     let identity = (identity.cluster, identity.incarnation);
-    let bad = tampered(&mut cluster, |state| deviate(state, identity)).await;
-    let named = |found: &Verification| {
-        let error = found.verdict().unwrap_err();
+    let damaged_member = tamper_with_follower(&mut cluster, |state| diverge(state, identity)).await;
+    let assert_member_reported = |verification: &Verification| {
+        let error = verification.verdict().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
-        let told = format!("against member {bad}.");
-        assert!(error.message().contains(&told), "{error}");
-        let sums = found.compared.as_ref().unwrap().as_ref().unwrap();
-        assert_eq!(sums.groups()[1], [bad]);
+        let expected_text = format!("against member {damaged_member}.");
+        assert!(error.message().contains(&expected_text), "{error}");
+        let checksums = verification.compared.as_ref().unwrap().as_ref().unwrap();
+        assert_eq!(checksums.groups()[1], [damaged_member]);
     };
-    same_applied(&cluster).await;
-    named(&verified(&cluster).await);
-    let (stop, writing) = writer(&cluster, "/load");
+    wait_until_all_applied(&cluster).await;
+    assert_member_reported(&verify_all(&cluster).await);
+    let (stop, writer_task) = spawn_writer(&cluster, "/load");
     for _ in 0..3 {
-        named(&verified(&cluster).await);
+        assert_member_reported(&verify_all(&cluster).await);
     }
     stop.store(true, Ordering::Release);
-    writing.await.unwrap();
+    writer_task.await.unwrap();
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_does_not_run_is_named_and_the_others_are_checked() {
+async fn verify_reports_a_stopped_member_and_checks_the_others() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    Client::of(&cluster).mkdir("/a").await;
-    let at = cluster.follower().await;
-    cluster.servers[at].stop().await;
-    let found = verified(&cluster).await;
-    let error = found.verdict().unwrap_err();
+    Client::for_cluster(&cluster).mkdir("/a").await;
+    let index = cluster.follower().await;
+    cluster.servers[index].stop().await;
+    let verification = verify_all(&cluster).await;
+    let error = verification.verdict().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    let number = cluster.servers[at].member_id();
+    let member_id = cluster.servers[index].member_id();
     assert!(
-        error.to_string().contains(&format!("member {number}")),
+        error.to_string().contains(&format!("member {member_id}")),
         "{error}"
     );
-    let checked = found.members.iter().filter(|check| check.report.is_ok());
+    let checked = verification
+        .members
+        .iter()
+        .filter(|check| check.report.is_ok());
     assert_eq!(checked.count(), 2);
-    let admin = operator(&cluster);
+    let admin = admin_client(&cluster);
     let none = admin.verify(Some(NodeId::new(9)), 20, |_, _| {});
     assert_eq!(none.await.unwrap_err().kind(), ErrorKind::NotFound);
     cluster.stop_all().await;
 }
 
-async fn dumped(admin: &Admin, path: Option<&str>, member: Option<u64>) -> Result<String, FsError> {
+async fn dump_text(
+    admin: &Admin,
+    path: Option<&str>,
+    member: Option<u64>,
+) -> Result<String, FsError> {
     let path = path.map(|path| FsPath::new(path).unwrap());
     let mut dump = admin.dump(path.as_ref(), member.map(NodeId::new)).await?;
     let mut text = Vec::new();
-    while let Some(piece) = dump.next().await? {
-        text.extend_from_slice(&piece);
+    while let Some(chunk) = dump.next().await? {
+        text.extend_from_slice(&chunk);
     }
     let text = String::from_utf8(text).unwrap();
     assert_eq!(dump.records(), Some(text.lines().count() as u64));
@@ -356,9 +372,9 @@ async fn dumped(admin: &Admin, path: Option<&str>, member: Option<u64>) -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dump_shows_the_newest_records_and_no_secret() {
+async fn dump_shows_the_latest_records_and_no_secrets() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    let mut client = Client::of(&cluster);
+    let mut client = Client::for_cluster(&cluster);
     let secrets = [("secret_access_key".to_owned(), SECRET.to_owned())];
     let mount = Command::Mount(MountSpec {
         path: FsPath::new("/data").unwrap(),
@@ -373,41 +389,41 @@ async fn a_dump_shows_the_newest_records_and_no_secret() {
     let mounted = client.propose(&mount).await;
     assert!(matches!(mounted, Outcome::Mounted { .. }), "{mounted:?}");
     client.mkdir("/seen/now").await;
-    let admin = operator(&cluster);
-    let text = dumped(&admin, None, None).await.unwrap();
+    let admin = admin_client(&cluster);
+    let text = dump_text(&admin, None, None).await.unwrap();
     assert!(text.contains(r#""name":"now""#) && text.contains("s3://bucket/prefix"));
     assert!(text.contains(r#""credential":"sealed""#), "{text}");
     let hex: String = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
     assert!(!text.contains(SECRET) && !text.contains(&hex), "{text}");
-    let part = dumped(&admin, Some("/seen"), None).await.unwrap();
+    let part = dump_text(&admin, Some("/seen"), None).await.unwrap();
     assert_eq!(part.lines().count(), 4, "{part}");
-    for at in 0..3 {
-        sees(&cluster.servers[at], "/seen/now").await;
-        let number = cluster.servers[at].member_id();
-        let one = dumped(&admin, None, Some(number)).await.unwrap();
+    for index in 0..3 {
+        wait_until_visible(&cluster.servers[index], "/seen/now").await;
+        let member_id = cluster.servers[index].member_id();
+        let one = dump_text(&admin, None, Some(member_id)).await.unwrap();
         assert!(one.contains(r#""name":"now""#), "{one}");
     }
-    let error = dumped(&admin, Some("/never"), None).await.unwrap_err();
+    let error = dump_text(&admin, Some("/never"), None).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
-    let error = dumped(&admin, None, Some(9)).await.unwrap_err();
+    let error = dump_text(&admin, None, Some(9)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_member_is_looked_into_while_nobody_leads() {
+async fn single_member_can_be_verified_and_dumped_without_a_leader() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    Client::of(&cluster).mkdir("/a").await;
-    let left = cluster.follower().await;
-    sees(&cluster.servers[left], "/a").await;
-    for at in (0..3).filter(|at| *at != left) {
-        cluster.servers[at].stop().await;
+    Client::for_cluster(&cluster).mkdir("/a").await;
+    let survivor = cluster.follower().await;
+    wait_until_visible(&cluster.servers[survivor], "/a").await;
+    for index in (0..3).filter(|index| *index != survivor) {
+        cluster.servers[index].stop().await;
     }
-    let admin = operator(&cluster);
-    let number = NodeId::new(cluster.servers[left].member_id());
-    let found = admin.verify(Some(number), 20, |_, _| {}).await.unwrap();
-    found.verdict().unwrap();
-    let text = dumped(&admin, Some("/a"), Some(number.get()))
+    let admin = admin_client(&cluster);
+    let member_id = NodeId::new(cluster.servers[survivor].member_id());
+    let verification = admin.verify(Some(member_id), 20, |_, _| {}).await.unwrap();
+    verification.verdict().unwrap();
+    let text = dump_text(&admin, Some("/a"), Some(member_id.get()))
         .await
         .unwrap();
     assert_eq!(text.lines().count(), 2, "{text}");

@@ -26,7 +26,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit, setrlimit};
 use tokio::runtime::Runtime;
 
-use crate::cli_env::Done;
+use crate::cli_env::CommandOutput;
 use crate::syscalls::close;
 
 pub(crate) const MIB: usize = 1 << 20;
@@ -202,10 +202,10 @@ impl Cluster {
     }
 
     /// Runs the CLI and returns its exit code and output, even if it fails.
-    pub(crate) fn try_cli(&self, arguments: &[&str]) -> Done {
+    pub(crate) fn try_cli(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new(cli_binary());
         self.configure(command.args(arguments));
-        Done::of(command.output().unwrap())
+        CommandOutput::from_output(command.output().unwrap())
     }
 
     /// Waits until no write or store operation is pending, so the bucket matches the namespace.
@@ -345,7 +345,7 @@ impl Mount {
     pub(crate) fn shell(&self, script: &str) -> String {
         let mut command = Command::new("bash");
         command.args(["-euc", script]).current_dir(&self.dir);
-        Done::of(command.output().unwrap()).ok()
+        CommandOutput::from_output(command.output().unwrap()).ok()
     }
 
     pub(crate) fn signal(&self, signal: Signal) {

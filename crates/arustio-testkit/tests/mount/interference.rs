@@ -146,13 +146,13 @@ fn m4_exclusive_file_stays_reserved_when_its_directory_is_renamed() {
     });
 }
 
-/// Closes `file` and suspends its mount while the `PUT` of the object `f` is in flight.
-/// Calls `meanwhile` once recovery has published the object, and returns the result of `close`.
+/// Closes `file` and suspends its mount while the `PUT` of the object `f` is in flight. Calls
+/// `while_suspended` once recovery has published the object, and returns the result of `close`.
 fn close_in_doubt(
     cluster: &Cluster,
     [suspended, other]: [&Mount; 2],
     mut file: File,
-    meanwhile: impl FnOnce(),
+    while_suspended: impl FnOnce(),
 ) -> std::io::Result<()> {
     let faults = cluster.s3.faults();
     file.write_all(b"record").unwrap();
@@ -165,7 +165,7 @@ fn close_in_doubt(
         faults.remove(rule);
         cluster.wait_until_idle();
         assert_eq!(read(other.path("f")), "record");
-        meanwhile();
+        while_suspended();
         suspended.signal(Signal::CONT);
         closing.join().unwrap()
     })

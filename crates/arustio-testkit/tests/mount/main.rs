@@ -8,7 +8,10 @@
 )]
 
 #[path = "../cli/env.rs"]
-#[expect(dead_code, reason = "only `can_mount` and `Done` are used here")]
+#[expect(
+    dead_code,
+    reason = "only `can_mount` and `CommandOutput` are used here"
+)]
 mod cli_env;
 mod fixture;
 mod isolation;

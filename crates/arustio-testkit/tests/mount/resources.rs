@@ -407,7 +407,10 @@ fn t2_an_empty_operating_system_mount_in_the_source_needs_force() {
         ]);
         for source in [&format!("local:{}", path.display()), "/store"] {
             let done = cluster.try_cli(&["fs", "mirror", "--delete", source, "/data"]);
-            assert!(done.code != 0 && done.err.contains("--force"), "{done:?}");
+            assert!(
+                done.code != 0 && done.stderr.contains("--force"),
+                "{done:?}"
+            );
             assert_eq!(cluster.text("sub.cache/b"), "x");
         }
     });
@@ -444,7 +447,7 @@ fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
         ] {
             let done = mirror(from, to);
             assert!(
-                done.code != 0 && done.err.contains("overlaps"),
+                done.code != 0 && done.stderr.contains("overlaps"),
                 "{from} {to}: {done:?}"
             );
         }
@@ -465,7 +468,10 @@ fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
             |from: &str, to: &str| cluster.try_cli(&["fs", "mirror", "--delete", from, to]);
         let assert_rejected = |from: &str, to: &str| {
             let done = mirror(from, to);
-            assert!(done.code != 0 && done.err.contains("overlaps"), "{done:?}");
+            assert!(
+                done.code != 0 && done.stderr.contains("overlaps"),
+                "{done:?}"
+            );
         };
         let options = MountOptions {
             root: Some("/data/old"),
@@ -540,7 +546,10 @@ fn t2_an_empty_mount_behind_a_symbolic_link_counts_as_empty() {
         std::os::unix::fs::symlink("../media", cluster.path("source/link")).unwrap();
         let source = format!("local:{}", cluster.path("source").display());
         let done = cluster.try_cli(&["fs", "mirror", "--delete", &source, "/data"]);
-        assert!(done.code != 0 && done.err.contains("--force"), "{done:?}");
+        assert!(
+            done.code != 0 && done.stderr.contains("--force"),
+            "{done:?}"
+        );
         assert_eq!(cluster.text("link/disk/b"), "x");
     });
 }
@@ -561,7 +570,10 @@ fn t1_t2_mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
         let copy = cluster.path("local/nested/file");
         fs::write(&copy, "x").unwrap();
         let done = cluster.try_cli(&["fs", "mirror", "--delete", &fuse, &local]);
-        assert!(done.err.contains("is empty") && copy.exists(), "{done:?}");
+        assert!(
+            done.stderr.contains("is empty") && copy.exists(),
+            "{done:?}"
+        );
 
         fs::remove_dir_all(cluster.path("local/nested")).unwrap();
         mount.shell("echo precious > d/nested/file");
@@ -591,7 +603,10 @@ fn t1_t2_mirror_recognizes_a_disk_in_a_local_store_behind_a_link_and_a_fuse_moun
         };
         for names in [["linking", "copy"], ["mount/d", "copy/link"]] {
             let done = mirror(names);
-            assert!(done.code != 0 && done.err.contains("is empty"), "{done:?}");
+            assert!(
+                done.code != 0 && done.stderr.contains("is empty"),
+                "{done:?}"
+            );
             assert!(cluster.path("copy/link/disk/backup").exists());
         }
         fs::write(disk.0.join("precious"), "x").unwrap();

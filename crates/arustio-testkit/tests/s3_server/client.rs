@@ -1,7 +1,7 @@
-//! A client that sends exactly what it is told, signed (version 4).
+//! A raw S3 client that sends exactly the request it is given, signed with AWS Signature Version 4.
 //!
-//! Ordinary clients cannot be used for much of this: they normalise `..` and
-//! `//` away, retry, and hide what a broken connection looked like.
+//! Ordinary clients are unsuitable for many of these tests: they normalize `..` and `//` in keys,
+//! retry, and hide the details of a broken connection.
 
 use bytes::Bytes;
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -27,7 +27,7 @@ fn encode_path(path: &str) -> String {
     path.split('/').map(encode).collect::<Vec<_>>().join("/")
 }
 
-/// Signs and sends, one connection for each request.
+/// A client that signs requests and opens a new connection for each one.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     host: String,
@@ -35,9 +35,9 @@ pub(crate) struct Client {
     secret_key: String,
 }
 
-/// A request that is being put together.
+/// A builder for one S3 request.
 #[derive(Clone, Debug)]
-pub(crate) struct Call<'a> {
+pub(crate) struct RequestBuilder<'a> {
     client: &'a Client,
     method: Method,
     path: String,
@@ -46,12 +46,12 @@ pub(crate) struct Call<'a> {
     body: Bytes,
 }
 
-/// An answer, whole or broken off.
+/// An HTTP response whose body may be truncated.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct RawResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
-    /// `Err` holds what arrived before the body broke off.
+    /// The complete body, or `Err` with the bytes received before the connection broke.
     pub(crate) body: Result<Bytes, Bytes>,
 }
 
@@ -64,9 +64,10 @@ impl Client {
         }
     }
 
-    /// A request for `/bucket/key`, not encoded yet.
-    pub(crate) fn call(&self, method: &str, path: &str) -> Call<'_> {
-        Call {
+    /// Starts building a request. `path` has the form `/bucket/key` and must not be percent-encoded
+    /// yet.
+    pub(crate) fn call(&self, method: &str, path: &str) -> RequestBuilder<'_> {
+        RequestBuilder {
             client: self,
             method: method.parse().unwrap(),
             path: encode_path(path),
@@ -76,29 +77,29 @@ impl Client {
         }
     }
 
-    pub(crate) async fn put(&self, key: &str, body: impl Into<Bytes>) -> Answer {
+    pub(crate) async fn put(&self, key: &str, body: impl Into<Bytes>) -> RawResponse {
         self.call("PUT", &format!("/data/{key}"))
             .body(body)
             .send()
             .await
     }
 
-    pub(crate) async fn get(&self, key: &str) -> Answer {
+    pub(crate) async fn get(&self, key: &str) -> RawResponse {
         self.call("GET", &format!("/data/{key}")).send().await
     }
 
-    pub(crate) async fn delete(&self, key: &str) -> Answer {
+    pub(crate) async fn delete(&self, key: &str) -> RawResponse {
         self.call("DELETE", &format!("/data/{key}")).send().await
     }
 }
 
-impl Answer {
-    /// The whole body as text.
+impl RawResponse {
+    /// Returns the body as text. Panics if the body is truncated.
     pub(crate) fn text(&self) -> String {
         String::from_utf8(self.body.as_ref().unwrap().to_vec()).unwrap()
     }
 
-    /// One header as text, empty if it is absent.
+    /// Returns the value of the header `name`, or an empty string if it is absent.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers
             .get(name)
@@ -109,9 +110,9 @@ impl Answer {
         self.header("etag").to_owned()
     }
 
-    /// The content of every `<tag>` in an XML body, entities resolved.
-    pub(crate) fn all(&self, tag: &str) -> Vec<String> {
-        let (open, close) = (format!("<{tag}>"), format!("</{tag}>"));
+    /// Returns the content of every XML element named `element` in the body, with entities decoded.
+    pub(crate) fn xml_values(&self, element: &str) -> Vec<String> {
+        let (open, close) = (format!("<{element}>"), format!("</{element}>"));
         let text = self.text();
         let parts = text.split(&open).skip(1);
         parts
@@ -119,15 +120,15 @@ impl Answer {
             .collect()
     }
 
-    pub(crate) fn one(&self, tag: &str) -> String {
-        let all = self.all(tag);
-        assert_eq!(all.len(), 1, "<{tag}> in {}", self.text());
+    pub(crate) fn xml_value(&self, element: &str) -> String {
+        let all = self.xml_values(element);
+        assert_eq!(all.len(), 1, "<{element}> in {}", self.text());
         all.into_iter().next().unwrap()
     }
 
-    /// The status and the code of the error in the body.
+    /// Returns the HTTP status and the S3 error code from the body.
     pub(crate) fn error(&self) -> (u16, String) {
-        (self.status.as_u16(), self.one("Code"))
+        (self.status.as_u16(), self.xml_value("Code"))
     }
 }
 
@@ -139,7 +140,7 @@ fn unescape(text: &str) -> String {
     text.replace("&apos;", "'").replace("&amp;", "&")
 }
 
-impl Call<'_> {
+impl RequestBuilder<'_> {
     pub(crate) fn query(mut self, name: &str, value: &str) -> Self {
         self.query.push((encode(name), encode(value)));
         self
@@ -155,30 +156,30 @@ impl Call<'_> {
         self
     }
 
-    /// Sends it; panics if the connection ends without an answer.
-    pub(crate) async fn send(self) -> Answer {
+    /// Sends the request. Panics if the connection closes without a response.
+    pub(crate) async fn send(self) -> RawResponse {
         self.try_send().await.unwrap()
     }
 
-    /// Sends it; `Err` if the connection ends without an answer.
-    pub(crate) async fn try_send(self) -> Result<Answer, hyper::Error> {
+    /// Sends the request. Returns `Err` if the connection closes without a response.
+    pub(crate) async fn try_send(self) -> Result<RawResponse, hyper::Error> {
         let stream = TcpStream::connect(&self.client.host).await.unwrap();
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let talking = tokio::spawn(connection);
+        let connection_task = tokio::spawn(connection);
         let response = sender.send_request(self.sign()).await?;
         let (parts, body) = response.into_parts();
         let body = collect(body).await;
         drop(sender);
-        talking.abort();
-        Ok(Answer {
+        connection_task.abort();
+        Ok(RawResponse {
             status: parts.status,
             headers: parts.headers,
             body,
         })
     }
 
-    /// Sends it and leaves the body where it is.
+    /// Sends the request and returns the response body as a stream, without reading it.
     pub(crate) async fn send_streaming(self) -> hyper::body::Incoming {
         let stream = TcpStream::connect(&self.client.host).await.unwrap();
         let io = TokioIo::new(stream);
@@ -187,7 +188,7 @@ impl Call<'_> {
         sender.send_request(self.sign()).await.unwrap().into_body()
     }
 
-    /// The request without a body, as it goes over the wire.
+    /// Returns the signed request line and headers in HTTP/1.1 wire format, without the body.
     pub(crate) fn as_text(&self) -> String {
         let request = self.sign();
         let mut text = format!("{} {} HTTP/1.1\r\n", request.method(), request.uri());
@@ -259,14 +260,14 @@ impl Call<'_> {
 }
 
 async fn collect(mut body: hyper::body::Incoming) -> Result<Bytes, Bytes> {
-    let mut seen = Vec::new();
+    let mut received = Vec::new();
     while let Some(frame) = body.frame().await {
         match frame {
-            Ok(frame) => seen.extend_from_slice(frame.data_ref().unwrap()),
-            Err(_) => return Err(seen.into()),
+            Ok(frame) => received.extend_from_slice(frame.data_ref().unwrap()),
+            Err(_) => return Err(received.into()),
         }
     }
-    Ok(seen.into())
+    Ok(received.into())
 }
 
 fn hmac(key: &[u8], data: &str) -> Vec<u8> {

@@ -1,4 +1,5 @@
-//! Faults: each is seen by the client as it would be of a store that fails.
+//! Tests that each injected fault looks to the client like the corresponding failure of a real
+//! store.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use tokio::time::{Instant, timeout};
 use crate::start;
 
 #[tokio::test]
-async fn statuses_are_answered_without_carrying_out() {
+async fn error_status_faults_respond_without_executing_the_request() {
     let (server, client) = start(Profile::Aws).await;
     let cases = [
         (FaultAction::SlowDown, 503, "SlowDown"),
@@ -19,9 +20,9 @@ async fn statuses_are_answered_without_carrying_out() {
     for (action, status, code) in cases {
         let rule = FaultRule::new(action).on(S3Operation::PutObject).times(1);
         let id = server.faults().add(rule);
-        // Large enough that a server which does not read it would break the connection.
-        let struck = client.put("x", vec![0; 8 << 20]).await;
-        assert_eq!(struck.error(), (status, code.to_owned()));
+        // The body is large enough that the connection would break if the server did not read it.
+        let response = client.put("x", vec![0; 8 << 20]).await;
+        assert_eq!(response.error(), (status, code.to_owned()));
         assert!(server.backdoor().get("data", "x").is_none());
         assert_eq!(server.faults().hits(id), 1);
     }
@@ -35,7 +36,7 @@ async fn statuses_are_answered_without_carrying_out() {
 }
 
 #[tokio::test]
-async fn only_the_chosen_request_is_struck() {
+async fn fault_affects_only_the_matching_request() {
     let (server, client) = start(Profile::Aws).await;
     server.backdoor().put("data", "a/x", "x");
     server.backdoor().put("data", "b/x", "x");
@@ -52,7 +53,7 @@ async fn only_the_chosen_request_is_struck() {
 }
 
 #[tokio::test]
-async fn a_reset_before_and_one_instead_of_the_answer() {
+async fn connection_can_be_reset_before_or_after_executing_the_request() {
     let (server, client) = start(Profile::Aws).await;
     server
         .faults()
@@ -84,7 +85,7 @@ async fn a_reset_before_and_one_instead_of_the_answer() {
 }
 
 #[tokio::test]
-async fn a_reset_is_a_reset_and_not_an_end() {
+async fn reset_fault_sends_a_tcp_reset_instead_of_a_clean_close() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let (server, client) = start(Profile::Aws).await;
     server.faults().add(FaultRule::new(FaultAction::Reset));
@@ -99,10 +100,10 @@ async fn a_reset_is_a_reset_and_not_an_end() {
 }
 
 #[tokio::test]
-async fn half_a_body_and_a_wrong_length() {
+async fn faults_can_truncate_the_body_or_send_a_wrong_length() {
     let (server, client) = start(Profile::Aws).await;
-    let all: Vec<u8> = (0..4_000_000_u32).map(|i| (i % 253) as u8).collect();
-    server.backdoor().put("data", "x", all.clone());
+    let content: Vec<u8> = (0..4_000_000_u32).map(|i| (i % 253) as u8).collect();
+    server.backdoor().put("data", "x", content.clone());
 
     server
         .faults()
@@ -112,7 +113,7 @@ async fn half_a_body_and_a_wrong_length() {
         (half.status.as_u16(), half.header("content-length")),
         (200, "4000000")
     );
-    assert_eq!(half.body.unwrap_err(), all[..2_000_000]);
+    assert_eq!(half.body.unwrap_err(), content[..2_000_000]);
 
     server
         .faults()
@@ -121,44 +122,44 @@ async fn half_a_body_and_a_wrong_length() {
     let short = call.send().await;
     assert_eq!(short.header("content-range"), "bytes 0-99/4000000");
     assert_eq!(short.header("content-length"), "99");
-    assert_eq!(short.body.unwrap(), all[..99]);
+    assert_eq!(short.body.unwrap(), content[..99]);
 
-    assert_eq!(client.get("x").await.body.unwrap(), all);
+    assert_eq!(client.get("x").await.body.unwrap(), content);
     server.stop().await;
 }
 
-/// Nothing here takes so long unless it never ends.
-const LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for waits in these tests. Only a hang takes this long.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns when a request was struck by this rule.
-async fn struck(server: &S3Server, rule: RuleId) {
+/// Waits until `rule` has affected at least one request.
+async fn wait_for_hit(server: &S3Server, rule: RuleId) {
     while server.faults().hits(rule) == 0 {
         tokio::task::yield_now().await;
     }
 }
 
 #[tokio::test]
-async fn a_delay_comes_before_the_answer() {
+async fn delay_fault_delays_the_response() {
     let (server, client) = start(Profile::Aws).await;
     let wait = Duration::from_millis(80);
     server
         .faults()
         .add(FaultRule::new(FaultAction::Delay(wait)).times(1));
-    let begun = Instant::now();
+    let started = Instant::now();
     assert_eq!(client.put("x", "x").await.status, 200);
-    assert!(begun.elapsed() >= wait);
+    assert!(started.elapsed() >= wait);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_late_request_is_carried_out_after_its_sender_is_gone() {
+async fn delayed_request_is_executed_after_the_client_disconnects() {
     let (server, client) = start(Profile::Aws).await;
     let late = FaultAction::DelayApply(Duration::from_secs(3));
     let late = FaultRule::new(late).on(S3Operation::PutObject).times(1);
     let rule = server.faults().add(late);
     tokio::select! {
         _ = client.put("x", "late") => panic!("it was answered at once"),
-        () = struck(&server, rule) => {}
+        () = wait_for_hit(&server, rule) => {}
     }
     assert!(server.backdoor().get("data", "x").is_none());
     let arrived = async {
@@ -166,24 +167,24 @@ async fn a_late_request_is_carried_out_after_its_sender_is_gone() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(LIMIT, arrived).await.unwrap();
+    timeout(TEST_TIMEOUT, arrived).await.unwrap();
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_hang_lasts_until_the_client_goes_or_the_server_stops() {
+async fn hang_lasts_until_the_client_disconnects_or_the_server_stops() {
     let (server, client) = start(Profile::Aws).await;
     let rule = server.faults().add(FaultRule::new(FaultAction::Hang));
     tokio::select! {
         _ = client.get("x") => panic!("it was answered"),
-        () = struck(&server, rule) => {}
+        () = wait_for_hit(&server, rule) => {}
     }
     let noticed = async {
         while server.stats().snapshot().of(S3Operation::GetObject).dropped == 0 {
             tokio::task::yield_now().await;
         }
     };
-    timeout(LIMIT, noticed).await.unwrap();
+    timeout(TEST_TIMEOUT, noticed).await.unwrap();
     let waiting = tokio::spawn({
         let client = client.clone();
         async move {
@@ -191,18 +192,18 @@ async fn a_hang_lasts_until_the_client_goes_or_the_server_stops() {
                 .call("GET", "/data/x")
                 .try_send()
                 .await
-                .map(|answer| answer.status)
+                .map(|response| response.status)
         }
     });
     while server.stats().snapshot().requests(S3Operation::GetObject) < 2 {
         tokio::task::yield_now().await;
     }
-    timeout(LIMIT, server.stop()).await.unwrap();
+    timeout(TEST_TIMEOUT, server.stop()).await.unwrap();
     waiting.await.unwrap().unwrap_err();
 }
 
 #[tokio::test]
-async fn chance_follows_its_seed() {
+async fn probabilistic_faults_are_deterministic_for_a_seed() {
     let seed = 7;
     println!("seed {seed}");
     let mut runs = Vec::new();

@@ -1,10 +1,10 @@
-//! Keys that cannot be paths, and listings that must not trip over them.
+//! Tests of keys that are not valid file paths, and of listings that contain them.
 
 use std::collections::BTreeSet;
 
 use arustio_testkit::s3::Profile;
 
-use crate::client::{Answer, Client, encode};
+use crate::client::{Client, RawResponse, encode};
 use crate::start;
 
 const KEYS: &[&str] = &[
@@ -28,9 +28,10 @@ const KEYS: &[&str] = &[
     "\u{e4}/\u{1F980}",
 ];
 
-/// Lists with every page's token until the end; keys and groups together.
+/// Lists the bucket, following continuation tokens to the last page. Returns the keys and the
+/// common prefixes.
 async fn list(client: &Client, query: &[(&str, &str)]) -> (Vec<String>, Vec<String>) {
-    let (mut keys, mut groups) = (Vec::new(), Vec::new());
+    let (mut keys, mut prefixes) = (Vec::new(), Vec::new());
     let mut token = None::<String>;
     loop {
         let mut call = client.call("GET", "/data").query("list-type", "2");
@@ -43,27 +44,27 @@ async fn list(client: &Client, query: &[(&str, &str)]) -> (Vec<String>, Vec<Stri
         }
         let page = call.send().await;
         assert_eq!(page.status, 200, "{}", page.text());
-        keys.extend(page.all("Key").iter().map(|key| decode(key)));
-        groups.extend(groups_of(&page));
-        if page.one("IsTruncated") == "false" {
-            return (keys, groups);
+        keys.extend(page.xml_values("Key").iter().map(|key| decode(key)));
+        prefixes.extend(common_prefixes(&page));
+        if page.xml_value("IsTruncated") == "false" {
+            return (keys, prefixes);
         }
-        token = Some(page.one("NextContinuationToken"));
+        token = Some(page.xml_value("NextContinuationToken"));
     }
 }
 
-fn groups_of(page: &Answer) -> Vec<String> {
-    let groups = page.all("CommonPrefixes");
+fn common_prefixes(page: &RawResponse) -> Vec<String> {
+    let prefixes = page.xml_values("CommonPrefixes");
     let inner = |group: &String| {
         let prefix = group.strip_prefix("<Prefix>").unwrap();
         decode(prefix.strip_suffix("</Prefix>").unwrap())
     };
-    groups.iter().map(inner).collect()
+    prefixes.iter().map(inner).collect()
 }
 
 fn decode(key: &str) -> String {
-    let blanks = key.replace('+', " ");
-    let decoded = percent_encoding::percent_decode_str(&blanks);
+    let with_spaces = key.replace('+', " ");
+    let decoded = percent_encoding::percent_decode_str(&with_spaces);
     decoded.decode_utf8().unwrap().into_owned()
 }
 
@@ -90,31 +91,31 @@ async fn any_key_is_written_read_listed_and_deleted() {
 }
 
 #[tokio::test]
-async fn a_delimiter_groups_in_pages_of_any_size() {
+async fn delimiter_groups_keys_correctly_for_any_page_size() {
     let (server, client) = start(Profile::Aws).await;
     for key in KEYS {
         server.backdoor().put("data", key, "x");
     }
     let plain: BTreeSet<_> = KEYS.iter().filter(|key| !key.contains('/')).collect();
     for size in ["1", "3", "1000"] {
-        let (keys, groups) = list(&client, &[("delimiter", "/"), ("max-keys", size)]).await;
+        let (keys, prefixes) = list(&client, &[("delimiter", "/"), ("max-keys", size)]).await;
         assert!(
             keys.iter()
                 .map(String::as_str)
                 .eq(plain.iter().map(|key| **key))
         );
-        assert_eq!(groups, ["../", "./", "/", "a/", "dir/", "\u{e4}/"]);
+        assert_eq!(prefixes, ["../", "./", "/", "a/", "dir/", "\u{e4}/"]);
         let below = [("delimiter", "/"), ("prefix", "a/"), ("max-keys", size)];
-        let (keys, groups) = list(&client, &below).await;
+        let (keys, prefixes) = list(&client, &below).await;
         assert_eq!(keys, ["a/", "a/b"]);
-        assert_eq!(groups, ["a//", "a/b/"]);
+        assert_eq!(prefixes, ["a//", "a/b/"]);
     }
     server.stop().await;
 }
 
 #[tokio::test]
 async fn a_listing_starts_after_a_key() {
-    for (profile, groups) in [(Profile::Aws, vec!["a/"]), (Profile::Minio, vec![])] {
+    for (profile, prefixes) in [(Profile::Aws, vec!["a/"]), (Profile::Minio, vec![])] {
         let (server, client) = start(profile).await;
         for key in ["a", "a/b", "a/c", "a0"] {
             server.backdoor().put("data", key, "x");
@@ -127,7 +128,7 @@ async fn a_listing_starts_after_a_key() {
             (keys, found),
             (
                 vec!["a0".to_owned()],
-                groups.iter().map(|g| (*g).to_owned()).collect()
+                prefixes.iter().map(|g| (*g).to_owned()).collect()
             )
         );
         server.stop().await;
@@ -135,7 +136,7 @@ async fn a_listing_starts_after_a_key() {
 }
 
 #[tokio::test]
-async fn the_first_version_of_listing_pages_by_marker() {
+async fn list_objects_v1_paginates_by_marker() {
     let (server, client) = start(Profile::Aws).await;
     for key in ["a/1", "a/2", "b", "c"] {
         server.backdoor().put("data", key, "x");
@@ -148,32 +149,32 @@ async fn the_first_version_of_listing_pages_by_marker() {
             .query("delimiter", "/")
             .query("max-keys", "1");
         let page = call.query("marker", &marker).send().await;
-        found.extend(page.all("Key"));
-        found.extend(groups_of(&page));
-        if page.one("IsTruncated") == "false" {
+        found.extend(page.xml_values("Key"));
+        found.extend(common_prefixes(&page));
+        if page.xml_value("IsTruncated") == "false" {
             break;
         }
-        marker = page.one("NextMarker");
+        marker = page.xml_value("NextMarker");
     }
     assert_eq!(found, ["a/", "b", "c"]);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_bad_page_is_refused() {
+async fn invalid_pagination_parameters_are_rejected() {
     let (server, client) = start(Profile::Aws).await;
     for (name, value) in [("continuation-token", "junk"), ("max-keys", "-1")] {
         let call = client.call("GET", "/data").query("list-type", "2");
-        let answer = call.query(name, value).send().await;
+        let response = call.query(name, value).send().await;
         assert_eq!(
-            answer.error(),
+            response.error(),
             (400, "InvalidArgument".to_owned()),
             "{name}"
         );
     }
     let call = client.call("GET", "/data").query("list-type", "2");
     let none = call.query("max-keys", "0").send().await;
-    assert_eq!(none.one("IsTruncated"), "false");
+    assert_eq!(none.xml_value("IsTruncated"), "false");
     server.stop().await;
 }
 

@@ -1,6 +1,6 @@
-//! The S3 server of the test bench, tried over real HTTP with real signatures:
-//! by a client that sends exactly what a test says, and by the `object_store`
-//! crate, which knows nothing of our server.
+//! Tests of the S3 test server, over real HTTP with real signatures. They use a raw client that
+//! sends exactly the request a test specifies, and the `object_store` crate as an independent
+//! client.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -8,20 +8,20 @@
     reason = "helpers of tests fail as tests do, and clippy excuses only the tests"
 )]
 
+mod binary;
 mod client;
 mod conditions;
 mod faults;
 mod hostile_keys;
 mod multipart;
+mod object_store_client;
 mod objects;
-mod other_client;
-mod program;
 
 use arustio_testkit::s3::{Profile, S3Server};
 
 use crate::client::Client;
 
-/// A server with the bucket `data` and a client that may use it.
+/// Starts a server with the bucket `data`, and returns it with a client that has valid credentials.
 async fn start(profile: Profile) -> (S3Server, Client) {
     let server = S3Server::builder()
         .profile(profile)

@@ -1,20 +1,20 @@
-//! Multipart uploads, by bytes and by copies.
+//! Tests of multipart uploads with uploaded and copied parts.
 
 use arustio_testkit::s3::{Profile, S3Server};
 
-use crate::client::{Answer, Client};
+use crate::client::{Client, RawResponse};
 use crate::start;
 
-async fn begin(client: &Client, key: &str) -> String {
+async fn create_upload(client: &Client, key: &str) -> String {
     let call = client
         .call("POST", &format!("/data/{key}"))
         .query("uploads", "");
-    let answer = call.header("x-amz-meta-write-id", "w1").send().await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    answer.one("UploadId")
+    let response = call.header("x-amz-meta-write-id", "w1").send().await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    response.xml_value("UploadId")
 }
 
-async fn part(client: &Client, key: &str, id: &str, number: u32, body: &str) -> Answer {
+async fn upload_part(client: &Client, key: &str, id: &str, number: u32, body: &str) -> RawResponse {
     let call = client
         .call("PUT", &format!("/data/{key}"))
         .query("uploadId", id);
@@ -28,9 +28,9 @@ async fn complete(
     id: &str,
     parts: &[(u32, &str)],
     condition: Option<(&str, &str)>,
-) -> Answer {
-    let part = |(number, tag): &(u32, &str)| {
-        format!("<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>")
+) -> RawResponse {
+    let part = |(number, etag): &(u32, &str)| {
+        format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>")
     };
     let parts: String = parts.iter().map(part).collect();
     let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
@@ -43,35 +43,36 @@ async fn complete(
     call.body(body).send().await
 }
 
-/// An upload of `abcd` and `ef`, not completed yet.
-async fn two_parts(client: &Client, key: &str) -> (String, [String; 2]) {
-    let id = begin(client, key).await;
-    let one = part(client, key, &id, 1, "abcd").await.etag();
-    let two = part(client, key, &id, 2, "ef").await.etag();
+/// Starts an upload with the parts `abcd` and `ef`, without completing it. Returns the upload ID
+/// and the ETags of the parts.
+async fn upload_two_parts(client: &Client, key: &str) -> (String, [String; 2]) {
+    let id = create_upload(client, key).await;
+    let one = upload_part(client, key, &id, 1, "abcd").await.etag();
+    let two = upload_part(client, key, &id, 2, "ef").await.etag();
     (id, [one, two])
 }
 
-fn nothing_is_left(server: &S3Server) -> bool {
+fn has_no_uploads(server: &S3Server) -> bool {
     server.backdoor().uploads("data").is_empty()
 }
 
 #[tokio::test]
 async fn parts_become_one_object() {
     let (server, client) = start(Profile::Aws).await;
-    let (id, [one, two]) = two_parts(&client, "x").await;
+    let (id, [one, two]) = upload_two_parts(&client, "x").await;
     assert!(server.backdoor().get("data", "x").is_none());
-    let done = complete(&client, "x", &id, &[(1, &one), (2, &two)], None).await;
-    assert_eq!(done.status, 200, "{}", done.text());
-    // md5(md5("abcd") + md5("ef")), two parts.
-    let tag = "\"fa40dffba3d56c6098e0477379f300bd-2\"";
+    let completed = complete(&client, "x", &id, &[(1, &one), (2, &two)], None).await;
+    assert_eq!(completed.status, 200, "{}", completed.text());
+    // The multipart ETag is md5(md5("abcd") + md5("ef")), followed by the number of parts.
+    let etag = "\"fa40dffba3d56c6098e0477379f300bd-2\"";
     let read = client.get("x").await;
     assert_eq!(read.text(), "abcdef");
     assert_eq!(
-        (read.etag().as_str(), done.one("ETag").as_str()),
-        (tag, tag)
+        (read.etag().as_str(), completed.xml_value("ETag").as_str()),
+        (etag, etag)
     );
     assert_eq!(read.header("x-amz-meta-write-id"), "w1");
-    assert!(nothing_is_left(&server));
+    assert!(has_no_uploads(&server));
     let again = complete(&client, "x", &id, &[(1, &one), (2, &two)], None).await;
     assert_eq!(again.error(), (404, "NoSuchUpload".to_owned()));
     server.stop().await;
@@ -81,36 +82,39 @@ async fn parts_become_one_object() {
 async fn completing_is_conditional_in_both_profiles() {
     for profile in [Profile::Aws, Profile::Minio] {
         let (server, client) = start(profile).await;
-        let (id, [one, two]) = two_parts(&client, "x").await;
+        let (id, [one, two]) = upload_two_parts(&client, "x").await;
         let parts = [(1, one.as_str()), (2, two.as_str())];
-        let tag = client.put("x", "in the way").await.etag();
+        let etag = client.put("x", "in the way").await.etag();
         let lost = complete(&client, "x", &id, &parts, Some(("if-none-match", "*"))).await;
         assert_eq!(lost.error(), (412, "PreconditionFailed".to_owned()));
         let lost = complete(&client, "x", &id, &parts, Some(("if-match", "\"0\""))).await;
         assert_eq!(lost.error(), (412, "PreconditionFailed".to_owned()));
         assert_eq!(client.get("x").await.text(), "in the way");
-        let done = complete(&client, "x", &id, &parts, Some(("if-match", &tag))).await;
-        assert_eq!(done.status, 200, "{}", done.text());
+        let completed = complete(&client, "x", &id, &parts, Some(("if-match", &etag))).await;
+        assert_eq!(completed.status, 200, "{}", completed.text());
         assert_eq!(client.get("x").await.text(), "abcdef");
         server.stop().await;
     }
 }
 
 #[tokio::test]
-async fn parts_that_do_not_fit_are_refused() {
+async fn invalid_parts_are_rejected() {
     let (server, client) = start(Profile::Aws).await;
-    let (id, [one, two]) = two_parts(&client, "x").await;
+    let (id, [one, two]) = upload_two_parts(&client, "x").await;
     let wrong = complete(&client, "x", &id, &[(1, &two)], None).await;
     assert_eq!(wrong.error(), (400, "InvalidPart".to_owned()));
     let order = complete(&client, "x", &id, &[(2, &two), (1, &one)], None).await;
     assert_eq!(order.error(), (400, "InvalidPartOrder".to_owned()));
-    let three = part(&client, "x", &id, 3, "last").await.etag();
+    let three = upload_part(&client, "x", &id, 3, "last").await.etag();
     let parts = [(1, one.as_str()), (2, &two), (3, &three)];
     let small = complete(&client, "x", &id, &parts, None).await;
     assert_eq!(small.error(), (400, "EntityTooSmall".to_owned()));
-    assert_eq!(part(&client, "x", &id, 10_001, "x").await.status, 400);
-    let gone = part(&client, "x", "nope", 1, "x").await;
-    assert_eq!(gone.error(), (404, "NoSuchUpload".to_owned()));
+    assert_eq!(
+        upload_part(&client, "x", &id, 10_001, "x").await.status,
+        400
+    );
+    let unknown_upload = upload_part(&client, "x", "nope", 1, "x").await;
+    assert_eq!(unknown_upload.error(), (404, "NoSuchUpload".to_owned()));
     server.stop().await;
 }
 
@@ -119,7 +123,7 @@ async fn uploads_are_listed_and_aborted() {
     let (server, client) = start(Profile::Aws).await;
     let keys = ["a\nb", "dir/x", "dir/y", "z"];
     for key in keys {
-        begin(&client, key).await;
+        create_upload(&client, key).await;
     }
     let list = async |query: &[(&str, &str)]| {
         let mut call = client.call("GET", "/data").query("uploads", "");
@@ -129,34 +133,40 @@ async fn uploads_are_listed_and_aborted() {
         }
         call.send().await
     };
-    assert_eq!(list(&[]).await.all("Key"), ["a%0Ab", "dir/x", "dir/y", "z"]);
+    assert_eq!(
+        list(&[]).await.xml_values("Key"),
+        ["a%0Ab", "dir/x", "dir/y", "z"]
+    );
     let page = list(&[("prefix", "dir/"), ("max-uploads", "1")]).await;
     assert_eq!(
-        (page.all("Key"), page.one("IsTruncated")),
+        (page.xml_values("Key"), page.xml_value("IsTruncated")),
         (vec!["dir/x".to_owned()], "true".to_owned())
     );
-    let (key, id) = (page.one("NextKeyMarker"), page.one("NextUploadIdMarker"));
+    let (key, id) = (
+        page.xml_value("NextKeyMarker"),
+        page.xml_value("NextUploadIdMarker"),
+    );
     let rest = list(&[
         ("prefix", "dir/"),
         ("key-marker", &key),
         ("upload-id-marker", &id),
     ])
     .await;
-    assert_eq!(rest.all("Key"), ["dir/y"]);
+    assert_eq!(rest.xml_values("Key"), ["dir/y"]);
 
     for upload in server.backdoor().uploads("data") {
         let call = client.call("DELETE", &format!("/data/{}", upload.key));
-        let answer = call.query("uploadId", &upload.upload_id).send().await;
-        assert_eq!(answer.status, 204);
+        let response = call.query("uploadId", &upload.upload_id).send().await;
+        assert_eq!(response.status, 204);
     }
-    assert!(nothing_is_left(&server));
+    assert!(has_no_uploads(&server));
     server.stop().await;
 }
 
 #[tokio::test]
 async fn parts_are_listed_in_pages() {
     let (server, client) = start(Profile::Aws).await;
-    let (id, tags) = two_parts(&client, "x").await;
+    let (id, etags) = upload_two_parts(&client, "x").await;
     let list = async |marker: &str| {
         let call = client.call("GET", "/data/x").query("uploadId", &id);
         call.query("max-parts", "1")
@@ -166,15 +176,15 @@ async fn parts_are_listed_in_pages() {
     };
     let page = list("0").await;
     assert_eq!(
-        (page.one("PartNumber"), page.one("IsTruncated")),
+        (page.xml_value("PartNumber"), page.xml_value("IsTruncated")),
         ("1".to_owned(), "true".to_owned())
     );
-    let rest = list(&page.one("NextPartNumberMarker")).await;
+    let rest = list(&page.xml_value("NextPartNumberMarker")).await;
     assert_eq!(
-        (rest.one("ETag"), rest.one("Size")),
-        (tags[1].clone(), "2".to_owned())
+        (rest.xml_value("ETag"), rest.xml_value("Size")),
+        (etags[1].clone(), "2".to_owned())
     );
-    assert_eq!(rest.one("IsTruncated"), "false");
+    assert_eq!(rest.xml_value("IsTruncated"), "false");
     let upload = &server.backdoor().uploads("data")[0];
     assert_eq!(upload.parts, [(1, 4), (2, 2)]);
     assert!(server.backdoor().abort_upload("data", "x", &id));
@@ -184,8 +194,8 @@ async fn parts_are_listed_in_pages() {
 #[tokio::test]
 async fn a_part_can_be_a_range_of_another_object() {
     let (server, client) = start(Profile::Minio).await;
-    let tag = client.put("source", "0123456789").await.etag();
-    let id = begin(&client, "x").await;
+    let etag = client.put("source", "0123456789").await.etag();
+    let id = create_upload(&client, "x").await;
     let copy = async |number: &str, headers: &[(&str, &str)]| {
         let mut call = client.call("PUT", "/data/x").query("uploadId", &id);
         call = call.query("partNumber", number);
@@ -195,19 +205,19 @@ async fn a_part_can_be_a_range_of_another_object() {
         }
         call.send().await
     };
-    let matching = ("x-amz-copy-source-if-match", tag.as_str());
+    let matching = ("x-amz-copy-source-if-match", etag.as_str());
     let one = copy("1", &[matching, ("x-amz-copy-source-range", "bytes=2-5")]).await;
     let two = copy("2", &[matching]).await;
-    let parts = [(1, one.one("ETag")), (2, two.one("ETag"))];
-    let refused = copy("3", &[("x-amz-copy-source-if-match", "\"0\"")]).await;
-    assert_eq!(refused.error(), (412, "PreconditionFailed".to_owned()));
-    let behind = copy("3", &[("x-amz-copy-source-range", "bytes=5-10")]).await;
-    assert_eq!(behind.error(), (416, "InvalidRange".to_owned()));
+    let parts = [(1, one.xml_value("ETag")), (2, two.xml_value("ETag"))];
+    let rejected = copy("3", &[("x-amz-copy-source-if-match", "\"0\"")]).await;
+    assert_eq!(rejected.error(), (412, "PreconditionFailed".to_owned()));
+    let out_of_range = copy("3", &[("x-amz-copy-source-range", "bytes=5-10")]).await;
+    assert_eq!(out_of_range.error(), (416, "InvalidRange".to_owned()));
     let parts = parts
         .each_ref()
-        .map(|(number, tag)| (*number, tag.as_str()));
-    let done = complete(&client, "x", &id, &parts, Some(("if-none-match", "*"))).await;
-    assert_eq!(done.status, 200, "{}", done.text());
+        .map(|(number, etag)| (*number, etag.as_str()));
+    let completed = complete(&client, "x", &id, &parts, Some(("if-none-match", "*"))).await;
+    assert_eq!(completed.status, 200, "{}", completed.text());
     assert_eq!(client.get("x").await.text(), "23450123456789");
     server.stop().await;
 }

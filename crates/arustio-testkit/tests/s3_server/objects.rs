@@ -1,15 +1,15 @@
-//! Buckets and single objects: what a client writes is what it reads.
+//! Tests of bucket operations and of reading and writing single objects.
 
 use arustio_testkit::s3::{Profile, S3Operation, S3Server, StartError};
 
 use crate::client::Client;
 use crate::start;
 
-/// MD5 of `hello`, which S3 promises as the tag of a plain object.
-const HELLO: &str = "\"5d41402abc4b2a76b9719d911017c592\"";
+/// The MD5 of `hello`, which S3 returns as the ETag of a single-part object.
+const HELLO_ETAG: &str = "\"5d41402abc4b2a76b9719d911017c592\"";
 
 #[tokio::test]
-async fn an_object_comes_back_with_all_that_was_said_about_it() {
+async fn object_is_returned_with_its_headers_and_metadata() {
     let (server, client) = start(Profile::Aws).await;
     let put = client
         .call("PUT", "/data/dir/hello")
@@ -20,17 +20,20 @@ async fn an_object_comes_back_with_all_that_was_said_about_it() {
         .body("hello")
         .send()
         .await;
-    assert_eq!((put.status.as_u16(), put.etag().as_str()), (200, HELLO));
+    assert_eq!(
+        (put.status.as_u16(), put.etag().as_str()),
+        (200, HELLO_ETAG)
+    );
     for method in ["GET", "HEAD"] {
-        let answer = client.call(method, "/data/dir/hello").send().await;
-        assert_eq!(answer.status, 200);
-        assert_eq!(answer.header("content-type"), "text/plain");
-        assert_eq!(answer.header("cache-control"), "no-cache");
-        assert_eq!(answer.header("x-amz-meta-arustio-write-id"), "abc");
-        assert_eq!(answer.header("content-length"), "5");
-        assert_eq!(answer.header("accept-ranges"), "bytes");
-        assert_eq!(answer.etag(), HELLO);
-        assert!(answer.header("last-modified").ends_with("GMT"));
+        let response = client.call(method, "/data/dir/hello").send().await;
+        assert_eq!(response.status, 200);
+        assert_eq!(response.header("content-type"), "text/plain");
+        assert_eq!(response.header("cache-control"), "no-cache");
+        assert_eq!(response.header("x-amz-meta-arustio-write-id"), "abc");
+        assert_eq!(response.header("content-length"), "5");
+        assert_eq!(response.header("accept-ranges"), "bytes");
+        assert_eq!(response.etag(), HELLO_ETAG);
+        assert!(response.header("last-modified").ends_with("GMT"));
     }
     assert_eq!(client.get("dir/hello").await.text(), "hello");
     assert_eq!(server.backdoor().get("data", "dir/hello").unwrap(), "hello");
@@ -40,10 +43,10 @@ async fn an_object_comes_back_with_all_that_was_said_about_it() {
 }
 
 #[tokio::test]
-async fn ranges_of_an_object() {
+async fn range_requests_return_the_requested_bytes() {
     let (server, client) = start(Profile::Aws).await;
-    let all: Vec<u8> = (0..3_000_000_u32).map(|i| (i % 251) as u8).collect();
-    client.put("big", all.clone()).await;
+    let content: Vec<u8> = (0..3_000_000_u32).map(|i| (i % 251) as u8).collect();
+    client.put("big", content.clone()).await;
     let cases = [
         ("bytes=0-0", 0..1),
         ("bytes=1048570-1048590", 1_048_570..1_048_591),
@@ -52,35 +55,35 @@ async fn ranges_of_an_object() {
         ("bytes=5-99999999", 5..3_000_000),
     ];
     for (range, expected) in cases {
-        let answer = client
+        let response = client
             .call("GET", "/data/big")
             .header("range", range)
             .send()
             .await;
-        assert_eq!(answer.status, 206, "{range}");
-        let said = format!("bytes {}-{}/3000000", expected.start, expected.end - 1);
-        assert_eq!(answer.header("content-range"), said);
-        assert_eq!(answer.body.unwrap(), all[expected], "{range}");
+        assert_eq!(response.status, 206, "{range}");
+        let expected_range = format!("bytes {}-{}/3000000", expected.start, expected.end - 1);
+        assert_eq!(response.header("content-range"), expected_range);
+        assert_eq!(response.body.unwrap(), content[expected], "{range}");
     }
-    let behind = client
+    let out_of_range = client
         .call("GET", "/data/big")
         .header("range", "bytes=3000000-")
         .send()
         .await;
-    assert_eq!(behind.error(), (416, "InvalidRange".to_owned()));
+    assert_eq!(out_of_range.error(), (416, "InvalidRange".to_owned()));
     client.put("empty", "").await;
     assert_eq!(client.get("empty").await.text(), "");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn buckets_come_and_go() {
+async fn buckets_can_be_created_listed_and_deleted() {
     let (server, client) = start(Profile::Aws).await;
     assert_eq!(client.call("PUT", "/other").send().await.status, 200);
     let again = client.call("PUT", "/other").send().await;
     assert_eq!(again.error(), (409, "BucketAlreadyOwnedByYou".to_owned()));
     assert_eq!(
-        client.call("GET", "/").send().await.all("Name"),
+        client.call("GET", "/").send().await.xml_values("Name"),
         ["data", "other"]
     );
     assert_eq!(client.call("HEAD", "/other").send().await.status, 200);
@@ -103,7 +106,7 @@ async fn buckets_come_and_go() {
 }
 
 #[tokio::test]
-async fn what_is_absent_is_said_to_be_absent() {
+async fn missing_keys_buckets_and_versions_return_404() {
     let (server, client) = start(Profile::Aws).await;
     assert_eq!(
         client.get("none").await.error(),
@@ -125,14 +128,14 @@ async fn what_is_absent_is_said_to_be_absent() {
 }
 
 #[tokio::test]
-async fn strangers_are_refused_and_counted() {
+async fn invalid_credentials_are_rejected_and_counted() {
     let (server, _) = start(Profile::Aws).await;
     let wrong_key = Client::new(&server.endpoint(), "nobody", "secret");
-    let answer = wrong_key.put("x", "x").await;
-    assert_eq!(answer.error(), (403, "InvalidAccessKeyId".to_owned()));
+    let response = wrong_key.put("x", "x").await;
+    assert_eq!(response.error(), (403, "InvalidAccessKeyId".to_owned()));
     let wrong_secret = Client::new(&server.endpoint(), "key", "guess");
-    let answer = wrong_secret.put("x", "x").await;
-    assert_eq!(answer.error(), (403, "SignatureDoesNotMatch".to_owned()));
+    let response = wrong_secret.put("x", "x").await;
+    assert_eq!(response.error(), (403, "SignatureDoesNotMatch".to_owned()));
     assert!(server.backdoor().list("data", "").is_empty());
     assert_eq!(
         server
@@ -146,7 +149,7 @@ async fn strangers_are_refused_and_counted() {
 }
 
 #[tokio::test]
-async fn a_body_that_is_not_the_announced_one_is_refused() {
+async fn body_that_does_not_match_content_md5_is_rejected() {
     let (server, client) = start(Profile::Aws).await;
     let md5 = client
         .call("PUT", "/data/x")
@@ -160,25 +163,25 @@ async fn a_body_that_is_not_the_announced_one_is_refused() {
 }
 
 #[tokio::test]
-async fn many_objects_are_deleted_at_once() {
+async fn delete_objects_deletes_several_keys_in_one_request() {
     let (server, client) = start(Profile::Aws).await;
     for key in ["a", "b", "c"] {
         client.put(key, "hello").await;
     }
     let body = format!(
         "<Delete><Object><Key>a</Key></Object><Object><Key>none</Key></Object>\
-         <Object><Key>b</Key><ETag>{HELLO}</ETag></Object>\
+         <Object><Key>b</Key><ETag>{HELLO_ETAG}</ETag></Object>\
          <Object><Key>c</Key><ETag>\"0\"</ETag></Object></Delete>"
     );
-    let answer = client
+    let response = client
         .call("POST", "/data")
         .query("delete", "")
         .body(body)
         .send()
         .await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    assert_eq!(answer.all("Key"), ["a", "none", "b", "c"]);
-    assert_eq!(answer.one("Code"), "PreconditionFailed");
+    assert_eq!(response.status, 200, "{}", response.text());
+    assert_eq!(response.xml_values("Key"), ["a", "none", "b", "c"]);
+    assert_eq!(response.xml_value("Code"), "PreconditionFailed");
     assert_eq!(server.backdoor().list("data", ""), ["c"]);
     server.stop().await;
 }
@@ -207,7 +210,7 @@ async fn requests_and_bytes_are_counted() {
 }
 
 #[tokio::test]
-async fn an_overwrite_leaves_a_read_that_has_begun_alone() {
+async fn overwrite_does_not_affect_a_read_in_progress() {
     use http_body_util::BodyExt;
     let (server, client) = start(Profile::Aws).await;
     let old = vec![1; 64 << 20];
@@ -220,7 +223,7 @@ async fn an_overwrite_leaves_a_read_that_has_begun_alone() {
 }
 
 #[tokio::test]
-async fn a_server_that_cannot_start_says_why() {
+async fn server_that_cannot_start_reports_the_reason() {
     let bad = S3Server::builder()
         .bucket("No Bucket")
         .start()
@@ -238,7 +241,7 @@ async fn a_server_that_cannot_start_says_why() {
 }
 
 #[test]
-fn settings_do_not_show_the_secret() {
+fn builder_debug_output_hides_the_credentials() {
     let builder = S3Server::builder().credentials("canary-key", "canary-secret");
     assert!(!format!("{builder:?}").contains("canary"));
 }

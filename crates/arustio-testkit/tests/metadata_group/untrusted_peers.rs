@@ -1,4 +1,4 @@
-//! Whoever reaches the port of a metadata server, and does not have the cluster key.
+//! Tests that a metadata server rejects Raft RPCs from a peer that does not have the cluster key.
 
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1 as raft;
@@ -16,8 +16,8 @@ async fn connect(address: &str) -> RaftServiceClient<Channel> {
     RaftServiceClient::new(endpoint.connect().await.unwrap())
 }
 
-fn refused<T>(answer: Result<Response<T>, Status>) {
-    let Err(status) = answer else {
+fn assert_unauthenticated<T>(response: Result<Response<T>, Status>) {
+    let Err(status) = response else {
         panic!("a stranger was listened to");
     };
     assert_eq!(
@@ -28,13 +28,13 @@ fn refused<T>(answer: Result<Response<T>, Status>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_only_says_that_it_is_a_member_is_not_listened_to() {
+async fn peer_that_impersonates_a_member_without_the_key_is_rejected() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let address = cluster.servers[leader].address();
-    let own = cluster.servers[leader].metadata();
-    let (identity, before) = (own.identity(), own.membership());
-    // Everything that a member says of itself is known to whoever asks for it.
+    let leader_store = cluster.servers[leader].metadata();
+    let (identity, before) = (leader_store.identity(), leader_store.membership());
+    // Every field of a member's identity is available to any caller that requests it.
     let from = Some(raft::Peer {
         cluster: Some(identity.cluster.get().into()),
         incarnation: identity.incarnation.get(),
@@ -48,28 +48,29 @@ async fn who_only_says_that_it_is_a_member_is_not_listened_to() {
         challenge: vec![7; 32].into(),
         ..raft::HelloRequest::default()
     };
-    let said = client.hello(hello.clone()).await.unwrap().into_inner();
-    // The proof of the other side is none of this one, nor is it one elsewhere.
-    let mirrored = raft::ProveRequest {
-        proof: said.proof,
+    let hello_response = client.hello(hello.clone()).await.unwrap().into_inner();
+    // Reflection attack: the server's own proof is not valid as the client's proof, on this
+    // connection or on another.
+    let reflected = raft::ProveRequest {
+        proof: hello_response.proof,
         challenge: hello.challenge,
     };
-    refused(client.prove(mirrored.clone()).await);
-    refused(connect(&address).await.prove(mirrored).await);
+    assert_unauthenticated(client.prove(reflected.clone()).await);
+    assert_unauthenticated(connect(&address).await.prove(reflected).await);
     let bind = raft::BindRequest {
         from,
         instance: Some(99.into()),
         address: "127.0.0.1:1".to_owned(),
         level: 1,
     };
-    refused(client.bind(bind).await);
+    assert_unauthenticated(client.bind(bind).await);
     let messages = raft::MessagesRequest {
         from,
         to: identity.member.get(),
         messages: vec![b"\x08\x12".to_vec().into()],
         address: "127.0.0.1:1".to_owned(),
     };
-    refused(client.messages(stream::iter([messages])).await);
+    assert_unauthenticated(client.messages(stream::iter([messages])).await);
     let header = raft::SnapshotHeader {
         from,
         to: identity.member.get(),
@@ -78,8 +79,8 @@ async fn who_only_says_that_it_is_a_member_is_not_listened_to() {
     let header = raft::SnapshotRequest {
         kind: Some(raft::snapshot_request::Kind::Header(header)),
     };
-    refused(client.snapshot(stream::iter([header])).await);
-    assert_eq!(own.membership(), before);
-    Client::of(&cluster).mkdir("/still").await;
+    assert_unauthenticated(client.snapshot(stream::iter([header])).await);
+    assert_eq!(leader_store.membership(), before);
+    Client::for_cluster(&cluster).mkdir("/still").await;
     cluster.stop_all().await;
 }

@@ -1,4 +1,4 @@
-//! The main job, and what the verbs print.
+//! Tests of the basic workflow (mount, write, read) and of the output of the subcommands.
 
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::BUCKET;
@@ -32,7 +32,7 @@ async fn the_three_commands_of_the_readme_work_as_written() {
 }
 
 #[tokio::test]
-async fn u1_a_written_file_is_an_object_under_its_own_name_in_both_kinds_of_store() {
+async fn u1_file_is_stored_under_its_own_path_in_aws_and_minio() {
     for profile in [Profile::Aws, Profile::Minio] {
         let env = TestEnv::with_profile(profile).await;
         env.mount("/data", "s3://test-bucket/below").await.ok();
@@ -57,19 +57,23 @@ async fn u1_a_written_file_is_an_object_under_its_own_name_in_both_kinds_of_stor
 }
 
 #[tokio::test]
-async fn a_second_read_comes_from_the_cache_and_asks_the_store_for_nothing() {
+async fn second_read_is_a_cache_hit_and_sends_no_get_to_the_store() {
     let env = TestEnv::mounted().await;
     let content = pattern(10 << 20);
     env.s3.backdoor().put(BUCKET, "f", content.clone());
     let cold = env.run(&["fs", "cat", "-v", "/data/f"]).await;
-    assert!(cold.err.contains("10 MiB UFS, 1 request"), "{}", cold.err);
+    assert!(
+        cold.stderr.contains("10 MiB UFS, 1 request"),
+        "{}",
+        cold.stderr
+    );
     let before = env.s3.stats().snapshot().requests(S3Operation::GetObject);
     let warm = env.run(&["fs", "cat", "-v", "/data/f"]).await;
     assert!(
-        warm.err
+        warm.stderr
             .contains("10 MiB: 10 MiB cache, 0 B UFS, 0 requests"),
         "{}",
-        warm.err
+        warm.stderr
     );
     let after = env.s3.stats().snapshot().requests(S3Operation::GetObject);
     assert_eq!(before, after);
@@ -82,7 +86,7 @@ async fn a_second_read_comes_from_the_cache_and_asks_the_store_for_nothing() {
 }
 
 #[tokio::test]
-async fn a_tree_goes_in_and_comes_out_the_same() {
+async fn tree_is_unchanged_after_upload_and_download() {
     let env = TestEnv::mounted().await;
     let mut expected = Vec::new();
     for i in 0..40 {
@@ -143,7 +147,7 @@ async fn copies_inside_the_namespace_cross_mounts() {
 }
 
 #[tokio::test]
-async fn head_tail_checksum_stat_test_touch_and_du_say_what_people_expect() {
+async fn head_tail_checksum_stat_test_touch_and_du_print_the_expected_output() {
     let env = TestEnv::mounted().await;
     env.put("/data/f", b"0123456789").await;
     assert_eq!(
@@ -154,16 +158,16 @@ async fn head_tail_checksum_stat_test_touch_and_du_say_what_people_expect() {
         env.run(&["fs", "tail", "-c", "3", "/data/f"]).await.ok(),
         "789"
     );
-    let sum = env.run(&["fs", "checksum", "/data/f"]).await.ok();
+    let checksum = env.run(&["fs", "checksum", "/data/f"]).await.ok();
     let expected = "84d89877f0d4041efb6bf91a16f0248f2fd573e6af05c19f96bedb9f882f7882";
-    assert!(sum.starts_with(expected), "{sum}");
+    assert!(checksum.starts_with(expected), "{checksum}");
     assert_eq!(env.run(&["fs", "test", "-f", "/data/f"]).await.code, 0);
     assert_eq!(env.run(&["fs", "test", "-d", "/data/f"]).await.code, 1);
     assert_eq!(env.run(&["fs", "test", "-e", "/data/none"]).await.code, 1);
     env.run(&["fs", "touch", "/data/new"]).await.ok();
     assert_eq!(env.run(&["fs", "cat", "/data/new"]).await.ok(), "");
-    let used = env.run(&["fs", "du", "-s", "/data"]).await.ok();
-    assert_eq!(used, "10\t10 (100%)\t/data\n");
+    let usage = env.run(&["fs", "du", "-s", "/data"]).await.ok();
+    assert_eq!(usage, "10\t10 (100%)\t/data\n");
     let stat = env.run(&["--json", "fs", "stat", "/data/f"]).await.ok();
     for field in [
         "\"path\":\"/data/f\"",
@@ -180,7 +184,7 @@ async fn head_tail_checksum_stat_test_touch_and_du_say_what_people_expect() {
 }
 
 #[tokio::test]
-async fn settings_of_a_path_are_inherited_and_the_data_survives_their_change() {
+async fn path_settings_are_inherited_and_changing_them_keeps_the_data() {
     let env = TestEnv::mounted().await;
     let content = pattern(3 << 20);
     let local = env.file("three", &content);
@@ -210,8 +214,11 @@ async fn settings_of_a_path_are_inherited_and_the_data_survives_their_change() {
     env.run(&["fs", "set-conf", "/data", "--unset", "block.size"])
         .await
         .ok();
-    let own = env.run(&["fs", "get-conf", "/data"]).await.ok();
-    assert!(own.contains("write.type=THROUGH (set here)"), "{own}");
+    let direct_conf = env.run(&["fs", "get-conf", "/data"]).await.ok();
+    assert!(
+        direct_conf.contains("write.type=THROUGH (set here)"),
+        "{direct_conf}"
+    );
     let json = ["fs", "get-conf", "--json", "/data/d", "write.type"];
     let line = env.run(&json).await.ok();
     let value: serde_json::Value = serde_json::from_str(&line).unwrap();
@@ -225,7 +232,7 @@ async fn settings_of_a_path_are_inherited_and_the_data_survives_their_change() {
 }
 
 #[tokio::test]
-async fn r3_a_change_in_the_bucket_is_seen_at_once_after_a_sync() {
+async fn r3_change_in_the_bucket_is_visible_immediately_after_a_sync() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "d/f", "one");
     assert_eq!(env.run(&["fs", "cat", "/data/d/f"]).await.ok(), "one");
@@ -240,20 +247,20 @@ async fn r3_a_change_in_the_bucket_is_seen_at_once_after_a_sync() {
 }
 
 #[tokio::test]
-async fn n1_stale_ok_shows_what_is_known_and_asks_the_bucket_nothing() {
+async fn n1_stale_ok_returns_cached_metadata_without_store_requests() {
     let env = TestEnv::mounted().await;
     env.put("/data/d/f", b"12345").await;
     env.run(&["fs", "ls", "-R", "/data"]).await.ok();
     env.s3.backdoor().put(BUCKET, "d/new", "67");
     env.s3.backdoor().put(BUCKET, "e/new", "89");
-    let asked = env.s3.faults().add(FaultRule::new(FaultAction::SlowDown));
-    let run = async |verb, path| env.run(&["fs", verb, "--stale-ok", path]).await;
+    let fail_all_rule = env.s3.faults().add(FaultRule::new(FaultAction::SlowDown));
+    let run = async |subcommand, path| env.run(&["fs", subcommand, "--stale-ok", path]).await;
     assert_eq!(run("ls", "/data").await.ok(), "d/\n");
     assert_eq!(run("ls", "/data/d").await.ok(), "f\n");
     let status = run("stat", "/data/d/f").await.ok();
     assert!(status.contains("size: 5\n"), "{status}");
-    let used = run("du", "/data").await.ok();
-    assert_eq!(used, "5\t5 (100%)\t/data/d\n5\t5 (100%)\t/data\n");
+    let usage = run("du", "/data").await.ok();
+    assert_eq!(usage, "5\t5 (100%)\t/data/d\n5\t5 (100%)\t/data\n");
     let counted = run("count", "/data").await.ok();
     assert!(counted.contains("1 files"), "{counted}");
     run("stat", "/data/d/new")
@@ -262,7 +269,7 @@ async fn n1_stale_ok_shows_what_is_known_and_asks_the_bucket_nothing() {
     run("ls", "/data/e")
         .await
         .fails("NotFound", 3, &["/data/e"]);
-    assert_eq!(env.s3.faults().hits(asked), 0);
+    assert_eq!(env.s3.faults().hits(fail_all_rule), 0);
     env.s3.faults().clear();
     env.run(&["fs", "sync", "-r", "/data"]).await.ok();
     assert_eq!(run("ls", "/data/d").await.ok(), "f\nnew\n");
@@ -270,7 +277,7 @@ async fn n1_stale_ok_shows_what_is_known_and_asks_the_bucket_nothing() {
 }
 
 #[tokio::test]
-async fn u3_hostile_keys_break_nobody_and_the_report_names_them() {
+async fn u3_invalid_keys_are_reported_and_do_not_affect_other_files() {
     let env = TestEnv::mounted().await;
     for key in ["good", "a//b", "x/../y", "./z", "both", "both/inside"] {
         env.s3.backdoor().put(BUCKET, key, "x");
@@ -283,18 +290,18 @@ async fn u3_hostile_keys_break_nobody_and_the_report_names_them() {
     assert!(listed.lines().any(|l| l == "both/inside"), "{listed}");
     let report = env.run(&["fs", "sync", "--report", "/data"]).await.ok();
     for key in ["a//b", "x/../y", "./z", "both", &long] {
-        let named = report.lines().any(|l| l.split('\t').next() == Some(key));
-        assert!(named, "{key} is not named:\n{report}");
+        let reported = report.lines().any(|l| l.split('\t').next() == Some(key));
+        assert!(reported, "{key} is not named:\n{report}");
     }
     assert!(!report.contains("good"), "{report}");
 }
 
 #[tokio::test]
-async fn c1_a_secret_is_shown_nowhere() {
+async fn c1_secret_never_appears_in_output() {
     let env = TestEnv::start().await;
     let mounted = env.mount("/data", "s3://test-bucket").await;
     assert!(
-        mounted.err.contains("visible in the process list"),
+        mounted.stderr.contains("visible in the process list"),
         "{mounted:?}"
     );
     for command in [
@@ -302,8 +309,8 @@ async fn c1_a_secret_is_shown_nowhere() {
         &["--json", "fs", "list", "-v"][..],
     ] {
         let shown = env.run(command).await;
-        assert!(!shown.out.contains("minioadmin"), "{shown:?}");
-        assert!(!shown.err.contains("minioadmin"), "{shown:?}");
+        assert!(!shown.stdout.contains("minioadmin"), "{shown:?}");
+        assert!(!shown.stderr.contains("minioadmin"), "{shown:?}");
     }
     let key = env.path("data/cluster.key");
     let mode =
@@ -312,22 +319,25 @@ async fn c1_a_secret_is_shown_nowhere() {
 }
 
 #[tokio::test]
-async fn the_mounts_are_listed_with_what_they_can_do_and_the_age_of_what_is_known() {
+async fn mount_list_shows_capabilities_and_the_time_of_the_last_sync() {
     let env = TestEnv::mounted().await;
     let listed = env.run(&["fs", "list", "-v"]).await.ok();
     assert!(listed.contains("looked at: not since"), "{listed}");
     env.run(&["fs", "ls", "/data"]).await.ok();
     for command in [&["fs", "list", "-v"], &["fs", "mount", "-v"]] {
         let listed = env.run(command).await.ok();
-        for words in ["can: ", "credential: set", "endpoint=", "looked at: "] {
-            assert!(listed.contains(words), "{words} is missing: {listed}");
+        for expected_text in ["can: ", "credential: set", "endpoint=", "looked at: "] {
+            assert!(
+                listed.contains(expected_text),
+                "{expected_text} is missing: {listed}"
+            );
         }
         assert!(listed.contains("s ago\n"), "{listed}");
     }
 }
 
 #[tokio::test]
-async fn an_updated_mount_keeps_what_was_not_given_anew() {
+async fn update_mount_keeps_options_that_are_not_specified() {
     let env = TestEnv::mounted().await;
     env.put("/data/f", b"content").await;
     env.run(&["fs", "update-mount", "--readonly", "/data"])
@@ -336,7 +346,7 @@ async fn an_updated_mount_keeps_what_was_not_given_anew() {
     assert_eq!(env.run(&["fs", "cat", "/data/f"]).await.ok(), "content");
     let listed = env.run(&["fs", "list"]).await.ok();
     assert_eq!(listed, "s3://test-bucket on /data (ro)\n");
-    // A key that is replaced leaves the mount as it is.
+    // Changing one option leaves the mount's other settings unchanged.
     let key = ["fs", "update-mount", "-o", "path_style=true", "/data"];
     let updated = env.run(&key).await.ok();
     assert!(updated.contains("(ro)"), "{updated}");
@@ -350,12 +360,12 @@ async fn an_updated_mount_keeps_what_was_not_given_anew() {
     command.args(["fs", "update-mount", "-o", wrong, "/data"]);
     let output = command.output().await.unwrap();
     assert_eq!(output.status.code(), Some(5), "{output:?}");
-    // What was refused changed nothing.
+    // The rejected update changed nothing.
     env.run(&["fs", "sync", "/data"]).await.ok();
 }
 
 #[tokio::test]
-async fn without_keys_the_usual_chain_is_asked() {
+async fn mount_without_keys_uses_the_default_credential_chain() {
     let env = TestEnv::start().await;
     env.s3.backdoor().put(BUCKET, "f", "content");
     let endpoint = format!("endpoint={}", env.s3.endpoint());

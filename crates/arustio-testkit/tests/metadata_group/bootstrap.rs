@@ -1,21 +1,21 @@
-//! How a cluster begins, and who cannot take part.
+//! Tests of cluster bootstrap, and of the cases in which a server is not allowed to join.
 
 use arustio_server::{Engine, Server};
 use arustio_testkit::test_cluster::{TestCluster, free_address};
 use arustio_types::meta::{Consistency, QueryResponse};
 use arustio_types::{Classify as _, ErrorKind};
 
-use crate::client::{Client, eventually, query, readyz, sees, stat};
+use crate::client::{Client, eventually, query, readyz, stat, wait_until_visible};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_servers_found_one_cluster_and_all_of_them_answer() {
+async fn three_servers_bootstrap_one_cluster_and_all_serve_reads() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    Client::of(&cluster).mkdir("/a/b").await;
+    Client::for_cluster(&cluster).mkdir("/a/b").await;
     let identity = cluster.servers[0].metadata().identity().cluster;
     for member in &cluster.servers {
         assert_eq!(member.metadata().identity().cluster, identity);
-        let answer = query(&member.address(), stat("/a/b"), Consistency::Linearizable).await;
-        assert!(matches!(answer.unwrap(), QueryResponse::Status(_)));
+        let response = query(&member.address(), stat("/a/b"), Consistency::Linearizable).await;
+        assert!(matches!(response.unwrap(), QueryResponse::Status(_)));
         let members = member.metadata().membership();
         assert_eq!(members.voters.len(), 3);
         assert!(members.members.values().all(|info| info.instance != 0));
@@ -26,7 +26,7 @@ async fn three_servers_found_one_cluster_and_all_of_them_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn founding_waits_for_all_and_says_for_whom() {
+async fn bootstrap_waits_for_all_members_and_reports_the_missing_ones() {
     let mut cluster = TestCluster::group(3, |_| ()).await;
     cluster.servers[0].open().await.unwrap();
     cluster.servers[1].open().await.unwrap();
@@ -46,44 +46,48 @@ async fn founding_waits_for_all_and_says_for_whom() {
     assert_eq!(failure.kind, ErrorKind::Unavailable);
     assert!(failure.message.contains(&missing), "{failure}");
     cluster.servers[2].open().await.unwrap();
-    for at in 0..3 {
-        cluster.servers[at].ready().await.unwrap();
+    for index in 0..3 {
+        cluster.servers[index].ready().await.unwrap();
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_member_is_refused_and_told_what_to_do() {
+async fn wiped_member_is_rejected_with_recovery_instructions() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    let at = cluster.follower().await;
-    cluster.servers[at].stop().await;
-    cluster.servers[at].wipe();
-    cluster.servers[at].open().await.unwrap();
-    let error = cluster.servers[at].ready().await.unwrap_err();
+    let index = cluster.follower().await;
+    cluster.servers[index].stop().await;
+    cluster.servers[index].wipe();
+    cluster.servers[index].open().await.unwrap();
+    let error = cluster.servers[index].ready().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
-    let number = cluster.servers[at].member_id();
-    let told = format!("arustio admin raft remove {number}");
-    assert!(error.to_string().contains(&told), "{error}");
-    // The others go on.
-    cluster.servers[at].stop().await;
-    Client::of(&cluster).mkdir("/still").await;
+    let member_id = cluster.servers[index].member_id();
+    let expected_text = format!("arustio admin raft remove {member_id}");
+    assert!(error.to_string().contains(&expected_text), "{error}");
+    // The remaining members stay available.
+    cluster.servers[index].stop().await;
+    Client::for_cluster(&cluster).mkdir("/still").await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_whose_log_alone_is_gone_is_refused() {
+async fn member_that_lost_only_its_raft_log_is_rejected() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    let at = cluster.follower().await;
-    cluster.servers[at].stop().await;
-    cluster.servers[at].engine = Engine::retained();
-    cluster.servers[at].open().await.unwrap();
-    let error = cluster.servers[at].ready().await.unwrap_err().to_string();
+    let index = cluster.follower().await;
+    cluster.servers[index].stop().await;
+    cluster.servers[index].engine = Engine::retained();
+    cluster.servers[index].open().await.unwrap();
+    let error = cluster.servers[index]
+        .ready()
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("is gone, and with it its votes"), "{error}");
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_another_cluster_key_is_refused() {
+async fn member_with_a_different_cluster_key_is_rejected() {
     let mut cluster = TestCluster::group(3, |_| ()).await;
     let home = tempfile::tempdir().unwrap();
     let other = home.path().join("other.key");
@@ -97,16 +101,16 @@ async fn who_has_another_cluster_key_is_refused() {
     assert_eq!(error.kind(), ErrorKind::Unauthenticated);
     assert!(error.to_string().contains("another cluster key"), "{error}");
     cluster.servers[2].stop().await;
-    // With the right one it is taken.
+    // With the correct key, the member is accepted.
     cluster.servers[2].open().await.unwrap();
-    for at in 0..3 {
-        cluster.servers[at].ready().await.unwrap();
+    for index in 0..3 {
+        cluster.servers[index].ready().await.unwrap();
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_key_and_another_members_folder_are_refused_at_once() {
+async fn missing_key_or_data_dir_of_another_member_fails_at_startup() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     cluster.servers[2].stop().await;
     let mut config = cluster.servers[2].config.clone();
@@ -129,28 +133,28 @@ async fn a_missing_key_and_another_members_folder_are_refused_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_without_a_majority_waits_says_so_and_can_be_stopped() {
+async fn server_without_a_quorum_reports_that_it_waits_and_can_be_stopped() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    Client::of(&cluster).mkdir("/before").await;
+    Client::for_cluster(&cluster).mkdir("/before").await;
     cluster.stop_all().await;
     cluster.servers[0].open().await.unwrap();
     let server = cluster.servers[0].server();
     let missing = format!("member 2 at {}", cluster.servers[1].address());
     eventually("it says who is missing", async || {
         let ready = readyz(server).await;
-        let told = ["2 of its 3 voters", &missing];
-        let tells = told.iter().all(|words| ready.text.contains(words));
-        (ready.status == 503 && tells).then_some(())
+        let expected_text = ["2 of its 3 voters", &missing];
+        let has_all_text = expected_text.iter().all(|text| ready.text.contains(text));
+        (ready.status == 503 && has_all_text).then_some(())
     })
     .await;
     cluster.servers[0].stop().await;
     cluster.start_all().await;
-    sees(&cluster.servers[0], "/before").await;
+    wait_until_visible(&cluster.servers[0], "/before").await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_alone_needs_no_list_and_no_key() {
+async fn single_server_needs_no_member_list_and_no_cluster_key() {
     let cluster = TestCluster::group(1, |_| ()).await;
     let mut config = cluster.servers[0].config.clone();
     config.cluster.members.clear();
@@ -165,7 +169,7 @@ async fn a_server_that_is_alone_needs_no_list_and_no_key() {
     assert_eq!(info.address, cluster.servers[0].address());
     assert_ne!(info.instance, 0);
     server.stop().await;
-    // Moved, it is bound to its new address.
+    // After a restart on a different address, the server updates its address in the membership.
     config.server.listen = free_address();
     let server = Server::start(config.clone().validate().unwrap(), engine)
         .await

@@ -1,4 +1,4 @@
-//! The `object_store` crate as the client: one that we did not write.
+//! Tests that use the `object_store` crate as an independent, third-party client.
 
 use arustio_testkit::direct_s3;
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation, S3Server};
@@ -15,7 +15,7 @@ fn connect(server: &S3Server) -> AmazonS3 {
 }
 
 #[tokio::test]
-async fn it_reads_writes_lists_copies_and_deletes() {
+async fn object_store_can_read_write_list_copy_and_delete() {
     let (server, _) = start(Profile::Aws).await;
     let store = connect(&server);
     let paths = ["a/b c.txt", "a/d", "e"].map(Path::from);
@@ -32,13 +32,13 @@ async fn it_reads_writes_lists_copies_and_deletes() {
     let copy = store.get(&Path::from("copy")).await.unwrap();
     assert_eq!(copy.bytes().await.unwrap(), "a/b c.txt");
     store.delete(&paths[0]).await.unwrap();
-    let gone = store.head(&paths[0]).await.unwrap_err();
-    assert!(matches!(gone, Error::NotFound { .. }), "{gone}");
+    let not_found = store.head(&paths[0]).await.unwrap_err();
+    assert!(matches!(not_found, Error::NotFound { .. }), "{not_found}");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn its_conditional_writes_are_obeyed() {
+async fn object_store_conditional_writes_are_enforced() {
     let (server, _) = start(Profile::Aws).await;
     let store = connect(&server);
     let path = Path::from("x");
@@ -47,11 +47,14 @@ async fn its_conditional_writes_are_obeyed() {
         .put_opts(&path, "one".into(), create.clone())
         .await
         .unwrap();
-    let taken = store
+    let already_exists = store
         .put_opts(&path, "two".into(), create)
         .await
         .unwrap_err();
-    assert!(matches!(taken, Error::AlreadyExists { .. }), "{taken}");
+    assert!(
+        matches!(already_exists, Error::AlreadyExists { .. }),
+        "{already_exists}"
+    );
     let version = UpdateVersion::from(first);
     let update = PutOptions::from(PutMode::Update(version.clone()));
     store.put_opts(&path, "three".into(), update).await.unwrap();
@@ -65,7 +68,7 @@ async fn its_conditional_writes_are_obeyed() {
 }
 
 #[tokio::test]
-async fn its_multipart_uploads_arrive_and_its_retries_succeed() {
+async fn object_store_multipart_uploads_and_retries_succeed() {
     let (server, _) = start(Profile::Aws).await;
     let store = connect(&server);
     let path = Path::from("big");
