@@ -1,5 +1,5 @@
-//! Generates what the limits and peers speak: an echo, and the part of etcd's interface
-//! that is measured. Needs `protoc`, as the protocol of the house does.
+//! Generates the gRPC code for the echo baseline and for the measured subset of etcd's API.
+//! Requires `protoc`, like `arustio-proto`.
 
 use std::io;
 

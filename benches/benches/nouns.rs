@@ -1,4 +1,5 @@
-//! What every request pays: cutting ranges into blocks, and finding owners.
+//! Microbenchmarks for work that every request does: parsing paths, splitting ranges into blocks,
+//! and finding the node that owns a block.
 #![expect(missing_docs, reason = "criterion's macros make undocumented items")]
 
 use std::hint::black_box;
@@ -21,7 +22,7 @@ fn view(nodes: u64) -> ClusterView {
     }
 }
 
-fn nouns(c: &mut Criterion) {
+fn core_types(c: &mut Criterion) {
     let key = BlockKey {
         content: ContentId::new(0x1234_5678),
         size: BlockSize::DEFAULT,
@@ -41,5 +42,5 @@ fn nouns(c: &mut Criterion) {
     });
 }
 
-criterion_group!(benches, nouns);
+criterion_group!(benches, core_types);
 criterion_main!(benches);

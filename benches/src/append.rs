@@ -1,4 +1,5 @@
-//! What the disk allows: appends of one size to one file, each followed by a sync.
+//! The disk baseline for durable writes: fixed-size appends to one file, each followed by
+//! `fdatasync`.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -9,22 +10,22 @@ use anyhow::{Context, Result};
 use clap::Args;
 use serde_json::json;
 
-use crate::load;
+use crate::load_generator;
 
-/// How to append.
+/// Arguments of the synced-append baseline.
 #[derive(Debug, Args)]
 pub(crate) struct Append {
-    /// A file that does not exist
+    /// The file to create; it must not exist
     file: PathBuf,
-    /// Bytes of one append
+    /// The size of each append, in bytes
     #[arg(long)]
     bytes: usize,
-    /// For so long
+    /// How long to run, in seconds
     #[arg(long)]
     seconds: f64,
 }
 
-/// Appends as a process of its own; appends per second.
+/// Runs the synced-append baseline in a child process and returns appends per second.
 pub(crate) async fn rate(file: &Path, bytes: usize, seconds: f64) -> Result<f64> {
     let name = file.to_str().context("the folder's name")?;
     let arguments = [
@@ -33,17 +34,17 @@ pub(crate) async fn rate(file: &Path, bytes: usize, seconds: f64) -> Result<f64>
         format!("--bytes={bytes}"),
         format!("--seconds={seconds}"),
     ];
-    let said = load::part(&arguments).await?;
-    said["rate"].as_f64().context("no rate")
+    let output = load_generator::run_helper(&arguments).await?;
+    output["rate"].as_f64().context("no rate")
 }
 
-/// Appends and prints the rate.
+/// Appends to the file for the configured time and prints appends per second as JSON.
 pub(crate) fn run(append: &Append) -> Result<()> {
     let mut file = File::create_new(&append.file)?;
     let batch = vec![7; append.bytes];
-    let wanted = Duration::from_secs_f64(append.seconds);
+    let duration = Duration::from_secs_f64(append.seconds);
     let (started, mut appends) = (Instant::now(), 0u64);
-    while started.elapsed() < wanted {
+    while started.elapsed() < duration {
         file.write_all(&batch)?;
         file.sync_data()?;
         appends += 1;

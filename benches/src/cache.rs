@@ -1,10 +1,9 @@
-//! Who stays in a cache: our policy with the index that the tiers use, and foyer's
-//! in-memory cache, under the same traces.
+//! Replays the same access traces against Arustio's eviction policy and foyer's in-memory cache.
 //!
-//! Blocks are of 4 MiB but for one in four, which is the short end of a file. Nothing is
-//! stored: what is compared is who is there when asked, and how fast that is said. Ours
-//! is a [`EvictionMap`] behind one lock, as both tiers have it; foyer has one shard, so that its
-//! policies see all keys as ours does.
+//! Blocks are 4 MiB, except that 25% are shorter, like the last block of a file. No data is stored:
+//! only the hit ratio and the lookup rate are compared. Arustio's cache is an [`EvictionMap`]
+//! behind one lock, as in both cache tiers. foyer uses one shard, so that its policies also see
+//! every key.
 
 use std::hint::black_box;
 use std::time::Instant;
@@ -20,58 +19,62 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// The exponent of the popularity of blocks.
+/// The exponent of the Zipf distribution of block popularity.
 const SKEW: f64 = 0.8;
-/// Requests between two scans.
-const BETWEEN: usize = 20_000;
-/// Blocks of one scan, which nobody asks for again.
-const SCAN: usize = 5000;
+/// The number of requests between two scans.
+const REQUESTS_BETWEEN_SCANS: usize = 20_000;
+/// The number of blocks in one scan. They are never requested again.
+const BLOCKS_PER_SCAN: usize = 5000;
 
-/// A trace: blocks in the order in which they are asked for.
+/// A sequence of block requests.
 #[derive(Debug)]
 pub(crate) struct Trace {
     pub(crate) blocks: Vec<u32>,
-    /// Bytes of all blocks that are asked for more than by chance.
+    /// The total size of the working set in bytes, excluding the blocks of scans.
     pub(crate) bytes: u64,
 }
 
-/// What came of a trace.
+/// The result of replaying a trace.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Score {
-    /// Hits of all requests.
+    /// The fraction of requests that were cache hits.
     pub(crate) hits: f64,
-    /// Requests a second.
+    /// Requests per second.
     pub(crate) rate: f64,
 }
 
-/// Foyer's policies, with their defaults.
-pub(crate) const FOYER: [&str; 5] = ["s3fifo", "lfu", "lru", "sieve", "fifo"];
+/// The names of foyer's eviction policies. Each runs with its default configuration.
+pub(crate) const FOYER_POLICIES: [&str; 5] = ["s3fifo", "lfu", "lru", "sieve", "fifo"];
 
 impl Trace {
-    /// Requests whose popularity follows Zipf's law; with scans in between if asked for.
+    /// Generates `requests` Zipf-distributed requests over `blocks` blocks. If `scans` is `true`,
+    /// inserts periodic scans of new blocks.
     pub(crate) fn zipf(blocks: u32, requests: usize, scans: bool, seed: u64) -> Self {
-        let mut chance = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut sum = 0.0;
         let weight = |rank: u32| f64::from(rank + 1).powf(-SKEW);
-        let steps: Vec<f64> = (0..blocks)
+        let cumulative_weights: Vec<f64> = (0..blocks)
             .map(|rank| {
                 sum += weight(rank);
                 sum
             })
             .collect();
-        let mut cold = blocks;
-        let mut asked = Vec::with_capacity(requests + requests / BETWEEN * SCAN);
+        let mut next_scan_block = blocks;
+        let mut requested =
+            Vec::with_capacity(requests + requests / REQUESTS_BETWEEN_SCANS * BLOCKS_PER_SCAN);
         for request in 0..requests {
-            if scans && request % BETWEEN == BETWEEN - 1 {
-                asked.extend((cold..).take(SCAN));
-                cold += SCAN as u32;
+            if scans && request % REQUESTS_BETWEEN_SCANS == REQUESTS_BETWEEN_SCANS - 1 {
+                requested.extend((next_scan_block..).take(BLOCKS_PER_SCAN));
+                next_scan_block += BLOCKS_PER_SCAN as u32;
             }
-            let at = chance.random_range(0.0..sum);
-            asked.push(steps.partition_point(|step| *step < at) as u32);
+            let at = rng.random_range(0.0..sum);
+            requested.push(cumulative_weights.partition_point(|step| *step < at) as u32);
         }
         Self {
-            blocks: asked,
-            bytes: (0..blocks).map(|block| u64::from(length(block))).sum(),
+            blocks: requested,
+            bytes: (0..blocks)
+                .map(|block| u64::from(block_length(block)))
+                .sum(),
         }
     }
 }
@@ -84,8 +87,8 @@ fn key(block: u32) -> BlockKey {
     }
 }
 
-/// Bytes of a block, by its number alone.
-fn length(block: u32) -> u32 {
+/// Returns the size of a block in bytes, derived deterministically from its number.
+fn block_length(block: u32) -> u32 {
     let mixed = block.wrapping_mul(0x9e37_79b1) >> 7;
     match mixed % 4 {
         0 => 4096 + mixed % (4 << 20),
@@ -93,24 +96,24 @@ fn length(block: u32) -> u32 {
     }
 }
 
-/// Our own.
-pub(crate) fn ours(capacity: u64, trace: &Trace) -> Score {
-    let shelf: Mutex<EvictionMap<u32>> = Mutex::new(EvictionMap::default());
+/// Replays `trace` against Arustio's eviction policy with a cache of `capacity` bytes.
+pub(crate) fn replay_arustio(capacity: u64, trace: &Trace) -> Score {
+    let map: Mutex<EvictionMap<u32>> = Mutex::new(EvictionMap::default());
     score(trace, |block, key| {
-        let mut shelf = shelf.lock();
-        if let Some(mut place) = shelf.entry_mut(key) {
-            place.touch();
+        let mut map = map.lock();
+        if let Some(mut entry) = map.entry_mut(key) {
+            entry.touch();
             return true;
         }
-        let bytes = length(block);
-        while shelf.weight() + u64::from(bytes) > capacity && shelf.pop_victim().is_some() {}
-        shelf.insert(key, bytes, u64::from(bytes));
+        let bytes = block_length(block);
+        while map.weight() + u64::from(bytes) > capacity && map.pop_victim().is_some() {}
+        map.insert(key, bytes, u64::from(bytes));
         false
     })
 }
 
-/// Foyer's.
-pub(crate) fn foyer(policy: &str, capacity: u64, trace: &Trace) -> Result<Score> {
+/// Replays `trace` against one of foyer's policies with a cache of `capacity` bytes.
+pub(crate) fn replay_foyer(policy: &str, capacity: u64, trace: &Trace) -> Result<Score> {
     let eviction: EvictionConfig = match policy {
         "s3fifo" => S3FifoConfig::default().into(),
         "lfu" => LfuConfig::default().into(),
@@ -128,22 +131,23 @@ pub(crate) fn foyer(policy: &str, capacity: u64, trace: &Trace) -> Result<Score>
         if cache.get(&key).is_some() {
             return true;
         }
-        drop(cache.insert(key, length(block)));
+        drop(cache.insert(key, block_length(block)));
         false
     }))
 }
 
-/// Hits are counted once the cache is full; the time is that of the whole trace.
-fn score(trace: &Trace, mut ask: impl FnMut(u32, BlockKey) -> bool) -> Score {
-    let warm = trace.blocks.len() / 4;
+/// Replays `trace` through `lookup`, which returns `true` on a cache hit. The first 25% of the
+/// requests warm the cache: they count toward the rate but not toward the hit ratio.
+fn score(trace: &Trace, mut lookup: impl FnMut(u32, BlockKey) -> bool) -> Score {
+    let warmup_requests = trace.blocks.len() / 4;
     let (mut hits, started) = (0_u64, Instant::now());
     for (at, block) in trace.blocks.iter().enumerate() {
-        let hit = ask(*block, key(*block));
-        hits += u64::from(black_box(hit) && at >= warm);
+        let hit = lookup(*block, key(*block));
+        hits += u64::from(black_box(hit) && at >= warmup_requests);
     }
     let seconds = started.elapsed().as_secs_f64();
     Score {
-        hits: hits as f64 / (trace.blocks.len() - warm) as f64,
+        hits: hits as f64 / (trace.blocks.len() - warmup_requests) as f64,
         rate: trace.blocks.len() as f64 / seconds,
     }
 }
@@ -152,20 +156,20 @@ fn score(trace: &Trace, mut ask: impl FnMut(u32, BlockKey) -> bool) -> Score {
 mod tests {
     use super::*;
 
-    /// Small, so that it says something without optimisation too.
+    /// Uses a small trace, so that it is also practical in an unoptimized build.
     #[test]
-    fn ours_keeps_about_what_foyer_keeps_and_a_scan_hurts_lru_more() {
-        let mut plain = Vec::new();
+    fn hit_ratio_matches_foyer_s3fifo_and_resists_scans_better_than_lru() {
+        let mut gains_over_lru = Vec::new();
         for scans in [false, true] {
             let trace = Trace::zipf(4000, 200_000, scans, 1);
             let capacity = trace.bytes / 10;
-            let own = ours(capacity, &trace).hits;
-            let other = foyer("s3fifo", capacity, &trace).unwrap().hits;
-            assert!(own > 0.97 * other, "{own} beside {other}");
-            let lru = foyer("lru", capacity, &trace).unwrap().hits;
-            assert!(own > 1.05 * lru, "{own} beside {lru} of LRU");
-            plain.push(own / lru);
+            let arustio = replay_arustio(capacity, &trace).hits;
+            let other = replay_foyer("s3fifo", capacity, &trace).unwrap().hits;
+            assert!(arustio > 0.97 * other, "{arustio} beside {other}");
+            let lru = replay_foyer("lru", capacity, &trace).unwrap().hits;
+            assert!(arustio > 1.05 * lru, "{arustio} beside {lru} of LRU");
+            gains_over_lru.push(arustio / lru);
         }
-        assert!(plain[1] > plain[0], "{plain:?}");
+        assert!(gains_over_lru[1] > gains_over_lru[0], "{gains_over_lru:?}");
     }
 }

@@ -1,6 +1,7 @@
-//! Programs that copy trees to and from a store and look after them there: our command, s5cmd
-//! and rclone. Each is started as its manual says, with its defaults and no settings of whoever
-//! measures. What a command costs to start is part of its time; what it costs to be found is not.
+//! Runs tools that copy and manage directory trees in a store: the Arustio CLI, s5cmd and rclone.
+//!
+//! Each tool is invoked as its manual recommends, with default settings and without the user's
+//! configuration. Measured times include the tool's startup but not that of wrapper scripts.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -12,62 +13,63 @@ use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use crate::stage::{BUCKET, Stage};
+use crate::fixture::{BUCKET, Fixture};
 
-/// How long a script may take to start its program.
-const START_LIMIT: Duration = Duration::from_secs(20);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How long a wrapper script may take to start the real binary.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Who copies.
+/// A tool that copies directory trees.
 #[derive(Debug)]
 pub(crate) enum Copier {
-    /// Through the mount of the stage
+    /// The Arustio CLI, which uses the fixture's mount.
     Arustio,
-    /// The program
+    /// s5cmd, with the path of its binary.
     S5cmd(PathBuf),
-    /// The program
+    /// rclone, with the path of its binary.
     Rclone(PathBuf),
 }
 
-/// What is asked of it. A key names a tree in the bucket of the stage.
+/// An operation for a [`Copier`]. Each `key` is the prefix of a tree in the fixture's bucket.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Job<'a> {
-    /// Makes a key of a local folder.
-    Up { from: &'a str, key: &'a str },
-    /// Makes a local folder of a key; `options` are for our command.
-    Down {
+    /// Uploads the local directory `from` to `key`.
+    Upload { from: &'a str, key: &'a str },
+    /// Downloads `key` to the local directory `to`. Only the Arustio CLI receives `options`.
+    Download {
         key: &'a str,
         to: &'a str,
         options: &'a [&'a str],
     },
-    /// Gives a key another name.
+    /// Moves the tree at `key` to `to`.
     Rename { key: &'a str, to: &'a str },
-    /// Removes all that is below a key.
+    /// Deletes everything under `key`.
     Remove { key: &'a str },
-    /// Prints how many files are below a key.
+    /// Prints the number of files under `key`.
     Count { key: &'a str },
 }
 
 impl Copier {
-    /// Those of others, without what is not installed, which is said in one line each.
-    pub(crate) async fn others() -> Result<Vec<Self>> {
-        let mut others = Vec::new();
+    /// Returns the third-party tools that are installed, and prints a notice for each missing one.
+    /// Fails if none is installed.
+    pub(crate) async fn installed_peers() -> Result<Vec<Self>> {
+        let mut peers = Vec::new();
         match processes::find_program("s5cmd") {
-            Some(found) => others.push(Self::S5cmd(behind(&found, "s5cmd").await?)),
+            Some(found) => peers.push(Self::S5cmd(resolve_wrapper(&found, "s5cmd").await?)),
             None => eprintln!("s5cmd is not installed (PyPI: s5cmd), so it is left out"),
         }
         match processes::find_program("rclone") {
-            Some(found) => others.push(Self::Rclone(found)),
+            Some(found) => peers.push(Self::Rclone(found)),
             None => eprintln!("rclone is not installed (Debian: rclone), so it is left out"),
         }
         ensure!(
-            !others.is_empty(),
+            !peers.is_empty(),
             "nothing to compare with; install s5cmd or rclone"
         );
-        Ok(others)
+        Ok(peers)
     }
 
-    /// Its name.
+    /// Returns the tool's name.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Arustio => "arustio",
@@ -76,104 +78,111 @@ impl Copier {
         }
     }
 
-    /// Does a job; what it printed.
-    pub(crate) async fn run(&self, stage: &Stage, job: Job<'_>) -> Result<Vec<u8>> {
+    /// Runs `job` and returns the tool's standard output.
+    pub(crate) async fn run(&self, fixture: &Fixture, job: Job<'_>) -> Result<Vec<u8>> {
         let mut command = match self {
-            Self::Arustio => arustio(stage, job),
-            Self::S5cmd(program) => s5cmd(program, stage, job),
-            Self::Rclone(program) => rclone(program, stage, job),
+            Self::Arustio => arustio(fixture, job),
+            Self::S5cmd(program) => s5cmd(program, fixture, job),
+            Self::Rclone(program) => rclone(program, fixture, job),
         };
-        let done = command.output().await?;
-        let (name, said) = (self.name(), String::from_utf8_lossy(&done.stderr));
-        ensure!(done.status.success(), "{name}: {job:?}: {}", said.trim());
-        Ok(done.stdout)
+        let result = command.output().await?;
+        let (name, stderr) = (self.name(), String::from_utf8_lossy(&result.stderr));
+        ensure!(
+            result.status.success(),
+            "{name}: {job:?}: {}",
+            stderr.trim()
+        );
+        Ok(result.stdout)
     }
 
-    /// How many files it finds below a key.
-    pub(crate) async fn count(&self, stage: &Stage, key: &str) -> Result<u64> {
-        let said: Value = serde_json::from_slice(&self.run(stage, Job::Count { key }).await?)?;
-        let files = said.get("files").or_else(|| said.get("count"));
+    /// Returns the number of files that the tool finds under `key`.
+    pub(crate) async fn count(&self, fixture: &Fixture, key: &str) -> Result<u64> {
+        let output: Value = serde_json::from_slice(&self.run(fixture, Job::Count { key }).await?)?;
+        let files = output.get("files").or_else(|| output.get("count"));
         let files = files.and_then(Value::as_u64);
-        files.with_context(|| format!("no number of files in {said}"))
+        files.with_context(|| format!("no number of files in {output}"))
     }
 }
 
-fn arustio(stage: &Stage, job: Job<'_>) -> Command {
-    let at = |key| format!("/data/{key}");
-    let mut command = stage.cli().command();
+fn arustio(fixture: &Fixture, job: Job<'_>) -> Command {
+    let location = |key| format!("/data/{key}");
+    let mut command = fixture.cli().command();
     command.args(["--json", "fs"]);
     match job {
-        Job::Up { from, key } => command.args(["copy-from-local", "-r", from, &at(key)]),
-        Job::Down { key, to, options } => command
-            .args(["copy-to-local", "-r", &at(key), to])
+        Job::Upload { from, key } => command.args(["copy-from-local", "-r", from, &location(key)]),
+        Job::Download { key, to, options } => command
+            .args(["copy-to-local", "-r", &location(key), to])
             .args(options),
-        Job::Rename { key, to } => command.args(["mv", &at(key), &at(to)]),
-        Job::Remove { key } => command.args(["rm", "-r", &at(key)]),
-        Job::Count { key } => command.args(["count", &at(key)]),
+        Job::Rename { key, to } => command.args(["mv", &location(key), &location(to)]),
+        Job::Remove { key } => command.args(["rm", "-r", &location(key)]),
+        Job::Count { key } => command.args(["count", &location(key)]),
     };
     command
 }
 
-fn s5cmd(program: &Path, stage: &Stage, job: Job<'_>) -> Command {
-    let at = |key| format!("s3://{BUCKET}/{key}/");
-    let below = |key| format!("s3://{BUCKET}/{key}/*");
-    let mut command = bare(program, stage);
-    command.env("S3_ENDPOINT_URL", stage.endpoint());
+fn s5cmd(program: &Path, fixture: &Fixture, job: Job<'_>) -> Command {
+    let location = |key| format!("s3://{BUCKET}/{key}/");
+    let wildcard = |key| format!("s3://{BUCKET}/{key}/*");
+    let mut command = isolated_command(program, fixture);
+    command.env("S3_ENDPOINT_URL", fixture.endpoint());
     command.env("AWS_REGION", "us-east-1");
     command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY);
     command.env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
     match job {
-        Job::Up { from, key } => command.args(["cp", &format!("{from}/"), &at(key)]),
-        Job::Down { key, to, .. } => command.args(["cp", &below(key), &format!("{to}/")]),
-        Job::Rename { key, to } => command.args(["mv", &below(key), &at(to)]),
-        Job::Remove { key } => command.args(["rm", &below(key)]),
-        Job::Count { key } => command.args(["--json", "du", &below(key)]),
+        Job::Upload { from, key } => command.args(["cp", &format!("{from}/"), &location(key)]),
+        Job::Download { key, to, .. } => command.args(["cp", &wildcard(key), &format!("{to}/")]),
+        Job::Rename { key, to } => command.args(["mv", &wildcard(key), &location(to)]),
+        Job::Remove { key } => command.args(["rm", &wildcard(key)]),
+        Job::Count { key } => command.args(["--json", "du", &wildcard(key)]),
     };
     command
 }
 
-fn rclone(program: &Path, stage: &Stage, job: Job<'_>) -> Command {
-    let at = |key| format!("store:{BUCKET}/{key}");
-    let mut command = rclone_at(program, stage);
+fn rclone(program: &Path, fixture: &Fixture, job: Job<'_>) -> Command {
+    let location = |key| format!("store:{BUCKET}/{key}");
+    let mut command = rclone_command(program, fixture);
     match job {
-        Job::Up { from, key } => command.args(["copy", from, &at(key)]),
-        Job::Down { key, to, .. } => command.args(["copy", &at(key), to]),
-        Job::Rename { key, to } => command.args(["moveto", &at(key), &at(to)]),
-        Job::Remove { key } => command.args(["purge", &at(key)]),
-        Job::Count { key } => command.args(["size", "--json", &at(key)]),
+        Job::Upload { from, key } => command.args(["copy", from, &location(key)]),
+        Job::Download { key, to, .. } => command.args(["copy", &location(key), to]),
+        Job::Rename { key, to } => command.args(["moveto", &location(key), &location(to)]),
+        Job::Remove { key } => command.args(["purge", &location(key)]),
+        Job::Count { key } => command.args(["size", "--json", &location(key)]),
     };
     command
 }
 
-/// rclone, which finds the store of the stage as `store`.
-pub(crate) fn rclone_at(program: &Path, stage: &Stage) -> Command {
-    let mut command = bare(program, stage);
+/// Returns an rclone command in which the remote `store` is the fixture's S3 server.
+pub(crate) fn rclone_command(program: &Path, fixture: &Fixture) -> Command {
+    let mut command = isolated_command(program, fixture);
     command.env("RCLONE_CONFIG_STORE_TYPE", "s3");
     command.env("RCLONE_CONFIG_STORE_PROVIDER", "Minio");
-    command.env("RCLONE_CONFIG_STORE_ENDPOINT", stage.endpoint());
+    command.env("RCLONE_CONFIG_STORE_ENDPOINT", fixture.endpoint());
     command.env("RCLONE_CONFIG_STORE_ACCESS_KEY_ID", ACCESS_KEY);
     command.env("RCLONE_CONFIG_STORE_SECRET_ACCESS_KEY", SECRET_KEY);
     command
 }
 
-/// A program that finds neither settings nor keys of whoever measures.
-pub(crate) fn bare(program: &Path, stage: &Stage) -> Command {
+/// Returns a command for `program` that inherits neither the user's configuration nor their
+/// credentials.
+pub(crate) fn isolated_command(program: &Path, fixture: &Fixture) -> Command {
     let mut command = Command::new(program);
-    command.env_clear().env("HOME", stage.path("home"));
+    command.env_clear().env("HOME", fixture.path("home"));
     command.stdin(Stdio::null()).kill_on_drop(true);
     command
 }
 
-/// The program that a script on the PATH starts, or what is there if it is no script. PyPI
-/// installs s5cmd with such a script, and pyenv puts a second one before it; together they take
-/// longer than many a command. Told to read its commands from a pipe that stays empty, the
-/// program waits, and is the last of those that started one another.
-async fn behind(found: &Path, name: &str) -> Result<PathBuf> {
+/// Returns the binary that the wrapper script `found` starts, or the program itself if it is not a
+/// script.
+///
+/// PyPI installs s5cmd with a wrapper script, and pyenv adds a second one. Together they take
+/// longer than many of the measured commands. `s5cmd run` blocks on an empty stdin pipe, which
+/// leaves time to follow the chain of child processes to the binary.
+async fn resolve_wrapper(found: &Path, name: &str) -> Result<PathBuf> {
     let mut command = Command::new(found);
     command.arg("run").stdin(Stdio::piped()).kill_on_drop(true);
-    let waiting = command.spawn()?;
-    let first = waiting.id().context("it ended at once")?;
-    let look = async {
+    let wrapper = command.spawn()?;
+    let first = wrapper.id().context("it ended at once")?;
+    let probe = async {
         let mut id = first;
         loop {
             let program = std::fs::read_link(format!("/proc/{id}/exe")).unwrap_or_default();
@@ -186,12 +195,12 @@ async fn behind(found: &Path, name: &str) -> Result<PathBuf> {
             id = match child {
                 Some(child) => child,
                 None => {
-                    sleep(LOOK_EVERY).await;
+                    sleep(POLL_INTERVAL).await;
                     first
                 }
             };
         }
     };
-    let program = timeout(START_LIMIT, look).await;
+    let program = timeout(START_TIMEOUT, probe).await;
     program.with_context(|| format!("{} does not start {name}", found.display()))
 }

@@ -1,7 +1,8 @@
-//! What gRPC itself carries: a unary call that does nothing, with our sizes.
+//! The gRPC baseline: a unary call that does no work, with the same message sizes as Arustio's
+//! RPCs.
 //!
-//! Server and generator are processes of their own. The server answers from a buffer that
-//! it has, on as many threads as ours.
+//! The server and the load generator are separate processes. The server responds from a
+//! preallocated buffer and uses as many threads as Arustio's server.
 
 use std::io::Write as _;
 
@@ -16,7 +17,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
-use crate::load::{self, Shape};
+use crate::load_generator::{self, LoadShape};
 use wire::echo_client::EchoClient;
 use wire::echo_server::{Echo as Service, EchoServer};
 use wire::{EchoRequest, EchoResponse};
@@ -27,46 +28,46 @@ arustio_proto::generated! {
     }
 }
 
-/// Largest answer.
-const MOST: usize = 1 << 20;
+/// The maximum size of a response payload, in bytes.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// One end.
+/// The role that an echo process runs.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Echo {
-    /// Prints its address, then answers until it is ended
+    /// Print the listening address, then serve requests until killed
     Serve,
-    /// Asks
+    /// Generate load on an echo server
     Load {
-        /// The server
+        /// The address of the server
         address: String,
-        /// Bytes of a request
+        /// The size of each request payload, in bytes
         #[arg(long)]
         request: usize,
-        /// Bytes of an answer
+        /// The size of each response payload, in bytes
         #[arg(long)]
         answer: u32,
-        /// How much
+        /// The concurrency and duration of the load
         #[command(flatten)]
-        shape: Shape,
+        shape: LoadShape,
     },
 }
 
-/// Bytes of a request and of its answer.
+/// The sizes of a request and its response, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sizes {
+pub(crate) struct MessageSizes {
     pub(crate) request: usize,
-    pub(crate) answer: usize,
+    pub(crate) response: usize,
 }
 
-/// An echo server that runs.
+/// A running echo server.
 #[derive(Debug)]
-pub(crate) struct EchoLimit {
+pub(crate) struct EchoBaseline {
     _process: Process,
     address: String,
 }
 
-impl EchoLimit {
-    /// Starts the server.
+impl EchoBaseline {
+    /// Starts the echo server in a child process.
     pub(crate) async fn start() -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         let mut process = Process::spawn("the echo", command.args(["echo", "serve"]))?;
@@ -77,35 +78,38 @@ impl EchoLimit {
         })
     }
 
-    /// Loads it; what the generator said.
-    pub(crate) async fn load(&self, sizes: Sizes, shape: &Shape) -> Result<Value> {
+    /// Runs the load generator against this server and returns the generator's JSON output.
+    pub(crate) async fn load(&self, sizes: MessageSizes, shape: &LoadShape) -> Result<Value> {
         let mut arguments = vec!["echo".to_owned(), "load".to_owned(), self.address.clone()];
         arguments.push(format!("--request={}", sizes.request));
-        arguments.push(format!("--answer={}", sizes.answer));
+        arguments.push(format!("--answer={}", sizes.response));
         arguments.extend(shape.arguments());
-        load::part(&arguments).await
+        load_generator::run_helper(&arguments).await
     }
 }
 
-/// Plays one end.
-pub(crate) async fn run(end: Echo) -> Result<()> {
-    match end {
+/// Runs the echo server or its load generator in this process.
+pub(crate) async fn run(role: Echo) -> Result<()> {
+    match role {
         Echo::Serve => serve().await,
         Echo::Load {
             address,
             request,
-            answer,
+            answer: response,
             shape,
         } => {
             let payload = Bytes::from(vec![7; request]);
-            let ask = |channel, _, _| {
+            let send = |channel, _, _| {
                 let payload = payload.clone();
                 async move {
-                    let request = EchoRequest { payload, answer };
+                    let request = EchoRequest {
+                        payload,
+                        answer: response,
+                    };
                     EchoClient::new(channel).call(request).await.map(drop)
                 }
             };
-            shape.drive(&address, ask).await
+            shape.drive(&address, send).await
         }
     }
 }
@@ -117,21 +121,21 @@ async fn serve() -> Result<()> {
     writeln!(out, "{}", listener.local_addr()?)?;
     out.flush()?;
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    let service = EchoServer::new(Nothing(Bytes::from(vec![7; MOST])));
+    let service = EchoServer::new(EchoService(Bytes::from(vec![7; MAX_RESPONSE_BYTES])));
     let served = Server::builder().add_service(service);
     let served = served.serve_with_incoming(incoming).await;
     served.context("the echo ended")
 }
 
-/// Does nothing and says so.
+/// An echo service that responds with a slice of a preallocated buffer.
 #[derive(Debug)]
-struct Nothing(Bytes);
+struct EchoService(Bytes);
 
 #[tonic::async_trait]
-impl Service for Nothing {
+impl Service for EchoService {
     async fn call(&self, request: Request<EchoRequest>) -> Result<Response<EchoResponse>, Status> {
-        let length = usize::try_from(request.into_inner().answer).unwrap_or(MOST);
-        let payload = self.0.slice(..length.min(MOST));
+        let length = usize::try_from(request.into_inner().answer).unwrap_or(MAX_RESPONSE_BYTES);
+        let payload = self.0.slice(..length.min(MAX_RESPONSE_BYTES));
         Ok(Response::new(EchoResponse { payload }))
     }
 }

@@ -1,5 +1,5 @@
-//! The state engine of a server that has ended, looked at directly: the limit of a
-//! listing, and what a file takes on disk.
+//! Direct access to the state engine of a stopped server, to measure the baseline for listings and
+//! the disk usage per file.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -15,74 +15,79 @@ use arustio_types::InodeId;
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::load;
+use crate::load_generator;
 
-/// What to do with one.
+/// An operation on a state engine.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Engine {
-    /// Reads every name of a directory and every record that it leads to
+    /// Read every entry of a directory and the inode records that they refer to
     Scan {
-        /// The engine's folder
+        /// The engine's data directory
         folder: PathBuf,
-        /// The directory's inode
+        /// The inode ID of the directory to scan
         directory: u64,
     },
-    /// Compacts everything
+    /// Compact all data in the engine
     Compact {
-        /// The engine's folder
+        /// The engine's data directory
         folder: PathBuf,
     },
 }
 
-/// Scans in a process of its own; entries per second.
-pub(crate) async fn scan_rate(folder: &Path, directory: InodeId) -> Result<f64> {
-    let folder = folder.to_str().context("the folder's name")?.to_owned();
+/// Scans a directory in a child process and returns entries per second.
+pub(crate) async fn scan_rate(data_dir: &Path, directory: InodeId) -> Result<f64> {
+    let data_dir = data_dir.to_str().context("the folder's name")?.to_owned();
     let directory = directory.get().to_string();
-    let said = load::part(&["engine".into(), "scan".into(), folder, directory]).await?;
-    said["rate"].as_f64().context("no rate")
+    let output =
+        load_generator::run_helper(&["engine".into(), "scan".into(), data_dir, directory]).await?;
+    output["rate"].as_f64().context("no rate")
 }
 
-/// Compacts in a process of its own.
-pub(crate) async fn compact(folder: &Path) -> Result<()> {
-    let folder = folder.to_str().context("the folder's name")?.to_owned();
-    let said = load::part(&["engine".into(), "compact".into(), folder]).await?;
-    said["compacted"].as_bool().context("no answer").map(drop)
+/// Compacts the engine in a child process.
+pub(crate) async fn compact(data_dir: &Path) -> Result<()> {
+    let data_dir = data_dir.to_str().context("the folder's name")?.to_owned();
+    let output = load_generator::run_helper(&["engine".into(), "compact".into(), data_dir]).await?;
+    output["compacted"].as_bool().context("no answer").map(drop)
 }
 
-/// Does it and prints what came of it.
+/// Runs the operation in this process and prints its result as JSON.
 pub(crate) fn run(engine: &Engine) -> Result<()> {
     match engine {
-        Engine::Scan { folder, directory } => {
-            let engine = open(folder)?;
-            // Once to warm the cache, as the server's is, and to learn which records.
-            let seen = names(&engine, *directory)?;
-            records(&engine, seen.inodes)?;
+        Engine::Scan {
+            folder: data_dir,
+            directory,
+        } => {
+            let engine = open(data_dir)?;
+            // The first pass finds the range of inode IDs and warms the cache, because the server's
+            // cache is warm too.
+            let range = scan_inode_range(&engine, *directory)?;
+            count_inodes(&engine, range.inodes)?;
             let started = Instant::now();
             let entries = count(&engine, Family::Dentries, *directory..*directory + 1)?;
-            records(&engine, seen.inodes)?;
+            count_inodes(&engine, range.inodes)?;
             let rate = entries as f64 / started.elapsed().as_secs_f64();
             println!("{}", json!({"entries": entries, "rate": rate}));
         }
-        Engine::Compact { folder } => {
-            open(folder)?.compact()?;
+        Engine::Compact { folder: data_dir } => {
+            open(data_dir)?.compact()?;
             println!("{}", json!({"compacted": true}));
         }
     }
     Ok(())
 }
 
-fn open(folder: &Path) -> Result<RocksEngine> {
+fn open(data_dir: &Path) -> Result<RocksEngine> {
     let config = RocksConfig::default_for(EngineKind::State);
-    Ok(RocksEngine::open(EngineKind::State, folder, config)?)
+    Ok(RocksEngine::open(EngineKind::State, data_dir, config)?)
 }
 
-/// The records that the names of a directory lead to.
+/// The lowest and highest inode IDs that a directory's entries refer to.
 #[derive(Debug)]
-struct Seen {
+struct InodeRange {
     inodes: (u64, u64),
 }
 
-fn names(engine: &dyn KvEngine, directory: u64) -> Result<Seen> {
+fn scan_inode_range(engine: &dyn KvEngine, directory: u64) -> Result<InodeRange> {
     let prefix = key::dentries_of(InodeId::new(directory));
     let end = prefix_end(&prefix);
     let mut inodes = (u64::MAX, 0);
@@ -105,12 +110,13 @@ fn names(engine: &dyn KvEngine, directory: u64) -> Result<Seen> {
     )?;
     match failed {
         Some(error) => Err(error.into()),
-        None => Ok(Seen { inodes }),
+        None => Ok(InodeRange { inodes }),
     }
 }
 
-/// The records of inodes that lie side by side, as merges make them.
-fn records(engine: &dyn KvEngine, (first, last): (u64, u64)) -> Result<u64> {
+/// Reads and counts the inode records in `first..=last`. Merges allocate consecutive IDs, so one
+/// range scan covers a directory.
+fn count_inodes(engine: &dyn KvEngine, (first, last): (u64, u64)) -> Result<u64> {
     count(engine, Family::Inodes, first..last.saturating_add(1))
 }
 
@@ -126,10 +132,10 @@ fn count(engine: &dyn KvEngine, family: Family, ids: std::ops::Range<u64>) -> Re
     Ok(pairs)
 }
 
-/// Bytes of all files in a folder.
-pub(crate) fn disk_bytes(folder: &Path) -> Result<u64> {
+/// Returns the total size of all files under `dir`, in bytes.
+pub(crate) fn disk_bytes(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
         bytes += match metadata.is_dir() {
@@ -140,7 +146,7 @@ pub(crate) fn disk_bytes(folder: &Path) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Copies a folder with everything in it.
+/// Copies a directory recursively.
 pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {

@@ -1,5 +1,5 @@
-//! etcd as a peer: Debian's `etcd-server`, started here, loaded by our own generator
-//! through its gRPC, with as many clients, connections and bytes as ours.
+//! The etcd comparison: starts Debian's `etcd-server` and drives its gRPC API with the same number
+//! of clients and connections, and the same message sizes, as Arustio.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use crate::echo::Sizes;
-use crate::load::{self, Shape};
+use crate::echo::MessageSizes;
+use crate::load_generator::{self, LoadShape};
 use wire::kv_client::KvClient;
 use wire::{PutRequest, RangeRequest};
 
@@ -23,40 +23,40 @@ arustio_proto::generated! {
     }
 }
 
-/// How long it may take to elect itself.
-const START_LIMIT: Duration = Duration::from_secs(20);
-/// The key that is read.
-const READ: &[u8] = b"/bench/read";
+/// How long etcd may take to start and elect itself leader.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// The key that the read load requests.
+const READ_KEY: &[u8] = b"/bench/read";
 
-/// What is asked.
+/// The etcd request to measure.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum Verb {
+pub(crate) enum EtcdOperation {
     /// A linearizable read of one key
     Range,
     /// A durable write of a new key
     Put,
 }
 
-/// The generator.
+/// The load generator for etcd.
 #[derive(Debug, Subcommand)]
 pub(crate) enum EtcdLoad {
-    /// Asks
+    /// Generate load on an etcd server
     Load {
-        /// What
+        /// The request to send
         #[arg(value_enum)]
-        verb: Verb,
-        /// The server
+        verb: EtcdOperation,
+        /// The address of the server
         address: String,
-        /// Bytes of a value
+        /// The size of each value, in bytes
         #[arg(long)]
         value: usize,
-        /// How much
+        /// The concurrency and duration of the load
         #[command(flatten)]
-        shape: Shape,
+        shape: LoadShape,
     },
 }
 
-/// An etcd that runs, with a folder of its own.
+/// A running etcd server with its own data directory.
 #[derive(Debug)]
 pub(crate) struct Etcd {
     _process: Process,
@@ -64,9 +64,9 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Starts it with its data in a folder and everything else as it is by default;
-    /// `None`, said in one line, where it is not installed.
-    pub(crate) async fn start(folder: &Path) -> Result<Option<Self>> {
+    /// Starts etcd with default settings and its data in `dir`. Prints a notice and returns `None`
+    /// if etcd is not installed.
+    pub(crate) async fn start(dir: &Path) -> Result<Option<Self>> {
         let Some(program) = processes::find_program("etcd") else {
             eprintln!("etcd is not installed (Debian: etcd-server), so it is left out");
             return Ok(None);
@@ -77,7 +77,7 @@ impl Etcd {
             format!("http://127.0.0.1:{}", processes::free_port()?),
         );
         let mut command = Command::new(program);
-        command.args(["--name", "bench", "--data-dir"]).arg(folder);
+        command.args(["--name", "bench", "--data-dir"]).arg(dir);
         command.args(["--listen-client-urls", &client]);
         command.args(["--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer]);
@@ -88,17 +88,17 @@ impl Etcd {
             _process: Process::spawn("etcd", &mut command)?,
             address,
         };
-        let first = timeout(START_LIMIT, etcd.first_write()).await;
+        let first = timeout(START_TIMEOUT, etcd.first_write()).await;
         first.context("etcd took too long to start")??;
         Ok(Some(etcd))
     }
 
-    /// Writes the key that is read, as soon as it can be written.
+    /// Writes [`READ_KEY`], retrying until etcd accepts writes.
     async fn first_write(&self) -> Result<()> {
         processes::wait_for_http(&format!("http://{}", self.address)).await?;
-        let mut client = KvClient::new(load::connect(&self.address).await?);
+        let mut client = KvClient::new(load_generator::connect(&self.address).await?);
         let request = PutRequest {
-            key: Bytes::from_static(READ),
+            key: Bytes::from_static(READ_KEY),
             value: Bytes::new(),
         };
         while client.put(request.clone()).await.is_err() {
@@ -107,21 +107,27 @@ impl Etcd {
         Ok(())
     }
 
-    /// Loads it with values that make its messages about as large as ours.
-    pub(crate) async fn load(&self, verb: Verb, sizes: Sizes, shape: &Shape) -> Result<Value> {
+    /// Runs the load generator and returns its JSON output. Values are sized so that etcd's
+    /// messages are about as large as Arustio's.
+    pub(crate) async fn load(
+        &self,
+        verb: EtcdOperation,
+        sizes: MessageSizes,
+        shape: &LoadShape,
+    ) -> Result<Value> {
         let (name, bytes) = match verb {
-            Verb::Range => ("range", sizes.answer),
-            Verb::Put => ("put", sizes.request),
+            EtcdOperation::Range => ("range", sizes.response),
+            EtcdOperation::Put => ("put", sizes.request),
         };
         let mut arguments = vec!["etcd".to_owned(), "load".to_owned(), name.to_owned()];
         arguments.push(self.address.clone());
         arguments.push(format!("--value={bytes}"));
         arguments.extend(shape.arguments());
-        load::part(&arguments).await
+        load_generator::run_helper(&arguments).await
     }
 }
 
-/// Runs the generator.
+/// Runs the load generator in this process and prints its result as JSON.
 pub(crate) async fn run(load: EtcdLoad) -> Result<()> {
     let EtcdLoad::Load {
         verb,
@@ -131,22 +137,22 @@ pub(crate) async fn run(load: EtcdLoad) -> Result<()> {
     } = load;
     let value = Bytes::from(vec![7; value]);
     match verb {
-        Verb::Range => {
+        EtcdOperation::Range => {
             let request = PutRequest {
-                key: Bytes::from_static(READ),
+                key: Bytes::from_static(READ_KEY),
                 value,
             };
-            let mut client = KvClient::new(load::connect(&address).await?);
+            let mut client = KvClient::new(load_generator::connect(&address).await?);
             client.put(request).await?;
             let read = RangeRequest {
-                key: Bytes::from_static(READ),
+                key: Bytes::from_static(READ_KEY),
             };
             let found = client.range(read).await?.into_inner();
             ensure!(found.kvs.len() == 1, "etcd lost the key");
             shape.drive(&address, |channel, _, _| range(channel)).await
         }
-        Verb::Put => {
-            // A run never writes the keys of another one.
+        EtcdOperation::Put => {
+            // The process ID keeps the keys of different runs distinct.
             let run = std::process::id();
             let put = |channel, client, nth| {
                 let key = Bytes::from(format!("/bench/{run}-{client}-{nth}"));
@@ -159,7 +165,7 @@ pub(crate) async fn run(load: EtcdLoad) -> Result<()> {
 
 async fn range(channel: tonic::transport::Channel) -> Result<(), tonic::Status> {
     let request = RangeRequest {
-        key: Bytes::from_static(READ),
+        key: Bytes::from_static(READ_KEY),
     };
     KvClient::new(channel).range(request).await.map(drop)
 }

@@ -1,8 +1,8 @@
-//! What TCP over loopback carries: bytes, the limit of warm reads, and small messages to
-//! and fro, the limit of small ones.
+//! Raw TCP over loopback. Bulk throughput is the baseline for warm reads, and ping-pong latency is
+//! the baseline for small reads.
 //!
-//! Both ends are processes of their own, as the servers and clients that are held against
-//! them are. What each end does is in `arustio_cli::limit`, which the command measures by.
+//! Each end runs in its own process, like the servers and clients it is compared with. Both ends
+//! are implemented in `arustio_cli::limit`, which `arustio bench` also uses.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -15,82 +15,84 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-use crate::load;
+use crate::load_generator;
 
-const BYTES: usize = 4 << 30;
-/// Messages to and fro.
-const TURNS: usize = 20_000;
-/// No measurement takes so long.
-const LONG: Duration = Duration::from_secs(600);
+const TRANSFER_BYTES: usize = 4 << 30;
+/// The number of round trips in a ping-pong measurement.
+const ROUND_TRIPS: usize = 20_000;
+/// An upper bound on the duration of a ping-pong measurement, too large to be reached.
+const MAX_DURATION: Duration = Duration::from_secs(600);
 
-/// One end.
+/// The role that a loopback process runs.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Loopback {
-    /// Prints its address, then sends to the first that come
+    /// Print the listening address, then send data to the first connections
     Send {
-        /// How many they are
+        /// The number of connections to accept
         #[arg(long)]
         streams: usize,
     },
-    /// Receives from an address and discards
+    /// Receive data from a sender and discard it
     Receive {
-        /// The sender
+        /// The address of the sender
         address: String,
-        /// By so many connections
+        /// The number of connections to open
         #[arg(long)]
         streams: usize,
     },
-    /// Prints its address, then sends back what it gets
+    /// Print the listening address, then echo every message
     Pong,
-    /// Sends and waits, again and again
+    /// Measure the round-trip time of small messages
     Ping {
-        /// The other end
+        /// The address of the `pong` process
         address: String,
     },
 }
 
-/// Plays one end.
-pub(crate) async fn run(end: Loopback) -> Result<()> {
-    match end {
-        Loopback::Send { streams } => Ok(baseline::send(listen().await?, streams, BYTES).await?),
+/// Runs one end of a loopback measurement in this process.
+pub(crate) async fn run(role: Loopback) -> Result<()> {
+    match role {
+        Loopback::Send { streams } => {
+            Ok(baseline::send(listen().await?, streams, TRANSFER_BYTES).await?)
+        }
         Loopback::Receive { address, streams } => {
             let rate = baseline::receive(&address, streams, None).await?;
-            say(&json!({ "rate": rate }))
+            print_json(&json!({ "rate": rate }))
         }
         Loopback::Pong => Ok(baseline::pong(listen().await?).await?),
         Loopback::Ping { address } => {
-            let micros = baseline::ping(&address, TURNS, LONG).await?;
+            let micros = baseline::ping(&address, ROUND_TRIPS, MAX_DURATION).await?;
             let median = micros.get(micros.len() / 2).context("no turn was made")?;
-            say(&json!({ "p50_us": median }))
+            print_json(&json!({ "p50_us": median }))
         }
     }
 }
 
-/// What so many connections carry together; bytes per second.
+/// Returns the combined throughput of `streams` loopback connections, in bytes per second.
 pub(crate) async fn rate(streams: usize) -> Result<f64> {
     let streams = format!("--streams={streams}");
-    let (_sender, address) = other_end(&["send", &streams]).await?;
+    let (_sender, address) = spawn_listener(&["send", &streams]).await?;
     let receive = [
         "loopback".to_owned(),
         "receive".to_owned(),
         address,
         streams,
     ];
-    load::part(&receive).await?["rate"]
+    load_generator::run_helper(&receive).await?["rate"]
         .as_f64()
         .context("no rate")
 }
 
-/// The median time of a small message to and fro, in microseconds.
+/// Returns the median round-trip time of a small message, in microseconds.
 pub(crate) async fn ping_pong() -> Result<f64> {
-    let (_other, address) = other_end(&["pong"]).await?;
+    let (_other, address) = spawn_listener(&["pong"]).await?;
     let ping = ["loopback".to_owned(), "ping".to_owned(), address];
-    load::part(&ping).await?["p50_us"]
+    load_generator::run_helper(&ping).await?["p50_us"]
         .as_f64()
         .context("no p50_us")
 }
 
-async fn other_end(arguments: &[&str]) -> Result<(Process, String)> {
+async fn spawn_listener(arguments: &[&str]) -> Result<(Process, String)> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("loopback").args(arguments);
     let mut process = Process::spawn("the other end", &mut command)?;
@@ -98,7 +100,7 @@ async fn other_end(arguments: &[&str]) -> Result<(Process, String)> {
     Ok((process, address))
 }
 
-/// A listener whose address is printed.
+/// Binds a listener and prints its address for the parent process.
 async fn listen() -> Result<TcpListener> {
     let listener = baseline::listen().await?;
     let mut out = std::io::stdout();
@@ -107,7 +109,7 @@ async fn listen() -> Result<TcpListener> {
     Ok(listener)
 }
 
-fn say(said: &serde_json::Value) -> Result<()> {
-    writeln!(std::io::stdout(), "{said}")?;
+fn print_json(output: &serde_json::Value) -> Result<()> {
+    writeln!(std::io::stdout(), "{output}")?;
     Ok(())
 }

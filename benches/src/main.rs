@@ -1,32 +1,32 @@
-//! Rows of `docs/performance.md`, each measured beside its limit in the same run.
+//! Runs the benchmarks of `docs/performance.md`, each compared with a baseline from the same run.
 //!
-//! `arustio-bench-rows --row N` starts real daemons on free loopback ports, runs ours
-//! and the limit in turn (A B A B ...), and prints one JSON object per line: a row's
-//! ratio is the median of the ratios of neighbours, its spread half their
-//! interquartile range over the median. A figure from another run is no argument.
+//! `arustio-bench-rows` starts real servers on free loopback ports, measures Arustio and the
+//! baseline alternately (A B A B ...), and prints one result per line. `--row` selects a benchmark.
+//! The reported ratio is the median of the per-round ratios, and the spread is half their
+//! interquartile range divided by the median. Numbers from different runs are not comparable.
 #![forbid(unsafe_code)]
 
 mod append;
+mod benchmarks;
 mod cache;
 mod copier;
 mod echo;
 mod engine;
 mod etcd;
-mod load;
-mod loader;
+mod file_jobs;
+mod fixture;
+mod idle;
+mod load_generator;
 mod loopback;
+mod metadata_group;
 mod mounter;
-mod plain;
+mod namespace_loader;
+mod plain_s3;
 mod pread;
 mod redis;
 mod report;
-mod rest;
-mod rows;
 mod service;
-mod stage;
-mod through;
 mod tree;
-mod trio;
 mod workload;
 
 use std::path::PathBuf;
@@ -34,56 +34,56 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// Measures rows of docs/performance.md.
+/// Run the benchmarks of docs/performance.md.
 #[derive(Debug, Parser)]
 struct Args {
     /// The directory that contains `arustio` and `arustio-server`
     #[arg(long)]
     bin_dir: Option<PathBuf>,
-    /// Which row; all that can be measured when left out
+    /// The benchmark to run [default: all]
     #[arg(long)]
     row: Option<String>,
-    /// One JSON object per line, nothing else
+    /// Print only JSON, one object per line
     #[arg(long)]
     json: bool,
-    /// How long and how large
+    /// The duration and size of the benchmarks
     #[command(flatten)]
-    pace: rows::Pace,
+    pace: benchmarks::RunOptions,
     /// Which parts to run
     #[command(flatten)]
-    selection: rows::Selection,
-    /// The limit's own program, run in a process of its own
+    selection: benchmarks::Selection,
+    /// A helper program to run instead of the benchmarks
     #[command(subcommand)]
-    limit: Option<Limit>,
+    limit: Option<Helper>,
 }
 
-/// Programs that a row runs as processes of their own.
+/// Baselines and load generators that the benchmarks run as child processes.
 #[derive(Debug, Subcommand)]
-enum Limit {
-    /// object_store called directly
+enum Helper {
+    /// Access S3 directly through the object_store crate
     #[command(subcommand)]
-    Plain(plain::Plain),
-    /// TCP over loopback
+    Plain(plain_s3::Plain),
+    /// Measure raw TCP over loopback
     #[command(subcommand)]
     Loopback(loopback::Loopback),
-    /// A unary call that does nothing
+    /// Serve or call a unary gRPC method that does no work
     #[command(subcommand)]
     Echo(echo::Echo),
-    /// Load on etcd
+    /// Generate load on etcd
     #[command(subcommand)]
     Etcd(etcd::EtcdLoad),
-    /// Load on Redis
+    /// Generate load on Redis
     Redis(redis::RedisLoad),
-    /// Reads of the page cache
+    /// Measure reads from the page cache
     Pread(pread::Pread),
-    /// Work through a directory, local or mounted
+    /// Run a file workload in a local or mounted directory
     #[command(subcommand)]
-    Through(through::Through),
-    /// Small files in a local directory
+    Through(file_jobs::FileJob),
+    /// Measure reads of small files in a local directory
     Tree(tree::Tree),
-    /// Synced appends
+    /// Measure appends that are each followed by fdatasync
     Append(append::Append),
-    /// The state engine of a server that has ended
+    /// Scan or compact the state engine of a stopped server
     #[command(subcommand)]
     Engine(engine::Engine),
 }
@@ -91,19 +91,19 @@ enum Limit {
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let ended = match args.limit {
-        Some(Limit::Plain(plain)) => plain::run(plain).await,
-        Some(Limit::Loopback(end)) => loopback::run(end).await,
-        Some(Limit::Echo(end)) => echo::run(end).await,
-        Some(Limit::Etcd(load)) => etcd::run(load).await,
-        Some(Limit::Redis(load)) => redis::run(load).await,
-        Some(Limit::Pread(pread)) => pread::run(&pread),
-        Some(Limit::Through(job)) => through::run(&job),
-        Some(Limit::Tree(tree)) => tree::run(&tree),
-        Some(Limit::Append(append)) => append::run(&append),
-        Some(Limit::Engine(engine)) => engine::run(&engine),
+    let result = match args.limit {
+        Some(Helper::Plain(plain)) => plain_s3::run(plain).await,
+        Some(Helper::Loopback(end)) => loopback::run(end).await,
+        Some(Helper::Echo(end)) => echo::run(end).await,
+        Some(Helper::Etcd(load)) => etcd::run(load).await,
+        Some(Helper::Redis(load)) => redis::run(load).await,
+        Some(Helper::Pread(pread)) => pread::run(&pread),
+        Some(Helper::Through(job)) => file_jobs::run(&job),
+        Some(Helper::Tree(tree)) => tree::run(&tree),
+        Some(Helper::Append(append)) => append::run(&append),
+        Some(Helper::Engine(engine)) => engine::run(&engine),
         None => {
-            rows::run(
+            benchmarks::run(
                 args.bin_dir,
                 args.row.as_deref(),
                 args.pace,
@@ -113,7 +113,7 @@ async fn main() -> ExitCode {
             .await
         }
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bench failed: {error:#}");

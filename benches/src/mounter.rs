@@ -1,6 +1,7 @@
-//! Programs that show a bucket as a directory: our mount, rclone and s3fs. Each is started as its manual
-//! says for programs that read and write, with a cache of its own on the local disk, and is killed at
-//! the end.
+//! Runs FUSE clients that mount a bucket as a directory: Arustio, rclone and s3fs.
+//!
+//! Each is started as its manual recommends for read-write use, with its own cache on the local
+//! disk, and is killed at the end.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,20 +12,20 @@ use rustix::mount::UnmountFlags;
 use tokio::time::{sleep, timeout};
 
 use crate::copier;
-use crate::stage::{self, BUCKET, Stage};
+use crate::fixture::{self, BUCKET, Fixture};
 
-/// How long one may take until its directory can be used.
-const START_LIMIT: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How long a FUSE client may take until its mount is usable.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Who mounts.
+/// A FUSE client that can mount a bucket.
 #[derive(Debug)]
 pub(crate) enum Mounter {
-    /// Through the mount of the stage
+    /// `arustio fuse mount`, which exposes the fixture's `/data` mount.
     Arustio,
-    /// The program
+    /// rclone, with the path of its binary.
     Rclone(PathBuf),
-    /// The program
+    /// s3fs, with the path of its binary.
     S3fs(PathBuf),
 }
 
@@ -37,32 +38,34 @@ pub(crate) enum Host {
     Remote,
 }
 
-/// A bucket as a directory.
+/// An active FUSE mount of the bucket. It is unmounted on drop.
 #[derive(Debug)]
 pub(crate) struct Mounted {
     pub(crate) dir: PathBuf,
     process: Option<Process>,
-    home: PathBuf,
+    cache_dir: PathBuf,
 }
 
 impl Mounter {
-    /// Those of others that are installed; one line for each that is not.
-    pub(crate) fn others() -> Result<Vec<Self>> {
-        let mut others = Vec::new();
-        let mut look = |name: &str, one: fn(PathBuf) -> Self| match processes::find_program(name) {
-            Some(found) => others.push(one(found)),
-            None => eprintln!("{name} is not installed (Debian: {name}), so it is left out"),
-        };
-        look("rclone", Self::Rclone);
-        look("s3fs", Self::S3fs);
+    /// Returns the third-party clients that are installed, and prints a notice for each missing
+    /// one. Fails if none is installed.
+    pub(crate) fn installed_peers() -> Result<Vec<Self>> {
+        let mut peers = Vec::new();
+        let mut add_if_installed =
+            |name: &str, variant: fn(PathBuf) -> Self| match processes::find_program(name) {
+                Some(found) => peers.push(variant(found)),
+                None => eprintln!("{name} is not installed (Debian: {name}), so it is left out"),
+            };
+        add_if_installed("rclone", Self::Rclone);
+        add_if_installed("s3fs", Self::S3fs);
         ensure!(
-            !others.is_empty(),
+            !peers.is_empty(),
             "nothing to compare with; install rclone or s3fs, or pass --no-peers"
         );
-        Ok(others)
+        Ok(peers)
     }
 
-    /// Its name.
+    /// Returns the FUSE client's name.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Arustio => "arustio",
@@ -71,27 +74,27 @@ impl Mounter {
         }
     }
 
-    /// Whether a file is in the store when `close` returns.
+    /// Returns whether this client finishes uploading a file before `close` returns.
     pub(crate) fn uploads_at_close(&self) -> bool {
         !matches!(self, Self::Rclone(_))
     }
 
-    /// Mounts the bucket of the stage. Nothing is in its cache.
-    pub(crate) async fn mount(&self, stage: &Stage, host: Host) -> Result<Mounted> {
+    /// Mounts the fixture's bucket with an empty local cache.
+    pub(crate) async fn mount(&self, fixture: &Fixture, host: Host) -> Result<Mounted> {
         let name = self.name();
-        let (dir, home) = (
-            stage.path(&format!("{name}-mount")),
-            stage.path(&format!("{name}-cache")),
+        let (dir, cache_dir) = (
+            fixture.path(&format!("{name}-mount")),
+            fixture.path(&format!("{name}-cache")),
         );
-        for folder in [&dir, &home] {
-            std::fs::create_dir_all(folder)?;
+        for path in [&dir, &cache_dir] {
+            std::fs::create_dir_all(path)?;
         }
         let mut command = match self {
             Self::Arustio => {
-                let mut command = stage.cli().command();
-                command.env("XDG_CACHE_HOME", &home);
+                let mut command = fixture.cli().command();
+                command.env("XDG_CACHE_HOME", &cache_dir);
                 if host == Host::Remote {
-                    let config = stage.path("remote-host.toml");
+                    let config = fixture.path("remote-host.toml");
                     std::fs::write(&config, "[local]\nenabled = false\n")?;
                     command.arg("--config").arg(config);
                 }
@@ -100,18 +103,18 @@ impl Mounter {
                 command
             }
             Self::Rclone(program) => {
-                let mut command = copier::rclone_at(program, stage);
+                let mut command = copier::rclone_command(program, fixture);
                 command.arg("mount").arg(format!("store:{BUCKET}"));
-                command.arg(&dir).arg("--cache-dir").arg(&home);
+                command.arg(&dir).arg("--cache-dir").arg(&cache_dir);
                 command.args(["--vfs-cache-mode", "full"]);
                 command
             }
             Self::S3fs(program) => {
-                let mut command = copier::bare(program, stage);
+                let mut command = copier::isolated_command(program, fixture);
                 command.env("AWSACCESSKEYID", ACCESS_KEY);
                 command.env("AWSSECRETACCESSKEY", SECRET_KEY);
-                let cache = format!("use_cache={}", home.display());
-                let url = format!("url={}", stage.endpoint());
+                let cache = format!("use_cache={}", cache_dir.display());
+                let url = format!("url={}", fixture.endpoint());
                 command.arg(BUCKET).arg(&dir).arg("-f");
                 for option in [&url, "use_path_request_style", &cache] {
                     command.args(["-o", option]);
@@ -119,55 +122,56 @@ impl Mounter {
                 command
             }
         };
-        // They unmount with a program that they look for.
+        // The clients need `PATH` to find the helper program that unmounts.
         command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
         let process = Process::spawn(name, &mut command)?;
         let mounted = Mounted {
             dir,
             process: Some(process),
-            home,
+            cache_dir,
         };
         let ready = async {
             while !is_mounted(&mounted.dir).await? {
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
             anyhow::Ok(())
         };
-        let ready = timeout(START_LIMIT, ready).await;
+        let ready = timeout(START_TIMEOUT, ready).await;
         ready.with_context(|| format!("{name} does not mount"))??;
         Ok(mounted)
     }
 }
 
-/// Whether another file system is there than above it.
+/// Returns whether `dir` is on a different file system than its parent.
 async fn is_mounted(dir: &Path) -> Result<bool> {
     use std::os::unix::fs::MetadataExt as _;
-    let above = dir.parent().context("it is below the stage's folder")?;
-    let (here, above) = (tokio::fs::metadata(dir), tokio::fs::metadata(above));
-    Ok(here.await?.dev() != above.await?.dev())
+    let parent = dir.parent().context("it is below the stage's folder")?;
+    let (here, parent) = (tokio::fs::metadata(dir), tokio::fs::metadata(parent));
+    Ok(here.await?.dev() != parent.await?.dev())
 }
 
 impl Mounted {
-    /// The most memory that its process had, in bytes.
+    /// Returns the peak resident memory of the FUSE process, in bytes.
     pub(crate) fn peak_memory(&self) -> Result<u64> {
         let id = self.process.as_ref().and_then(Process::id);
-        stage::peak_memory_of(id.context("the mount has ended")?)
+        fixture::peak_memory_of(id.context("the mount has ended")?)
     }
 
-    /// Ends the process, and nothing stays of its cache.
-    pub(crate) async fn end(mut self) -> Result<()> {
+    /// Kills the FUSE process, unmounts the directory and deletes the local cache.
+    pub(crate) async fn unmount(mut self) -> Result<()> {
         if let Some(process) = self.process.take() {
             process.kill().await?;
         }
-        let home = std::mem::take(&mut self.home);
+        let cache_dir = std::mem::take(&mut self.cache_dir);
         drop(self);
-        std::fs::remove_dir_all(&home).with_context(|| format!("cannot remove {}", home.display()))
+        std::fs::remove_dir_all(&cache_dir)
+            .with_context(|| format!("cannot remove {}", cache_dir.display()))
     }
 }
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // Its process first: then nothing waits for an answer any more.
+        // Kill the process first, so that nothing blocks waiting for a FUSE response.
         drop(self.process.take());
         let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
         if let Err(error) = rustix::mount::unmount(&self.dir, flags) {

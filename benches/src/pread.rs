@@ -1,4 +1,4 @@
-//! Bytes of a file in the page cache, read by `pread`: the limit of reads on the same host.
+//! The baseline for same-host reads: `pread` of a file that is in the page cache.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -9,30 +9,31 @@ use anyhow::{Context, Result};
 use clap::Args;
 use serde_json::json;
 
-use crate::load;
+use crate::load_generator;
 
-/// Reads a file once to have it in the page cache, then so many bytes of it.
+/// Arguments of the `pread` baseline, which loads a file into the page cache and then times reads
+/// of it.
 #[derive(Debug, Args)]
 pub(crate) struct Pread {
-    /// The file
+    /// The file to read
     file: PathBuf,
-    /// Bytes of a request
+    /// The size of each read, in bytes
     #[arg(long)]
     request: usize,
-    /// Bytes in all
+    /// The total number of bytes to read
     #[arg(long)]
     total: u64,
 }
 
-/// Runs it as a process of its own; bytes per second.
+/// Runs the `pread` baseline in a child process and returns bytes per second.
 pub(crate) async fn rate(file: &Path, request: usize, total: u64) -> Result<f64> {
     let file = file.to_str().context("the file's name")?.to_owned();
     let (request, total) = (format!("--request={request}"), format!("--total={total}"));
-    let said = load::part(&["pread".into(), file, request, total]).await?;
-    said["rate"].as_f64().context("no rate")
+    let output = load_generator::run_helper(&["pread".into(), file, request, total]).await?;
+    output["rate"].as_f64().context("no rate")
 }
 
-/// Does it and prints what came of it.
+/// Runs the `pread` baseline in this process and prints bytes per second as JSON.
 pub(crate) fn run(pread: &Pread) -> Result<()> {
     let file = File::open(&pread.file)?;
     let size = file.metadata()?.len();
@@ -44,12 +45,13 @@ pub(crate) fn run(pread: &Pread) -> Result<()> {
     Ok(())
 }
 
-/// Each request into memory of its own, as a caller gets it.
+/// Reads at least `total` bytes, wrapping around at the end of the file, and returns the number
+/// read. Each read allocates a new buffer, like the one that a caller of the client receives.
 fn read(file: &File, size: u64, request: usize, total: u64) -> Result<u64> {
     let (mut offset, mut bytes) = (0, 0);
     while bytes < total {
-        let mut piece = vec![0; request];
-        let read = file.read_at(&mut piece, offset)? as u64;
+        let mut buffer = vec![0; request];
+        let read = file.read_at(&mut buffer, offset)? as u64;
         bytes += read;
         offset += read;
         if read == 0 || offset >= size {

@@ -1,5 +1,5 @@
-//! Redis as a peer: Debian's `redis-server`, started here, asked for a value of 4 KiB by
-//! connections that have one request under way each.
+//! The Redis comparison: starts Debian's `redis-server` and reads a 4 KiB value over connections
+//! that each have one request in flight.
 
 use std::time::{Duration, Instant};
 
@@ -13,26 +13,26 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use crate::load;
+use crate::load_generator;
 
-const START_LIMIT: Duration = Duration::from_secs(10);
-const VALUE: usize = 4 << 10;
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const VALUE_BYTES: usize = 4 << 10;
 const GET: &[u8] = b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n";
 
-/// The generator.
+/// Arguments of the load generator for Redis.
 #[derive(Debug, Args)]
 pub(crate) struct RedisLoad {
-    /// The server
+    /// The address of the server
     address: String,
-    /// Connections at once
+    /// The number of concurrent connections
     #[arg(long)]
     clients: usize,
-    /// For so long
+    /// How long to run, in seconds
     #[arg(long)]
     seconds: f64,
 }
 
-/// A Redis that runs and keeps nothing.
+/// A running Redis server with persistence disabled.
 #[derive(Debug)]
 pub(crate) struct Redis {
     _process: Process,
@@ -40,7 +40,7 @@ pub(crate) struct Redis {
 }
 
 impl Redis {
-    /// Starts it; `None`, said in one line, where it is not installed.
+    /// Starts Redis. Prints a notice and returns `None` if it is not installed.
     pub(crate) async fn start() -> Result<Option<Self>> {
         let port = processes::free_port()?.to_string();
         let mut command = Command::new("redis-server");
@@ -54,7 +54,7 @@ impl Redis {
             _process: process,
             address: format!("127.0.0.1:{port}"),
         };
-        let ready = timeout(START_LIMIT, redis.first_write()).await;
+        let ready = timeout(START_TIMEOUT, redis.first_write()).await;
         ready.context("redis took too long to start")??;
         Ok(Some(redis))
     }
@@ -67,34 +67,34 @@ impl Redis {
             }
         };
         let set = format!(
-            "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${VALUE}\r\n{}\r\n",
-            "7".repeat(VALUE)
+            "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${VALUE_BYTES}\r\n{}\r\n",
+            "7".repeat(VALUE_BYTES)
         );
         socket.write_all(set.as_bytes()).await?;
-        let mut answer = [0; 5];
-        socket.read_exact(&mut answer).await?;
-        ensure!(&answer == b"+OK\r\n", "redis did not take the value");
+        let mut response = [0; 5];
+        socket.read_exact(&mut response).await?;
+        ensure!(&response == b"+OK\r\n", "redis did not take the value");
         Ok(())
     }
 
-    /// Asks it; what the generator said.
+    /// Runs the load generator against this server and returns the generator's JSON output.
     pub(crate) async fn load(&self, clients: usize, seconds: f64) -> Result<Value> {
         let address = self.address.clone();
         let (clients, seconds) = (
             format!("--clients={clients}"),
             format!("--seconds={seconds}"),
         );
-        load::part(&["redis".into(), address, clients, seconds]).await
+        load_generator::run_helper(&["redis".into(), address, clients, seconds]).await
     }
 }
 
-/// Asks and prints what came of it.
-pub(crate) async fn run(asked: RedisLoad) -> Result<()> {
+/// Runs the load generator in this process and prints requests per second as JSON.
+pub(crate) async fn run(args: RedisLoad) -> Result<()> {
     let started = Instant::now();
-    let end = started + Duration::from_secs_f64(asked.seconds);
-    let clients = (0..asked.clients).map(|_| client(&asked.address, end));
-    let done: u64 = try_join_all(clients).await?.into_iter().sum();
-    let rate = done as f64 / started.elapsed().as_secs_f64();
+    let end = started + Duration::from_secs_f64(args.seconds);
+    let clients = (0..args.clients).map(|_| client(&args.address, end));
+    let completed: u64 = try_join_all(clients).await?.into_iter().sum();
+    let rate = completed as f64 / started.elapsed().as_secs_f64();
     println!("{}", json!({ "rate": rate }));
     Ok(())
 }
@@ -103,13 +103,13 @@ async fn client(address: &str, end: Instant) -> Result<u64> {
     let mut socket = TcpStream::connect(address).await?;
     socket.set_nodelay(true)?;
     rustix::net::sockopt::set_tcp_congestion(&socket, "cubic")?;
-    // The length, the value, and a line's end behind each.
-    let mut answer = vec![0; "$4096\r\n".len() + VALUE + "\r\n".len()];
-    let mut done = 0;
+    // A response is the length and the value, each followed by CRLF.
+    let mut response = vec![0; "$4096\r\n".len() + VALUE_BYTES + "\r\n".len()];
+    let mut completed = 0;
     while Instant::now() < end {
         socket.write_all(GET).await?;
-        socket.read_exact(&mut answer).await?;
-        done += 1;
+        socket.read_exact(&mut response).await?;
+        completed += 1;
     }
-    Ok(done)
+    Ok(completed)
 }

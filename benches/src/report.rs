@@ -1,4 +1,4 @@
-//! Ratios, their spread, and the line that a row prints.
+//! Benchmark results: ratios to a baseline, their spread, and how they are printed.
 
 use std::fmt;
 
@@ -6,38 +6,39 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// One line of a row.
+/// One result of a benchmark, printed as a line of text or JSON.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Line {
-    /// Which row of docs/performance.md.
+pub(crate) struct ReportLine {
+    /// The benchmark's identifier, as passed to `--row`.
     pub(crate) row: &'static str,
-    /// What was done.
+    /// The name of the measured workload.
     pub(crate) workload: &'static str,
-    /// With what.
+    /// The parameters of the workload.
     pub(crate) params: Value,
-    /// Ours, the median.
+    /// Arustio's result in `unit`, usually the median over all rounds.
     pub(crate) rate: f64,
-    /// Of what.
+    /// The unit of `rate`, such as `B/s`.
     pub(crate) unit: &'static str,
-    /// Median latency, where it is what counts.
+    /// The median latency in microseconds, for workloads where latency matters.
     pub(crate) p50_us: Option<f64>,
-    /// The slowest hundredth.
+    /// The p99 latency in microseconds, if it was measured.
     pub(crate) p99_us: Option<f64>,
-    /// What it is held against; null where a figure is only stated.
+    /// The baseline's name and result, or null if there is no baseline.
     pub(crate) limit: Value,
-    /// Others, measured in the same run.
+    /// The results of other systems that were measured in the same run.
     pub(crate) peers: Vec<Value>,
-    /// Higher is better, 1 is the limit.
+    /// Arustio's result relative to the baseline. Higher is better, and 1 equals the baseline.
     pub(crate) ratio: Option<f64>,
-    /// Half the interquartile range of the ratio over its median.
+    /// Half the interquartile range of the per-round ratios, divided by their median.
     pub(crate) spread: f64,
-    /// CPU of client and servers together, where it was measured.
+    /// The CPU seconds per GiB of the client and servers combined, if measured.
     pub(crate) cpu_s_per_gib: Option<f64>,
-    /// The same for one operation, in microseconds.
+    /// The CPU microseconds per operation of the client and servers combined, if measured.
     pub(crate) cpu_us_per_op: Option<f64>,
-    /// Below it the row fails.
+    /// The threshold for `ratio`, below which the benchmark fails. `None` if the result is only
+    /// reported.
     pub(crate) floor: Option<f64>,
-    /// What we want.
+    /// The target for `ratio`. Missing it is not a failure.
     pub(crate) goal: Option<f64>,
     /// The spread is above [`MAX_SPREAD`]. This is reported, but does not fail the line.
     pub(crate) unmeasurable: bool,
@@ -70,7 +71,8 @@ impl StoreTraffic {
 
 impl fmt::Display for StoreTraffic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [read, written] = [self.bytes_read, self.bytes_written].map(|n| human(n as f64, "B"));
+        let [read, written] =
+            [self.bytes_read, self.bytes_written].map(|n| format_value(n as f64, "B"));
         write!(
             f,
             "{} requests, {read} read, {written} written",
@@ -79,20 +81,20 @@ impl fmt::Display for StoreTraffic {
     }
 }
 
-/// Above it a ratio says nothing.
+/// The spread above which a ratio is too noisy to be meaningful.
 const MAX_SPREAD: f64 = 0.15;
 
-impl Line {
-    /// A figure that is only stated.
-    pub(crate) fn stated(
-        row: &'static str,
+impl ReportLine {
+    /// Creates a result without a baseline or threshold.
+    pub(crate) fn new(
+        benchmark: &'static str,
         workload: &'static str,
         params: Value,
         rate: f64,
         unit: &'static str,
     ) -> Self {
         Self {
-            row,
+            row: benchmark,
             workload,
             params,
             rate,
@@ -112,19 +114,25 @@ impl Line {
         }
     }
 
-    /// Held against a limit, round by round.
-    pub(crate) fn against(mut self, name: &str, limits: &[f64], ratios: &[f64]) -> Result<Self> {
-        let limit = median(limits)?;
-        self.limit = json!({"name": name, "rate": limit});
+    /// Compares this result with the baseline called `name`. `baselines` and `ratios` have one
+    /// value per round.
+    pub(crate) fn with_baseline(
+        mut self,
+        name: &str,
+        baselines: &[f64],
+        ratios: &[f64],
+    ) -> Result<Self> {
+        let baseline = median(baselines)?;
+        self.limit = json!({"name": name, "rate": baseline});
         self.ratio = Some(median(ratios)?);
         self.spread = spread(ratios)?;
         self.unmeasurable = self.spread > MAX_SPREAD;
         Ok(self)
     }
 
-    /// With a floor and a goal.
-    pub(crate) fn bounded(mut self, floor: f64, goal: f64) -> Self {
-        self.floor = Some(floor);
+    /// Sets the threshold and the goal for the ratio.
+    pub(crate) fn with_threshold(mut self, threshold: f64, goal: f64) -> Self {
+        self.floor = Some(threshold);
         self.goal = Some(goal);
         self
     }
@@ -132,22 +140,24 @@ impl Line {
     /// Returns whether the ratio is below its threshold by more than the spread.
     pub(crate) fn failed(&self) -> bool {
         match (self.ratio, self.floor) {
-            (Some(ratio), Some(floor)) => ratio < floor * (1.0 - self.spread),
+            (Some(ratio), Some(threshold)) => ratio < threshold * (1.0 - self.spread),
             _ => false,
         }
     }
 
-    /// For people.
-    pub(crate) fn text(&self) -> String {
-        let rate = human(self.rate, self.unit);
+    /// Formats this result as human-readable text.
+    pub(crate) fn to_text(&self) -> String {
+        let rate = format_value(self.rate, self.unit);
         let ratio = self.ratio.map_or_else(String::new, |ratio| {
-            let floor = self
+            let threshold = self
                 .floor
                 .map_or_else(|| "stated".to_owned(), |f| format!("floor {f}"));
-            format!("  ratio {ratio:.3} +- {:.3} ({floor})", self.spread)
+            format!("  ratio {ratio:.3} +- {:.3} ({threshold})", self.spread)
         });
-        let limit = match (self.limit["name"].as_str(), self.limit["rate"].as_f64()) {
-            (Some(name), Some(limit)) => format!(" of {name} {}", human(limit, self.unit)),
+        let baseline = match (self.limit["name"].as_str(), self.limit["rate"].as_f64()) {
+            (Some(name), Some(baseline)) => {
+                format!(" of {name} {}", format_value(baseline, self.unit))
+            }
             _ => String::new(),
         };
         let cpu = match (self.cpu_s_per_gib, self.cpu_us_per_op) {
@@ -158,7 +168,7 @@ impl Line {
         let verdict = if self.failed() { "  FAILED" } else { "" };
         let noise = if self.unmeasurable { "  NOISY" } else { "" };
         let mut text = format!(
-            "row {:>2} {:<16} {rate}{ratio}{limit}{cpu}{noise}{verdict}  {}",
+            "row {:>2} {:<16} {rate}{ratio}{baseline}{cpu}{noise}{verdict}  {}",
             self.row, self.workload, self.params
         );
         if let Some(store) = self.store {
@@ -168,14 +178,17 @@ impl Line {
             if let (Some(name), Some(rate)) = (peer["name"].as_str(), peer["rate"].as_f64())
                 && let Ok(store) = StoreTraffic::deserialize(&peer["store"])
             {
-                text += &format!("\n    {name}: {}; store: {store}", human(rate, self.unit));
+                text += &format!(
+                    "\n    {name}: {}; store: {store}",
+                    format_value(rate, self.unit)
+                );
             }
         }
         text
     }
 }
 
-fn human(value: f64, unit: &str) -> String {
+fn format_value(value: f64, unit: &str) -> String {
     match unit {
         "B/s" => format!("{:.0} MB/s", value / 1e6),
         "B" => format!("{:.1} MiB", value / f64::from(1 << 20)),
@@ -190,19 +203,19 @@ fn sorted(values: &[f64]) -> Vec<f64> {
     sorted
 }
 
-fn quantile(values: &[f64], share: f64) -> Result<f64> {
+fn quantile(values: &[f64], fraction: f64) -> Result<f64> {
     let sorted = sorted(values);
     let last = sorted
         .len()
         .checked_sub(1)
         .context("nothing was measured")?;
-    let at = share * last as f64;
+    let at = fraction * last as f64;
     let (low, high) = (at.floor() as usize, at.ceil() as usize);
-    let between = at - at.floor();
-    Ok(sorted[low] * (1.0 - between) + sorted[high] * between)
+    let weight = at - at.floor();
+    Ok(sorted[low] * (1.0 - weight) + sorted[high] * weight)
 }
 
-/// The middle value.
+/// Returns the median of `values`. Fails if `values` is empty.
 pub(crate) fn median(values: &[f64]) -> Result<f64> {
     quantile(values, 0.5)
 }
@@ -227,16 +240,16 @@ mod tests {
     #[test]
     fn a_line_fails_below_its_threshold_and_noise_is_only_reported() {
         let line = |ratios: &[f64]| {
-            Line::stated("7", "write", Value::Null, 1.0, "B/s")
-                .against("plain", &[1.0], ratios)
+            ReportLine::new("7", "write", Value::Null, 1.0, "B/s")
+                .with_baseline("plain", &[1.0], ratios)
                 .unwrap()
-                .bounded(0.9, 1.0)
+                .with_threshold(0.9, 1.0)
         };
         assert!(!line(&[0.95, 0.96, 0.97]).failed());
         assert!(line(&[0.50, 0.51, 0.52]).failed());
         let noisy = line(&[0.5, 1.0, 2.0]);
         assert!(!noisy.failed());
-        assert!(noisy.text().contains("NOISY"));
+        assert!(noisy.to_text().contains("NOISY"));
         assert!(line(&[0.1, 0.2, 0.4]).failed());
     }
 }

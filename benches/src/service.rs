@@ -1,30 +1,32 @@
-//! What a row measures: the command against servers whose time on the CPU is known.
+//! Runs CLI commands against a set of servers and measures their CPU time.
 
 use anyhow::{Context, Result};
 use arustio_testkit::processes::ArustioCommand;
 use serde_json::Value;
 
-/// A running service and the command that talks to it.
+/// A set of running servers and a CLI that is configured for them.
 #[derive(Debug)]
 pub(crate) struct Service<'a> {
     pub(crate) cli: &'a ArustioCommand,
-    /// Its servers, by process id.
+    /// The process IDs of the servers.
     pub(crate) processes: Vec<u32>,
-    /// How many of them hold the namespace.
+    /// The number of metadata servers.
     pub(crate) servers: usize,
 }
 
 impl Service<'_> {
     /// Runs one command with `--json` and returns its result.
     pub(crate) async fn measure(&self, arguments: &[&str]) -> Result<Value> {
-        // A limit is measured by the row, in processes of its own and at another time.
+        // The benchmark measures its baseline separately, in other processes, so disable the CLI's
+        // own baseline.
         let bench = arguments.first() == Some(&"bench");
-        let more: &[&str] = if bench { &["--no-limit"] } else { &[] };
-        let summary = self.cli.run(&[arguments, more].concat()).await?;
+        let extra_args: &[&str] = if bench { &["--no-limit"] } else { &[] };
+        let summary = self.cli.run(&[arguments, extra_args].concat()).await?;
         summary.with_context(|| format!("arustio {} printed nothing", arguments.join(" ")))
     }
 
-    /// CPU seconds that the servers and all ended commands have used so far.
+    /// Returns the CPU seconds used so far by the servers and by all child processes that have
+    /// exited.
     pub(crate) fn cpu_seconds(&self) -> Result<f64> {
         let mut ticks = cpu_ticks("self", 15..17)?;
         for id in &self.processes {
@@ -34,12 +36,12 @@ impl Service<'_> {
     }
 }
 
-/// Sum of these fields of a process's `stat`, counted from 0: 13 and 14 are its own time in
-/// user and kernel mode, 15 and 16 that of its ended children.
+/// Returns the sum of the zero-based `fields` of `/proc/<process>/stat`. Fields 13 and 14 are the
+/// process's user and kernel time, and fields 15 and 16 are those of its exited children.
 fn cpu_ticks(process: &str, fields: std::ops::Range<usize>) -> Result<u64> {
     let path = format!("/proc/{process}/stat");
     let stat = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-    // The name of the program stands in parentheses and may hold anything.
+    // The program name is in parentheses and may contain any character.
     let (_, rest) = stat.rsplit_once(") ").context("an unknown format")?;
     let after_name = 2;
     let values = rest.split(' ').skip(fields.start - after_name);

@@ -1,6 +1,5 @@
-//! A tree of files in a local directory, read as `arustio bench epoch` reads one: each file
-//! once, whole, in random order, by several readers. The page cache is warm: the limit of
-//! epochs over cached files on the same host.
+//! The baseline for the epoch benchmark: reads a local directory with a warm page cache. As in
+//! `arustio bench epoch`, several readers read each file once, in full and in random order.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -14,48 +13,50 @@ use rand::seq::SliceRandom;
 use rand::{Rng, RngCore, SeedableRng};
 use serde_json::json;
 
-use crate::load;
+use crate::load_generator;
 
-/// Reads all files of a directory twice, and says how long the second time took.
+/// Arguments of the local epoch baseline, which reads all files of a directory twice and times the
+/// second pass.
 #[derive(Debug, Args)]
 pub(crate) struct Tree {
-    /// The directory
+    /// The directory that contains the files
     folder: PathBuf,
-    /// Readers at once
+    /// The number of concurrent readers
     #[arg(long)]
     readers: usize,
 }
 
-/// The name of a file that was made.
-pub(crate) fn name(number: u64) -> String {
+/// Returns the name of the generated file with index `number`.
+pub(crate) fn file_name(number: u64) -> String {
     format!("file-{number:06}")
 }
 
-/// Makes so many files of sizes in a range.
-pub(crate) fn make(
-    folder: &Path,
+/// Creates `files` files in `dir`, with random contents and sizes drawn from `sizes`.
+pub(crate) fn generate(
+    dir: &Path,
     files: u64,
     sizes: RangeInclusive<usize>,
     rng: &mut SmallRng,
 ) -> Result<()> {
-    std::fs::create_dir_all(folder)?;
+    std::fs::create_dir_all(dir)?;
     let mut content = Vec::new();
     for number in 0..files {
         content.resize(rng.random_range(sizes.clone()), 0);
         rng.fill_bytes(&mut content);
-        std::fs::write(folder.join(name(number)), &content)?;
+        std::fs::write(dir.join(file_name(number)), &content)?;
     }
     Ok(())
 }
 
-/// Runs it as a process of its own; bytes per second.
-pub(crate) async fn rate(folder: &Path, readers: usize) -> Result<f64> {
-    let folder = folder.to_str().context("the folder's name")?.to_owned();
-    let said = load::part(&["tree".into(), folder, format!("--readers={readers}")]).await?;
-    said["rate"].as_f64().context("no rate")
+/// Runs the local epoch baseline in a child process and returns bytes per second.
+pub(crate) async fn rate(dir: &Path, readers: usize) -> Result<f64> {
+    let dir = dir.to_str().context("the folder's name")?.to_owned();
+    let output =
+        load_generator::run_helper(&["tree".into(), dir, format!("--readers={readers}")]).await?;
+    output["rate"].as_f64().context("no rate")
 }
 
-/// Does it and prints what came of it.
+/// Runs the local epoch baseline in this process and prints bytes per second as JSON.
 pub(crate) fn run(tree: &Tree) -> Result<()> {
     let entries = std::fs::read_dir(&tree.folder)?;
     let mut files = entries
@@ -70,14 +71,14 @@ pub(crate) fn run(tree: &Tree) -> Result<()> {
     Ok(())
 }
 
-/// Reads them all once, in random order; bytes.
-pub(crate) fn epoch(files: &mut [PathBuf], readers: usize, number: u64) -> Result<u64> {
-    files.shuffle(&mut SmallRng::seed_from_u64(number));
-    let share = files.len().div_ceil(readers.max(1)).max(1);
+/// Reads every file once, in a random order determined by `seed`, and returns the total bytes read.
+pub(crate) fn epoch(files: &mut [PathBuf], readers: usize, seed: u64) -> Result<u64> {
+    files.shuffle(&mut SmallRng::seed_from_u64(seed));
+    let files_per_reader = files.len().div_ceil(readers.max(1)).max(1);
     thread::scope(|scope| {
         let readers: Vec<_> = files
-            .chunks(share)
-            .map(|some| scope.spawn(|| read_all(some)))
+            .chunks(files_per_reader)
+            .map(|chunk| scope.spawn(|| read_all(chunk)))
             .collect();
         let mut bytes = 0;
         for reader in readers {

@@ -18,7 +18,7 @@ const SCRIPT: &str = include_str!("workloads.py");
 /// Only detects a hung mount: the slowest run takes a few minutes.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// One application.
+/// An application that the `workloads` benchmark runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Workload {
     Model,
@@ -32,7 +32,7 @@ pub(crate) enum Workload {
 #[derive(Debug)]
 pub(crate) struct Input {
     pub(crate) workload: Workload,
-    /// The name of its directory, both in `root` and in the bucket.
+    /// The name of the input's directory, both in `root` and in the bucket.
     pub(crate) name: String,
     pub(crate) root: PathBuf,
     pub(crate) manifest: Manifest,
@@ -101,7 +101,7 @@ impl Input {
         })
     }
 
-    /// Returns its directory on the local disk.
+    /// Returns the input's directory on the local disk.
     pub(crate) fn directory(&self) -> PathBuf {
         self.root.join(&self.name)
     }

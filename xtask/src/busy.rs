@@ -1,13 +1,13 @@
-//! The tests that live in real time, once on a machine that has much else to do.
+//! `cargo xtask busy`: runs the integration tests once under heavy CPU and disk load.
 //!
-//! No test may depend on the speed of the machine. What can break that is a test that starts servers or
-//! processes and waits for them, and those are the integration tests: every target in a folder `tests/`
-//! is run here, so that a new one need not be named. Unit tests have their clocks in their hands, and so
-//! have those of the namespace's rules, which only compute.
+//! No test may depend on the speed of the machine. The tests at risk are those that start servers
+//! or processes and wait for them, which are the integration tests. Every target in a `tests/`
+//! directory is run, so new ones are included automatically. Unit tests control their clocks and
+//! are skipped, as are the namespace rule tests, which only compute.
 //!
-//! Beside them runs `stress-ng`: more work than there are cores, and disks that are told to write
-//! everything down all the time. It ends by itself after [`LONGEST`], whatever becomes of us; tests that
-//! have not run by then run without it, so that a slow machine is not kept for ever.
+//! `stress-ng` generates the load, with more CPU workers than cores and constant disk syncs. It
+//! exits after [`MAX_STRESS_DURATION`] even if this process dies. Any remaining tests then run
+//! without load, which bounds the time on a slow machine.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -21,21 +21,23 @@ use cargo_metadata::{Metadata, TargetKind};
 use crate::shell::{Cmd, find_program, human_time};
 use crate::{setup, suite, workspace};
 
-const TOOL: &str = "stress-ng";
-/// The tests that only compute.
-const RULES: &str = "namespace";
-const LONGEST: Duration = Duration::from_secs(4 * 60);
-/// Workers that compute, and workers that write, for each core.
-const COMPUTE: usize = 2;
-const WRITE: usize = 1;
+const STRESS_TOOL: &str = "stress-ng";
+/// The integration test target that is skipped because it does not depend on real time.
+const SKIPPED_TARGET: &str = "namespace";
+const MAX_STRESS_DURATION: Duration = Duration::from_secs(4 * 60);
+/// The number of `stress-ng` CPU workers per core.
+const CPU_WORKERS_PER_CORE: usize = 2;
+const IO_WORKERS_PER_CORE: usize = 1;
 
 pub(crate) fn run() -> Result<()> {
-    if find_program(TOOL).is_none() {
-        println!("busy: skipped, since {TOOL} is not installed; `cargo xtask setup` names it");
+    if find_program(STRESS_TOOL).is_none() {
+        println!(
+            "busy: skipped, since {STRESS_TOOL} is not installed; `cargo xtask setup` names it"
+        );
         return Ok(());
     }
-    let env = setup::ready()?;
-    // What the model finds does not depend on time; a few of its steps are enough here.
+    let env = setup::ensure_build_tools()?;
+    // The model tests do not depend on timing, so a few steps are enough here.
     let tests = targets(&workspace::members()?)
         .into_iter()
         .fold(Cmd::cargo("test --workspace"), |tests, target| {
@@ -44,18 +46,18 @@ pub(crate) fn run() -> Result<()> {
         .quiet_env(&suite::threads())
         .env("ARUSTIO_MODEL_STEPS", "500")
         .env("ARUSTIO_MOUNT_OPS", "50");
-    // Compilers would only wait.
+    // Build before starting the load, which would only slow down the compiler.
     for build in [suite::programs(), tests.clone().arg("--no-run")] {
         eprintln!("$ {build}");
         build.quiet_env(&env).run()?;
     }
     let start = Instant::now();
-    let noise = Noise::start()?;
+    let stress = StressProcess::start()?;
     eprintln!("$ {tests}");
     tests.quiet_env(&env).run()?;
-    drop(noise);
+    drop(stress);
     let time = human_time(start.elapsed());
-    println!("busy: the tests that live in real time passed beside {TOOL} in {time}");
+    println!("busy: the tests that live in real time passed beside {STRESS_TOOL} in {time}");
     Ok(())
 }
 
@@ -65,33 +67,42 @@ fn targets(metadata: &Metadata) -> BTreeSet<String> {
         .iter()
         .flat_map(|package| workspace::targets(package, TargetKind::Test));
     let names = targets.map(|target| target.name.clone());
-    names.filter(|name| name != RULES).collect()
+    names.filter(|name| name != SKIPPED_TARGET).collect()
 }
 
-/// The other work; it ends with this.
-struct Noise(Child);
+/// A running `stress-ng` process, which is terminated on drop.
+struct StressProcess(Child);
 
-impl Noise {
+impl StressProcess {
     fn start() -> Result<Self> {
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
-        let workers = |each: usize| cores.saturating_mul(each).to_string();
-        let child = Command::new(TOOL)
-            .args(["--cpu", &workers(COMPUTE), "--io", &workers(WRITE)])
-            .args(["--timeout", &LONGEST.as_secs().to_string(), "--quiet"])
+        let workers = |per_core: usize| cores.saturating_mul(per_core).to_string();
+        let child = Command::new(STRESS_TOOL)
+            .args([
+                "--cpu",
+                &workers(CPU_WORKERS_PER_CORE),
+                "--io",
+                &workers(IO_WORKERS_PER_CORE),
+            ])
+            .args([
+                "--timeout",
+                &MAX_STRESS_DURATION.as_secs().to_string(),
+                "--quiet",
+            ])
             .stdin(Stdio::null())
             .spawn();
         child
             .map(Self)
-            .with_context(|| format!("cannot start {TOOL}"))
+            .with_context(|| format!("cannot start {STRESS_TOOL}"))
     }
 }
 
-impl Drop for Noise {
+impl Drop for StressProcess {
     fn drop(&mut self) {
-        // Asked to end, it takes its workers along; it may have ended by itself, and is not waited for by
-        // anybody else, so that the number is still its own.
-        let asked = Cmd::new("kill").arg(self.0.id().to_string()).run();
-        if asked.is_err() {
+        // Send SIGTERM, so that `stress-ng` also stops its workers. It may have exited already, but
+        // it has not been reaped, so its process ID cannot have been reused.
+        let terminated = Cmd::new("kill").arg(self.0.id().to_string()).run();
+        if terminated.is_err() {
             let _ = self.0.kill();
         }
         let _ = self.0.wait();

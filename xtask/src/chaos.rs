@@ -45,12 +45,12 @@ impl Chaos {
 
     /// Installs and builds what a run needs, and returns the command that starts it.
     pub(crate) fn prepare(&self) -> Result<Cmd> {
-        let env = setup::ready()?;
-        setup::provide_chaos_tools()?;
+        let env = setup::ensure_build_tools()?;
+        setup::install_chaos_tools()?;
         let build = suite::programs();
         eprintln!("$ {build}");
         progress::build(build, Targets::AllPrograms, RocksDb::System, &env)?;
-        let built = programs::folder(&workspace::members()?, Profile::Dev);
+        let built = programs::output_dir(&workspace::members()?, Profile::Dev);
         let mut command = Cmd::new(built.join("examples").join("chaos"))
             .arg("--bin-dir")
             .arg(self.bin_dir.as_ref().unwrap_or(&built))

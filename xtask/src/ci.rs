@@ -1,7 +1,8 @@
-//! Every check, the quickest first, each with the one line that repeats it alone.
+//! `cargo xtask ci`: runs every check, fastest first, and prints the command that reruns each one.
 //!
-//! The first failure ends the run: what comes later takes longer and would mostly say the same. The last
-//! line says in words whether all is well. A step whose subject does not exist yet says so and passes.
+//! The run stops at the first failure, because later steps take longer and would mostly fail for
+//! the same reason. The last line states the overall result. A step with nothing to check is
+//! reported as skipped and passes.
 
 use std::path::PathBuf;
 use std::thread;
@@ -17,77 +18,81 @@ use crate::shell::{Cmd, find_program, human_time};
 use crate::suite::Phase;
 use crate::{busy, layers, package, suite, tidy, workspace};
 
-/// What a step does: a command of this program, or commands of others.
-enum Work {
-    Own(fn() -> Result<()>),
+/// The action that a CI step performs.
+enum Action {
+    Xtask(fn() -> Result<()>),
     Commands(Vec<Cmd>),
     Phase(Phase),
-    Tests { beside: Vec<Cmd> },
-    Nothing(&'static str),
+    Tests { concurrent: Vec<Cmd> },
+    Skip(&'static str),
 }
 
 struct Step {
     name: &'static str,
-    /// What to type to repeat it, where it is a command of this program.
-    own: &'static str,
-    work: Work,
+    /// The command that reruns this step if it is an xtask subcommand. Empty otherwise.
+    xtask_command: &'static str,
+    action: Action,
 }
 
 impl Step {
-    fn own(name: &'static str, own: &'static str, work: fn() -> Result<()>) -> Self {
+    fn xtask_command(
+        name: &'static str,
+        xtask_command: &'static str,
+        action: fn() -> Result<()>,
+    ) -> Self {
         Self {
             name,
-            own,
-            work: Work::Own(work),
+            xtask_command,
+            action: Action::Xtask(action),
         }
     }
 
     fn commands(name: &'static str, commands: Vec<Cmd>) -> Self {
         Self {
             name,
-            own: "",
-            work: Work::Commands(commands),
+            xtask_command: "",
+            action: Action::Commands(commands),
         }
     }
 
     fn phase(name: &'static str, phase: Phase) -> Self {
         Self {
             name,
-            own: "",
-            work: Work::Phase(phase),
+            xtask_command: "",
+            action: Action::Phase(phase),
         }
     }
 
-    fn tests(name: &'static str, beside: Vec<Cmd>) -> Self {
+    fn tests(name: &'static str, concurrent: Vec<Cmd>) -> Self {
         Self {
             name,
-            own: "",
-            work: Work::Tests { beside },
+            xtask_command: "",
+            action: Action::Tests { concurrent },
         }
     }
 
-    fn nothing(name: &'static str, why: &'static str) -> Self {
+    fn skip(name: &'static str, reason: &'static str) -> Self {
         Self {
             name,
-            own: "",
-            work: Work::Nothing(why),
+            xtask_command: "",
+            action: Action::Skip(reason),
         }
     }
 
     fn run(self, env: &BuildEnv) -> Result<()> {
-        match self.work {
-            Work::Own(work) => {
-                println!("$ {}", self.own);
-                work()
+        match self.action {
+            Action::Xtask(action) => {
+                println!("$ {}", self.xtask_command);
+                action()
             }
-            Work::Commands(commands) => commands.into_iter().try_for_each(|command| {
+            Action::Commands(commands) => commands.into_iter().try_for_each(|command| {
                 println!("$ {command}");
                 command.quiet_env(env).run()
             }),
-            Work::Phase(phase) => phase.run(None, env),
-            Work::Tests { beside } => tests(&beside, env),
-            Work::Nothing(why) => {
-                println!("{why}");
+            Action::Phase(phase) => phase.run(None, env),
+            Action::Tests { concurrent } => tests(&concurrent, env),
+            Action::Skip(reason) => {
+                println!("{reason}");
                 Ok(())
             }
         }
@@ -96,13 +101,13 @@ impl Step {
 
 pub(crate) fn run() -> Result<()> {
     let start = Instant::now();
-    let env = setup::ready()?;
+    let env = setup::ensure_build_tools()?;
     let steps = steps(&workspace::members()?)?;
     let count = steps.len();
     let mut done = Vec::new();
     for (index, step) in steps.into_iter().enumerate() {
         let (name, step_start) = (step.name, Instant::now());
-        let skipped = matches!(step.work, Work::Nothing(_));
+        let skipped = matches!(step.action, Action::Skip(_));
         println!("\nci {}/{count}: {name}", index + 1);
         let result = step.run(&env);
         let time = human_time(step_start.elapsed());
@@ -135,28 +140,31 @@ pub(crate) fn run() -> Result<()> {
 fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
     let clippy =
         Cmd::cargo("clippy --workspace --all-targets --all-features --").args(["-D", "warnings"]);
-    let compiled = alone(metadata).into_iter().chain(package::docs(metadata));
+    let compiled = standalone_checks(metadata)
+        .into_iter()
+        .chain(package::docs(metadata));
     Ok(vec![
         Step::commands("format", vec![Cmd::cargo("fmt --all --check")]),
-        Step::own("tidy", "cargo xtask tidy", tidy::run),
-        Step::own("layers", "cargo xtask layers", layers::run),
-        Step::own("package", "cargo xtask package", package::run),
+        Step::xtask_command("tidy", "cargo xtask tidy", tidy::run),
+        Step::xtask_command("layers", "cargo xtask layers", layers::run),
+        Step::xtask_command("package", "cargo xtask package", package::run),
         deny(),
         Step::commands("clippy", vec![clippy]),
         Step::tests("tests", compiled.collect()),
         Step::phase("doc tests", suite::doc_tests()),
-        Step::own("busy", "cargo xtask busy", busy::run),
+        Step::xtask_command("busy", "cargo xtask busy", busy::run),
         examples(metadata),
         benches(metadata),
-        Step::own("sim, chaos", "cargo xtask chaos", sim_and_chaos),
+        Step::xtask_command("sim, chaos", "cargo xtask chaos", sim_and_chaos),
         demo()?,
         e2e(),
     ])
 }
 
-/// Tests mostly wait, and cargo lets go of its folder while they run: what is only compiled, to see that
-/// it can be, goes beside them. The model of the whole file system takes more steps than for a person.
-fn tests(beside: &[Cmd], env: &BuildEnv) -> Result<()> {
+/// Runs the tests, and runs the compile-only checks in `concurrent` at the same time. Tests mostly
+/// wait, and cargo releases its build directory lock while they run. The file system model test
+/// runs more steps than it does by default.
+fn tests(concurrent: &[Cmd], env: &BuildEnv) -> Result<()> {
     let steps = ("ARUSTIO_MODEL_STEPS".to_owned(), "10000".into());
     // The deepest tree that the 1,024 bytes of an S3 key allow.
     let depth = ("TREE_DEPTH".to_owned(), "510".into());
@@ -165,7 +173,7 @@ fn tests(beside: &[Cmd], env: &BuildEnv) -> Result<()> {
     phases.iter().try_for_each(|phase| phase.build(env))?;
     thread::scope(|scope| {
         let compiled = scope.spawn(|| {
-            beside.iter().try_for_each(|command| {
+            concurrent.iter().try_for_each(|command| {
                 println!("$ {command}");
                 command.clone().arg("--quiet").quiet_env(env).run()
             })
@@ -176,7 +184,8 @@ fn tests(beside: &[Cmd], env: &BuildEnv) -> Result<()> {
     })
 }
 
-/// The bans are in the table of layers as well; this adds licences and sources where the tool is.
+/// Returns the cargo-deny step, which is skipped if the tool is not installed. It adds license and
+/// source checks to the bans that `cargo xtask layers` already enforces.
 fn deny() -> Step {
     match find_program("cargo-deny") {
         Some(_) => Step::commands(
@@ -185,16 +194,16 @@ fn deny() -> Step {
                 "deny --all-features check bans licenses sources",
             )],
         ),
-        None => Step::nothing(
+        None => Step::skip(
             "deny",
             "cargo-deny is not installed; the bans were checked by `cargo xtask layers`",
         ),
     }
 }
 
-/// Every library builds without what only its neighbours switch on, and without the packages that its
-/// default features bring.
-fn alone(metadata: &Metadata) -> Vec<Cmd> {
+/// Returns commands that check that each library compiles without the features that other packages
+/// enable, and without the optional dependencies of its default features.
+fn standalone_checks(metadata: &Metadata) -> Vec<Cmd> {
     let mut libraries: Vec<_> = metadata
         .packages
         .iter()
@@ -205,14 +214,14 @@ fn alone(metadata: &Metadata) -> Vec<Cmd> {
     for package in libraries {
         let check = Cmd::cargo("check --package").arg(package.name.as_str());
         commands.push(check.clone());
-        if brings_packages(package) {
+        if has_default_optional_deps(package) {
             commands.push(check.arg("--no-default-features"));
         }
     }
     commands
 }
 
-fn brings_packages(package: &Package) -> bool {
+fn has_default_optional_deps(package: &Package) -> bool {
     let mut names = vec!["default"];
     while let Some(feature) = names.pop() {
         let enabled = package.features.get(feature).into_iter().flatten();
@@ -227,26 +236,27 @@ fn brings_packages(package: &Package) -> bool {
 }
 
 fn is_library(package: &Package) -> bool {
-    let beside =
+    let is_dev_only =
         ["arustio-testkit", "arustio-benches", "arustio-examples"].contains(&package.name.as_str());
-    !beside && !workspace::targets(package, TargetKind::Lib).is_empty()
+    !is_dev_only && !workspace::targets(package, TargetKind::Lib).is_empty()
 }
 
-/// Built by the tests already, now run: an example that only compiles teaches nothing. Started without
-/// cargo, which would compile every crate again for the features that one package alone asks for.
+/// Returns the step that runs the examples, to check that they work and not just compile. They are
+/// started directly, because `cargo run` would recompile every crate with the features of a single
+/// package.
 fn examples(metadata: &Metadata) -> Step {
     let Some(package) = workspace::find(metadata, "arustio-examples") else {
-        return Step::nothing("examples", "there is no package arustio-examples yet");
+        return Step::skip("examples", "there is no package arustio-examples yet");
     };
-    let built = programs::folder(metadata, Profile::Dev);
-    let run = |kind: TargetKind, folder: PathBuf| {
+    let built = programs::output_dir(metadata, Profile::Dev);
+    let run = |kind: TargetKind, dir: PathBuf| {
         let targets = workspace::targets(package, kind).into_iter();
-        targets.map(move |target| Cmd::new(folder.join(&target.name)))
+        targets.map(move |target| Cmd::new(dir.join(&target.name)))
     };
     let examples = run(TargetKind::Example, built.join("examples"));
     let programs: Vec<Cmd> = examples.chain(run(TargetKind::Bin, built)).collect();
     match programs.is_empty() {
-        true => Step::nothing(
+        true => Step::skip(
             "examples",
             "the package arustio-examples has no programs yet",
         ),
@@ -257,8 +267,8 @@ fn examples(metadata: &Metadata) -> Step {
     }
 }
 
-/// Every benchmark runs once, to show that it still runs; it measures nothing here. All in one command:
-/// a package alone has other features, and everything would be compiled again.
+/// Returns the step that runs each benchmark once as a smoke test. It uses one command for all of
+/// them, because selecting a single package changes the features and recompiles everything.
 fn benches(metadata: &Metadata) -> Step {
     let mut names: Vec<&str> = metadata
         .packages
@@ -268,7 +278,7 @@ fn benches(metadata: &Metadata) -> Step {
         .collect();
     names.sort_unstable();
     if names.is_empty() {
-        return Step::nothing("benches", "there are no benchmarks yet");
+        return Step::skip("benches", "there are no benchmarks yet");
     }
     let command = names
         .into_iter()
@@ -293,25 +303,28 @@ fn sim_and_chaos() -> Result<()> {
     // Build first: the simulation's optimized build uses the same directory.
     let chaos = Chaos::default().prepare()?;
     thread::scope(|scope| {
-        let simulated = scope.spawn(sim);
-        let survived = chaos.run();
-        let simulated = simulated.join();
-        survived.and_then(|()| simulated.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        let simulation = scope.spawn(sim);
+        let chaos_result = chaos.run();
+        let simulation = simulation.join();
+        chaos_result
+            .and_then(|()| simulation.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
 }
 
-/// With what the tests have built: here it has to work, not to be quick.
+/// Returns the step that runs the demo. It reuses the development build, because only correctness
+/// matters here.
 fn demo() -> Result<Step> {
     Ok(match programs::demo_exists()? {
         true => Step::commands("demo", vec![Cmd::cargo("xtask demo --small --profile dev")]),
-        false => Step::nothing(
+        false => Step::skip(
             "demo",
             "the package arustio-testkit has no program arustio-demo yet",
         ),
     })
 }
 
-/// The same, and the small tree: the rows of docs/reliability.md are measured with release builds.
+/// Returns the step that runs the end-to-end test with the development build and the small data
+/// set. The results in docs/reliability.md are measured with release builds instead.
 fn e2e() -> Step {
     Step::commands("e2e", vec![Cmd::cargo("xtask e2e --small --profile dev")])
 }

@@ -1,9 +1,10 @@
-//! `cargo xtask e2e`: the whole system from end to end, and a stranger's program beside it.
+//! `cargo xtask e2e`: runs the end-to-end test, including an application built outside the
+//! workspace.
 //!
-//! The steps belong to `arustio-e2e` in `arustio-testkit`. What is done here is what needs cargo:
-//! the package in `examples/outside` is no member of the workspace. It is copied to a folder of its
-//! own and built there, as somebody would who only has the library: without our lints, profiles and
-//! features, and with the versions of our lock file, so that nothing has to be fetched.
+//! The test itself is `arustio-e2e` in `arustio-testkit`. This module does the part that needs
+//! cargo: it copies `examples/outside`, which is not a workspace member, to a separate directory
+//! and builds it as a user of the library would. That build uses none of the workspace's lints,
+//! profiles or features, but it uses the lock file, so that nothing has to be downloaded.
 
 use std::ffi::OsString;
 use std::fs;
@@ -18,39 +19,39 @@ use crate::shell::Cmd;
 use crate::workspace;
 
 const E2E: (&str, &str) = ("arustio-testkit", "arustio-e2e");
-/// The stranger's package, and what stands in it for the folder of our library.
-const OUTSIDE: &str = "outside";
-const LIBRARY: &str = "@ARUSTIO_CLIENT@";
+/// The name of the example package that is built outside the workspace.
+const EXTERNAL_PACKAGE: &str = "outside";
+const CLIENT_PATH_PLACEHOLDER: &str = "@ARUSTIO_CLIENT@";
 
-/// Play the whole system from end to end.
+/// Run the end-to-end test.
 #[derive(Debug, Args)]
 pub(crate) struct E2e {
-    /// 1,500 files instead of 20,000
+    /// Use 1,500 files instead of 20,000
     #[arg(long)]
     small: bool,
-    /// The S3 server: the one of this repository, or MinIO
+    /// The S3 server to use: the built-in one or MinIO
     #[arg(long, value_enum, default_value_t = S3::Builtin)]
     s3: S3,
-    /// Each process in a namespace of the network, with an address of its own (as root)
+    /// Run each process in its own network namespace, with its own address (needs root)
     #[arg(long)]
     netns: bool,
-    /// A folder of folders of files, instead of the sources that cargo keeps
+    /// Use this directory tree as test data instead of cargo's cached crate sources
     #[arg(long)]
     tree: Option<PathBuf>,
-    /// How to compile: `dev` reuses what the tests have built
+    /// The build profile; `dev` reuses the test build
     #[arg(long, value_enum, default_value_t = Profile::Release)]
     profile: Profile,
 }
 
 impl E2e {
     pub(crate) fn run(&self) -> Result<()> {
-        let outside = build_outside()?;
-        programs::start(E2E, self.profile, self.flags(&outside))
+        let external_binary = build_external_package()?;
+        programs::build_and_exec(E2E, self.profile, self.flags(&external_binary))
     }
 
-    fn flags(&self, outside: &Path) -> Vec<OsString> {
+    fn flags(&self, external_binary: &Path) -> Vec<OsString> {
         let mut flags: Vec<OsString> = vec!["--s3".into(), self.s3.name().into()];
-        flags.extend(["--outside".into(), outside.into()]);
+        flags.extend(["--outside".into(), external_binary.into()]);
         if self.small {
             flags.push("--small".into());
         }
@@ -64,35 +65,35 @@ impl E2e {
     }
 }
 
-/// Builds the stranger's program; returns where it is.
-fn build_outside() -> Result<PathBuf> {
-    let env = setup::ready()?;
+/// Builds the external example package and returns the path of its binary.
+fn build_external_package() -> Result<PathBuf> {
+    let env = setup::ensure_build_tools()?;
     let root = workspace::root()?;
-    let folder = target_folder()?.join(OUTSIDE);
-    let package = folder.join("package");
+    let dir = target_dir()?.join(EXTERNAL_PACKAGE);
+    let package = dir.join("package");
     copy_package(&root, &package).context("the package in examples/outside")?;
     let build = Cmd::cargo("build --manifest-path")
         .arg(package.join("Cargo.toml"))
         .arg("--target-dir")
-        .arg(folder.join("target"));
+        .arg(dir.join("target"));
     eprintln!("$ {build}");
     build.quiet_env(&env).run()?;
-    Ok(folder.join("target").join("debug").join(OUTSIDE))
+    Ok(dir.join("target").join("debug").join(EXTERNAL_PACKAGE))
 }
 
-fn target_folder() -> Result<PathBuf> {
+fn target_dir() -> Result<PathBuf> {
     let metadata = workspace::members()?;
     Ok(metadata.target_directory.into_std_path_buf())
 }
 
-/// Its sources, with the folder of the library in them, and our lock file: cargo takes out what
-/// the package does not need.
+/// Copies the external package to `package`, with the path of `arustio-client` filled into its
+/// manifest. Also copies the workspace's lock file, from which cargo removes the unused entries.
 fn copy_package(root: &Path, package: &Path) -> Result<()> {
-    let from = root.join("examples").join(OUTSIDE);
+    let from = root.join("examples").join(EXTERNAL_PACKAGE);
     fs::create_dir_all(package.join("src"))?;
     let library = root.join("crates").join("arustio-client");
     let manifest = fs::read_to_string(from.join("Cargo.toml.in"))?;
-    let manifest = manifest.replace(LIBRARY, &library.to_string_lossy());
+    let manifest = manifest.replace(CLIENT_PATH_PLACEHOLDER, &library.to_string_lossy());
     fs::write(package.join("Cargo.toml"), manifest)?;
     fs::copy(
         from.join("src").join("main.rs"),

@@ -1,6 +1,7 @@
-//! `install` and `uninstall`: both programs on the PATH, and everything of ours off the disk again.
+//! `cargo xtask install` and `uninstall`: install the two binaries, and remove Arustio's files
+//! again.
 //!
-//! Nothing outside the prefix is written. What `uninstall` would remove is listed with its size first.
+//! Nothing is written outside the prefix. `uninstall` first lists what it will remove, with sizes.
 
 use std::fs;
 use std::io::{IsTerminal as _, Write as _};
@@ -14,24 +15,25 @@ use crate::rocksdb::{self, RocksDb};
 use crate::shell::{Exit, human_size};
 use crate::workspace;
 
-/// Put `arustio` and `arustio-server` on the PATH.
+/// Install `arustio` and `arustio-server`.
 #[derive(Debug, Args)]
 pub(crate) struct Install {
-    /// Programs go to `bin` in this folder [default: ~/.local]
+    /// Install the binaries in the `bin` subdirectory of this directory [default: ~/.local]
     #[arg(long)]
     prefix: Option<PathBuf>,
-    /// `system` is there in minutes and good for a trial: the programs are less optimised, and its releases
-    /// have faults, mended since, by which a disk that fails or a lost power can cost data
+    /// Which RocksDB to link. `system` builds in minutes and is suitable for a trial, but the
+    /// binaries are less optimized, and those RocksDB releases have bugs, since fixed, that can
+    /// lose data after a disk or power failure
     #[arg(long, value_enum, default_value_t = RocksDb::Bundled)]
     rocksdb: RocksDb,
 }
 
 impl Install {
     pub(crate) fn run(&self) -> Result<()> {
-        let bin = bin_folder(self.prefix.as_deref())?;
+        let bin = bin_dir(self.prefix.as_deref())?;
         let built = match self.rocksdb {
-            RocksDb::Bundled => programs::released(&[], self.rocksdb)?,
-            RocksDb::System => programs::optimised(&PROGRAMS)?,
+            RocksDb::Bundled => programs::build_release(&[], self.rocksdb)?,
+            RocksDb::System => programs::build_optimized(&PROGRAMS)?,
         };
 
         fs::create_dir_all(&bin).with_context(|| format!("cannot create {}", bin.display()))?;
@@ -53,58 +55,59 @@ impl Install {
     }
 }
 
-/// Remove what `install` put there.
+/// Remove the binaries that `install` installed.
 #[derive(Debug, Args)]
 pub(crate) struct Uninstall {
-    /// The folder that was given to `install` [default: ~/.local]
+    /// The prefix that was passed to `install` [default: ~/.local]
     #[arg(long)]
     prefix: Option<PathBuf>,
-    /// Also remove the default data folder, the cache folder and the build folder of this checkout
+    /// Also remove the default data directory, the cache directory and this checkout's build
+    /// directory
     #[arg(long)]
     purge: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
 }
 
 impl Uninstall {
     pub(crate) fn run(&self) -> Result<()> {
-        let bin = bin_folder(self.prefix.as_deref())?;
-        let mut places: Vec<PathBuf> = PROGRAMS.iter().map(|program| bin.join(program)).collect();
+        let bin = bin_dir(self.prefix.as_deref())?;
+        let mut paths: Vec<PathBuf> = PROGRAMS.iter().map(|program| bin.join(program)).collect();
         if self.purge {
-            places.extend(purged_folders()?);
+            paths.extend(purge_paths()?);
         }
-        places.retain(|place| place.symlink_metadata().is_ok());
-        if places.is_empty() {
+        paths.retain(|path| path.symlink_metadata().is_ok());
+        if paths.is_empty() {
             println!("nothing to remove");
             return Ok(());
         }
-        let total = list(&places)?;
+        let total = print_sizes(&paths)?;
         if self.purge && !self.yes && !confirmed()? {
             bail!("nothing was removed");
         }
-        for place in &places {
-            remove(place)?;
+        for path in &paths {
+            remove(path)?;
         }
         println!("removed {}", human_size(total));
         Ok(())
     }
 }
 
-/// The data folder of a server that was started without arguments, the two kinds of caches, and the file that
-/// points into one of them.
-fn purged_folders() -> Result<[PathBuf; 4]> {
-    let data = base_folder("XDG_DATA_HOME", ".local/share")?.join("arustio");
-    let cache = base_folder("XDG_CACHE_HOME", ".cache")?.join("arustio");
+/// Returns the paths that `--purge` removes: the server's default data directory, the cache
+/// directory, the build directory, and the RocksDB configuration file that points into the cache.
+fn purge_paths() -> Result<[PathBuf; 4]> {
+    let data = xdg_dir("XDG_DATA_HOME", ".local/share")?.join("arustio");
+    let cache = xdg_dir("XDG_CACHE_HOME", ".cache")?.join("arustio");
     let target = workspace::members()?.target_directory.into_std_path_buf();
-    Ok([data, cache, target, rocksdb::settings()?])
+    Ok([data, cache, target, rocksdb::config_path()?])
 }
 
-fn list(places: &[PathBuf]) -> Result<u64> {
+fn print_sizes(paths: &[PathBuf]) -> Result<u64> {
     let mut total = 0;
-    for place in places {
-        let size = size_of(place).with_context(|| format!("cannot read {}", place.display()))?;
-        println!("{:>10}  {}", human_size(size), place.display());
+    for path in paths {
+        let size = size_of(path).with_context(|| format!("cannot read {}", path.display()))?;
+        println!("{:>10}  {}", human_size(size), path.display());
         total += size;
     }
     Ok(total)
@@ -121,43 +124,44 @@ fn confirmed() -> Result<bool> {
     std::io::stdout()
         .flush()
         .context("cannot write to the terminal")?;
-    let mut answer = String::new();
+    let mut response = String::new();
     std::io::stdin()
-        .read_line(&mut answer)
+        .read_line(&mut response)
         .context("cannot read the answer")?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    Ok(matches!(response.trim(), "y" | "Y" | "yes"))
 }
 
-fn size_of(place: &Path) -> std::io::Result<u64> {
-    let meta = place.symlink_metadata()?;
+fn size_of(path: &Path) -> std::io::Result<u64> {
+    let meta = path.symlink_metadata()?;
     if !meta.is_dir() {
         return Ok(meta.len());
     }
     let mut total = 0;
-    for entry in fs::read_dir(place)? {
+    for entry in fs::read_dir(path)? {
         total += size_of(&entry?.path())?;
     }
     Ok(total)
 }
 
-fn remove(place: &Path) -> Result<()> {
-    let result = match place.symlink_metadata() {
-        Ok(meta) if meta.is_dir() => fs::remove_dir_all(place),
-        _ => fs::remove_file(place),
+fn remove(path: &Path) -> Result<()> {
+    let result = match path.symlink_metadata() {
+        Ok(meta) if meta.is_dir() => fs::remove_dir_all(path),
+        _ => fs::remove_file(path),
     };
-    result.with_context(|| format!("cannot remove {}", place.display()))
+    result.with_context(|| format!("cannot remove {}", path.display()))
 }
 
-/// Copies beside the target and renames, so that a program which runs at the moment is left whole.
+/// Replaces `to` with a copy of `from` and returns its size in bytes. The copy is staged and then
+/// renamed, so a binary that is currently running is not corrupted.
 pub(crate) fn replace(from: &Path, to: &Path) -> Result<u64> {
-    let beside = to.with_extension("new");
-    let size = fs::copy(from, &beside)
-        .with_context(|| format!("cannot copy {} to {}", from.display(), beside.display()))?;
-    fs::rename(&beside, to).with_context(|| format!("cannot write {}", to.display()))?;
+    let staging = to.with_extension("new");
+    let size = fs::copy(from, &staging)
+        .with_context(|| format!("cannot copy {} to {}", from.display(), staging.display()))?;
+    fs::rename(&staging, to).with_context(|| format!("cannot write {}", to.display()))?;
     Ok(size)
 }
 
-fn bin_folder(prefix: Option<&Path>) -> Result<PathBuf> {
+fn bin_dir(prefix: Option<&Path>) -> Result<PathBuf> {
     let prefix = match prefix {
         Some(prefix) => std::path::absolute(prefix).context("the prefix is no folder")?,
         None => home()?.join(".local"),
@@ -165,11 +169,11 @@ fn bin_folder(prefix: Option<&Path>) -> Result<PathBuf> {
     Ok(prefix.join("bin"))
 }
 
-pub(crate) fn base_folder(variable: &str, below_home: &str) -> Result<PathBuf> {
-    let set = std::env::var_os(variable)
+pub(crate) fn xdg_dir(variable: &str, home_relative_default: &str) -> Result<PathBuf> {
+    let configured = std::env::var_os(variable)
         .map(PathBuf::from)
-        .filter(|folder| folder.is_absolute());
-    set.map_or_else(|| Ok(home()?.join(below_home)), Ok)
+        .filter(|dir| dir.is_absolute());
+    configured.map_or_else(|| Ok(home()?.join(home_relative_default)), Ok)
 }
 
 fn home() -> Result<PathBuf> {
@@ -178,7 +182,7 @@ fn home() -> Result<PathBuf> {
         .context("HOME is not set; name a folder with --prefix")
 }
 
-fn on_path(folder: &Path) -> bool {
+fn on_path(dir: &Path) -> bool {
     std::env::var_os("PATH")
-        .is_some_and(|path| std::env::split_paths(&path).any(|entry| entry == folder))
+        .is_some_and(|path| std::env::split_paths(&path).any(|entry| entry == dir))
 }

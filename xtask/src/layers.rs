@@ -1,11 +1,11 @@
-//! The table of layers against what cargo resolves.
+//! `cargo xtask layers`: checks the dependency graph against `layers.toml`.
 //!
-//! `layers.toml` says who may know whom. This module reads the same facts from cargo, in three forms:
-//! the dependencies that our manifests name (`cargo metadata`), the resolved tree of each package with
-//! every feature on (`cargo tree`, because the workspace-wide resolution mixes the features of all
-//! packages), and the lines of code that name an outside package.
+//! `layers.toml` specifies the allowed dependencies. This module compares it with three sources:
+//! the dependencies that the manifests declare (`cargo metadata`), each package's resolved tree
+//! with all features enabled (`cargo tree`, because workspace-wide resolution unifies the features
+//! of all packages), and the source lines that refer to an external package.
 //!
-//! The rules in [`check`] are pure: facts in, findings out. They never build anything.
+//! The rules in [`check`] are pure functions from facts to findings. They never build anything.
 
 mod check;
 mod facts;

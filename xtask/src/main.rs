@@ -1,12 +1,12 @@
-//! `cargo xtask`: starts programs and checks the tree.
+//! `cargo xtask`: build, test and lint tasks for the workspace.
 //!
-//! What one command of cargo cannot do lives here: finding the tools that a build needs, saying what a
-//! long build is doing, running the checks of the continuous integration in order, and comparing the
-//! tree with the rules of `docs/style.md` and the table in `layers.toml`.
+//! It covers what a single cargo command cannot do: finding build tools, reporting the progress of
+//! long builds, running the CI checks in order, and checking the source tree against
+//! `docs/style.md` and `layers.toml`.
 //!
-//! Not here: anything that needs a network protocol. Such programs belong to `arustio-testkit` and
-//! `arustio-benches`; this one builds and starts them, so that it stays small enough to compile in
-//! seconds. It depends on no other package of the workspace, and therefore works while they do not.
+//! Programs that need a network protocol belong in `arustio-testkit` or `arustio-benches`. xtask
+//! only builds and starts them, so that it compiles in seconds. It depends on no other workspace
+//! package, so it works even when they do not compile.
 
 mod busy;
 mod chaos;
@@ -32,7 +32,7 @@ use clap::{Parser, Subcommand};
 
 use crate::shell::Exit;
 
-/// Everything about this workspace that one cargo command cannot do.
+/// Build, test and lint tasks for the Arustio workspace.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 struct Cli {
@@ -42,39 +42,39 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Find the tools that a build needs, and install or name what is missing
+    /// Check for the required build tools, and install or list the missing ones
     Setup(setup::Setup),
-    /// Build both servers and the command, and show the main job on real data
+    /// Build the servers and the CLI, and run a demo on real data
     Demo(programs::Demo),
-    /// Play the whole system from end to end: real processes, real files, every byte compared
+    /// Run the end-to-end test with real processes and files, verifying every byte
     E2e(e2e::E2e),
     /// Inject faults into a cluster of real processes, and check safety and liveness (needs root)
     Chaos(chaos::Chaos),
-    /// Run other people's programs on a mounted directory: fsx, pjdfstest, fio, git, sqlite and more
+    /// Run third-party programs on a FUSE mount: fsx, pjdfstest, fio, git, sqlite and more
     MountSuite(programs::MountSuite),
-    /// Start, stop and hurt a cluster of real daemons: up, down, kill, start, status
+    /// Manage a local cluster of real servers and inject faults: up, down, kill, start, status
     Cluster(programs::Cluster),
-    /// Run the compose files of deploy/ with a real Docker daemon, and look at what a person sees
+    /// Test the Compose files in deploy/ with a real Docker daemon
     Containers(programs::Containers),
     /// Build and run all tests
     Test(suite::Test),
-    /// Put `arustio` and `arustio-server` on the PATH
+    /// Install `arustio` and `arustio-server`
     Install(install::Install),
-    /// Remove what `install` put there
+    /// Remove the binaries that `install` installed
     Uninstall(install::Uninstall),
-    /// Measure a row of docs/performance.md beside its limit
+    /// Run the benchmarks of docs/performance.md and compare them with their baselines
     Bench(programs::Bench),
-    /// Play groups of metadata servers from seeds, and judge every step
+    /// Run seeded simulations of metadata Raft groups, checking invariants at every step
     Sim(programs::Sim),
-    /// Run the tests that live in real time on a machine that has much else to do
+    /// Run the integration tests under heavy CPU and disk load
     Busy,
-    /// Run every check, the quickest first, as continuous integration does
+    /// Run all CI checks, fastest first
     Ci,
-    /// Check headers, file sizes, contracts, promises and paths
+    /// Check module headers, file sizes, trait contracts, guarantee coverage and hard-coded paths
     Tidy,
-    /// Check what would be published: metadata, and what each package holds
+    /// Check the metadata and contents of the packages that would be published
     Package,
-    /// Compare the dependencies with the table in xtask/layers.toml
+    /// Check the dependencies against xtask/layers.toml
     Layers,
 }
 

@@ -1,8 +1,9 @@
-//! What is published: that each package says what it is, holds only what belongs to it, and that
-//! its documents build as docs.rs builds them.
+//! `cargo xtask package`: checks that each published package has complete metadata and contains
+//! only the expected files. Also provides the commands that build its documentation as docs.rs
+//! does.
 //!
-//! Nothing is uploaded and nothing is built here. That the library is of use to somebody outside
-//! the workspace is shown by `cargo xtask e2e`.
+//! This check uploads and builds nothing. `cargo xtask e2e` verifies that the library is usable
+//! from outside the workspace.
 
 use std::path::Path;
 
@@ -12,16 +13,16 @@ use cargo_metadata::{Metadata, Package};
 use crate::shell::{Cmd, human_size};
 use crate::workspace;
 
-/// What cargo itself puts into every package.
-const CARGO: [&str; 5] = [
+/// The files that cargo adds to every package.
+const CARGO_FILES: [&str; 5] = [
     ".cargo_vcs_info.json",
     "Cargo.lock",
     "Cargo.toml",
     "Cargo.toml.orig",
     "LICENSE",
 ];
-/// Beside that: sources, tests with their data, and protocol files.
-const FOLDERS: [&str; 6] = [
+/// The directories that a package may contain: sources, tests with their data, and protocol files.
+const ALLOWED_DIRS: [&str; 6] = [
     "benches/",
     "examples/",
     "proto/",
@@ -29,16 +30,18 @@ const FOLDERS: [&str; 6] = [
     "testdata/",
     "tests/",
 ];
-const FILES: [&str; 2] = ["README.md", "build.rs"];
-const SUFFIXES: [&str; 5] = ["md", "proptest-regressions", "proto", "rs", "txt"];
-/// Samples of formats have the names of their formats.
-const SAMPLES: &str = "testdata/";
-/// Of one file. Larger ones are data that somebody has forgotten.
-const LARGEST: u64 = 256 << 10;
-/// What crates.io takes.
-const MOST_KEYWORDS: usize = 5;
+const ALLOWED_FILES: [&str; 2] = ["README.md", "build.rs"];
+const ALLOWED_EXTENSIONS: [&str; 5] = ["md", "proptest-regressions", "proto", "rs", "txt"];
+/// The directory whose files may have any extension, because format samples are named after their
+/// format.
+const SAMPLES_DIR: &str = "testdata/";
+/// The maximum size of a packaged file, in bytes. A larger file was probably left behind by
+/// accident.
+const MAX_FILE_BYTES: u64 = 256 << 10;
+/// The maximum number of keywords that crates.io accepts.
+const MAX_KEYWORDS: usize = 5;
 
-/// Checks every package that is published.
+/// Checks the manifest and contents of every published package.
 pub(crate) fn run() -> Result<()> {
     let metadata = workspace::members()?;
     let mut findings = Vec::new();
@@ -46,8 +49,10 @@ pub(crate) fn run() -> Result<()> {
     for package in published(&metadata) {
         count += 1;
         let name = package.name.as_str();
-        let said = manifest(package).into_iter().chain(contents(package)?);
-        findings.extend(said.map(|finding| format!("{name}: {finding}")));
+        let messages = check_manifest(package)
+            .into_iter()
+            .chain(check_contents(package)?);
+        findings.extend(messages.map(|finding| format!("{name}: {finding}")));
     }
     for finding in &findings {
         eprintln!("package: {finding}");
@@ -59,7 +64,8 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// The documents of each published package, with the features that it names for docs.rs.
+/// Returns the commands that build each published package's documentation with its docs.rs
+/// features.
 pub(crate) fn docs(metadata: &Metadata) -> Vec<Cmd> {
     let docs = published(metadata).map(|package| {
         let doc = Cmd::cargo("doc --no-deps --package").arg(package.name.as_str());
@@ -78,20 +84,20 @@ fn docs_features(package: &Package) -> Vec<String> {
     let docs = &package.metadata["docs"]["rs"];
     let flag = |key: &str| docs[key].as_bool() == Some(true);
     let flags = ["all-features", "no-default-features"].into_iter();
-    let mut words: Vec<String> = flags
+    let mut args: Vec<String> = flags
         .filter(|key| flag(key))
         .map(|key| format!("--{key}"))
         .collect();
     let features = docs["features"].as_array().into_iter().flatten();
     let features: Vec<&str> = features.filter_map(|feature| feature.as_str()).collect();
     if !features.is_empty() {
-        words.extend(["--features".to_owned(), features.join(",")]);
+        args.extend(["--features".to_owned(), features.join(",")]);
     }
-    words
+    args
 }
 
-/// What a stranger has to be told.
-fn manifest(package: &Package) -> Vec<String> {
+/// Returns a finding for each manifest field that is missing or unsuitable for publishing.
+fn check_manifest(package: &Package) -> Vec<String> {
     let keywords = package.keywords.len();
     let checks = [
         (package.description.is_some(), "it has no description"),
@@ -99,14 +105,14 @@ fn manifest(package: &Package) -> Vec<String> {
         (package.rust_version.is_some(), "it has no rust-version"),
         (!package.categories.is_empty(), "it has no categories"),
         (
-            (1..=MOST_KEYWORDS).contains(&keywords),
+            (1..=MAX_KEYWORDS).contains(&keywords),
             "it needs 1 to 5 keywords",
         ),
         (
             package.documentation.as_deref() == Some(&format!("https://docs.rs/{}", package.name)),
             "its documentation is not at docs.rs/NAME",
         ),
-        // The project has no address of its own: links would name the machine of whoever hosts it.
+        // The project has no permanent URL, so a link would point to its current host.
         (
             package.repository.is_none() && package.homepage.is_none(),
             "it names a repository or a home page, which may move",
@@ -116,21 +122,21 @@ fn manifest(package: &Package) -> Vec<String> {
             "it says nothing about its features in [package.metadata.docs.rs]",
         ),
     ];
-    let failed = checks.into_iter().filter(|(fine, _)| !fine);
-    failed.map(|(_, said)| said.to_owned()).collect()
+    let failed = checks.into_iter().filter(|(passed, _)| !passed);
+    failed.map(|(_, message)| message.to_owned()).collect()
 }
 
-/// What `cargo package` would pack.
-fn contents(package: &Package) -> Result<Vec<String>> {
+/// Returns findings about the files that `cargo package` would include.
+fn check_contents(package: &Package) -> Result<Vec<String>> {
     let list = Cmd::cargo("package --list --allow-dirty --quiet --package");
     let list = list.arg(package.name.as_str()).read()?;
-    let folder = package
+    let dir = package
         .manifest_path
         .parent()
         .context("a manifest in a folder")?;
     let mut findings: Vec<String> = list
         .lines()
-        .filter_map(|file| strange(file, folder.as_std_path()))
+        .filter_map(|file| check_file(file, dir.as_std_path()))
         .collect();
     for needed in ["LICENSE", "Cargo.toml"] {
         if !list.lines().any(|file| file == needed) {
@@ -140,27 +146,28 @@ fn contents(package: &Package) -> Result<Vec<String>> {
     Ok(findings)
 }
 
-/// What is wrong with a file, if anything is.
-fn strange(file: &str, folder: &Path) -> Option<String> {
-    if CARGO.contains(&file) {
+/// Returns a finding if `file` is not allowed in a package or is too large.
+fn check_file(file: &str, dir: &Path) -> Option<String> {
+    if CARGO_FILES.contains(&file) {
         return None;
     }
-    if !belongs(file) {
+    if !is_allowed_file(file) {
         return Some(format!("{file} does not belong into it"));
     }
-    let size = std::fs::metadata(folder.join(file)).map_or(0, |found| found.len());
-    (size > LARGEST).then(|| format!("{file} has {}", human_size(size)))
+    let size = std::fs::metadata(dir.join(file)).map_or(0, |found| found.len());
+    (size > MAX_FILE_BYTES).then(|| format!("{file} has {}", human_size(size)))
 }
 
-fn belongs(file: &str) -> bool {
+fn is_allowed_file(file: &str) -> bool {
     let suffix = Path::new(file)
         .extension()
         .and_then(|suffix| suffix.to_str());
-    let known = suffix.is_some_and(|suffix| SUFFIXES.contains(&suffix));
-    let known = known || file.starts_with(SAMPLES);
+    let known = suffix.is_some_and(|suffix| ALLOWED_EXTENSIONS.contains(&suffix));
+    let known = known || file.starts_with(SAMPLES_DIR);
     let hidden = file.split('/').any(|part| part.starts_with('.'));
-    let placed = FOLDERS.iter().any(|folder| file.starts_with(folder)) || FILES.contains(&file);
-    known && placed && !hidden
+    let in_allowed_location =
+        ALLOWED_DIRS.iter().any(|dir| file.starts_with(dir)) || ALLOWED_FILES.contains(&file);
+    known && in_allowed_location && !hidden
 }
 
 #[cfg(test)]
@@ -168,9 +175,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sources_belong_into_a_package_and_leftovers_do_not() {
+    fn packages_may_contain_sources_but_not_stray_files() {
         for file in ["src/lib.rs", "tests/x/y.rs", "testdata/a.hex", "build.rs"] {
-            assert!(belongs(file), "{file}");
+            assert!(is_allowed_file(file), "{file}");
         }
         for file in [
             "notes.txt",
@@ -179,12 +186,12 @@ mod tests {
             "target/x.rs",
             "src/a.orig",
         ] {
-            assert!(!belongs(file), "{file}");
+            assert!(!is_allowed_file(file), "{file}");
         }
     }
 
     #[test]
-    fn every_published_package_has_its_documents_built_with_its_features() {
+    fn published_packages_build_their_docs_with_their_docs_rs_features() {
         let metadata = workspace::members().expect("cargo reads the workspace");
         let shown: Vec<String> = docs(&metadata).iter().map(Cmd::to_string).collect();
         let client = shown.iter().find(|line| line.contains(" arustio-client "));

@@ -1,7 +1,8 @@
-//! The programs that show and measure the whole system: built here, then started in our place.
+//! Subcommands that build a demo, test or benchmark binary and then replace this process with it.
 //!
-//! What they do is theirs: `arustio-demo`, `arustio-cluster` and `arustio-containers` belong to `arustio-testkit`, `arustio-bench-rows` to
-//! `arustio-benches`. They learn where the binaries are by `--bin-dir` and get the flags unchanged.
+//! `arustio-demo`, `arustio-cluster` and `arustio-containers` are implemented in `arustio-testkit`,
+//! and `arustio-bench-rows` in `arustio-benches`. They receive the location of the Arustio binaries
+//! in `--bin-dir`, and their other flags are forwarded unchanged.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -15,10 +16,11 @@ use crate::rocksdb::RocksDb;
 use crate::shell::Cmd;
 use crate::{install, setup, suite, workspace};
 
-/// What people run.
+/// The binaries that users run.
 pub(crate) const PROGRAMS: [&str; 2] = ["arustio", "arustio-server"];
-/// What the other programs start beside those.
-const STORE: &str = "arustio-s3";
+/// The S3 server binary, which the demo, test and benchmark programs start in addition to
+/// [`PROGRAMS`].
+const S3_SERVER: &str = "arustio-s3";
 
 const DEMO: (&str, &str) = ("arustio-testkit", "arustio-demo");
 const CLUSTER: (&str, &str) = ("arustio-testkit", "arustio-cluster");
@@ -26,19 +28,19 @@ const CONTAINERS: (&str, &str) = ("arustio-testkit", "arustio-containers");
 const MOUNT_SUITE: (&str, &str) = ("arustio-testkit", "arustio-mount-suite");
 const BENCH: (&str, &str) = ("arustio-benches", "arustio-bench-rows");
 
-/// Build both servers and the command, and show the main job on real data.
+/// Build the servers and the CLI, and run a demo on real data.
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
-    /// Less data, for a quick look
+    /// Use less data, for a faster run
     #[arg(long)]
     small: bool,
-    /// The S3 server: the one of this repository, or MinIO
+    /// The S3 server to use: the built-in one or MinIO
     #[arg(long, value_enum)]
     s3: Option<S3>,
-    /// Leave everything running, and say how to talk to it
+    /// Leave the servers running, and print how to connect to them
     #[arg(long)]
     keep: bool,
-    /// How to compile: `dev` reuses what the tests have built
+    /// The build profile; `dev` reuses the test build
     #[arg(long, value_enum, default_value_t = Profile::Release)]
     profile: Profile,
 }
@@ -52,14 +54,14 @@ pub(crate) enum S3 {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Profile {
-    /// Optimised
+    /// An optimized build
     Release,
-    /// As the tests have built them
+    /// The development build that the tests use
     Dev,
 }
 
 impl S3 {
-    /// As the programs know it.
+    /// Returns the value to pass in the `--s3` flag.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Builtin => "builtin",
@@ -70,7 +72,7 @@ impl S3 {
 
 impl Demo {
     pub(crate) fn run(&self) -> Result<()> {
-        start(DEMO, self.profile, self.flags())
+        build_and_exec(DEMO, self.profile, self.flags())
     }
 
     fn flags(&self) -> Vec<OsString> {
@@ -88,14 +90,14 @@ impl Demo {
     }
 }
 
-/// Start, stop and hurt a cluster of real daemons.
+/// Manage a local cluster of real servers and inject faults.
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Cluster {
-    /// How to compile: `dev` reuses what the tests have built
+    /// The build profile; `dev` reuses the test build
     #[arg(long, value_enum, default_value_t = Profile::Dev)]
     profile: Profile,
-    /// The verb and its flags; see them with: cargo xtask cluster help
+    /// The subcommand and its flags; list them with: cargo xtask cluster help
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     words: Vec<OsString>,
 }
@@ -106,25 +108,27 @@ impl Cluster {
             true => vec!["help".into()],
             false => self.words.clone(),
         };
-        // Ending something must not wait for a compiler.
+        // Only subcommands that start servers rebuild, so stopping a cluster never waits for the
+        // compiler.
         let starts = words[0] == "up" || words[0] == "start";
-        if !starts && let Some(folder) = built(CLUSTER, self.profile)? {
-            return become_program(CLUSTER, &folder, words);
+        if !starts && let Some(dir) = existing_output_dir(CLUSTER, self.profile)? {
+            return exec_program(CLUSTER, &dir, words);
         }
-        start(CLUSTER, self.profile, words)
+        build_and_exec(CLUSTER, self.profile, words)
     }
 }
 
-/// Run the compose files of deploy/ with a real Docker daemon; exit code 77 where it cannot run.
+/// Test the Compose files in deploy/ with a real Docker daemon; exits with 77 if this machine
+/// cannot run them.
 #[derive(Debug, Args)]
 pub(crate) struct Containers {
-    /// Only make the image arustio/arustio:local, with the daemon that runs
+    /// Only build the image arustio/arustio:local, using the running Docker daemon
     #[arg(long)]
     image: bool,
-    /// Compile the source in a container too, which takes long, and say how long it took
+    /// Also compile the source in a container, which is slow, and report how long it took
     #[arg(long)]
     source: bool,
-    /// How to compile: `dev` reuses what the tests have built
+    /// The build profile; `dev` reuses the test build
     #[arg(long, value_enum, default_value_t = Profile::Release)]
     profile: Profile,
 }
@@ -134,27 +138,27 @@ impl Containers {
         let metadata = workspace::members()?;
         let deploy = metadata.workspace_root.join("deploy");
         let mut flags: Vec<OsString> = vec!["--deploy".into(), deploy.into()];
-        let given = [("--image", self.image), ("--source", self.source)];
-        let given = given.iter().filter(|(_, given)| *given);
-        flags.extend(given.map(|(name, _)| OsString::from(name)));
+        let switches = [("--image", self.image), ("--source", self.source)];
+        let switches = switches.iter().filter(|(_, switches)| *switches);
+        flags.extend(switches.map(|(name, _)| OsString::from(name)));
         if self.profile == Profile::Dev {
-            return start(CONTAINERS, self.profile, flags);
+            return build_and_exec(CONTAINERS, self.profile, flags);
         }
-        // An image keeps somebody's data, as an installed program does.
-        let folder = released(&[STORE, CONTAINERS.1], RocksDb::Bundled)?;
-        become_program(CONTAINERS, &folder, flags)
+        // An image stores real data, so it gets the same RocksDB as an installed binary.
+        let dir = build_release(&[S3_SERVER, CONTAINERS.1], RocksDb::Bundled)?;
+        exec_program(CONTAINERS, &dir, flags)
     }
 }
 
-/// Run other people's programs on a mounted directory.
+/// Run third-party programs on a FUSE mount.
 #[derive(Debug, Args)]
 pub(crate) struct MountSuite {
-    /// Only these, such as `git` and `fsx`; all of them if none is named
+    /// The programs to run, such as `git` and `fsx` [default: all]
     programs: Vec<OsString>,
-    /// The S3 server: the one of this repository, or MinIO
+    /// The S3 server to use: the built-in one or MinIO
     #[arg(long, value_enum, default_value_t = S3::Builtin)]
     s3: S3,
-    /// How to compile: `dev` reuses what the tests have built
+    /// The build profile; `dev` reuses the test build
     #[arg(long, value_enum, default_value_t = Profile::Release)]
     profile: Profile,
 }
@@ -163,38 +167,41 @@ impl MountSuite {
     pub(crate) fn run(&self) -> Result<()> {
         let mut flags: Vec<OsString> = vec!["--s3".into(), self.s3.name().into()];
         flags.extend(self.programs.iter().cloned());
-        start(MOUNT_SUITE, self.profile, flags)
+        build_and_exec(MOUNT_SUITE, self.profile, flags)
     }
 }
 
-/// Measure a row of docs/performance.md beside its limit.
+/// Run the benchmarks of docs/performance.md and compare them with their baselines.
 #[derive(Debug, Args)]
 pub(crate) struct Bench {
-    /// The number of the row, or `stop`, `memory`, `trees`, `mount` or `workloads`; without it, all of them
+    /// The benchmark to run: its number in docs/performance.md, or `stop`, `memory`, `trees`,
+    /// `mount` or `workloads` [default: all]
     #[arg(long)]
     row: Option<String>,
-    /// One JSON object a line on stdout, and nothing else
+    /// Print only JSON to stdout, one object per line
     #[arg(long)]
     json: bool,
-    /// Rounds of ours and the limit in turn
+    /// The number of rounds, each of which measures Arustio and the baseline
     #[arg(long)]
     rounds: Option<usize>,
-    /// Seconds of one measurement of rows 8 and 9
+    /// The duration of each measurement in the stat and create benchmarks, in seconds
     #[arg(long)]
     seconds: Option<f64>,
-    /// How many times as large rows 10 to 12 are
+    /// A multiplier for the number of files in the rename, listing and metadata size benchmarks
     #[arg(long)]
     scale: Option<u64>,
     /// MiB of the large file in mount, or of the model in workloads
     #[arg(long, value_name = "MIB")]
     size: Option<u64>,
-    /// Files of rows 14, trees, mount and workloads
+    /// The number of files in the epoch, trees, mount and workloads benchmarks
     #[arg(long)]
     files: Option<u64>,
-    /// Store latency in rows 4, 5, 14, trees, mount and workloads
+    /// Store latency in the cold read, concurrent cold read, epoch, trees, mount and workloads
+    /// benchmarks
     #[arg(long, value_name = "MS")]
     store_delay: Option<u64>,
-    /// The store of rows trees and mount [default: minio]; at a distance it is the built-in one
+    /// The S3 server for trees and mount [default: minio]; with a store delay, the built-in one is
+    /// always used
     #[arg(long, value_enum)]
     s3: Option<S3>,
     /// Measure the `arustio` and `arustio-server` in this directory instead of building them
@@ -217,11 +224,19 @@ pub(crate) struct Bench {
 
 impl Bench {
     pub(crate) fn run(&self) -> Result<()> {
-        let tools = [STORE, BENCH.1];
+        let tools = [S3_SERVER, BENCH.1];
         let Some(bin_dir) = &self.bin_dir else {
-            return become_program(BENCH, &released(&tools, RocksDb::System)?, self.flags());
+            return exec_program(
+                BENCH,
+                &build_release(&tools, RocksDb::System)?,
+                self.flags(),
+            );
         };
-        exec_with_binaries(&optimised(&tools)?.join(BENCH.1), bin_dir, self.flags())
+        exec_with_binaries(
+            &build_optimized(&tools)?.join(BENCH.1),
+            bin_dir,
+            self.flags(),
+        )
     }
 
     fn flags(&self) -> Vec<OsString> {
@@ -267,38 +282,39 @@ impl Bench {
     }
 }
 
-/// Play groups of metadata servers from seeds, and judge every step.
+/// Run seeded simulations of metadata Raft groups, checking invariants at every step.
 #[derive(Debug, Args)]
 pub(crate) struct Sim {
-    /// How many seeds
+    /// The number of seeds to run
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// The first of them
+    /// The first seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Members that found the group, 3 or 5; otherwise the seed decides
+    /// The number of initial members, 3 or 5 [default: derived from the seed]
     #[arg(long)]
     peers: Option<u8>,
-    /// Steps of a seed, at least
+    /// The minimum number of steps per seed
     #[arg(long)]
     steps: Option<u64>,
-    /// Threads; otherwise one for each core
+    /// The number of threads [default: one per core]
     #[arg(long)]
     threads: Option<u64>,
-    /// A rule to break, by name, to see who notices
+    /// The name of a rule to break deliberately, to see which check detects it
     #[arg(long)]
     mutation: Option<String>,
-    /// Tell the first seed line by line
+    /// Print a step-by-step trace of the first seed
     #[arg(long)]
     trace: bool,
 }
 
 impl Sim {
     pub(crate) fn run(&self) -> Result<()> {
-        // Every optimised build has the simulation in it, and needs nothing that the tests have not compiled.
-        let optimised = optimised(&[])?;
-        let built = folder(&workspace::members()?, Profile::Dev);
-        let program = optimised.join("sim");
+        // Every optimized build includes the simulation, and reuses the dependencies that the tests
+        // compiled.
+        let optimized_dir = build_optimized(&[])?;
+        let built = output_dir(&workspace::members()?, Profile::Dev);
+        let program = optimized_dir.join("sim");
         install::replace(&built.join("examples").join("sim"), &program)?;
         let run = Cmd::new(program).args(self.flags());
         eprintln!("$ {run}");
@@ -325,7 +341,7 @@ impl Sim {
     }
 }
 
-/// Whether the demo can be run at the present state of the tree.
+/// Returns whether the workspace contains the demo binary.
 pub(crate) fn demo_exists() -> Result<bool> {
     let metadata = workspace::members()?;
     Ok(has_program(&metadata, DEMO))
@@ -339,52 +355,60 @@ fn has_program(metadata: &cargo_metadata::Metadata, (package, program): (&str, &
     })
 }
 
-/// Builds a program and those that it starts, and becomes it.
-pub(crate) fn start(program: (&str, &str), profile: Profile, flags: Vec<OsString>) -> Result<()> {
+/// Builds `program` (a package and binary name) and the binaries that it starts, then replaces this
+/// process with it.
+pub(crate) fn build_and_exec(
+    program: (&str, &str),
+    profile: Profile,
+    flags: Vec<OsString>,
+) -> Result<()> {
     let metadata = workspace::members()?;
     if !has_program(&metadata, program) {
         bail!("the package {} has no program {} yet", program.0, program.1);
     }
-    let folder = match profile {
+    let dir = match profile {
         Profile::Dev => {
-            let env = setup::ready()?;
+            let env = setup::ensure_build_tools()?;
             let build = suite::programs();
             eprintln!("$ {build}");
             progress::build(build, Targets::AllPrograms, RocksDb::System, &env)?;
-            folder(&metadata, profile)
+            output_dir(&metadata, profile)
         }
-        Profile::Release => optimised(&[PROGRAMS, [STORE, program.1]].concat())?,
+        Profile::Release => build_optimized(&[PROGRAMS, [S3_SERVER, program.1]].concat())?,
     };
-    become_program(program, &folder, flags)
+    exec_program(program, &dir, flags)
 }
 
-/// Builds optimised programs quickly, and returns the folder in which they are.
+/// Builds optimized binaries quickly and returns the directory that contains them.
 ///
-/// They come out of the development profile, so that the tests find every dependency compiled. Cargo
-/// puts them where it puts those of the tests, too; the next build would replace them while they run,
-/// and so they get a second name in a folder of their own.
-pub(crate) fn optimised(programs: &[&str]) -> Result<PathBuf> {
-    let env = setup::ready()?;
+/// The build uses the development profile, so that it shares all compiled dependencies with the
+/// tests. Cargo therefore writes the binaries to the same directory as the test build, where the
+/// next build would replace them while they run. To avoid that, they are copied to a separate
+/// directory.
+pub(crate) fn build_optimized(programs: &[&str]) -> Result<PathBuf> {
+    let env = setup::ensure_build_tools()?;
     let metadata = workspace::members()?;
-    // All packages are named, and an example, since features follow from who asks for them: the tests ask
-    // for more than the programs do, and any difference would compile half of the dependencies again.
+    // Select the whole workspace and an example, so that cargo enables the same features as for the
+    // tests. The tests need more features than the binaries, and any difference would recompile
+    // half of the dependencies.
     let build = Cmd::cargo("build --workspace --example sim --config")
         .arg(workspace::root()?.join("xtask/optimised.toml"))
         .args(programs.iter().flat_map(|program| ["--bin", program]));
     eprintln!("$ {build}");
     progress::build(build, Targets::Programs(programs), RocksDb::System, &env)?;
-    let to = folder(&metadata, Profile::Release);
-    gather(programs, &folder(&metadata, Profile::Dev), &to)?;
+    let to = output_dir(&metadata, Profile::Release);
+    copy_binaries(programs, &output_dir(&metadata, Profile::Dev), &to)?;
     Ok(to)
 }
 
-/// Builds the two programs as people run them (ADR 0040), and returns a folder with them and `helpers`.
-pub(crate) fn released(helpers: &[&str], rocksdb: RocksDb) -> Result<PathBuf> {
-    let env = setup::ready()?;
+/// Builds the release binaries that users run (ADR 0040), and returns a directory that contains
+/// them and `helpers`.
+pub(crate) fn build_release(helpers: &[&str], rocksdb: RocksDb) -> Result<PathBuf> {
+    let env = setup::ensure_build_tools()?;
     let target = workspace::members()?.target_directory.into_std_path_buf();
     let to = target.join("released");
     if !helpers.is_empty() {
-        gather(helpers, &optimised(helpers)?, &to)?;
+        copy_binaries(helpers, &build_optimized(helpers)?, &to)?;
     }
     let build = Cmd::cargo("build --release --bins -p arustio-cli -p arustio-server");
     let build = match rocksdb {
@@ -395,11 +419,11 @@ pub(crate) fn released(helpers: &[&str], rocksdb: RocksDb) -> Result<PathBuf> {
     };
     eprintln!("$ {build}");
     progress::build(build, Targets::Released(&PROGRAMS), rocksdb, &env)?;
-    gather(&PROGRAMS, &target.join("release"), &to)?;
+    copy_binaries(&PROGRAMS, &target.join("release"), &to)?;
     Ok(to)
 }
 
-fn gather(programs: &[&str], from: &Path, to: &Path) -> Result<()> {
+fn copy_binaries(programs: &[&str], from: &Path, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     for program in programs {
         install::replace(&from.join(program), &to.join(program))?;
@@ -407,8 +431,8 @@ fn gather(programs: &[&str], from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Where the programs of a profile are once they are built.
-pub(crate) fn folder(metadata: &cargo_metadata::Metadata, profile: Profile) -> PathBuf {
+/// Returns the directory that contains the built binaries of `profile`.
+pub(crate) fn output_dir(metadata: &cargo_metadata::Metadata, profile: Profile) -> PathBuf {
     let target = metadata.target_directory.as_std_path();
     target.join(match profile {
         Profile::Release => "optimised",
@@ -416,14 +440,14 @@ pub(crate) fn folder(metadata: &cargo_metadata::Metadata, profile: Profile) -> P
     })
 }
 
-/// The folder of a program that was built before.
-fn built(program: (&str, &str), profile: Profile) -> Result<Option<PathBuf>> {
-    let folder = folder(&workspace::members()?, profile);
-    Ok(folder.join(program.1).is_file().then_some(folder))
+/// Returns the directory that contains `program`, or `None` if it has not been built.
+fn existing_output_dir(program: (&str, &str), profile: Profile) -> Result<Option<PathBuf>> {
+    let dir = output_dir(&workspace::members()?, profile);
+    Ok(dir.join(program.1).is_file().then_some(dir))
 }
 
-fn become_program(program: (&str, &str), folder: &Path, flags: Vec<OsString>) -> Result<()> {
-    exec_with_binaries(&folder.join(program.1), folder, flags)
+fn exec_program(program: (&str, &str), dir: &Path, flags: Vec<OsString>) -> Result<()> {
+    exec_with_binaries(&dir.join(program.1), dir, flags)
 }
 
 /// Replaces this process with `program`, which runs the Arustio binaries in `bin_dir`.

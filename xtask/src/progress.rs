@@ -1,9 +1,9 @@
-//! What a long build is doing, how far it has come, and how long it will take on this machine.
+//! Reports the progress of a long build and estimates the remaining time on this machine.
 //!
-//! Cargo says which package it begins, and neither how many there are nor that one of them is a fifth of the
-//! work. So every package has a weight, its seconds of processor time where they were measured; what is
-//! done, divided by the time that it took here, tells how long the rest will take. Cargo reports each
-//! finished package as a line of JSON, of which nobody sees anything.
+//! Cargo prints each package that it starts, but not the total, and a single package can be 20% of
+//! the work. So each package has a weight: its measured CPU time in seconds. The remaining time is
+//! extrapolated from the completed weight and the elapsed time. Completed packages are read from
+//! cargo's JSON messages, which are not shown to the user.
 
 use std::collections::{HashMap, HashSet};
 use std::io::BufReader;
@@ -20,56 +20,58 @@ use crate::setup::BuildEnv;
 use crate::shell::{Cmd, human_time};
 use crate::workspace;
 
-const LOOK_EVERY: Duration = Duration::from_secs(15);
-/// With less than this share of the work done a forecast would be a guess.
-const ENOUGH_TO_TELL: f64 = 0.02;
-/// Seconds of processor time of what takes more than a moment, as `cargo build --timings` measured them
-/// on one machine: only their proportions matter. Packages of others by name, our own by package and target.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+/// The fraction of the work that must be complete before a time estimate is reliable.
+const MIN_PROGRESS_FOR_ESTIMATE: f64 = 0.02;
+/// The CPU seconds of each slow build unit, measured with `cargo build --timings` on one machine.
+/// Only the proportions matter. External packages are listed by name, and workspace packages by
+/// package and target.
 const WEIGHTS: &str = include_str!("progress/weights.txt");
-/// Of what is not in the list.
-const LIGHT: f64 = 0.7;
-/// Of optimising a program together with all of its libraries.
-const WHOLE_PROGRAM: f64 = 130.0;
-/// RocksDB's source, where it is compiled: more than everything else together, and one package.
+/// The weight of a build unit that is not in [`WEIGHTS`].
+const DEFAULT_WEIGHT: f64 = 0.7;
+/// The weight of link-time optimization of one binary with all its libraries.
+const LTO_WEIGHT: f64 = 130.0;
+/// The package that compiles RocksDB from source, which takes longer than all other packages
+/// combined.
 const ROCKSDB: &str = "librocksdb-sys";
-const ROCKSDB_SOURCE: f64 = 2000.0;
-/// How many C++ files it has.
+const ROCKSDB_SOURCE_WEIGHT: f64 = 2000.0;
+/// The number of C++ files in RocksDB.
 const ROCKSDB_FILES: f64 = 329.0;
 
-/// What a command builds of our own packages; the rest follows from that.
+/// The workspace targets that a command builds. Their dependencies are derived from them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Targets<'a> {
-    /// These programs
+    /// The named binaries.
     Programs(&'a [&'a str]),
-    /// These programs, each optimised as a whole
+    /// The named binaries, each with link-time optimization.
     Released(&'a [&'a str]),
-    /// All programs and examples
+    /// All binaries and examples.
     AllPrograms,
-    /// All tests
+    /// All tests.
     Tests,
 }
 
-/// Runs a cargo command that builds, and tells on stderr how far it has come.
+/// Runs a cargo build command and reports its progress on stderr.
 pub(crate) fn build(
     cmd: Cmd,
     targets: Targets<'_>,
     rocksdb: RocksDb,
     env: &BuildEnv,
 ) -> Result<()> {
-    let mut work = Work::new(&workspace::built()?, targets, rocksdb);
+    let mut progress = BuildProgress::new(&workspace::resolved_for_host()?, targets, rocksdb);
     let cmd = cmd.quiet_env(env);
     let mut cargo = cmd
         .clone()
         .arg("--message-format=json-render-diagnostics")
         .spawn_piped()?;
-    let answers = cargo.stdout.take().context("cargo has no output")?;
+    let stdout = cargo.stdout.take().context("cargo has no output")?;
     let (sender, receiver) = channel();
     let watch = thread::Builder::new().name("build-progress".to_owned());
-    let watch = watch.spawn(move || work.watch(&receiver));
+    let watch = watch.spawn(move || progress.watch(&receiver));
     let watch = watch.context("cannot start a thread")?;
-    for message in Message::parse_stream(BufReader::new(answers)) {
+    for message in Message::parse_stream(BufReader::new(stdout)) {
         if let Ok(Message::CompilerArtifact(artifact)) = message {
-            // The watcher ends only when nobody can send any more.
+            // The progress thread normally runs until the sender is dropped.
             let _ = sender.send(artifact);
         }
     }
@@ -84,14 +86,14 @@ pub(crate) fn build(
     }
 }
 
-/// A package of somebody else, or a target of one of ours.
-type Item = (PackageId, Option<String>);
+/// An external package (with `None`), or a workspace package with the name of one of its targets.
+type BuildUnit = (PackageId, Option<String>);
 
-/// What there is to build, and what of it is done.
-struct Work {
-    open: HashMap<Item, f64>,
-    ours: HashSet<PackageId>,
-    /// How many, and how much, this command had or has to build.
+/// The remaining and completed work of a build.
+struct BuildProgress {
+    remaining: HashMap<BuildUnit, f64>,
+    workspace_members: HashSet<PackageId>,
+    /// The number of units that this command has to build, including those already finished.
     count: usize,
     total: f64,
     done: f64,
@@ -99,34 +101,34 @@ struct Work {
     source: Option<RocksDbSource>,
 }
 
-impl Work {
+impl BuildProgress {
     fn new(metadata: &Metadata, targets: Targets<'_>, rocksdb: RocksDb) -> Self {
         let weights = weights();
         let source = rocksdb.is_compiled().then(|| RocksDbSource::find(metadata));
         let weigh = |name: &str| match name == ROCKSDB && source.is_some() {
-            true => ROCKSDB_SOURCE,
-            false => weights.get(name).copied().unwrap_or(LIGHT),
+            true => ROCKSDB_SOURCE_WEIGHT,
+            false => weights.get(name).copied().unwrap_or(DEFAULT_WEIGHT),
         };
-        let mut open = HashMap::new();
-        for package in needed(metadata, targets) {
+        let mut remaining = HashMap::new();
+        for package in required_packages(metadata, targets) {
             let name = package.name.as_str();
             if !metadata.workspace_members.contains(&package.id) {
-                open.insert((package.id.clone(), None), weigh(name));
+                remaining.insert((package.id.clone(), None), weigh(name));
                 continue;
             }
-            for target in targets.of(package) {
+            for target in targets.built_in(package) {
                 let weight = match targets {
-                    Targets::Released(names) if names.contains(&target.as_str()) => WHOLE_PROGRAM,
+                    Targets::Released(names) if names.contains(&target.as_str()) => LTO_WEIGHT,
                     _ => weigh(&format!("{name}:{target}")),
                 };
-                open.insert((package.id.clone(), Some(target)), weight);
+                remaining.insert((package.id.clone(), Some(target)), weight);
             }
         }
         Self {
-            ours: metadata.workspace_members.iter().cloned().collect(),
-            count: open.len(),
-            total: open.values().sum(),
-            open,
+            workspace_members: metadata.workspace_members.iter().cloned().collect(),
+            count: remaining.len(),
+            total: remaining.values().sum(),
+            remaining,
             done: 0.0,
             start: Instant::now(),
             source,
@@ -134,12 +136,12 @@ impl Work {
     }
 
     fn watch(&mut self, finished: &Receiver<Artifact>) {
-        let mut look = Instant::now() + LOOK_EVERY;
+        let mut next_report = Instant::now() + REPORT_INTERVAL;
         loop {
-            match finished.recv_timeout(look.saturating_duration_since(Instant::now())) {
+            match finished.recv_timeout(next_report.saturating_duration_since(Instant::now())) {
                 Ok(artifact) => self.finish(artifact),
                 Err(RecvTimeoutError::Timeout) => {
-                    look += LOOK_EVERY;
+                    next_report += REPORT_INTERVAL;
                     if let Some(line) = self.line() {
                         eprintln!("xtask: {line}");
                     }
@@ -154,18 +156,19 @@ impl Work {
             return;
         }
         if artifact.target.name.replace('_', "-") == ROCKSDB {
-            // Its weight stands for its files from here on, which would count twice.
+            // From now on the package's weight covers its object files, so stop counting them
+            // separately.
             self.source = None;
         }
         let target = self
-            .ours
+            .workspace_members
             .contains(&artifact.package_id)
             .then_some(artifact.target.name);
-        let Some(weight) = self.open.remove(&(artifact.package_id, target)) else {
+        let Some(weight) = self.remaining.remove(&(artifact.package_id, target)) else {
             return;
         };
         if artifact.fresh {
-            // Finished by an earlier command: neither work nor progress.
+            // An earlier command built this unit, so it counts as neither work nor progress.
             self.count -= 1;
             self.total -= weight;
         } else {
@@ -174,26 +177,29 @@ impl Work {
     }
 
     fn line(&self) -> Option<String> {
-        if self.open.is_empty() {
+        if self.remaining.is_empty() {
             return None;
         }
         let elapsed = self.start.elapsed();
-        let part = self.source.as_ref().map_or(0.0, |source| source.share());
-        let done = self.done + part * ROCKSDB_SOURCE;
-        let share = done / self.total;
-        let built = self.count - self.open.len();
-        let rest = match share > ENOUGH_TO_TELL {
+        let rocksdb_fraction = self
+            .source
+            .as_ref()
+            .map_or(0.0, |source| source.fraction_done());
+        let done = self.done + rocksdb_fraction * ROCKSDB_SOURCE_WEIGHT;
+        let fraction_done = done / self.total;
+        let built = self.count - self.remaining.len();
+        let rest = match fraction_done > MIN_PROGRESS_FOR_ESTIMATE {
             true => {
-                let rest = elapsed.mul_f64((1.0 - share).max(0.0) / share);
+                let rest = elapsed.mul_f64((1.0 - fraction_done).max(0.0) / fraction_done);
                 format!("about {} to go on this machine", human_time(rest))
             }
             false => "how long it takes is known in a moment".to_owned(),
         };
-        let source = match part > 0.0 {
-            true => format!(" (RocksDB's source: {:.0} %)", part * 100.0),
+        let source = match rocksdb_fraction > 0.0 {
+            true => format!(" (RocksDB's source: {:.0} %)", rocksdb_fraction * 100.0),
             false => String::new(),
         };
-        let (percent, time) = (share * 100.0, human_time(elapsed));
+        let (percent, time) = (fraction_done * 100.0, human_time(elapsed));
         let count = self.count;
         Some(format!(
             "{percent:.0} % built in {time}, {built} of {count} parts{source}; {rest}"
@@ -202,8 +208,8 @@ impl Work {
 }
 
 impl Targets<'_> {
-    /// The names of the targets of one of our packages that are built.
-    fn of(self, package: &Package) -> HashSet<String> {
+    /// Returns the names of the targets that are built in a workspace package.
+    fn built_in(self, package: &Package) -> HashSet<String> {
         let built = package.targets.iter().filter(|target| {
             let kind = |kind: TargetKind| target.kind.contains(&kind);
             match self {
@@ -219,8 +225,8 @@ impl Targets<'_> {
     }
 }
 
-/// The packages from which the targets are built.
-fn needed<'a>(metadata: &'a Metadata, targets: Targets<'_>) -> Vec<&'a Package> {
+/// Returns the packages that contain `targets`, and their transitive dependencies.
+fn required_packages<'a>(metadata: &'a Metadata, targets: Targets<'_>) -> Vec<&'a Package> {
     let wanted = |package: &&Package| match targets {
         Targets::Programs(names) | Targets::Released(names) => {
             let mut targets = package.targets.iter();
@@ -261,44 +267,47 @@ fn weights() -> HashMap<&'static str, f64> {
         .collect()
 }
 
-/// RocksDB's source while it is compiled: one build script that says nothing for many minutes, and writes
-/// an object file for each file of C++.
+/// Tracks the compilation of RocksDB by counting object files. Its build script prints nothing for
+/// many minutes, but writes one object file per C++ file.
 struct RocksDbSource {
-    folder: PathBuf,
-    /// A finished build leaves its files there.
-    before: usize,
+    build_dir: PathBuf,
+    /// The number of object files that earlier builds left behind.
+    initial_files: usize,
 }
 
 impl RocksDbSource {
     fn find(metadata: &Metadata) -> Self {
-        let folder = workspace::build_folder(metadata);
-        let before = objects(&folder);
-        Self { folder, before }
+        let build_dir = workspace::build_dir(metadata);
+        let initial_files = count_object_files(&build_dir);
+        Self {
+            build_dir,
+            initial_files,
+        }
     }
 
-    fn share(&self) -> f64 {
-        let new = objects(&self.folder).saturating_sub(self.before);
+    fn fraction_done(&self) -> f64 {
+        let new = count_object_files(&self.build_dir).saturating_sub(self.initial_files);
         #[expect(clippy::cast_precision_loss, reason = "some hundred files")]
         let new = new as f64;
         (new / ROCKSDB_FILES).min(1.0)
     }
 }
 
-/// How many object files RocksDB's build script has written, over all profiles.
-fn objects(folder: &Path) -> usize {
-    let scripts = entries(folder).flat_map(|profile| entries(&profile.join("build")));
-    let ours = scripts.filter(|script| {
+/// Returns the number of object files that RocksDB's build script has written, across all profiles.
+fn count_object_files(build_dir: &Path) -> usize {
+    let scripts = entries(build_dir).flat_map(|profile| entries(&profile.join("build")));
+    let rocksdb_scripts = scripts.filter(|script| {
         let name = script.file_name().map(|name| name.to_string_lossy());
         name.is_some_and(|name| name.starts_with(ROCKSDB))
     });
-    let files = ours.flat_map(|script| entries(&script.join("out")));
+    let files = rocksdb_scripts.flat_map(|script| entries(&script.join("out")));
     files
         .filter(|file| file.extension().is_some_and(|suffix| suffix == "o"))
         .count()
 }
 
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries.map(|entry| entry.path())
 }
 
@@ -307,27 +316,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_source_of_rocksdb_counts_once() {
-        let folder = std::env::temp_dir().join(format!("arustio-progress-{}", std::process::id()));
-        let out = folder.join("release/build/librocksdb-sys-1/out");
+    fn the_rocksdb_source_build_is_counted_once() {
+        let dir = std::env::temp_dir().join(format!("arustio-progress-{}", std::process::id()));
+        let out = dir.join("release/build/librocksdb-sys-1/out");
         std::fs::create_dir_all(&out).unwrap();
         for number in 0..400 {
             std::fs::write(out.join(format!("{number}.o")), "").unwrap();
         }
-        let item = |name: &str| ((PackageId { repr: name.into() }, None), ROCKSDB_SOURCE);
-        let mut work = Work {
-            open: [item(ROCKSDB), item("as large")].into(),
-            ours: HashSet::new(),
+        let item = |name: &str| {
+            (
+                (PackageId { repr: name.into() }, None),
+                ROCKSDB_SOURCE_WEIGHT,
+            )
+        };
+        let mut progress = BuildProgress {
+            remaining: [item(ROCKSDB), item("as large")].into(),
+            workspace_members: HashSet::new(),
             count: 2,
-            total: 2.0 * ROCKSDB_SOURCE,
+            total: 2.0 * ROCKSDB_SOURCE_WEIGHT,
             done: 0.0,
             start: Instant::now(),
             source: Some(RocksDbSource {
-                folder: folder.clone(),
-                before: 0,
+                build_dir: dir.clone(),
+                initial_files: 0,
             }),
         };
-        assert!(work.line().unwrap().starts_with("50 %"));
+        assert!(progress.line().unwrap().starts_with("50 %"));
 
         let built = r#"{"reason": "compiler-artifact", "package_id": "librocksdb-sys",
             "target": {"name": "librocksdb_sys", "kind": ["lib"], "src_path": ""},
@@ -335,10 +349,10 @@ mod tests {
             "features": [], "filenames": [], "fresh": false}"#;
         let built = built.replace('\n', "");
         match Message::parse_stream(built.as_bytes()).next() {
-            Some(Ok(Message::CompilerArtifact(artifact))) => work.finish(artifact),
+            Some(Ok(Message::CompilerArtifact(artifact))) => progress.finish(artifact),
             other => panic!("{other:?}"),
         }
-        assert!(work.line().unwrap().starts_with("50 %"));
-        std::fs::remove_dir_all(folder).unwrap();
+        assert!(progress.line().unwrap().starts_with("50 %"));
+        std::fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -1,12 +1,12 @@
-//! Which RocksDB this checkout is built with: the one of the distribution, or its source.
+//! Selects the RocksDB that this checkout links: the distribution's library or the bundled source.
 //!
-//! RocksDB is C++ and takes longer to compile than everything else together, and Debian and Ubuntu have it
-//! ready as a static library. The choice is written to `.cargo/rocksdb.toml`, which `.cargo/config.toml`
-//! includes: it holds for every cargo command in this checkout, that of an editor too, and nobody compiles
-//! C++ for twenty minutes because he typed `cargo build` after `cargo xtask`. Without the file cargo
-//! compiles the source, as for somebody who knows nothing of all this.
+//! RocksDB takes longer to compile than everything else combined, and Debian and Ubuntu ship it as
+//! a static library. The choice is written to `.cargo/rocksdb.toml`, which `.cargo/config.toml`
+//! includes. It therefore applies to every cargo command in this checkout, including an editor's,
+//! and running `cargo build` after `cargo xtask` does not trigger a 20-minute C++ build. Without
+//! that file, cargo compiles the bundled source as usual.
 //!
-//! Programs that keep somebody's data are always built from the source: see `docs/adr/0022`.
+//! Binaries that store real data are always built from the bundled source; see `docs/adr/0022`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,39 +14,39 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 
-use crate::install::base_folder;
-use crate::setup::{self, Offer};
+use crate::install::xdg_dir;
+use crate::setup::{self, OfferResult};
 use crate::shell::{Cmd, Exit, find_program};
 use crate::workspace;
 
-/// Where RocksDB comes from.
+/// The RocksDB library to link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RocksDb {
-    /// The static library of the distribution
+    /// The distribution's static library
     System,
-    /// The source that cargo brings, compiled here
+    /// The bundled source, compiled locally
     Bundled,
 }
 
 impl RocksDb {
-    /// Whether a build that asks for this one compiles the source: `System` means what the checkout
-    /// has chosen, which may be the source, too.
+    /// Returns whether a build with this option compiles RocksDB from source. `System` follows the
+    /// checkout's configuration, which may also select the source.
     pub(crate) fn is_compiled(self) -> bool {
         self == Self::Bundled || !is_system()
     }
 }
 
-/// `major.minor`.
+/// A RocksDB version as `(major, minor)`.
 type Version = (u32, u32);
 
-/// The first release whose C interface has what our bindings call.
-const OLDEST: Version = (7, 8);
-/// The release whose header our bindings are made from.
-const BUNDLED: Version = (10, 4);
-/// What Debian's and Ubuntu's package is called.
+/// The oldest release whose C API has the functions that the bindings call.
+const MIN_VERSION: Version = (7, 8);
+/// The release whose header the bindings are generated from.
+const BUNDLED_VERSION: Version = (10, 4);
+/// The name of the Debian and Ubuntu package.
 const PACKAGE: &str = "librocksdb-dev";
-/// RocksDB, and the codecs that the distribution has built it with. Its zstd is the one that cargo
-/// compiles, since another package of ours brings that anyway.
+/// The static libraries to link: RocksDB and the codecs that the distribution built it with. zstd
+/// is omitted, because cargo already compiles it for another package.
 const LIBRARIES: [&str; 6] = [
     "librocksdb.a",
     "libsnappy.a",
@@ -55,36 +55,39 @@ const LIBRARIES: [&str; 6] = [
     "libbz2.a",
     "libstdc++.a",
 ];
-const COMPILES: &str = "RocksDB is compiled from its source: about 17 minutes on two cores, once";
+const SOURCE_BUILD_NOTICE: &str =
+    "RocksDB is compiled from its source: about 17 minutes on two cores, once";
 
-/// Chooses where nobody has chosen yet; says nothing otherwise. `asked` is a choice on the command line.
-pub(crate) fn settle(asked: Option<RocksDb>) -> Result<()> {
-    let settings = settings()?;
-    let by_hand = ["ROCKSDB_LIB_DIR", "ROCKSDB_COMPILE"]
+/// Selects a RocksDB for this checkout. `requested` is the choice from the command line. If it is
+/// `None`, an existing configuration is kept without any output.
+pub(crate) fn configure(requested: Option<RocksDb>) -> Result<()> {
+    let settings = config_path()?;
+    let set_in_env = ["ROCKSDB_LIB_DIR", "ROCKSDB_COMPILE"]
         .iter()
         .any(|name| std::env::var_os(name).is_some());
-    match asked {
+    match requested {
         Some(RocksDb::Bundled) => choose_source(&settings),
-        Some(RocksDb::System) => match library().and_then(|found| link(&settings, &found)) {
+        Some(RocksDb::System) => match find_system_library().and_then(|found| link(&settings, &found)) {
             Ok(()) => Ok(()),
             Err(error) => Err(Exit::needs_user(format!(
                 "the RocksDB of this system cannot be used: {error:#}. `--rocksdb bundled` compiles it"
             ))
             .into()),
         },
-        None if by_hand || still_there(&settings) => Ok(()),
+        None if set_in_env || is_configured(&settings) => Ok(()),
         None => {
-            if library().is_err() {
-                let why = "spares compiling RocksDB, about 17 minutes on two cores";
-                if setup::offer(PACKAGE, why, new_enough)? == Offer::Declined {
+            if find_system_library().is_err() {
+                let benefit = "spares compiling RocksDB, about 17 minutes on two cores";
+                if setup::offer_package(PACKAGE, benefit, is_supported_apt_version)? == OfferResult::Declined {
                     return choose_source(&settings);
                 }
             }
-            match library().and_then(|found| link(&settings, &found)) {
+            match find_system_library().and_then(|found| link(&settings, &found)) {
                 Ok(()) => Ok(()),
                 Err(error) => {
-                    // Not written down: whoever installs the library later has it at the next command.
-                    eprintln!("setup: {COMPILES} ({error:#})");
+                    // Do not save this choice, so that the next command finds the library if it is
+                    // installed later.
+                    eprintln!("setup: {SOURCE_BUILD_NOTICE} ({error:#})");
                     Ok(())
                 }
             }
@@ -92,40 +95,41 @@ pub(crate) fn settle(asked: Option<RocksDb>) -> Result<()> {
     }
 }
 
-/// Whether builds of this checkout link a library that is compiled already.
+/// Returns whether builds in this checkout link a precompiled RocksDB.
 fn is_system() -> bool {
-    let chosen = settings().and_then(|file| fs::read_to_string(file).context("no choice"));
+    let chosen = config_path().and_then(|file| fs::read_to_string(file).context("no choice"));
     chosen.is_ok_and(|text| text.contains("ROCKSDB_LIB_DIR"))
         || std::env::var_os("ROCKSDB_LIB_DIR").is_some()
 }
 
-/// What was chosen, for `cargo xtask setup`.
+/// Describes the selected RocksDB for the output of `cargo xtask setup`.
 pub(crate) fn describe() -> Result<String> {
-    let chosen = fs::read_to_string(settings()?).unwrap_or_default();
-    let folder = chosen
+    let chosen = fs::read_to_string(config_path()?).unwrap_or_default();
+    let dir = chosen
         .lines()
         .find_map(|line| line.strip_prefix("ROCKSDB_LIB_DIR = "));
-    Ok(match folder {
-        Some(folder) => folder.trim_matches('"').to_owned(),
+    Ok(match dir {
+        Some(dir) => dir.trim_matches('"').to_owned(),
         None => "compiled from its source".to_owned(),
     })
 }
 
-/// The file in which the choice is kept.
-pub(crate) fn settings() -> Result<PathBuf> {
+/// Returns the path of the file that stores the RocksDB choice.
+pub(crate) fn config_path() -> Result<PathBuf> {
     Ok(workspace::root()?.join(".cargo").join("rocksdb.toml"))
 }
 
-/// Whether a choice was made and what it names exists: the cache folder is anybody's to empty.
-fn still_there(settings: &Path) -> bool {
+/// Returns whether a choice is stored and the archive that it refers to, if any, still exists. The
+/// cache directory may be emptied at any time.
+fn is_configured(settings: &Path) -> bool {
     let Ok(text) = fs::read_to_string(settings) else {
         return false;
     };
-    let folder = text
+    let dir = text
         .lines()
         .find_map(|line| line.strip_prefix("ROCKSDB_LIB_DIR = "));
-    folder.is_none_or(|folder| {
-        Path::new(folder.trim_matches('"'))
+    dir.is_none_or(|dir| {
+        Path::new(dir.trim_matches('"'))
             .join("librocksdb.a")
             .is_file()
     })
@@ -133,7 +137,7 @@ fn still_there(settings: &Path) -> bool {
 
 fn choose_source(settings: &Path) -> Result<()> {
     write(settings, "ROCKSDB_COMPILE = \"1\"\n")?;
-    eprintln!("setup: {COMPILES}");
+    eprintln!("setup: {SOURCE_BUILD_NOTICE}");
     Ok(())
 }
 
@@ -143,21 +147,21 @@ fn write(settings: &Path, variables: &str) -> Result<()> {
     fs::write(settings, text).with_context(|| format!("cannot write {}", settings.display()))
 }
 
-/// What the distribution has installed.
+/// The distribution's RocksDB installation.
 #[derive(Debug)]
 struct Library {
     version: Version,
     archives: Vec<PathBuf>,
 }
 
-/// Finds the libraries where the compiler looks for them.
-fn library() -> Result<Library> {
+/// Finds the distribution's static libraries in the C++ compiler's search path.
+fn find_system_library() -> Result<Library> {
     let header = Path::new("/usr/include/rocksdb/version.h");
     let header = fs::read_to_string(header)
         .ok()
         .with_context(|| format!("{PACKAGE} is not installed"))?;
     let version = header_version(&header).context("its header names no version")?;
-    if !fits(version) {
+    if !is_supported(version) {
         let (major, minor) = version;
         anyhow::bail!("{PACKAGE} is {major}.{minor}, and 7.8 to 10.4 fit");
     }
@@ -167,7 +171,7 @@ fn library() -> Result<Library> {
             .arg(format!("-print-file-name={name}"))
             .read()?;
         let found = PathBuf::from(found.trim());
-        // A name that the compiler does not know comes back as it went in.
+        // If the compiler cannot find a library, it prints the name unchanged.
         found
             .is_absolute()
             .then_some(found)
@@ -177,8 +181,8 @@ fn library() -> Result<Library> {
     Ok(Library { version, archives })
 }
 
-fn fits(version: Version) -> bool {
-    (OLDEST..=BUNDLED).contains(&version)
+fn is_supported(version: Version) -> bool {
+    (MIN_VERSION..=BUNDLED_VERSION).contains(&version)
 }
 
 fn header_version(header: &str) -> Option<Version> {
@@ -189,59 +193,62 @@ fn header_version(header: &str) -> Option<Version> {
     Some((number("ROCKSDB_MAJOR")?, number("ROCKSDB_MINOR")?))
 }
 
-/// Whether a version as apt writes it, such as `7.8.3-2`, is worth installing.
-fn new_enough(candidate: &str) -> bool {
+/// Returns whether an apt version string, such as `7.8.3-2`, is a supported RocksDB release.
+fn is_supported_apt_version(candidate: &str) -> bool {
     let mut numbers = candidate.split(['.', '-', '+']).map(str::parse);
     match (numbers.next(), numbers.next()) {
-        (Some(Ok(major)), Some(Ok(minor))) => fits((major, minor)),
+        (Some(Ok(major)), Some(Ok(minor))) => is_supported((major, minor)),
         _ => false,
     }
 }
 
-/// Makes one archive of all, since a linker wants each library behind those that use it, and only
-/// RocksDB's own place in that order is ours to choose.
+/// Combines all libraries into one archive and configures cargo to link it. The linker needs each
+/// library after those that use it, and only RocksDB's position in the link order can be
+/// controlled.
 fn link(settings: &Path, library: &Library) -> Result<()> {
     let (major, minor) = library.version;
-    let cache = base_folder("XDG_CACHE_HOME", ".cache")?.join("arustio");
-    let folder = cache.join(format!("rocksdb-{major}.{minor}"));
-    let archive = folder.join("librocksdb.a");
+    let cache = xdg_dir("XDG_CACHE_HOME", ".cache")?.join("arustio");
+    let dir = cache.join(format!("rocksdb-{major}.{minor}"));
+    let archive = dir.join("librocksdb.a");
     if !archive.is_file() {
-        fs::create_dir_all(&folder)
-            .with_context(|| format!("cannot create {}", folder.display()))?;
-        let draft = cache.join(format!("rocksdb-{major}.{minor}.{}", std::process::id()));
-        fs::create_dir_all(&draft).with_context(|| format!("cannot create {}", draft.display()))?;
-        let made = combine(&draft, library).and_then(|()| {
-            fs::rename(draft.join("librocksdb.a"), &archive).context("cannot move the archive")
+        fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let staging_dir = cache.join(format!("rocksdb-{major}.{minor}.{}", std::process::id()));
+        fs::create_dir_all(&staging_dir)
+            .with_context(|| format!("cannot create {}", staging_dir.display()))?;
+        let result = combine(&staging_dir, library).and_then(|()| {
+            fs::rename(staging_dir.join("librocksdb.a"), &archive)
+                .context("cannot move the archive")
         });
-        fs::remove_dir_all(&draft).with_context(|| format!("cannot remove {}", draft.display()))?;
-        made?;
+        fs::remove_dir_all(&staging_dir)
+            .with_context(|| format!("cannot remove {}", staging_dir.display()))?;
+        result?;
     }
-    let folder = folder
+    let dir = dir
         .to_str()
         .context("the cache folder's name is not UTF-8")?;
     write(
         settings,
-        &format!("ROCKSDB_LIB_DIR = {folder:?}\nROCKSDB_STATIC = \"1\"\n"),
+        &format!("ROCKSDB_LIB_DIR = {dir:?}\nROCKSDB_STATIC = \"1\"\n"),
     )
 }
 
-fn combine(draft: &Path, library: &Library) -> Result<()> {
+fn combine(staging_dir: &Path, library: &Library) -> Result<()> {
     let compiler = find_program("cc").context("there is no C compiler")?;
-    let (source, object) = (draft.join("missing.c"), draft.join("missing.o"));
+    let (source, object) = (staging_dir.join("missing.c"), staging_dir.join("missing.o"));
     fs::write(&source, include_str!("rocksdb/missing.c")).context("cannot write missing.c")?;
     let compile = Cmd::new(&compiler)
         .words("-O2 -fPIC -c -o")
         .arg(&object)
         .arg(&source);
     compile.run()?;
-    // The members of the archives and not the archives: that only its script can say.
+    // Only an `ar` script can add the members of an archive instead of the archive itself.
     let add = |archive: &PathBuf| format!("addlib {}\n", archive.display());
     let script = [
-        format!("create {}\n", draft.join("librocksdb.a").display()),
+        format!("create {}\n", staging_dir.join("librocksdb.a").display()),
         library.archives.iter().map(add).collect(),
         format!("addmod {}\nsave\nend\n", object.display()),
     ];
-    let file = draft.join("combine.mri");
+    let file = staging_dir.join("combine.mri");
     fs::write(&file, script.concat()).context("cannot write combine.mri")?;
     Cmd::new("ar").arg("-M").stdin(&file).run()
 }
@@ -251,34 +258,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn releases_that_fit_are_told_from_others() {
+    fn only_supported_apt_versions_are_accepted() {
         for version in ["7.8.3-2", "8.9.1-2build1", "9.10.0-1+b1", "10.4.2-1"] {
-            assert!(new_enough(version), "{version}");
+            assert!(is_supported_apt_version(version), "{version}");
         }
         for version in ["6.11.4-3", "7.7.0", "10.5.1-1", "11.0.0-1", "(none)", ""] {
-            assert!(!new_enough(version), "{version}");
+            assert!(!is_supported_apt_version(version), "{version}");
         }
     }
 
     #[test]
-    fn a_header_says_its_version() {
+    fn the_version_is_parsed_from_the_header() {
         let header = "#pragma once\n#define ROCKSDB_MAJOR 7\n#define ROCKSDB_MINOR 8\n#define ROCKSDB_PATCH 3\n";
         assert_eq!(header_version(header), Some((7, 8)));
         assert_eq!(header_version("#pragma once"), None);
     }
 
     #[test]
-    fn a_choice_whose_archive_is_gone_is_made_again() {
-        let folder = std::env::temp_dir().join(format!("arustio-xtask-{}", std::process::id()));
-        fs::create_dir_all(&folder).expect("a folder for the test");
-        let settings = folder.join("rocksdb.toml");
-        assert!(!still_there(&settings));
+    fn a_configuration_is_invalid_if_its_archive_is_missing() {
+        let dir = std::env::temp_dir().join(format!("arustio-xtask-{}", std::process::id()));
+        fs::create_dir_all(&dir).expect("a folder for the test");
+        let settings = dir.join("rocksdb.toml");
+        assert!(!is_configured(&settings));
         write(&settings, "ROCKSDB_COMPILE = \"1\"\n").expect("the file is written");
-        assert!(still_there(&settings));
-        write(&settings, &format!("ROCKSDB_LIB_DIR = {folder:?}\n")).expect("the file is written");
-        assert!(!still_there(&settings));
-        fs::write(folder.join("librocksdb.a"), "").expect("an archive");
-        assert!(still_there(&settings));
-        fs::remove_dir_all(&folder).expect("the folder is removed");
+        assert!(is_configured(&settings));
+        write(&settings, &format!("ROCKSDB_LIB_DIR = {dir:?}\n")).expect("the file is written");
+        assert!(!is_configured(&settings));
+        fs::write(dir.join("librocksdb.a"), "").expect("an archive");
+        assert!(is_configured(&settings));
+        fs::remove_dir_all(&dir).expect("the folder is removed");
     }
 }

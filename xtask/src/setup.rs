@@ -1,15 +1,16 @@
-//! The tools that a build needs and that cargo cannot fetch.
+//! Finds and installs the build tools that cargo cannot fetch.
 //!
-//! RocksDB's bindings are made by libclang; the protocol files, ours and raft-rs's, are compiled by
-//! protoc. RocksDB itself is a chapter of its own: [`rocksdb`]. Whatever is missing is installed where that needs no question (as root, or in
-//! continuous integration), asked about on a terminal, and otherwise written out as the one line to type.
+//! libclang generates RocksDB's bindings, and protoc compiles the protocol files of Arustio and
+//! raft-rs. RocksDB itself is handled in [`rocksdb`]. Missing tools are installed automatically as
+//! root or in CI, and after a prompt on a terminal. Otherwise the install command is printed.
 //!
-//! Every command that builds comes through [`ready`], so the search looks at files only and starts no
-//! program while nothing is missing. It never changes what is already installed.
+//! Every subcommand that builds calls [`ensure_build_tools`], so the check only inspects files and
+//! starts no process unless something is missing. It never changes a tool that is already
+//! installed.
 //!
-//! ccache is used by putting its folder of compiler names in front of the PATH where there is one, and
-//! not by setting `CXX`: cargo rebuilds RocksDB when `CXX` differs from the last build, so somebody who
-//! alternates between `cargo xtask test` and plain `cargo test` would pay for it every time.
+//! Where ccache has a directory of compiler symlinks, it is enabled by prepending that directory to
+//! `PATH` instead of setting `CXX`. Cargo rebuilds RocksDB whenever `CXX` changes, which would
+//! happen on every switch between `cargo xtask test` and plain `cargo test`.
 
 use std::ffi::OsString;
 use std::fs;
@@ -22,135 +23,136 @@ use clap::Args;
 use crate::rocksdb::{self, RocksDb};
 use crate::shell::{Cmd, Exit, find_program};
 
-/// Something that a build needs or likes, and how to get it.
+/// A required or optional system tool, and how to find and install it.
 struct Tool {
     name: &'static str,
-    why: &'static str,
+    purpose: &'static str,
     find: fn() -> Option<PathBuf>,
-    debian: &'static [&'static str],
+    apt_packages: &'static [&'static str],
     need: Need,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
     Required,
-    /// Installed along with the rest, never on its own account.
+    /// Speeds up builds or checks. Installed only together with other missing tools.
     Faster,
     /// Installed by `cargo xtask chaos`, and by `cargo xtask setup` as root.
     Chaos,
-    /// Only named.
+    /// Listed by `cargo xtask setup`, but never installed.
     Optional,
 }
 
 const TOOLS: &[Tool] = &[
     Tool {
         name: "C++ compiler",
-        why: "builds and links what is C++",
+        purpose: "builds and links what is C++",
         find: cxx_compiler,
-        debian: &["g++"],
+        apt_packages: &["g++"],
         need: Need::Required,
     },
     Tool {
         name: "libclang",
-        why: "makes the bindings to RocksDB",
+        purpose: "makes the bindings to RocksDB",
         find: libclang,
-        debian: &["clang", "libclang-dev"],
+        apt_packages: &["clang", "libclang-dev"],
         need: Need::Required,
     },
     Tool {
         name: "protoc",
-        why: "compiles the protocol files",
+        purpose: "compiles the protocol files",
         find: protoc,
-        debian: &["protobuf-compiler"],
+        apt_packages: &["protobuf-compiler"],
         need: Need::Required,
     },
     Tool {
         name: "ccache",
-        why: "optional: makes the second build of RocksDB's source short",
+        purpose: "optional: makes the second build of RocksDB's source short",
         find: || find_program("ccache"),
-        debian: &["ccache"],
+        apt_packages: &["ccache"],
         need: Need::Faster,
     },
     Tool {
         name: "stress-ng",
-        why: "optional: keeps the machine busy for `cargo xtask busy`",
+        purpose: "optional: keeps the machine busy for `cargo xtask busy`",
         find: || find_program("stress-ng"),
-        debian: &["stress-ng"],
+        apt_packages: &["stress-ng"],
         need: Need::Faster,
     },
     Tool {
         name: "ip",
-        why: "creates the network namespaces of `cargo xtask chaos`",
+        purpose: "creates the network namespaces of `cargo xtask chaos`",
         find: || find_program("ip"),
-        debian: &["iproute2"],
+        apt_packages: &["iproute2"],
         need: Need::Chaos,
     },
     Tool {
         name: "nft",
-        why: "partitions the network in `cargo xtask chaos`",
+        purpose: "partitions the network in `cargo xtask chaos`",
         find: || find_program("nft"),
-        debian: &["nftables"],
+        apt_packages: &["nftables"],
         need: Need::Chaos,
     },
     Tool {
         name: "mold",
-        why: "optional: a quicker linker, used only if your own cargo configuration names it",
+        purpose: "optional: a quicker linker, used only if your own cargo configuration names it",
         find: || find_program("mold"),
-        debian: &["mold"],
+        apt_packages: &["mold"],
         need: Need::Optional,
     },
 ];
 
-/// What a build gets from us: variables for the programs that we start.
+/// Environment variables to set for build commands.
 pub(crate) type BuildEnv = Vec<(String, OsString)>;
 
-/// Makes sure that a build can start, and says nothing when it can.
-pub(crate) fn ready() -> Result<BuildEnv> {
+/// Ensures that the required tools are installed and RocksDB is configured, and returns the
+/// environment for build commands. Prints nothing if no setup is needed.
+pub(crate) fn ensure_build_tools() -> Result<BuildEnv> {
     let missing = missing(Need::Required);
     if !missing.is_empty() {
-        provide(&missing)?;
+        install_tools(&missing)?;
     }
-    rocksdb::settle(None)?;
+    rocksdb::configure(None)?;
     Ok(compiler_cache(std::env::var_os("PATH"), &|name| {
         std::env::var_os(name)
     }))
 }
 
 /// Installs the system tools that `cargo xtask chaos` needs.
-pub(crate) fn provide_chaos_tools() -> Result<()> {
+pub(crate) fn install_chaos_tools() -> Result<()> {
     match missing(Need::Chaos).as_slice() {
         [] => Ok(()),
-        tools => provide(tools),
+        tools => install_tools(tools),
     }
 }
 
-/// Find the tools that a build needs, and install or name what is missing.
+/// Check for the required build tools, and install or list the missing ones.
 #[derive(Debug, Args)]
 pub(crate) struct Setup {
-    /// Which RocksDB every build of this checkout links; installed programs have their own
+    /// The RocksDB that builds in this checkout link; `install` has its own option
     #[arg(long, value_enum)]
     rocksdb: Option<RocksDb>,
 }
 
 impl Setup {
-    /// The same, and shows what was found where.
+    /// Installs missing tools and prints the location of each tool.
     pub(crate) fn run(&self) -> Result<()> {
         if self.rocksdb.is_some() {
-            rocksdb::settle(self.rocksdb)?;
+            rocksdb::configure(self.rocksdb)?;
         }
-        ready()?;
+        ensure_build_tools()?;
         if is_root() {
-            provide_chaos_tools()?;
+            install_chaos_tools()?;
         }
-        show()
+        print_tools()
     }
 }
 
-fn show() -> Result<()> {
+fn print_tools() -> Result<()> {
     for tool in TOOLS {
-        let place =
+        let location =
             (tool.find)().map_or_else(|| "not found".to_owned(), |path| path.display().to_string());
-        println!("{:<13} {place}  ({})", tool.name, tool.why);
+        println!("{:<13} {location}  ({})", tool.name, tool.purpose);
     }
     println!(
         "{:<13} {}  (the store of `cargo xtask chaos`)",
@@ -181,9 +183,9 @@ fn missing(need: Need) -> Vec<&'static Tool> {
         .collect()
 }
 
-fn provide(required: &[&'static Tool]) -> Result<()> {
+fn install_tools(required: &[&'static Tool]) -> Result<()> {
     for tool in required {
-        eprintln!("setup: {} is missing ({})", tool.name, tool.why);
+        eprintln!("setup: {} is missing ({})", tool.name, tool.purpose);
     }
     let mut wanted = required.to_vec();
     wanted.extend(missing(Need::Faster));
@@ -198,7 +200,7 @@ fn provide(required: &[&'static Tool]) -> Result<()> {
     if !may_install(&commands)? {
         return Err(Exit::needs_user(format!(
             "a build needs what is missing above. Type this, then repeat:\n  {}",
-            line(&commands)
+            command_line(&commands)
         ))
         .into());
     }
@@ -210,29 +212,34 @@ fn provide(required: &[&'static Tool]) -> Result<()> {
         return Err(Exit::needs_user(format!(
             "{} is still not found after `{}`",
             tool.name,
-            line(&commands)
+            command_line(&commands)
         ))
         .into());
     }
     Ok(())
 }
 
-/// What became of a package that would help, and without which a build works as well.
+/// The result of offering to install an optional package.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Offer {
+pub(crate) enum OfferResult {
     Installed,
-    /// Somebody was asked, and said no.
+    /// The user declined the installation.
     Declined,
-    /// Nobody could be asked, or there is no version that fits.
+    /// The user could not be prompted, or no supported version is available.
     Unavailable,
 }
 
-/// Installs such a package where that needs no question, and asks on a terminal.
-pub(crate) fn offer(package: &str, why: &str, fits: fn(&str) -> bool) -> Result<Offer> {
+/// Offers to install an optional package if `is_supported` accepts apt's version of it. Installs it
+/// automatically as root or in CI, and prompts on a terminal otherwise.
+pub(crate) fn offer_package(
+    package: &str,
+    purpose: &str,
+    is_supported: fn(&str) -> bool,
+) -> Result<OfferResult> {
     let Some(commands) = install_packages(&[package]) else {
-        return Ok(Offer::Unavailable);
+        return Ok(OfferResult::Unavailable);
     };
-    // A machine whose lists were never fetched knows no version at all.
+    // apt has no candidate version until its package lists have been fetched.
     let candidate = match candidate(package)? {
         None if is_root() => {
             commands[0].run()?;
@@ -240,26 +247,26 @@ pub(crate) fn offer(package: &str, why: &str, fits: fn(&str) -> bool) -> Result<
         }
         known => known,
     };
-    if !candidate.is_some_and(|version| fits(&version)) {
-        return Ok(Offer::Unavailable);
+    if !candidate.is_some_and(|version| is_supported(&version)) {
+        return Ok(OfferResult::Unavailable);
     }
-    eprintln!("setup: {package} {why}");
+    eprintln!("setup: {package} {purpose}");
     if !may_install(&commands)? {
-        let asked = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-        if asked {
-            return Ok(Offer::Declined);
+        let prompted = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+        if prompted {
+            return Ok(OfferResult::Declined);
         }
-        eprintln!("setup: type this for it: {}", line(&commands));
-        return Ok(Offer::Unavailable);
+        eprintln!("setup: type this for it: {}", command_line(&commands));
+        return Ok(OfferResult::Unavailable);
     }
     for command in &commands {
         eprintln!("setup: {command}");
         command.run()?;
     }
-    Ok(Offer::Installed)
+    Ok(OfferResult::Installed)
 }
 
-/// The version that apt would install.
+/// Returns the version of `package` that apt would install, if any.
 fn candidate(package: &str) -> Result<Option<String>> {
     let policy = Cmd::new("apt-cache").arg("policy").arg(package).read()?;
     let version = policy
@@ -270,9 +277,14 @@ fn candidate(package: &str) -> Result<Option<String>> {
         .map(str::to_owned))
 }
 
-/// Update and install by apt-get, through sudo unless we are root.
+/// Returns the `apt-get update` and `apt-get install` commands for `tools`, with sudo unless
+/// running as root. Returns `None` if apt-get is not available.
 fn install_commands(tools: &[&Tool]) -> Option<[Cmd; 2]> {
-    let packages: Vec<&str> = tools.iter().flat_map(|tool| tool.debian).copied().collect();
+    let packages: Vec<&str> = tools
+        .iter()
+        .flat_map(|tool| tool.apt_packages)
+        .copied()
+        .collect();
     install_packages(&packages)
 }
 
@@ -291,7 +303,7 @@ fn install_packages(packages: &[&str]) -> Option<[Cmd; 2]> {
     ])
 }
 
-fn line(commands: &[Cmd]) -> String {
+fn command_line(commands: &[Cmd]) -> String {
     commands
         .iter()
         .map(Cmd::to_string)
@@ -307,15 +319,15 @@ fn may_install(commands: &[Cmd]) -> Result<bool> {
     if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
         return Ok(false);
     }
-    eprint!("setup: run `{}` now? [y/N] ", line(commands));
+    eprint!("setup: run `{}` now? [y/N] ", command_line(commands));
     std::io::stderr()
         .flush()
         .context("cannot write to the terminal")?;
-    let mut answer = String::new();
+    let mut response = String::new();
     std::io::stdin()
-        .read_line(&mut answer)
+        .read_line(&mut response)
         .context("cannot read the answer")?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    Ok(matches!(response.trim(), "y" | "Y" | "yes"))
 }
 
 pub(crate) fn is_root() -> bool {
@@ -343,21 +355,21 @@ fn protoc() -> Option<PathBuf> {
         .or_else(|| find_program("protoc"))
 }
 
-/// Looks where the bindings generator looks: `LIBCLANG_PATH`, then the usual folders.
+/// Searches for libclang where bindgen does: in `LIBCLANG_PATH`, then in the standard directories.
 fn libclang() -> Option<PathBuf> {
-    let mut folders: Vec<PathBuf> = std::env::var_os("LIBCLANG_PATH")
+    let mut dirs: Vec<PathBuf> = std::env::var_os("LIBCLANG_PATH")
         .map(PathBuf::from)
         .into_iter()
         .collect();
-    folders.extend(
+    dirs.extend(
         entries(Path::new("/usr/lib"))
             .filter(|path| starts_with(path, "llvm"))
             .map(|path| path.join("lib")),
     );
-    folders.extend(
+    dirs.extend(
         entries(Path::new("/usr/lib")).filter(|path| path.to_string_lossy().contains("-linux-")),
     );
-    folders.extend(
+    dirs.extend(
         [
             "/usr/lib64",
             "/usr/lib",
@@ -367,13 +379,12 @@ fn libclang() -> Option<PathBuf> {
         ]
         .map(PathBuf::from),
     );
-    folders
-        .iter()
-        .find_map(|folder| entries(folder).find(|path| is_libclang(path)))
+    dirs.iter()
+        .find_map(|dir| entries(dir).find(|path| is_libclang(path)))
 }
 
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder)
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir)
         .into_iter()
         .flatten()
         .flatten()
@@ -385,7 +396,8 @@ fn starts_with(path: &Path, start: &str) -> bool {
         .is_some_and(|name| name.to_string_lossy().starts_with(start))
 }
 
-/// `libclang.so`, `libclang-14.so.1`, `libclang.dylib`; not `libclang-cpp.so`, which is another interface.
+/// Returns whether `path` is a libclang shared library, such as `libclang.so`, `libclang-14.so.1`
+/// or `libclang.dylib`. `libclang-cpp.so` has a different API and does not match.
 fn is_libclang(path: &Path) -> bool {
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else {
         return false;
@@ -398,19 +410,20 @@ fn is_libclang(path: &Path) -> bool {
     version_then_suffix.starts_with("so") || version_then_suffix == "dylib"
 }
 
-/// Lets the C and C++ compilers go through ccache, unless the caller chose compilers.
+/// Returns the environment that routes C and C++ compilation through ccache. It is empty if ccache
+/// is not installed, or if `CC` or `CXX` is already set.
 fn compiler_cache(path: Option<OsString>, var: &dyn Fn(&str) -> Option<OsString>) -> BuildEnv {
     if var("CC").is_some() || var("CXX").is_some() {
         return Vec::new();
     }
-    if let Some(folder) = ["/usr/lib/ccache", "/usr/lib64/ccache"]
+    if let Some(dir) = ["/usr/lib/ccache", "/usr/lib64/ccache"]
         .map(Path::new)
         .into_iter()
         .find(|f| f.is_dir())
     {
         let rest = path.unwrap_or_default();
-        let folders = std::iter::once(folder.to_owned()).chain(std::env::split_paths(&rest));
-        return std::env::join_paths(folders)
+        let dirs = std::iter::once(dir.to_owned()).chain(std::env::split_paths(&rest));
+        return std::env::join_paths(dirs)
             .map(|joined| vec![("PATH".into(), joined)])
             .unwrap_or_default();
     }
@@ -432,7 +445,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libclang_is_told_from_its_neighbours() {
+    fn libclang_is_distinguished_from_similarly_named_files() {
         let found = |name: &str| is_libclang(&Path::new("/usr/lib/llvm-14/lib").join(name));
         for yes in [
             "libclang.so",
@@ -455,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn compilers_that_the_caller_chose_are_left_alone() {
+    fn ccache_does_not_override_a_configured_compiler() {
         let chosen = |name: &str| (name == "CXX").then(|| OsString::from("clang++"));
         assert!(compiler_cache(None, &chosen).is_empty());
     }
@@ -465,20 +478,20 @@ mod tests {
         assert!(
             TOOLS
                 .iter()
-                .all(|tool| !tool.debian.is_empty() && !tool.why.is_empty())
+                .all(|tool| !tool.apt_packages.is_empty() && !tool.purpose.is_empty())
         );
         assert!(TOOLS.is_sorted_by_key(|tool| tool.need as u8));
     }
 
     #[test]
-    fn the_line_to_type_updates_first() {
+    fn the_install_command_runs_apt_get_update_first() {
         if find_program("apt-get").is_none() {
             eprintln!("skipped: there is no apt-get here");
             return;
         }
         let commands =
             install_commands(&TOOLS.iter().collect::<Vec<_>>()).expect("apt-get was found");
-        let line = line(&commands);
+        let line = command_line(&commands);
         assert!(line.contains("apt-get update && "), "{line}");
         assert!(
             line.ends_with(

@@ -1,7 +1,7 @@
-//! Starting programs: one type for a command, one line that shows it, one error that says how it ended.
+//! Helpers to run child processes, display their command lines and report their failures.
 //!
-//! Every command that runs for a person is printed first in the form in which that person could type it.
-//! No shell is involved, so nothing needs quoting on the way to the program; quotes are for the eye only.
+//! Commands that run on the user's behalf are printed first, in a form that can be pasted into a
+//! shell. No shell is involved in running them, so quoting is only for display.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 
-/// A program with its arguments and the environment that differs from ours.
+/// A program with its arguments and additional environment variables.
 #[derive(Debug, Clone)]
 pub(crate) struct Cmd {
     program: OsString,
@@ -33,7 +33,8 @@ impl Cmd {
         }
     }
 
-    /// A cargo command, written as a person would type it: `Cmd::cargo("fmt --all --check")`.
+    /// Creates a cargo command from whitespace-separated arguments: `Cmd::cargo("fmt --all
+    /// --check")`.
     pub(crate) fn cargo(words: &str) -> Self {
         Self::new("cargo").words(words)
     }
@@ -55,19 +56,20 @@ impl Cmd {
         self
     }
 
-    /// A variable that changes what the command means, and is shown in front of it.
+    /// Sets an environment variable that affects the command's behavior. It is displayed before the
+    /// command.
     pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
         self.shown_env.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Variables that only make it faster; they are not shown.
+    /// Sets environment variables that are not displayed, such as those that only affect speed.
     pub(crate) fn quiet_env(mut self, vars: &[(String, OsString)]) -> Self {
         self.quiet_env.extend_from_slice(vars);
         self
     }
 
-    /// A file that the program reads from its standard input.
+    /// Redirects the command's standard input from `file`.
     pub(crate) fn stdin(mut self, file: &Path) -> Self {
         self.stdin = Some(file.to_owned());
         self
@@ -79,13 +81,14 @@ impl Cmd {
             .args(&self.args)
             .envs(self.shown_env.iter().map(|(name, value)| (name, value)))
             .envs(self.quiet_env.iter().map(|(name, value)| (name, value)));
-        for (name, _) in std::env::vars_os().filter(|(name, _)| describes_this_package(name)) {
+        for (name, _) in std::env::vars_os().filter(|(name, _)| is_cargo_package_var(name)) {
             command.env_remove(name);
         }
         command
     }
 
-    /// Runs it with our terminal; anything but success is an error that names the command.
+    /// Runs the command with inherited output. Fails with an error that includes the command line
+    /// unless it exits successfully.
     pub(crate) fn run(&self) -> Result<()> {
         let mut command = self.command();
         if let Some(file) = &self.stdin {
@@ -102,13 +105,13 @@ impl Cmd {
         bail!("`{self}` failed ({status})")
     }
 
-    /// Starts it; its standard output is ours to read.
+    /// Starts the command with its standard output piped to this process.
     pub(crate) fn spawn_piped(&self) -> Result<Child> {
         let child = self.command().stdout(Stdio::piped()).spawn();
         child.with_context(|| format!("cannot start `{self}`"))
     }
 
-    /// Runs it and returns what it wrote to stdout; stderr goes to ours.
+    /// Runs the command and returns its standard output. Standard error is inherited.
     pub(crate) fn read(&self) -> Result<String> {
         let output = self
             .command()
@@ -121,7 +124,8 @@ impl Cmd {
         String::from_utf8(output.stdout).with_context(|| format!("`{self}` did not print UTF-8"))
     }
 
-    /// Becomes that program. Signals and the exit code are then its own.
+    /// Replaces this process with the command, which then receives signals and determines the exit
+    /// code. Returns only on failure.
     #[cfg(unix)]
     pub(crate) fn exec(&self) -> Result<()> {
         use std::os::unix::process::CommandExt as _;
@@ -135,7 +139,7 @@ impl Cmd {
     }
 }
 
-/// The command as a person would type it.
+/// Formats the command as it would be typed in a shell.
 impl fmt::Display for Cmd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, value) in &self.shown_env {
@@ -152,10 +156,12 @@ impl fmt::Display for Cmd {
     }
 }
 
-/// Cargo describes the package that it runs in variables, and every program that we start inherits them.
-/// Build scripts of others watch some: the one of `ring` would run again, and all that stands on it be
-/// compiled again, after each change between `cargo build` and `cargo xtask` or from one checkout to another.
-fn describes_this_package(name: &OsStr) -> bool {
+/// Returns whether `name` is one of the variables in which cargo describes the xtask package.
+///
+/// Child processes must not inherit them, because some build scripts track them. For example,
+/// `ring` and all its dependents would be rebuilt after every switch between `cargo build` and
+/// `cargo xtask`, or between checkouts.
+fn is_cargo_package_var(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
     name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")
 }
@@ -168,7 +174,7 @@ fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// An error that ends the process with a code of its own.
+/// An error that makes the process exit with a specific code.
 #[derive(Debug)]
 pub(crate) struct Exit {
     code: u8,
@@ -176,7 +182,8 @@ pub(crate) struct Exit {
 }
 
 impl Exit {
-    /// What is missing can be had by typing a line; the caller has to decide.
+    /// Creates an error with exit code 2, for a problem that the user has to resolve, usually by
+    /// running a suggested command.
     pub(crate) fn needs_user(message: impl Into<String>) -> Self {
         Self {
             code: 2,
@@ -184,7 +191,8 @@ impl Exit {
         }
     }
 
-    /// This machine cannot run the check. 77 is the conventional exit code of a skipped test.
+    /// Creates an error for a check that this machine cannot run. Its exit code is 77, the
+    /// convention for a skipped test.
     pub(crate) fn unsupported(message: impl Into<String>) -> Self {
         Self {
             code: 77,
@@ -205,10 +213,10 @@ impl fmt::Display for Exit {
 
 impl std::error::Error for Exit {}
 
-/// Where a program of that name is on the PATH.
+/// Returns the path of the executable `name` on the `PATH`, if there is one.
 pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
     std::env::split_paths(&std::env::var_os("PATH")?)
-        .map(|folder| folder.join(name))
+        .map(|dir| dir.join(name))
         .find(|file| is_program(file))
 }
 
@@ -224,7 +232,7 @@ fn is_program(file: &Path) -> bool {
     file.is_file()
 }
 
-/// `950 ms`, `8.3 s`, `17 min 5 s`.
+/// Formats a duration, for example as `950 ms`, `8.3 s` or `17 min 5 s`.
 pub(crate) fn human_time(time: Duration) -> String {
     match time.as_secs() {
         0 => format!("{} ms", time.as_millis()),
@@ -233,7 +241,7 @@ pub(crate) fn human_time(time: Duration) -> String {
     }
 }
 
-/// `0 B`, `12.0 KiB`, `3.4 GiB`.
+/// Formats a size in bytes, for example as `0 B`, `12.0 KiB` or `3.4 GiB`.
 pub(crate) fn human_size(bytes: u64) -> String {
     const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
     if bytes < 1024 {
@@ -256,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_shown_as_it_could_be_typed() {
+    fn a_command_is_displayed_with_shell_quoting() {
         let cmd = Cmd::cargo("doc --no-deps")
             .env("RUSTDOCFLAGS", "-D warnings")
             .arg("it's");
@@ -267,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_does_not_inherit_what_cargo_says_of_this_package() {
+    fn a_command_does_not_inherit_cargo_package_variables() {
         assert!(std::env::var_os("CARGO_MANIFEST_DIR").is_some());
         let printed = Cmd::new("env").read().unwrap();
         let described = printed
@@ -289,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_fails_is_named() {
+    fn the_error_of_a_failed_command_includes_its_command_line() {
         let error = Cmd::new("false")
             .run()
             .expect_err("`false` never succeeds")

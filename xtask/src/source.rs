@@ -1,7 +1,7 @@
-//! The text files of the tree, read once, and what a rule wants to know about a line.
+//! Reads the workspace's text files for the lint rules.
 //!
-//! This is no parser of Rust. It knows comments that begin a line, which is all that our style allows,
-//! and leaves the rest to the compiler and clippy.
+//! This is not a Rust parser. It recognizes only comments at the start of a line, which are the
+//! only kind that the style guide allows, and leaves the rest to the compiler and clippy.
 
 use std::fs;
 use std::path::Path;
@@ -10,20 +10,20 @@ use anyhow::{Context as _, Result};
 
 use crate::workspace;
 
-/// The folders that hold our own text.
-const FOLDERS: [&str; 9] = [
+/// The directories that contain the project's own files.
+const SOURCE_DIRS: [&str; 9] = [
     "crates", "proto", "benches", "examples", "xtask", "docs", "deploy", ".ci", ".cargo",
 ];
-const SUFFIXES: [&str; 8] = ["rs", "toml", "proto", "md", "sh", "yml", "yaml", "txt"];
+const EXTENSIONS: [&str; 8] = ["rs", "toml", "proto", "md", "sh", "yml", "yaml", "txt"];
 
-/// One text file, named relative to the workspace and with slashes.
+/// A text file. Its path is relative to the workspace root and uses forward slashes.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     pub(crate) path: String,
     pub(crate) text: String,
 }
 
-/// A line with its number, counted from one.
+/// A line of text with its 1-based line number.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Line<'a> {
     pub(crate) number: usize,
@@ -35,7 +35,7 @@ impl Source {
         self.path.ends_with(".rs")
     }
 
-    /// Marked by its generator in the first line.
+    /// Returns whether the first line marks the file as generated.
     pub(crate) fn is_generated(&self) -> bool {
         self.text
             .lines()
@@ -43,7 +43,7 @@ impl Source {
             .is_some_and(|line| line.contains(concat!("@", "generated")))
     }
 
-    /// The name of the file without folders.
+    /// Returns the last component of the file's path.
     pub(crate) fn file_name(&self) -> &str {
         self.path.rsplit('/').next().unwrap_or(&self.path)
     }
@@ -56,7 +56,7 @@ impl Source {
         })
     }
 
-    /// Lines that are neither blank nor comment.
+    /// Returns the lines that are neither blank nor comments.
     pub(crate) fn code_lines(&self) -> impl Iterator<Item = Line<'_>> {
         let mut in_block = false;
         self.lines().filter(move |line| {
@@ -68,17 +68,18 @@ impl Source {
     }
 }
 
-/// What git ignores in these folders: what is built and measured, and what holds for one machine.
+/// The names of git-ignored entries to skip: build output, benchmark results and machine-specific
+/// configuration.
 const IGNORED: [&str; 3] = ["target", "results", "rocksdb.toml"];
 
-/// Reads every text file of ours.
+/// Reads all of the project's text files, sorted by path.
 pub(crate) fn read_all() -> Result<Vec<Source>> {
     let root = workspace::root()?;
     let mut sources = Vec::new();
-    for folder in FOLDERS {
-        let folder = root.join(folder);
-        if folder.is_dir() {
-            read_folder(&root, &folder, &mut sources)?;
+    for dir in SOURCE_DIRS {
+        let dir = root.join(dir);
+        if dir.is_dir() {
+            read_tree(&root, &dir, &mut sources)?;
         }
     }
     for entry in fs::read_dir(&root).context("cannot read the workspace")? {
@@ -88,15 +89,14 @@ pub(crate) fn read_all() -> Result<Vec<Source>> {
     Ok(sources)
 }
 
-fn read_folder(root: &Path, folder: &Path, sources: &mut Vec<Source>) -> Result<()> {
-    let entries =
-        fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
+fn read_tree(root: &Path, dir: &Path, sources: &mut Vec<Source>) -> Result<()> {
+    let entries = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
     for entry in entries {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default();
         match path.is_dir() {
             _ if IGNORED.iter().any(|ignored| name == *ignored) => {}
-            true => read_folder(root, &path, sources)?,
+            true => read_tree(root, &path, sources)?,
             false => read_file(root, &path, sources)?,
         }
     }
@@ -107,12 +107,12 @@ fn read_file(root: &Path, path: &Path, sources: &mut Vec<Source>) -> Result<()> 
     let known = path
         .extension()
         .and_then(|suffix| suffix.to_str())
-        .is_some_and(|suffix| SUFFIXES.contains(&suffix));
-    let ours = known || path.starts_with(root.join(".ci"));
-    if !ours || !path.is_file() {
+        .is_some_and(|suffix| EXTENSIONS.contains(&suffix));
+    let included = known || path.starts_with(root.join(".ci"));
+    if !included || !path.is_file() {
         return Ok(());
     }
-    // A file that somebody removes or saves while we look is not worth a failure.
+    // Skip unreadable files, which may be deleted or saved concurrently, instead of failing.
     let Ok(text) = fs::read_to_string(path) else {
         return Ok(());
     };

@@ -1,4 +1,4 @@
-//! The tests: what is built for them, in which order, and how they are run.
+//! `cargo xtask test`: builds and runs the tests in phases.
 
 use std::num::NonZero;
 use std::thread;
@@ -15,14 +15,14 @@ use crate::shell::{Cmd, human_time};
 /// Build and run all tests.
 #[derive(Debug, Args)]
 pub(crate) struct Test {
-    /// Only tests whose name contains this
+    /// Run only the tests whose name contains this string
     filter: Option<String>,
 }
 
 impl Test {
     pub(crate) fn run(&self) -> Result<()> {
         let start = Instant::now();
-        let env = setup::ready()?;
+        let env = setup::ensure_build_tools()?;
         for phase in phases().into_iter().chain([doc_tests()]) {
             phase.run(self.filter.as_deref(), &env)?;
         }
@@ -35,7 +35,8 @@ impl Test {
 #[derive(Debug)]
 pub(crate) struct Phase {
     cmd: Cmd,
-    /// What it builds, where that takes long.
+    /// The targets to build with progress reporting, or `None` if the phase needs no separate
+    /// build.
     builds: Option<Targets<'static>>,
     runs_tests: bool,
 }
@@ -70,7 +71,8 @@ impl Phase {
     }
 }
 
-/// All but the doc tests. The programs come first, because tests of whole processes start them.
+/// Returns all phases except the doc tests. The binaries are built first, because integration tests
+/// start them.
 pub(crate) fn phases() -> [Phase; 2] {
     [
         Phase {
@@ -86,8 +88,9 @@ pub(crate) fn phases() -> [Phase; 2] {
     ]
 }
 
-/// Most tests wait for other threads and processes rather than compute: with one for each core half of
-/// the machine is idle.
+/// Returns the environment that raises the number of test threads, unless `RUST_TEST_THREADS` is
+/// already set. Most tests wait for other threads and processes, so one thread per core leaves half
+/// of the machine idle.
 pub(crate) fn threads() -> BuildEnv {
     const PER_CORE: usize = 6;
     const VAR: &str = "RUST_TEST_THREADS";
@@ -99,8 +102,9 @@ pub(crate) fn threads() -> BuildEnv {
     vec![(VAR.to_owned(), threads.to_string().into())]
 }
 
-/// Builds every program, with the features that the tests need: naming the examples makes cargo count
-/// the development dependencies, and without them every crate would be compiled twice.
+/// Returns the command that builds every binary with the features that the tests need. `--examples`
+/// makes cargo include the development dependencies; without them, every crate would be compiled
+/// twice.
 pub(crate) fn programs() -> Cmd {
     Cmd::cargo("build --workspace --bins --examples")
 }

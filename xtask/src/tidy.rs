@@ -1,13 +1,13 @@
-//! Rules about files that neither the compiler nor clippy knows.
+//! `cargo xtask tidy`: project lint rules that neither the compiler nor clippy checks.
 //!
-//! Each rule is a pure function from the text of files to findings, so that its tests need no files.
-//! What a rule is for stands in `docs/style.md`; here stands how it is recognised. A rule has no list of
-//! exceptions: a file that cannot follow it is a reason to change the rule.
+//! Each rule is a pure function from file contents to findings, so its tests need no files.
+//! `docs/style.md` explains the purpose of each rule. Rules have no exception lists: if a file
+//! cannot follow a rule, change the rule.
 
 mod files;
+mod guarantees;
 mod manifests;
 mod modules;
-mod promises;
 #[cfg(test)]
 mod tests;
 
@@ -20,7 +20,7 @@ use crate::layers::plural;
 use crate::shell::human_time;
 use crate::source::{self, Source};
 
-/// Something to mend, at a place.
+/// A rule violation at a specific file and line.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Finding {
     path: String,
@@ -48,17 +48,17 @@ type Rule = fn(&[Source]) -> Vec<Finding>;
 
 const RULES: [Rule; 12] = [
     files::headers,
-    files::budgets,
-    files::open_ends,
+    files::file_lengths,
+    files::untracked_todos,
     files::contracts,
     files::machine_paths,
     files::unsafe_forbidden,
-    files::nouns_stay_small,
+    files::types_crate_size,
     manifests::workspace_tables,
-    manifests::all_are_optimised,
-    modules::no_circles,
-    modules::one_type_of_a_name,
-    promises::matched,
+    manifests::all_are_optimized,
+    modules::no_cycles,
+    modules::unique_public_type_names,
+    guarantees::tested_and_cited,
 ];
 
 pub(crate) fn run() -> Result<()> {

@@ -1,4 +1,4 @@
-//! What cargo knows about this workspace: folders, packages, targets.
+//! Queries cargo for the workspace's directories, packages and targets.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +7,7 @@ use cargo_metadata::{CargoOpt, Metadata, MetadataCommand, Package, Target, Targe
 
 use crate::shell::Cmd;
 
-/// The folder of the workspace. `cargo xtask` works from every folder below it.
+/// Returns the workspace root, regardless of the directory that `cargo xtask` was started in.
 pub(crate) fn root() -> Result<PathBuf> {
     let manifest =
         std::env::var_os("CARGO_MANIFEST_DIR").context("start this program as `cargo xtask`")?;
@@ -17,22 +17,23 @@ pub(crate) fn root() -> Result<PathBuf> {
     Ok(root.to_owned())
 }
 
-/// The members and their own dependencies, without resolving anything. Cheap.
+/// Returns the metadata of the workspace members only. This is fast, because it does not resolve
+/// dependencies.
 pub(crate) fn members() -> Result<Metadata> {
     let mut command = MetadataCommand::new();
     command.current_dir(root()?).no_deps();
     command.exec().context("cargo cannot read the workspace")
 }
 
-/// Everything that would be built, with every feature.
+/// Returns the metadata with all dependencies resolved and all features enabled.
 pub(crate) fn resolved() -> Result<Metadata> {
     let mut command = MetadataCommand::new();
     command.current_dir(root()?).features(CargoOpt::AllFeatures);
     command.exec().context("cargo cannot resolve the workspace")
 }
 
-/// What is built on this machine with the features that are on by default.
-pub(crate) fn built() -> Result<Metadata> {
+/// Returns the metadata with dependencies resolved for the host platform and the default features.
+pub(crate) fn resolved_for_host() -> Result<Metadata> {
     let version = Cmd::cargo("-vV").read()?;
     let host = version.lines().find_map(|line| line.strip_prefix("host: "));
     let host = host.context("cargo does not say for which machine it builds")?;
@@ -42,7 +43,7 @@ pub(crate) fn built() -> Result<Metadata> {
     command.exec().context("cargo cannot resolve the workspace")
 }
 
-/// A member that may not exist yet.
+/// Returns the package called `name`, or `None` if it does not exist.
 pub(crate) fn find<'a>(metadata: &'a Metadata, name: &str) -> Option<&'a Package> {
     metadata
         .packages
@@ -50,7 +51,7 @@ pub(crate) fn find<'a>(metadata: &'a Metadata, name: &str) -> Option<&'a Package
         .find(|package| package.name.as_str() == name)
 }
 
-/// The targets of one kind, in the order of their names.
+/// Returns a package's targets of the given kind, sorted by name.
 pub(crate) fn targets(package: &Package, kind: TargetKind) -> Vec<&Target> {
     let mut targets: Vec<_> = package
         .targets
@@ -61,8 +62,8 @@ pub(crate) fn targets(package: &Package, kind: TargetKind) -> Vec<&Target> {
     targets
 }
 
-/// Where cargo keeps intermediate files. The same as the target folder unless somebody moved it.
-pub(crate) fn build_folder(metadata: &Metadata) -> PathBuf {
+/// Returns cargo's directory for intermediate build files, which defaults to the target directory.
+pub(crate) fn build_dir(metadata: &Metadata) -> PathBuf {
     metadata
         .build_directory
         .as_ref()

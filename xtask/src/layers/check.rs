@@ -1,4 +1,5 @@
-//! The rules: a table and facts in, findings out, one sentence each.
+//! The layering rules. Each compares the gathered facts with the table and returns one message per
+//! violation.
 
 #[cfg(test)]
 mod tests;
@@ -33,11 +34,11 @@ fn package(table: &Table, member: &Member) -> Vec<String> {
     for dependency in &member.dependencies {
         findings.extend(match dependency.internal {
             true => internal(table, &member.name, rule, dependency),
-            false => outside(table, &member.name, rule, dependency),
+            false => external(table, &member.name, rule, dependency),
         });
     }
-    let seen = rule.never.intersection(&member.tree);
-    findings.extend(seen.map(|never| {
+    let found = rule.never.intersection(&member.tree);
+    findings.extend(found.map(|never| {
         format!("{0} has {never} in its tree (see: cargo tree -p {0} --all-features -e normal -i {never})", member.name)
     }));
     findings
@@ -70,7 +71,7 @@ fn internal(table: &Table, member: &str, rule: &Rule, dependency: &Dependency) -
     ))
 }
 
-fn outside(table: &Table, member: &str, rule: &Rule, dependency: &Dependency) -> Option<String> {
+fn external(table: &Table, member: &str, rule: &Rule, dependency: &Dependency) -> Option<String> {
     if !dependency.normal {
         return None;
     }
@@ -88,20 +89,23 @@ fn outside(table: &Table, member: &str, rule: &Rule, dependency: &Dependency) ->
     (!owners.contains(member)).then(|| {
         format!(
             "{member} must not name {name}: that is for {}",
-            joined(owners)
+            comma_separated(owners)
         )
     })
 }
 
 fn banned(table: &Table, built: &Names) -> Vec<String> {
-    let seen = table
+    let found = table
         .banned
         .iter()
         .filter(|(name, _)| built.contains(*name));
-    seen.map(|(name, why)| {
-        format!("{name} is banned: {why} (see: cargo tree --workspace --all-features -i {name})")
-    })
-    .collect()
+    found
+        .map(|(name, reason)| {
+            format!(
+                "{name} is banned: {reason} (see: cargo tree --workspace --all-features -i {name})"
+            )
+        })
+        .collect()
 }
 
 fn only_through(table: &Table, facts: &Facts) -> Vec<String> {
@@ -114,7 +118,7 @@ fn only_through(table: &Table, facts: &Facts) -> Vec<String> {
         findings.extend(others.map(|other| {
             format!(
                 "{other} brings {name}, which is borne only from {}",
-                joined(allowed)
+                comma_separated(allowed)
             )
         }));
     }
@@ -125,21 +129,21 @@ fn misplaced(table: &Table, mention: &Mention) -> Option<String> {
     let mut rules = table.named.iter();
     let rule =
         rules.find(|rule| rule.package == mention.package && rule.outside == mention.outside)?;
-    let in_place = |place: &String| match place.ends_with('/') {
-        true => mention.path.starts_with(place),
-        false => mention.path == *place,
+    let is_allowed = |allowed_path: &String| match allowed_path.ends_with('/') {
+        true => mention.path.starts_with(allowed_path),
+        false => mention.path == *allowed_path,
     };
-    if rule.only.iter().any(in_place) {
+    if rule.only.iter().any(is_allowed) {
         return None;
     }
-    let place = rule.only.first()?;
+    let allowed_path = rule.only.first()?;
     Some(format!(
-        "{}:{}: {} is named only in {place}",
+        "{}:{}: {} is named only in {allowed_path}",
         mention.path, mention.line, mention.outside
     ))
 }
 
-fn joined(names: &Names) -> String {
+fn comma_separated(names: &Names) -> String {
     names
         .iter()
         .map(String::as_str)

@@ -1,4 +1,4 @@
-//! What cargo and the source files say, in the few types that the rules need.
+//! Gathers the facts that the layering rules need from cargo and from the source files.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ use crate::workspace;
 #[derive(Debug, Default)]
 pub(super) struct Facts {
     pub(super) packages: Vec<Member>,
-    /// Every package that is built for this machine, tests included.
+    /// Every package that is built for the host platform, including development dependencies.
     pub(super) built: Names,
-    /// For the packages in `only_through`: who names them.
+    /// The direct dependents of each package in `only_through`.
     pub(super) dependents: BTreeMap<String, Names>,
     pub(super) mentions: Vec<Mention>,
 }
@@ -24,7 +24,8 @@ pub(super) struct Facts {
 pub(super) struct Member {
     pub(super) name: String,
     pub(super) dependencies: Vec<Dependency>,
-    /// Names of everything below it: normal dependencies, every feature on, itself excluded.
+    /// The names of the member's transitive normal dependencies, with all features enabled.
+    /// Excludes the member itself.
     pub(super) tree: Names,
 }
 
@@ -36,7 +37,7 @@ pub(super) struct Dependency {
     pub(super) features: Vec<String>,
 }
 
-/// A line of code that names an outside package which has its place.
+/// A source line that refers to an external package whose use is restricted to certain files.
 #[derive(Debug, Clone)]
 pub(super) struct Mention {
     pub(super) package: String,
@@ -68,7 +69,7 @@ pub(super) fn gather(table: &Table) -> Result<Facts> {
                 mentions(
                     &sources,
                     &rule.package,
-                    folder(&members, &rule.package),
+                    member_dir(&members, &rule.package),
                     &rule.outside,
                 )
             })
@@ -97,9 +98,10 @@ fn member(package: &Package, members: &[&Package]) -> Result<Member> {
     })
 }
 
-/// Names of the packages in a tree of this machine, every feature on.
-fn tree(words: &str) -> Result<Names> {
-    let command = Cmd::cargo("tree --quiet --all-features --prefix none --format {p}").words(words);
+/// Runs `cargo tree` with `args` and all features enabled, and returns the package names for the
+/// host platform.
+fn tree(args: &str) -> Result<Names> {
+    let command = Cmd::cargo("tree --quiet --all-features --prefix none --format {p}").words(args);
     let lines = command
         .read()
         .context("cargo cannot show a tree of dependencies")?;
@@ -112,46 +114,41 @@ fn tree(words: &str) -> Result<Names> {
 
 fn dependents(resolved: &Metadata, name: &str) -> Names {
     let nodes = resolved.resolve.iter().flat_map(|resolve| &resolve.nodes);
-    let naming = nodes.filter(|node| {
+    let matching = nodes.filter(|node| {
         node.dependencies
             .iter()
             .any(|id| resolved[id].name.as_str() == name)
     });
-    naming
+    matching
         .map(|node| resolved[&node.id].name.to_string())
         .collect()
 }
 
-/// The folder of a member, relative to the workspace.
-fn folder(members: &[&Package], name: &str) -> Option<String> {
+/// Returns a member's directory relative to the workspace root, with a trailing slash.
+fn member_dir(members: &[&Package], name: &str) -> Option<String> {
     let package = members
         .iter()
         .find(|package| package.name.as_str() == name)?;
     let root = workspace::root().ok()?;
-    let folder = package
+    let dir = package
         .manifest_path
         .parent()?
         .as_std_path()
         .strip_prefix(root)
         .ok()?;
-    Some(format!("{}/", folder.to_str()?))
+    Some(format!("{}/", dir.to_str()?))
 }
 
-fn mentions(
-    sources: &[Source],
-    package: &str,
-    folder: Option<String>,
-    outside: &str,
-) -> Vec<Mention> {
-    let Some(folder) = folder else {
+fn mentions(sources: &[Source], package: &str, dir: Option<String>, outside: &str) -> Vec<Mention> {
+    let Some(dir) = dir else {
         return Vec::new();
     };
     let files = sources
         .iter()
-        .filter(|source| source.path.starts_with(&folder) && source.is_rust());
+        .filter(|source| source.path.starts_with(&dir) && source.is_rust());
     let lines = files.flat_map(|source| source.code_lines().map(move |line| (source, line)));
-    let naming = lines.filter(|(_, line)| names(line.text, outside));
-    naming
+    let matching = lines.filter(|(_, line)| refers_to_package(line.text, outside));
+    matching
         .map(|(source, line)| Mention {
             package: package.to_owned(),
             outside: outside.to_owned(),
@@ -161,8 +158,9 @@ fn mentions(
         .collect()
 }
 
-/// Whether a line starts a path with that package: `raft::Config`, not `crate::raft::Config`.
-pub(super) fn names(line: &str, package: &str) -> bool {
+/// Returns whether `line` contains a Rust path that starts with `package`. For example,
+/// `raft::Config` matches but `crate::raft::Config` does not.
+pub(super) fn refers_to_package(line: &str, package: &str) -> bool {
     let found = |(at, _): (usize, &str)| {
         let before = line[..at].chars().next_back();
         let after = &line[at + package.len()..];

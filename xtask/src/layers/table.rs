@@ -1,4 +1,5 @@
-//! `layers.toml` as types. Unknown keys are errors, so that a rule with a typo cannot be silently off.
+//! The schema of `layers.toml`. Unknown keys are errors, so that a typo cannot silently disable a
+//! rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,7 +9,7 @@ use serde::Deserialize;
 
 use crate::workspace;
 
-/// Sets of names keep findings in a stable order.
+/// A sorted set of package or feature names, which keeps findings in a stable order.
 pub(super) type Names = BTreeSet<String>;
 
 #[derive(Debug, Default, Deserialize)]
@@ -22,14 +23,15 @@ pub(super) struct Table {
     #[serde(default)]
     pub(super) only_through: BTreeMap<String, Names>,
     #[serde(default)]
-    pub(super) named: Vec<Named>,
+    pub(super) named: Vec<UsageRule>,
 }
 
-/// What one package may know.
+/// The allowed dependencies of one package.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Rule {
-    /// Tests, benches and examples: they may know anything, and nobody may know them.
+    /// Exempts a test, benchmark or example package from layering. It may depend on anything, and
+    /// no layered package may depend on it.
     #[serde(default)]
     free: bool,
     #[serde(default)]
@@ -43,17 +45,17 @@ pub(super) struct Rule {
     pub(super) outside: Option<Names>,
 }
 
-/// Where an outside package may be named.
+/// Restricts which source files of a package may refer to an external package.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Named {
+pub(super) struct UsageRule {
     pub(super) package: String,
     pub(super) outside: String,
     pub(super) only: Vec<String>,
 }
 
 impl Table {
-    /// The rule of a package that stands in a layer.
+    /// Returns the rule for `package`, or `None` if it is not listed or is exempt from layering.
     pub(super) fn layered(&self, package: &str) -> Option<&Rule> {
         self.packages.get(package).filter(|rule| !rule.free)
     }

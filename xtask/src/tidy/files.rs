@@ -1,14 +1,16 @@
-//! Rules that look at one file at a time.
+//! Lint rules that check one file at a time.
 
 use super::Finding;
 use crate::source::{Line, Source};
 
-/// Code lines of one file. Half of it is comfortable.
-const FILE_BUDGET: usize = 800;
-/// Code lines of arustio-types, which every other package compiles and everybody has to know.
-const NOUNS_BUDGET: usize = 3000;
+/// The maximum number of code lines in a file. About half of this is a comfortable size.
+const MAX_FILE_LINES: usize = 800;
+/// The maximum number of code lines in `arustio-types`, which every package compiles and every
+/// contributor has to know.
+const MAX_TYPES_CRATE_LINES: usize = 3000;
 
-/// The libraries, whose traits are seams. The other packages compose.
+/// The library packages, whose public traits are interfaces between components. The other packages
+/// only combine them.
 const LIBRARIES: [&str; 7] = [
     "crates/arustio-types/",
     "proto/",
@@ -19,23 +21,24 @@ const LIBRARIES: [&str; 7] = [
     "crates/arustio-fuse/",
 ];
 
-/// Packages that map memory or adopt a descriptor in one module, and cannot forbid `unsafe`, only deny it.
+/// The packages that deny `unsafe` instead of forbidding it, because one module maps memory or
+/// takes ownership of a raw descriptor.
 const MAY_BE_UNSAFE: [&str; 3] = [
     "crates/arustio-block/",
     "crates/arustio-client/",
     "crates/arustio-fuse/",
 ];
 
-fn rust(sources: &[Source]) -> impl Iterator<Item = &Source> {
+fn rust_sources(sources: &[Source]) -> impl Iterator<Item = &Source> {
     sources
         .iter()
         .filter(|source| source.is_rust() && !source.is_generated())
 }
 
-/// Every Rust file opens with a header that says something.
+/// Checks that every Rust file starts with a non-empty `//!` header.
 pub(super) fn headers(sources: &[Source]) -> Vec<Finding> {
-    let silent = rust(sources).filter(|source| !has_header(source));
-    silent
+    let missing = rust_sources(sources).filter(|source| !has_header(source));
+    missing
         .map(|source| {
             Finding::new(
                 source,
@@ -60,35 +63,36 @@ fn is_plain_comment(text: &str) -> bool {
     text.starts_with("//") && !text.starts_with("///") && !text.starts_with("//!")
 }
 
-/// No file is too long to be read in one sitting. Tests in a file of their own may be.
-pub(super) fn budgets(sources: &[Source]) -> Vec<Finding> {
+/// Checks that no Rust file has more than [`MAX_FILE_LINES`] code lines. Files named `tests.rs` are
+/// exempt.
+pub(super) fn file_lengths(sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for source in rust(sources).filter(|source| source.file_name() != "tests.rs") {
+    for source in rust_sources(sources).filter(|source| source.file_name() != "tests.rs") {
         let lines = source.code_lines().count();
-        if lines > FILE_BUDGET {
+        if lines > MAX_FILE_LINES {
             findings.push(Finding::new(
                 source,
                 1,
-                format!("{lines} code lines; the budget is {FILE_BUDGET}"),
+                format!("{lines} code lines; the budget is {MAX_FILE_LINES}"),
             ));
         }
     }
     findings
 }
 
-/// Open ends name an issue, or nobody will ever look for them.
-pub(super) fn open_ends(sources: &[Source]) -> Vec<Finding> {
-    const MARKS: [&str; 2] = [concat!("TO", "DO"), concat!("FIX", "ME")];
+/// Checks that every to-do or fix-me marker references an issue, so that it is not forgotten.
+pub(super) fn untracked_todos(sources: &[Source]) -> Vec<Finding> {
+    const MARKERS: [&str; 2] = [concat!("TO", "DO"), concat!("FIX", "ME")];
     let mut findings = Vec::new();
     for source in sources
         .iter()
         .filter(|source| !source.path.ends_with(".md"))
     {
-        let open = source
+        let marked = source
             .lines()
-            .filter(|line| MARKS.iter().any(|mark| has_word(line.text, mark)));
-        let unnamed = open.filter(|line| !names_an_issue(line.text));
-        findings.extend(unnamed.map(|line| {
+            .filter(|line| MARKERS.iter().any(|marker| has_word(line.text, marker)));
+        let untracked = marked.filter(|line| !references_issue(line.text));
+        findings.extend(untracked.map(|line| {
             Finding::new(
                 source,
                 line.number,
@@ -104,16 +108,16 @@ fn has_word(text: &str, word: &str) -> bool {
         .any(|found| found == word)
 }
 
-fn names_an_issue(text: &str) -> bool {
+fn references_issue(text: &str) -> bool {
     text.split('#')
         .skip(1)
         .any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
 }
 
-/// A public trait of a library is a seam, and says what it promises.
+/// Checks that every public trait of a library documents its guarantees in a `# Contract` section.
 pub(super) fn contracts(sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for source in rust(sources).filter(|source| {
+    for source in rust_sources(sources).filter(|source| {
         LIBRARIES
             .iter()
             .any(|library| source.path.starts_with(library))
@@ -138,7 +142,7 @@ fn trait_name(text: &str) -> Option<&str> {
         .next()
 }
 
-/// The doc comment above an item, attributes skipped, from the bottom up.
+/// Returns the doc comment lines at the end of `above` in reverse order, skipping attributes.
 fn documentation<'a>(above: &'a [Line<'a>]) -> impl Iterator<Item = &'a str> {
     let texts = above.iter().rev().map(|line| line.text.trim());
     texts
@@ -146,7 +150,7 @@ fn documentation<'a>(above: &'a [Line<'a>]) -> impl Iterator<Item = &'a str> {
         .filter(|text| text.starts_with("///"))
 }
 
-/// Nothing knows the machine that it was written on.
+/// Checks that no file contains an absolute path that is specific to a developer's machine.
 pub(super) fn machine_paths(sources: &[Source]) -> Vec<Finding> {
     const HOMES: [&str; 3] = [
         concat!("/ro", "ot"),
@@ -156,7 +160,7 @@ pub(super) fn machine_paths(sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for source in sources {
         for line in source.lines() {
-            if let Some(home) = HOMES.iter().find(|home| names_folder(line.text, home)) {
+            if let Some(home) = HOMES.iter().find(|home| has_path_under(line.text, home)) {
                 let message = format!("the path {home} belongs to one machine");
                 findings.push(Finding::new(source, line.number, message));
             }
@@ -165,25 +169,24 @@ pub(super) fn machine_paths(sources: &[Source]) -> Vec<Finding> {
     findings
 }
 
-/// Whether an absolute path in that line begins with the folder.
-fn names_folder(text: &str, folder: &str) -> bool {
-    text.match_indices(folder).any(|(at, _)| {
+/// Returns whether `text` contains an absolute path that starts with `dir`.
+fn has_path_under(text: &str, dir: &str) -> bool {
+    text.match_indices(dir).any(|(at, _)| {
         let before = text[..at].chars().next_back();
-        let after = text[at + folder.len()..].chars().next();
+        let after = text[at + dir.len()..].chars().next();
         let starts = before.is_none_or(|c| c.is_whitespace() || "\"'`(=:<[,".contains(c));
         starts && !after.is_some_and(|c| c.is_alphanumeric() || "-_.".contains(c))
     })
 }
 
-/// Every library and program forbids `unsafe`, or denies it where one module needs it.
+/// Checks that every crate root forbids `unsafe`, or denies it if the crate is in
+/// [`MAY_BE_UNSAFE`].
 pub(super) fn unsafe_forbidden(sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for source in rust(sources).filter(|source| is_crate_root(&source.path)) {
+    for source in rust_sources(sources).filter(|source| is_crate_root(&source.path)) {
         let forbids = source.text.contains("#![forbid(unsafe_code)]");
         let denies = source.text.contains("#![deny(unsafe_code)]");
-        let may_deny = MAY_BE_UNSAFE
-            .iter()
-            .any(|folder| source.path.starts_with(folder));
+        let may_deny = MAY_BE_UNSAFE.iter().any(|dir| source.path.starts_with(dir));
         if !(forbids || denies && may_deny) {
             findings.push(Finding::new(
                 source,
@@ -200,20 +203,21 @@ fn is_crate_root(path: &str) -> bool {
         || path == "proto/src/lib.rs"
 }
 
-/// The package that everybody depends on stays small.
-pub(super) fn nouns_stay_small(sources: &[Source]) -> Vec<Finding> {
-    let own = |source: &&Source| {
+/// Checks that `arustio-types` has at most [`MAX_TYPES_CRATE_LINES`] code lines.
+pub(super) fn types_crate_size(sources: &[Source]) -> Vec<Finding> {
+    let in_types_crate = |source: &&Source| {
         source.path.starts_with("crates/arustio-types/src/") && source.file_name() != "tests.rs"
     };
-    let lines: usize = rust(sources)
-        .filter(own)
+    let lines: usize = rust_sources(sources)
+        .filter(in_types_crate)
         .map(|source| source.code_lines().count())
         .sum();
     let root = sources
         .iter()
         .find(|source| source.path == "crates/arustio-types/src/lib.rs");
-    let too_many = root.filter(|_| lines > NOUNS_BUDGET);
-    let message = format!("arustio-types has {lines} code lines; the budget is {NOUNS_BUDGET}");
+    let too_many = root.filter(|_| lines > MAX_TYPES_CRATE_LINES);
+    let message =
+        format!("arustio-types has {lines} code lines; the budget is {MAX_TYPES_CRATE_LINES}");
     too_many
         .map(|root| Finding::new(root, 1, message))
         .into_iter()

@@ -1,14 +1,15 @@
-//! Rules about manifests: versions and lints are decided once, in the workspace.
+//! Lint rules for manifests: members inherit their version and lints from the workspace.
 
 use toml::Table;
 
 use super::Finding;
 use crate::source::Source;
 
-/// What a member takes from `[workspace.package]`.
+/// The keys that every member must inherit from `[workspace.package]`.
 const INHERITED: [&str; 4] = ["version", "edition", "license", "rust-version"];
 
-/// Members with a table of lints of their own: they print, read the clock and start threads.
+/// The members that may have their own lint table, because they print, read the clock and start
+/// threads.
 const OWN_LINTS: [&str; 5] = [
     "benches/Cargo.toml",
     "crates/arustio-cli/Cargo.toml",
@@ -17,28 +18,32 @@ const OWN_LINTS: [&str; 5] = [
     "xtask/Cargo.toml",
 ];
 
-/// No member: fuzzers need a compiler that the workspace does not.
-const OUTSIDE: &str = "proto/fuzz/Cargo.toml";
+/// The manifest of the fuzz targets, which are not a workspace member because they need a nightly
+/// compiler.
+const FUZZ_MANIFEST: &str = "proto/fuzz/Cargo.toml";
 
-/// What optimises our own packages in the development profile.
-const OPTIMISED: &str = "xtask/optimised.toml";
+/// The cargo configuration that optimizes the workspace packages in the development profile.
+const OPTIMIZED_CONFIG: &str = "xtask/optimised.toml";
 
 pub(super) fn workspace_tables(sources: &[Source]) -> Vec<Finding> {
     let manifests = sources
         .iter()
-        .filter(|source| source.path.ends_with("/Cargo.toml") && source.path != OUTSIDE);
+        .filter(|source| source.path.ends_with("/Cargo.toml") && source.path != FUZZ_MANIFEST);
     manifests.flat_map(manifest).collect()
 }
 
-/// The development profile leaves our packages unoptimised, and the demo's programs come out of it: a
-/// package that [`OPTIMISED`] forgets would be shown that way.
-pub(super) fn all_are_optimised(sources: &[Source]) -> Vec<Finding> {
-    let Some(levels) = sources.iter().find(|source| source.path == OPTIMISED) else {
+/// Checks that [`OPTIMIZED_CONFIG`] lists every package in `crates/`. The demo is built with the
+/// development profile, so an unlisted package would run unoptimized.
+pub(super) fn all_are_optimized(sources: &[Source]) -> Vec<Finding> {
+    let Some(levels) = sources
+        .iter()
+        .find(|source| source.path == OPTIMIZED_CONFIG)
+    else {
         return Vec::new();
     };
     let packages = sources.iter().filter_map(|source| {
-        let below = source.path.strip_prefix("crates/")?;
-        below.strip_suffix("/Cargo.toml")
+        let relative = source.path.strip_prefix("crates/")?;
+        relative.strip_suffix("/Cargo.toml")
     });
     packages
         .filter(|package| !levels.text.contains(&format!("\n{package}.opt-level")))

@@ -1,14 +1,15 @@
-//! No circle among the modules of a library: each can be read, and tested, with those below it alone.
+//! Lint rules for module structure: no dependency cycles and no duplicate public type names.
 //!
-//! Counted are the modules directly below `lib.rs`, and what they name as `crate::module` outside
-//! their tests. And no name for two public types: who searches for one finds one.
+//! Without cycles, each module of a library can be read and tested with only its dependencies. The
+//! check covers the top-level modules and their `crate::module` references outside of tests. Unique
+//! type names ensure that a search finds exactly one type.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Finding;
 use crate::source::{Line, Source};
 
-/// Libraries without circles.
+/// The crates whose modules must not form dependency cycles.
 const LIBRARIES: [&str; 8] = [
     "arustio-block",
     "arustio-cli",
@@ -19,21 +20,21 @@ const LIBRARIES: [&str; 8] = [
     "arustio-types",
     "arustio-ufs",
 ];
-/// They see everything by design.
+/// The crate root modules, which may refer to every module.
 const ROOTS: [&str; 2] = ["lib", "main"];
 
-pub(super) fn no_circles(sources: &[Source]) -> Vec<Finding> {
+pub(super) fn no_cycles(sources: &[Source]) -> Vec<Finding> {
     LIBRARIES
         .into_iter()
-        .flat_map(|library| circles(library, sources))
+        .flat_map(|library| find_cycles(library, sources))
         .collect()
 }
 
-fn circles(library: &str, sources: &[Source]) -> Vec<Finding> {
-    let folder = format!("crates/{library}/src/");
+fn find_cycles(library: &str, sources: &[Source]) -> Vec<Finding> {
+    let dir = format!("crates/{library}/src/");
     let mut uses: Vec<(&str, &str, &Source, usize)> = Vec::new();
     for source in sources.iter().filter(|source| source.is_rust()) {
-        let Some(path) = source.path.strip_prefix(&folder) else {
+        let Some(path) = source.path.strip_prefix(&dir) else {
             continue;
         };
         let module = path.split(['/', '.']).next().unwrap_or(path);
@@ -42,16 +43,18 @@ fn circles(library: &str, sources: &[Source]) -> Vec<Finding> {
         }
         let code = source.code_lines();
         for line in code.take_while(|line| !line.text.contains("#[cfg(test)]")) {
-            let named = named(line).filter(|named| *named != module);
-            uses.extend(named.map(|named| (module, named, source, line.number)));
+            let referenced = referenced_modules(line).filter(|referenced| *referenced != module);
+            uses.extend(referenced.map(|referenced| (module, referenced, source, line.number)));
         }
     }
-    // What names nothing that is left, or is named by nothing that is left, is in no circle.
+    // Repeatedly remove references that cannot be part of a cycle: those from a module that nothing
+    // refers to, and those to a module that refers to nothing.
     loop {
-        let named: BTreeSet<&str> = uses.iter().map(|(_, named, ..)| *named).collect();
-        let naming: BTreeSet<&str> = uses.iter().map(|(module, ..)| *module).collect();
+        let referenced: BTreeSet<&str> =
+            uses.iter().map(|(_, referenced, ..)| *referenced).collect();
+        let referrers: BTreeSet<&str> = uses.iter().map(|(module, ..)| *module).collect();
         let before = uses.len();
-        uses.retain(|(module, other, ..)| named.contains(module) && naming.contains(other));
+        uses.retain(|(module, other, ..)| referenced.contains(module) && referrers.contains(other));
         if uses.len() == before {
             break;
         }
@@ -59,17 +62,18 @@ fn circles(library: &str, sources: &[Source]) -> Vec<Finding> {
     let first: BTreeMap<_, _> = uses
         .into_iter()
         .rev()
-        .map(|(module, named, source, line)| ((module, named), (source, line)))
+        .map(|(module, referenced, source, line)| ((module, referenced), (source, line)))
         .collect();
-    let finding = |((module, named), (source, line)): ((&str, &str), (&Source, usize))| {
-        let message = format!("`{module}` names `{named}`, which leads back to it");
+    let finding = |((module, referenced), (source, line)): ((&str, &str), (&Source, usize))| {
+        let message = format!("`{module}` names `{referenced}`, which leads back to it");
         Finding::new(source, line, message)
     };
     first.into_iter().map(finding).collect()
 }
 
-/// Aliases may share a name: `Result` is what each crate says.
-pub(super) fn one_type_of_a_name(sources: &[Source]) -> Vec<Finding> {
+/// Checks that no two public types have the same name. Type aliases are exempt, because each crate
+/// defines its own `Result`.
+pub(super) fn unique_public_type_names(sources: &[Source]) -> Vec<Finding> {
     let mut known: BTreeMap<&str, &Source> = BTreeMap::new();
     let mut findings = Vec::new();
     let libraries = |source: &&Source| source.is_rust() && source.path.contains("/src/");
@@ -87,7 +91,8 @@ pub(super) fn one_type_of_a_name(sources: &[Source]) -> Vec<Finding> {
     findings
 }
 
-/// `pub struct Name<T> {` declares `Name`.
+/// Returns the name of the public type that a line declares, such as "Page" for `pub struct Page<T>
+/// {`.
 fn public_type(text: &str) -> Option<&str> {
     let declared = text.trim_start().strip_prefix("pub ")?;
     let (kind, rest) = declared.split_once(' ')?;
@@ -96,8 +101,9 @@ fn public_type(text: &str) -> Option<&str> {
     name.filter(|_| ["struct", "enum", "trait", "union"].contains(&kind))
 }
 
-/// `use crate::error::Result;` names `error`.
-fn named<'a>(line: Line<'a>) -> impl Iterator<Item = &'a str> {
+/// Returns the top-level modules that a line refers to, such as `error` for `use
+/// crate::error::Result;`.
+fn referenced_modules<'a>(line: Line<'a>) -> impl Iterator<Item = &'a str> {
     let rest = line.text.split("crate::").skip(1);
     let word = |rest: &'a str| {
         rest.split(|c: char| !(c.is_alphanumeric() || c == '_'))

@@ -1,4 +1,4 @@
-//! Each rule on small files: what it refuses, and what looks alike and is fine.
+//! Tests each lint rule on small files, with violations and with similar text that is allowed.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn source(path: &str, text: &str) -> Source {
     }
 }
 
-/// Asserts that a rule finds exactly these lines.
+/// Asserts that `rule` reports exactly the `expected` paths and line numbers.
 fn check(rule: Rule, files: &[(&str, &str)], expected: &[(&str, usize)]) {
     let sources: Vec<_> = files
         .iter()
@@ -24,7 +24,7 @@ fn check(rule: Rule, files: &[(&str, &str)], expected: &[(&str, usize)]) {
 }
 
 #[test]
-fn a_header_has_words_and_comes_first() {
+fn a_header_must_be_non_empty_and_come_first() {
     let files = [
         ("good.rs", "//! What it is.\nfn f() {}"),
         (
@@ -51,18 +51,18 @@ fn a_header_has_words_and_comes_first() {
 }
 
 #[test]
-fn a_long_file_is_refused_and_comments_do_not_count() {
+fn a_long_file_is_reported_and_comments_do_not_count() {
     let code = "let x = 1;\n".repeat(801);
     let comments = "// why\n\n".repeat(2000);
     check(
-        files::budgets,
+        files::file_lengths,
         &[("a.rs", &code), ("b.rs", &comments), ("a/tests.rs", &code)],
         &[("a.rs", 1)],
     );
 }
 
 #[test]
-fn an_open_end_names_its_issue() {
+fn a_todo_marker_must_reference_an_issue() {
     let text = concat!(
         "// TO",
         "DO: later\n// TO",
@@ -71,7 +71,7 @@ fn an_open_end_names_its_issue() {
         "DOS\n"
     );
     check(
-        files::open_ends,
+        files::untracked_todos,
         &[("a.rs", text)],
         &[("a.rs", 1), ("a.rs", 3)],
     );
@@ -94,7 +94,7 @@ fn a_public_trait_of_a_library_states_its_contract() {
 }
 
 #[test]
-fn a_path_of_one_machine_is_refused() {
+fn a_machine_specific_path_is_reported() {
     let text = concat!(
         "let a = \"/ho",
         "me/me/x\";\n",
@@ -137,7 +137,7 @@ fn a_crate_forbids_unsafe_code_unless_it_maps_memory() {
 }
 
 #[test]
-fn the_nouns_have_a_budget_of_their_own() {
+fn the_types_crate_has_a_total_line_limit() {
     let code = "let x = 1;\n".repeat(1600);
     let files = [
         ("crates/arustio-types/src/lib.rs", code.as_str()),
@@ -145,15 +145,15 @@ fn the_nouns_have_a_budget_of_their_own() {
         ("crates/arustio-types/src/path/tests.rs", code.as_str()),
     ];
     check(
-        files::nouns_stay_small,
+        files::types_crate_size,
         &files,
         &[("crates/arustio-types/src/lib.rs", 1)],
     );
-    check(files::nouns_stay_small, &files[1..], &[]);
+    check(files::types_crate_size, &files[1..], &[]);
 }
 
 #[test]
-fn a_manifest_takes_what_the_workspace_decides() {
+fn a_manifest_must_inherit_the_workspace_settings() {
     let good = "[package]\nname = \"a\"\nversion.workspace = true\nedition.workspace = true\nlicense.workspace = true\nrust-version.workspace = true\n";
     let shared = format!("{good}[lints]\nworkspace = true\n");
     let own = format!("{good}[lints.clippy]\ntodo = \"warn\"\n");
@@ -177,7 +177,7 @@ fn a_manifest_takes_what_the_workspace_decides() {
 }
 
 #[test]
-fn promises_have_tests_and_comments_cite_what_is_promised() {
+fn untested_guarantees_and_unknown_citations_are_reported() {
     let contract = "# Promises\n\n- N1. Kept.\n- R12. Kept.\n- W3. Forgotten.\n- No number.\n";
     let tests = "#[test]\nfn n1_is_kept() {}\n\n#[tokio::test(flavor = \"current_thread\")]\n#[cfg(unix)]\nasync fn reads_r12_hold() {}\n\nfn w3_is_no_test() {}\n";
     let comments = "//! Keeps both (N1 and R12).\n/// Was promised once (F1).\nfn a() {}\n// Stores (S3, GCS) differ (S3 most).\n";
@@ -190,17 +190,21 @@ fn promises_have_tests_and_comments_cite_what_is_promised() {
         ("docs/semantics.md", 5),
         ("crates/arustio-meta/src/b.rs", 2),
     ];
-    check(promises::matched, &files, &expected);
+    check(guarantees::tested_and_cited, &files, &expected);
 }
 
 #[test]
-fn without_a_contract_there_is_nothing_to_match() {
+fn citations_are_not_checked_without_the_semantics_document() {
     let comment = "//! Not promised yet (N1).\n";
-    check(promises::matched, &[("crates/a/src/a.rs", comment)], &[]);
+    check(
+        guarantees::tested_and_cited,
+        &[("crates/a/src/a.rs", comment)],
+        &[],
+    );
 }
 
 #[test]
-fn modules_that_lead_back_to_one_another_are_refused() {
+fn module_dependency_cycles_are_reported() {
     let files = [
         ("crates/arustio-client/src/lib.rs", "use crate::a::A;"),
         ("crates/arustio-client/src/a.rs", "use crate::b::B;\n"),
@@ -211,7 +215,7 @@ fn modules_that_lead_back_to_one_another_are_refused() {
         ),
         ("crates/arustio-client/src/d.rs", "use crate::error::D;"),
         ("crates/arustio-client/src/e.rs", "use crate::d::D;"),
-        // Programs that see everything by design.
+        // The testkit is exempt from the cycle check.
         ("crates/arustio-testkit/src/a.rs", "use crate::b::B;"),
         ("crates/arustio-testkit/src/b.rs", "use crate::a::A;"),
     ];
@@ -220,11 +224,11 @@ fn modules_that_lead_back_to_one_another_are_refused() {
         ("crates/arustio-client/src/b/deep.rs", 2),
         ("crates/arustio-client/src/c.rs", 1),
     ];
-    check(modules::no_circles, &files, &expected);
+    check(modules::no_cycles, &files, &expected);
 }
 
 #[test]
-fn two_public_types_of_one_name_are_refused() {
+fn duplicate_public_type_names_are_reported() {
     let files = [
         (
             "a/src/lib.rs",
@@ -236,17 +240,21 @@ fn two_public_types_of_one_name_are_refused() {
         ),
         ("b/tests/all.rs", "pub struct Page;"),
     ];
-    check(modules::one_type_of_a_name, &files, &[("b/src/lib.rs", 1)]);
+    check(
+        modules::unique_public_type_names,
+        &files,
+        &[("b/src/lib.rs", 1)],
+    );
 }
 
 #[test]
-fn no_package_is_installed_unoptimised() {
+fn a_package_missing_from_the_optimized_config_is_reported() {
     let files = [
         ("xtask/optimised.toml", "[profile]\nnamed.opt-level = 3"),
         ("crates/named/Cargo.toml", ""),
         ("crates/forgotten/Cargo.toml", ""),
     ];
-    let rule = manifests::all_are_optimised;
+    let rule = manifests::all_are_optimized;
     check(rule, &files[..2], &[]);
     check(rule, &files, &[("xtask/optimised.toml", 1)]);
 }

@@ -1,7 +1,7 @@
-//! The rules on small tables, and the shipped table on itself.
+//! Tests of the layering rules on a small table, and a consistency check of the real `layers.toml`.
 
 use super::*;
-use crate::layers::facts::names;
+use crate::layers::facts::refers_to_package;
 use crate::layers::table;
 
 const TABLE: &str = r#"
@@ -61,7 +61,7 @@ fn set(names: &[&str]) -> Names {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-fn inside(name: &str) -> Dependency {
+fn workspace_dep(name: &str) -> Dependency {
     Dependency {
         name: name.to_owned(),
         internal: true,
@@ -73,20 +73,20 @@ fn inside(name: &str) -> Dependency {
 fn crates_io(name: &str) -> Dependency {
     Dependency {
         internal: false,
-        ..inside(name)
+        ..workspace_dep(name)
     }
 }
 
 #[test]
-fn what_the_table_allows_is_no_finding() {
+fn allowed_dependencies_produce_no_findings() {
     let storage = Dependency {
         features: vec!["storage".to_owned()],
-        ..inside("wire")
+        ..workspace_dep("wire")
     };
     check(
         member(
             "engine",
-            &[inside("nouns"), storage, crates_io("raft")],
+            &[workspace_dep("nouns"), storage, crates_io("raft")],
             &["raft", "bytes"],
         ),
         &[],
@@ -94,13 +94,13 @@ fn what_the_table_allows_is_no_finding() {
 }
 
 #[test]
-fn an_edge_that_is_not_in_the_table_is_found() {
+fn an_unlisted_dependency_is_reported() {
     check(
-        member("wire", &[inside("engine")], &[]),
+        member("wire", &[workspace_dep("engine")], &[]),
         &["wire must not depend on engine"],
     );
     check(
-        member("engine", &[inside("kit")], &[]),
+        member("engine", &[workspace_dep("kit")], &[]),
         &["engine must not depend on kit"],
     );
 }
@@ -109,7 +109,7 @@ fn an_edge_that_is_not_in_the_table_is_found() {
 fn a_development_dependency_follows_the_same_table() {
     let dev = Dependency {
         normal: false,
-        ..inside("kit")
+        ..workspace_dep("kit")
     };
     check(
         member("engine", &[dev], &[]),
@@ -118,7 +118,7 @@ fn a_development_dependency_follows_the_same_table() {
 }
 
 #[test]
-fn a_package_without_a_line_is_found() {
+fn a_package_missing_from_the_table_is_reported() {
     check(
         member("stranger", &[], &[]),
         &["stranger has no line in the table"],
@@ -126,10 +126,10 @@ fn a_package_without_a_line_is_found() {
 }
 
 #[test]
-fn a_feature_that_brings_a_transport_is_found_unless_only_tests_use_it() {
+fn an_unlisted_feature_is_reported_except_in_dev_dependencies() {
     let server = Dependency {
         features: vec!["server".to_owned()],
-        ..inside("wire")
+        ..workspace_dep("wire")
     };
     check(
         member("engine", std::slice::from_ref(&server), &[]),
@@ -149,7 +149,7 @@ fn a_feature_that_brings_a_transport_is_found_unless_only_tests_use_it() {
 }
 
 #[test]
-fn what_must_never_be_below_is_found_wherever_it_is() {
+fn a_forbidden_transitive_dependency_is_reported() {
     check(
         member("engine", &[], &["hyper", "tonic"]),
         &[
@@ -159,7 +159,7 @@ fn what_must_never_be_below_is_found_wherever_it_is() {
 }
 
 #[test]
-fn owned_and_listed_packages_are_checked_by_name() {
+fn restricted_and_unlisted_external_dependencies_are_reported() {
     check(
         member("wire", &[crates_io("raft")], &[]),
         &["wire must not name raft: that is for engine"],
@@ -171,7 +171,7 @@ fn owned_and_listed_packages_are_checked_by_name() {
 }
 
 #[test]
-fn banned_packages_and_second_ways_in_are_found() {
+fn banned_packages_and_unlisted_dependents_are_reported() {
     let dependents = [("protobuf".to_owned(), set(&["raft", "prometheus"]))].into();
     check(
         Facts {
@@ -187,7 +187,7 @@ fn banned_packages_and_second_ways_in_are_found() {
 }
 
 #[test]
-fn an_outside_package_is_named_only_in_its_place() {
+fn an_external_package_may_be_used_only_in_its_listed_files() {
     let mention = |path: &str| Mention {
         package: "engine".to_owned(),
         outside: "raft".to_owned(),
@@ -209,14 +209,14 @@ fn an_outside_package_is_named_only_in_its_place() {
 }
 
 #[test]
-fn only_a_path_that_starts_with_the_package_names_it() {
+fn only_paths_that_start_with_the_package_refer_to_it() {
     for line in [
         "use raft::Config;",
         "    raft::Peer::new()",
         "use raft;",
         "Vec<raft::Entry>",
     ] {
-        assert!(names(line, "raft"), "{line}");
+        assert!(refers_to_package(line, "raft"), "{line}");
     }
     for line in [
         "use crate::raft::Config;",
@@ -225,7 +225,7 @@ fn only_a_path_that_starts_with_the_package_names_it() {
         "\"raft::x\"",
         "mod raft;",
     ] {
-        assert!(!names(line, "raft"), "{line}");
+        assert!(!refers_to_package(line, "raft"), "{line}");
     }
 }
 
@@ -239,11 +239,11 @@ fn the_shipped_table_is_consistent() {
             rule.internal.iter().all(known),
             "{name} names an unknown package"
         );
-        for below in &rule.internal {
+        for dependency in &rule.internal {
             let lower = table
-                .layered(below)
+                .layered(dependency)
                 .is_some_and(|other| other.layer < rule.layer);
-            assert!(lower, "{name} -> {below} does not point downward");
+            assert!(lower, "{name} -> {dependency} does not point downward");
         }
     }
     assert!(

@@ -1,5 +1,5 @@
-//! "Plain" S3: object_store called directly, 8 requests of 8 MiB in flight, bytes
-//! discarded. What a program without us would do, well.
+//! The plain S3 baseline: what a well-written application achieves without Arustio. It calls
+//! `object_store` directly with 8 requests of 8 MiB in flight, and discards downloaded bytes.
 
 use std::time::Instant;
 
@@ -15,48 +15,48 @@ use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::json;
 
-const PART: usize = 8 << 20;
-const IN_FLIGHT: usize = 8;
+const PART_BYTES: usize = 8 << 20;
+const REQUEST_CONCURRENCY: usize = 8;
 
-/// What to do with one object.
+/// A direct S3 operation.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Plain {
-    /// Multipart upload of so many bytes
+    /// Upload an object with a multipart upload
     Put {
-        /// The server
+        /// The URL of the S3 server
         endpoint: String,
-        /// The bucket
+        /// The bucket name
         bucket: String,
-        /// The object
+        /// The object key
         key: String,
-        /// Bytes
+        /// The size of the object, in bytes
         size: u64,
     },
-    /// Read it all
+    /// Download a whole object
     Get {
-        /// The server
+        /// The URL of the S3 server
         endpoint: String,
-        /// The bucket
+        /// The bucket name
         bucket: String,
-        /// The object
+        /// The object key
         key: String,
     },
-    /// Many small objects
+    /// Create many one-byte objects
     Fill {
-        /// The server
+        /// The URL of the S3 server
         endpoint: String,
-        /// The bucket
+        /// The bucket name
         bucket: String,
-        /// Their common prefix
+        /// The key prefix of the objects
         prefix: String,
-        /// How many
+        /// The number of objects
         count: u64,
-        /// In so many directories
+        /// The number of directories to spread the objects over
         directories: u64,
     },
 }
 
-/// Does it and prints the seconds as JSON.
+/// Runs the operation and prints the bytes transferred and the elapsed seconds as JSON.
 pub(crate) async fn run(plain: Plain) -> Result<()> {
     let (bytes, seconds) = match plain {
         Plain::Put {
@@ -86,20 +86,20 @@ pub(crate) async fn run(plain: Plain) -> Result<()> {
 }
 
 async fn put(store: &AmazonS3, key: &str, size: u64) -> Result<(u64, f64)> {
-    let mut content = vec![0; PART];
+    let mut content = vec![0; PART_BYTES];
     SmallRng::seed_from_u64(1).fill_bytes(&mut content);
     let content = Bytes::from(content);
     let started = Instant::now();
     let mut upload = store.put_multipart(&Path::parse(key)?).await?;
     let mut parts = Vec::new();
-    let mut left = size;
-    while left > 0 {
-        let part = usize::try_from(left.min(PART as u64))?;
+    let mut remaining = size;
+    while remaining > 0 {
+        let part = usize::try_from(remaining.min(PART_BYTES as u64))?;
         parts.push(upload.put_part(content.slice(..part).into()));
-        left -= part as u64;
+        remaining -= part as u64;
     }
     stream::iter(parts)
-        .buffer_unordered(IN_FLIGHT)
+        .buffer_unordered(REQUEST_CONCURRENCY)
         .try_collect::<Vec<()>>()
         .await?;
     upload.complete().await?;
@@ -110,15 +110,18 @@ async fn get(store: &AmazonS3, key: &str) -> Result<(u64, f64)> {
     let path = Path::parse(key)?;
     let started = Instant::now();
     let size = store.head(&path).await?.size;
-    let starts = (0..size).step_by(PART);
-    let pieces = starts.map(|start| {
-        let end = size.min(start + PART as u64);
+    let starts = (0..size).step_by(PART_BYTES);
+    let requests = starts.map(|start| {
+        let end = size.min(start + PART_BYTES as u64);
         let path = &path;
         async move { store.get_range(path, start..end).await }
     });
-    let bytes = stream::iter(pieces)
-        .buffered(IN_FLIGHT)
-        .try_fold(0, |sum, piece| async move { Ok(sum + piece.len() as u64) })
+    let bytes = stream::iter(requests)
+        .buffered(REQUEST_CONCURRENCY)
+        .try_fold(
+            0,
+            |total, buffer| async move { Ok(total + buffer.len() as u64) },
+        )
         .await?;
     ensure!(bytes == size, "read {bytes} of {size} bytes");
     Ok((bytes, started.elapsed().as_secs_f64()))

@@ -1,32 +1,31 @@
-//! Every promise has a test that carries its number, and every comment that cites a promise cites one
-//! that there is.
+//! Checks that every guarantee has a test, and that comments cite only guarantees that exist.
 //!
-//! A promise is a line of `docs/semantics.md` that starts with `- N1.`; its test has `n1` as a word of
-//! its name, as in `n1_a_stat_after_a_create_sees_it`. A comment cites it in parentheses, with nothing
-//! else in them: (N1), or a list of numbers.
+//! A guarantee is a line of `docs/semantics.md` that starts like `- N1.`. Its test has `n1` as a
+//! word in its name, as in `n1_a_stat_after_a_create_sees_it`. A citation is a pair of parentheses
+//! that contains only guarantee numbers, such as (N1).
 
 use std::collections::BTreeMap;
 
 use super::Finding;
 use crate::source::{Line, Source};
 
-const CONTRACT: &str = "docs/semantics.md";
+const SEMANTICS_DOC: &str = "docs/semantics.md";
 
-pub(super) fn matched(sources: &[Source]) -> Vec<Finding> {
-    let Some(contract) = sources.iter().find(|source| source.path == CONTRACT) else {
+pub(super) fn tested_and_cited(sources: &[Source]) -> Vec<Finding> {
+    let Some(semantics) = sources.iter().find(|source| source.path == SEMANTICS_DOC) else {
         return Vec::new();
     };
-    let promises: BTreeMap<String, usize> = contract
+    let guarantees: BTreeMap<String, usize> = semantics
         .lines()
-        .filter_map(|line| Some((promise(line.text)?, line.number)))
+        .filter_map(|line| Some((parse_guarantee(line.text)?, line.number)))
         .collect();
     let tests: Vec<_> = sources
         .iter()
         .filter(|source| source.is_rust())
-        .flat_map(tests)
+        .flat_map(test_names)
         .collect();
 
-    let untested = promises.iter().filter(|(number, _)| {
+    let untested = guarantees.iter().filter(|(number, _)| {
         !tests
             .iter()
             .any(|test| test.split('_').any(|word| word == *number))
@@ -37,7 +36,7 @@ pub(super) fn matched(sources: &[Source]) -> Vec<Finding> {
                 "no test carries the number of promise {}",
                 number.to_uppercase()
             );
-            Finding::new(contract, *line, message)
+            Finding::new(semantics, *line, message)
         })
         .collect();
 
@@ -46,9 +45,9 @@ pub(super) fn matched(sources: &[Source]) -> Vec<Finding> {
             .lines()
             .filter(|line| line.text.trim_start().starts_with("//"));
         for line in comments {
-            let cited = citations(line.text).filter(|number| !promises.contains_key(number));
+            let cited = citations(line.text).filter(|number| !guarantees.contains_key(number));
             findings.extend(cited.map(|number| {
-                let message = format!("{CONTRACT} has no promise {}", number.to_uppercase());
+                let message = format!("{SEMANTICS_DOC} has no promise {}", number.to_uppercase());
                 Finding::new(source, line.number, message)
             }));
         }
@@ -56,23 +55,25 @@ pub(super) fn matched(sources: &[Source]) -> Vec<Finding> {
     findings
 }
 
-/// `- N1. Every ...` gives `n1`.
-fn promise(line: &str) -> Option<String> {
+/// Returns the lowercase number of the guarantee that a line defines, such as `n1` for `- N1. Every
+/// ...`.
+fn parse_guarantee(line: &str) -> Option<String> {
     let (text, _) = line
         .strip_prefix("- ")?
         .trim_start_matches("**")
         .split_once('.')?;
-    number(text)
+    parse_number(text)
 }
 
-/// `N1` gives `n1`.
-fn number(text: &str) -> Option<String> {
+/// Returns `text` in lowercase if it is a guarantee number, such as `n1` for `N1`.
+fn parse_number(text: &str) -> Option<String> {
     let digits = text.strip_prefix(|c: char| c.is_ascii_uppercase())?;
     let is_number = !digits.is_empty() && digits.chars().all(|c| c.is_ascii_digit());
     is_number.then(|| text.to_lowercase())
 }
 
-/// The promises that stand alone between parentheses, as in (N1) or (R4 to R6).
+/// Returns the guarantee numbers in parentheses that contain nothing else, as in (N1) or (R4 to
+/// R6).
 fn citations(text: &str) -> impl Iterator<Item = String> {
     let inside = text
         .split('(')
@@ -83,14 +84,15 @@ fn citations(text: &str) -> impl Iterator<Item = String> {
             .split([' ', ','])
             .filter(|word| !matches!(*word, "" | "to" | "and"));
         words
-            .map(number)
+            .map(parse_number)
             .collect::<Option<Vec<_>>>()
             .unwrap_or_default()
     })
 }
 
-/// The names of the functions below an attribute such as `#[test]` or `#[tokio::test(...)]`.
-fn tests(source: &Source) -> Vec<&str> {
+/// Returns the names of the functions that have a test attribute, such as `#[test]` or
+/// `#[tokio::test(...)]`.
+fn test_names(source: &Source) -> Vec<&str> {
     let mut tests = Vec::new();
     let mut expected = false;
     for Line { text, .. } in source.code_lines() {

@@ -1,4 +1,4 @@
-//! Three metadata servers for the rows that need a group, gone at the end.
+//! A Raft group of three metadata servers, for the benchmarks that need replication.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,29 +13,29 @@ use tokio::time::{Instant, sleep};
 
 use crate::service::Service;
 
-/// How many there are.
+/// The number of metadata servers in the group.
 const SERVERS: usize = 3;
-/// A group without a leader for so long has failed.
-const NO_LEADER: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How long to wait for the group to have a leader before failing.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A group of three, each a process of its own.
+/// Three metadata servers, each in its own process. They are stopped on drop.
 #[derive(Debug)]
-pub(crate) struct Trio {
+pub(crate) struct MetadataGroup {
     pub(crate) cluster: LocalCluster,
     cli: ArustioCommand,
-    /// Last, so that it is removed when nobody writes into it any more.
-    _folder: tempfile::TempDir,
+    /// Declared last, so that it is deleted after the processes that write to it are dropped.
+    _temp_dir: tempfile::TempDir,
 }
 
-impl Trio {
-    /// Starts them on free ports and waits until all are ready.
+impl MetadataGroup {
+    /// Starts the servers on free ports and waits until all are ready.
     pub(crate) async fn start(bin_dir: &Path) -> Result<Self> {
-        let folder = tempfile::Builder::new()
+        let temp_dir = tempfile::Builder::new()
             .prefix("arustio-bench-trio-")
             .tempdir()?;
         let program = bin_dir.join("arustio-server");
-        let dir = folder.path().join("cluster");
+        let dir = temp_dir.path().join("cluster");
         let shape = ClusterShape {
             metadata: SERVERS,
             block: 0,
@@ -45,12 +45,12 @@ impl Trio {
         let servers = cluster.plan().metadata().join(",");
         Ok(Self {
             cluster: cluster.stop_on_drop(),
-            cli: ArustioCommand::new(bin_dir, &servers, folder.path()),
-            _folder: folder,
+            cli: ArustioCommand::new(bin_dir, &servers, temp_dir.path()),
+            _temp_dir: temp_dir,
         })
     }
 
-    /// The command and the servers.
+    /// Returns the CLI together with the server processes whose CPU time is measured.
     pub(crate) fn service(&self) -> Service<'_> {
         let processes = self.cluster.plan().nodes.iter();
         let processes = processes.filter_map(|node| u32::try_from(node.process?.pid).ok());
@@ -61,7 +61,7 @@ impl Trio {
         }
     }
 
-    /// For clients that know all servers.
+    /// Returns a client configuration that lists all three servers.
     pub(crate) fn config(&self) -> ClientConfig {
         ClientConfig {
             addresses: self.cluster.plan().metadata(),
@@ -69,10 +69,10 @@ impl Trio {
         }
     }
 
-    /// Who leads, as the name of a node.
+    /// Waits until the group has a leader and returns that node's name.
     pub(crate) async fn leader(&self) -> Result<String> {
         let admin = Admin::new(&self.config(), Entropy::from_os())?;
-        let deadline = Instant::now() + NO_LEADER;
+        let deadline = Instant::now() + LEADER_TIMEOUT;
         while Instant::now() < deadline {
             let leader = admin.group().await.ok().and_then(|group| group.leader);
             let node = leader.and_then(|leader| {
@@ -82,12 +82,12 @@ impl Trio {
             if let Some(node) = node {
                 return Ok(node.name.clone());
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         bail!("nobody leads")
     }
 
-    /// Ends all of them in order.
+    /// Stops all servers gracefully.
     pub(crate) async fn stop(mut self) -> Result<()> {
         self.cluster.down().await.context("the three servers")
     }

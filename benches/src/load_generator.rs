@@ -1,9 +1,9 @@
-//! The load on limits and peers: loops with one request under way each, several on a
-//! connection, as `arustio bench meta` has them.
+//! A closed-loop gRPC load generator for the echo baseline and etcd. As in `arustio bench meta`,
+//! each client has one request in flight, and several clients share a connection.
 //!
-//! A generator is a process of its own that prints one JSON object: `rate`, `p50_us`,
-//! `p99_us`, `cpu_us_per_op`. Loops, connections and congestion control are those of our
-//! own client, so that what differs is what is asked.
+//! A generator runs in its own process and prints one JSON object with `rate`, `p50_us`, `p99_us`
+//! and `cpu_us_per_op`. Its clients, connections and congestion control match those of Arustio's
+//! client, so that only the requests differ.
 
 use std::io;
 use std::process::Stdio;
@@ -19,22 +19,22 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 use tonic::transport::{Channel, Endpoint};
 
-/// How much load.
+/// The concurrency and duration of a load.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Shape {
-    /// Loops at once
+pub(crate) struct LoadShape {
+    /// The number of concurrent clients
     #[arg(long)]
     pub(crate) clients: usize,
-    /// Connections that they share
+    /// The number of connections that the clients share
     #[arg(long)]
     pub(crate) connections: usize,
-    /// For so long
+    /// How long to run, in seconds
     #[arg(long)]
     pub(crate) seconds: f64,
 }
 
-impl Shape {
-    /// As arguments of a generator.
+impl LoadShape {
+    /// Returns these settings as command-line arguments for a generator process.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let (clients, connections) = (self.clients, self.connections);
         vec![
@@ -44,11 +44,12 @@ impl Shape {
         ]
     }
 
-    /// Runs the loops; `once` gets a connection, the loop's number and the request's.
+    /// Runs the clients against `address` and prints the result as JSON. `send_request` receives a
+    /// connection, the client's index and the request's sequence number.
     pub(crate) async fn drive<F>(
         &self,
         address: &str,
-        once: impl Fn(Channel, usize, u64) -> F,
+        send_request: impl Fn(Channel, usize, u64) -> F,
     ) -> Result<()>
     where
         F: Future<Output = Result<(), tonic::Status>>,
@@ -57,35 +58,38 @@ impl Shape {
         for _ in 0..self.connections.max(1) {
             channels.push(connect(address).await?);
         }
-        let cpu = cpu();
+        let cpu = process_cpu_time();
         let started = Instant::now();
         let end = started + Duration::from_secs_f64(self.seconds);
         let loops = (0..self.clients).map(|client| {
             let channel = channels[client % channels.len()].clone();
-            work(end, client, channel, &once)
+            run_client(end, client, channel, &send_request)
         });
-        let done = try_join_all(loops).await?;
-        let (elapsed, cpu) = (started.elapsed(), self::cpu().saturating_sub(cpu));
-        let mut micros: Vec<u32> = done.into_iter().flatten().collect();
+        let latencies = try_join_all(loops).await?;
+        let (elapsed, cpu) = (
+            started.elapsed(),
+            self::process_cpu_time().saturating_sub(cpu),
+        );
+        let mut micros: Vec<u32> = latencies.into_iter().flatten().collect();
         micros.sort_unstable();
         let last = micros.len().checked_sub(1).context("nothing was done")?;
-        let quantile = |share: f64| micros[((share * last as f64) as usize).min(last)];
-        let said = json!({
+        let quantile = |fraction: f64| micros[((fraction * last as f64) as usize).min(last)];
+        let output = json!({
             "rate": micros.len() as f64 / elapsed.as_secs_f64(),
             "p50_us": quantile(0.5),
             "p99_us": quantile(0.99),
             "cpu_us_per_op": cpu.as_secs_f64() * 1e6 / micros.len() as f64,
         });
-        println!("{said}");
+        println!("{output}");
         Ok(())
     }
 }
 
-async fn work<F>(
+async fn run_client<F>(
     end: Instant,
     client: usize,
     channel: Channel,
-    once: &impl Fn(Channel, usize, u64) -> F,
+    send_request: &impl Fn(Channel, usize, u64) -> F,
 ) -> Result<Vec<u32>>
 where
     F: Future<Output = Result<(), tonic::Status>>,
@@ -96,12 +100,12 @@ where
         if started >= end {
             return Ok(micros);
         }
-        once(channel.clone(), client, micros.len() as u64).await?;
+        send_request(channel.clone(), client, micros.len() as u64).await?;
         micros.push(u32::try_from(started.elapsed().as_micros()).unwrap_or(u32::MAX));
     }
 }
 
-/// A connection as our client makes them.
+/// Connects to `address` with the same socket options as Arustio's client.
 pub(crate) async fn connect(address: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let channel = endpoint.connect_with_connector(tower::service_fn(dial));
@@ -119,20 +123,20 @@ async fn dial(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
     Ok(TokioIo::new(stream))
 }
 
-/// Runs one of this program's own parts as a process of its own; what it printed.
-pub(crate) async fn part(arguments: &[String]) -> Result<Value> {
+/// Runs a subcommand of this binary in a child process and returns its JSON output.
+pub(crate) async fn run_helper(arguments: &[String]) -> Result<Value> {
     let output = Command::new(std::env::current_exe()?)
         .args(arguments)
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output()
         .await?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{}: {said}", arguments.join(" "));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{}: {stderr}", arguments.join(" "));
     serde_json::from_slice(&output.stdout).context("its output")
 }
 
-fn cpu() -> Duration {
+fn process_cpu_time() -> Duration {
     let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let seconds = u64::try_from(cpu.tv_sec).unwrap_or_default();
     let nanos = u64::try_from(cpu.tv_nsec).unwrap_or_default();

@@ -17,14 +17,14 @@ use object_store::aws::AmazonS3;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{Pace, Selection};
+use super::{RunOptions, Selection};
+use crate::fixture::{BUCKET, Fixture};
+use crate::idle::drop_page_cache;
 use crate::mounter::{Host, Mounter};
-use crate::report::{Line, StoreTraffic, median};
-use crate::rest::drop_page_cache;
-use crate::stage::{BUCKET, Stage};
+use crate::report::{ReportLine, StoreTraffic, median};
 use crate::workload::{Input, Workload};
 
-const ROW: &str = "workloads";
+const BENCHMARK: &str = "workloads";
 const LOCAL_DISK: &str = "local disk";
 
 const STORE_DELAY_MS: u64 = 30;
@@ -85,9 +85,9 @@ type Runs = BTreeMap<(Phase, &'static str), Vec<Run>>;
 /// Runs the selected workloads and returns their lines.
 pub(crate) async fn measure(
     bin_dir: &Path,
-    pace: Pace,
+    options: RunOptions,
     selection: &Selection,
-) -> Result<Vec<Line>> {
+) -> Result<Vec<ReportLine>> {
     ensure!(
         rustix::process::geteuid().is_root(),
         "run this benchmark as root: it drops the page cache"
@@ -96,28 +96,28 @@ pub(crate) async fn measure(
     let mut mounters = selection.peers()?;
     mounters.push(Mounter::Arustio);
     let link = StoreLink {
-        delay: Duration::from_millis(pace.store_delay.unwrap_or(STORE_DELAY_MS)),
+        delay: Duration::from_millis(options.store_delay.unwrap_or(STORE_DELAY_MS)),
         bytes_per_second: STORE_BYTES_PER_SECOND.try_into().ok(),
     };
     // The cache is emptied after each workload, so it has to hold the largest one: three
     // checkpoints on disk, or any input in memory. Both have at least 1 GiB to spare.
-    let model_mib = pace.size.unwrap_or(MODEL_MIB);
-    let input_mib = model_mib.max(pace.files.unwrap_or(EPOCH_FILES) / 10);
+    let model_mib = options.size.unwrap_or(MODEL_MIB);
+    let input_mib = model_mib.max(options.files.unwrap_or(EPOCH_FILES) / 10);
     let memory = format!("{}MiB", 2 * input_mib + 1024);
     let disk = format!("{}MiB", 8 * input_mib + 1024);
     let settings = [
         ("ARUSTIO_BLOCK__MEMORY__CAPACITY", memory.as_str()),
         ("ARUSTIO_BLOCK__DISK__CAPACITY", disk.as_str()),
     ];
-    let stage = Stage::with_link(bin_dir, &settings, link).await?;
+    let fixture = Fixture::with_link(bin_dir, &settings, link).await?;
     let benchmark = Benchmark {
-        store: processes::bucket(stage.endpoint(), BUCKET)?,
-        stage: &stage,
+        store: processes::bucket(fixture.endpoint(), BUCKET)?,
+        fixture: &fixture,
         selection,
         mounters,
     };
-    let measured = benchmark.run_all(pace).await;
-    let stopped = stage.stop().await;
+    let measured = benchmark.run_all(options).await;
+    let stopped = fixture.stop().await;
     let mut lines = measured?;
     stopped?;
     for line in &mut lines {
@@ -127,26 +127,26 @@ pub(crate) async fn measure(
 }
 
 struct Benchmark<'a> {
-    stage: &'a Stage,
+    fixture: &'a Fixture,
     store: AmazonS3,
     selection: &'a Selection,
     mounters: Vec<Mounter>,
 }
 
 impl Benchmark<'_> {
-    async fn run_all(&self, pace: Pace) -> Result<Vec<Line>> {
-        let root = self.selection.input_root(self.stage)?;
+    async fn run_all(&self, options: RunOptions) -> Result<Vec<ReportLine>> {
+        let root = self.selection.input_root(self.fixture)?;
         let mut all_lines = Vec::new();
         for workload in Workload::ALL {
             if !self.selection.includes(workload.name()) {
                 continue;
             }
             let amount = match workload {
-                Workload::Epoch => pace.files.unwrap_or(EPOCH_FILES),
-                _ => pace.size.unwrap_or(MODEL_MIB),
+                Workload::Epoch => options.files.unwrap_or(EPOCH_FILES),
+                _ => options.size.unwrap_or(MODEL_MIB),
             };
             let input = Input::prepare(workload, &root, amount).await?;
-            let runs = self.run_rounds(&input, pace.rounds).await;
+            let runs = self.run_rounds(&input, options.rounds).await;
             let runs = runs.context(workload.name())?;
             all_lines.extend(lines(workload, input.manifest.needed_bytes, &runs)?);
         }
@@ -158,7 +158,7 @@ impl Benchmark<'_> {
             let (from, to) = (input.directory(), format!("/data/{}", input.name));
             let from = from.to_str().context("the input path is not UTF-8")?;
             let copy = ["fs", "copy-from-local", "-r", from, &to];
-            self.stage.cli().run(&copy).await?;
+            self.fixture.cli().run(&copy).await?;
             self.reset(input).await?;
         }
         let mut runs = Runs::new();
@@ -175,13 +175,13 @@ impl Benchmark<'_> {
 
     /// Drops Arustio's cached blocks and metadata, and deletes the checkpoints from the store.
     async fn reset(&self, input: &Input) -> Result<()> {
-        self.stage.cli().run(&["fs", "free", "/data"]).await?;
+        self.fixture.cli().run(&["fs", "free", "/data"]).await?;
         if input.workload == Workload::Checkpoint {
             for phase in Phase::ALL {
                 self.store.delete(&phase.checkpoint().into()).await?;
             }
         }
-        self.stage.mount_again().await
+        self.fixture.remount().await
     }
 
     async fn run_mounted(&self, input: &Input, mounter: &Mounter, runs: &mut Runs) -> Result<()> {
@@ -191,7 +191,7 @@ impl Benchmark<'_> {
         ];
         self.selection.wait_until_idle().await?;
         for (host, phases) in hosts {
-            let mounted = mounter.mount(self.stage, host).await?;
+            let mounted = mounter.mount(self.fixture, host).await?;
             for &phase in phases {
                 let run = self.run_once(input, mounter, &mounted.dir, phase).await;
                 let run = run.context(phase.name())?;
@@ -203,7 +203,7 @@ impl Benchmark<'_> {
                 );
                 runs.entry((phase, mounter.name())).or_default().push(run);
             }
-            mounted.end().await?;
+            mounted.unmount().await?;
         }
         Ok(())
     }
@@ -219,12 +219,12 @@ impl Benchmark<'_> {
             drop_page_cache()?;
         }
         let writes = input.workload == Workload::Checkpoint;
-        let mut before = self.stage.store_traffic().await?;
+        let mut before = self.fixture.store_traffic().await?;
         let seconds = if writes {
             let seconds = input.save_to(&root.join(phase.checkpoint())).await?;
             let saved = Instant::now();
             let uploaded = self
-                .stage
+                .fixture
                 .store_traffic()
                 .await?
                 .since(before)
@@ -244,7 +244,7 @@ impl Benchmark<'_> {
         };
         // Read-ahead that is still in flight counts toward this run.
         self.selection.wait_until_idle().await?;
-        let store = self.stage.store_traffic().await?.since(before);
+        let store = self.fixture.store_traffic().await?.since(before);
         if writes {
             self.verify_checkpoint(input, phase).await?;
         } else if phase == Phase::Cold {
@@ -323,7 +323,7 @@ impl Benchmark<'_> {
 }
 
 /// Returns one line per phase, and for the query also the lines that bound its store traffic.
-fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Line>> {
+fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<ReportLine>> {
     let ours = |phase| &runs[&(phase, Mounter::Arustio.name())];
     let params = |phase: &str| json!({"phase": phase, "needed_bytes": needed_bytes});
     let mut lines = Vec::new();
@@ -331,10 +331,10 @@ fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Line>
         let (times, local) = (seconds(ours(phase)), seconds(&runs[&(phase, LOCAL_DISK)]));
         let ratios: Vec<_> = local.iter().zip(&times).map(|(a, b)| a / b).collect();
         let params = params(phase.name());
-        let mut line = Line::stated(ROW, workload.name(), params, median(&times)?, "s")
-            .against(LOCAL_DISK, &local, &ratios)?;
+        let mut line = ReportLine::new(BENCHMARK, workload.name(), params, median(&times)?, "s")
+            .with_baseline(LOCAL_DISK, &local, &ratios)?;
         if phase == Phase::SecondHost && workload != Workload::Checkpoint {
-            line = line.bounded(MIN_SECOND_HOST_RATIO, 1.0);
+            line = line.with_threshold(MIN_SECOND_HOST_RATIO, 1.0);
         }
         line.store = Some(max_traffic(ours(phase)));
         line.peers = peers(phase, runs)?;
@@ -346,17 +346,17 @@ fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Line>
 
     let fetched = max_traffic(ours(Phase::Cold)).bytes_read as f64;
     let allowed = MAX_QUERY_AMPLIFICATION * needed_bytes as f64;
-    let line = Line::stated(ROW, "query, fetched", params("cold"), fetched, "B");
-    let line = line.against("allowed", &[allowed], &[allowed / fetched])?;
-    lines.push(line.bounded(1.0, MAX_QUERY_AMPLIFICATION));
+    let line = ReportLine::new(BENCHMARK, "query, fetched", params("cold"), fetched, "B");
+    let line = line.with_baseline("allowed", &[allowed], &[allowed / fetched])?;
+    lines.push(line.with_threshold(1.0, MAX_QUERY_AMPLIFICATION));
 
     // The second host counts too: in the repeated run, the page cache can hide a gap in the shared cache.
     for phase in [Phase::SecondHost, Phase::Repeated] {
         let requests = max_traffic(ours(phase)).requests as f64;
         let params = params(phase.name());
-        let line = Line::stated(ROW, "query, requests", params, requests, "requests");
-        let line = line.against("allowed", &[0.0], &[1.0 / (1.0 + requests)])?;
-        lines.push(line.bounded(1.0, 1.0));
+        let line = ReportLine::new(BENCHMARK, "query, requests", params, requests, "requests");
+        let line = line.with_baseline("allowed", &[0.0], &[1.0 / (1.0 + requests)])?;
+        lines.push(line.with_threshold(1.0, 1.0));
     }
     Ok(lines)
 }

@@ -1,4 +1,4 @@
-//! Real daemons for the rows, on free ports, gone at the end.
+//! The benchmark fixture: real server processes on free ports, which are stopped at the end.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -12,41 +12,41 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::Command;
 
-use crate::loader::Loader;
+use crate::namespace_loader::NamespaceLoader;
 use crate::report::StoreTraffic;
 use crate::service::Service;
 
 /// The bucket that is mounted at `/data`.
 pub(crate) const BUCKET: &str = "bench";
 
-/// An S3 server, a daemon and a mount.
+/// An S3 server and an Arustio server that has the bucket mounted at `/data`.
 #[derive(Debug)]
-pub(crate) struct Stage {
-    folder: tempfile::TempDir,
+pub(crate) struct Fixture {
+    temp_dir: tempfile::TempDir,
     bin_dir: PathBuf,
     endpoint: String,
-    /// Where the S3 server tells what it has counted.
+    /// The endpoint of the S3 server's request counters, or `None` if it has none.
     stats: Option<String>,
     cli: ArustioCommand,
     s3: Process,
-    /// `None` while its data is looked at.
+    /// The Arustio server, or `None` while it is stopped so that its data can be inspected.
     server: Option<Process>,
 }
 
-/// What a command that is watched did.
+/// The timing, output size and memory use of a CLI command.
 #[derive(Debug)]
-pub(crate) struct Watched {
-    /// From its start to its first line.
+pub(crate) struct CommandStats {
+    /// The time from the command's start to its first line of output.
     pub(crate) first_line: Duration,
-    /// From its start to its end.
+    /// The time from the command's start to its exit.
     pub(crate) total: Duration,
-    /// Lines.
+    /// The number of lines of output.
     pub(crate) lines: u64,
-    /// Largest resident set seen, in bytes.
+    /// The peak resident set size, in bytes.
     pub(crate) peak_rss: u64,
 }
 
-fn folder() -> std::io::Result<tempfile::TempDir> {
+fn create_temp_dir() -> std::io::Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix("arustio-bench-").tempdir()
 }
 
@@ -60,8 +60,9 @@ pub(crate) fn tools_dir() -> Result<PathBuf> {
     Ok(path)
 }
 
-impl Stage {
-    /// Starts everything, with a store whose answers come so much later, and mounts the bucket.
+impl Fixture {
+    /// Starts the servers, with a store that delays each response by `store_delay`, and mounts the
+    /// bucket.
     pub(crate) async fn start(
         bin_dir: &Path,
         settings: &[(&str, &str)],
@@ -82,40 +83,50 @@ impl Stage {
     ) -> Result<Self> {
         let (s3, BuiltinS3Endpoints { endpoint, stats }) =
             processes::start_builtin_s3(&tools_dir()?, BUCKET, link).await?;
-        Self::around((s3, endpoint, Some(stats)), folder()?, bin_dir, settings).await
+        Self::with_store(
+            (s3, endpoint, Some(stats)),
+            create_temp_dir()?,
+            bin_dir,
+            settings,
+        )
+        .await
     }
 
-    /// The same for a comparison with other programs: at the store that is chosen, unless it is to be
-    /// at a distance, which only our own can play.
-    pub(crate) async fn for_contest(bin_dir: &Path, s3: S3Choice, delay: Duration) -> Result<Self> {
+    /// Starts a fixture for a comparison with third-party tools. Uses the S3 server `s3` unless
+    /// `delay` is nonzero, because only the built-in server can simulate latency.
+    pub(crate) async fn for_comparison(
+        bin_dir: &Path,
+        s3: S3Choice,
+        delay: Duration,
+    ) -> Result<Self> {
         if !delay.is_zero() {
             return Self::start(bin_dir, &[], delay).await;
         }
-        let folder = folder()?;
-        let objects = folder.path().join("store");
+        let temp_dir = create_temp_dir()?;
+        let objects = temp_dir.path().join("store");
         let (s3, endpoint) = processes::start_s3(s3, &tools_dir()?, &objects, BUCKET).await?;
-        Self::around((s3, endpoint, None), folder, bin_dir, &[]).await
+        Self::with_store((s3, endpoint, None), temp_dir, bin_dir, &[]).await
     }
 
-    async fn around(
+    async fn with_store(
         (s3, endpoint, stats): (Process, String, Option<String>),
-        folder: tempfile::TempDir,
+        temp_dir: tempfile::TempDir,
         bin_dir: &Path,
         settings: &[(&str, &str)],
     ) -> Result<Self> {
-        let data = folder.path().join("server");
+        let data = temp_dir.path().join("server");
         let (server, address) = processes::start_server_with(bin_dir, &data, settings).await?;
-        let stage = Self {
-            cli: ArustioCommand::new(bin_dir, &address, folder.path()),
-            folder,
+        let fixture = Self {
+            cli: ArustioCommand::new(bin_dir, &address, temp_dir.path()),
+            temp_dir,
             bin_dir: bin_dir.to_owned(),
             endpoint,
             stats,
             s3,
             server: Some(server),
         };
-        stage.mount().await?;
-        Ok(stage)
+        fixture.mount().await?;
+        Ok(fixture)
     }
 
     async fn mount(&self) -> Result<()> {
@@ -133,38 +144,38 @@ impl Stage {
         self.cli.run(&command).await.map(drop)
     }
 
-    /// Mounts the bucket anew, so that nothing is known of what it holds.
-    pub(crate) async fn mount_again(&self) -> Result<()> {
+    /// Unmounts the bucket and mounts it again, which drops its cached metadata.
+    pub(crate) async fn remount(&self) -> Result<()> {
         self.cli.run(&["fs", "unmount", "/data"]).await?;
         self.mount().await
     }
 
-    /// Where the S3 server answers.
+    /// Returns the URL of the S3 server.
     pub(crate) fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
-    /// The command line.
+    /// Returns a CLI that is configured for this fixture's server.
     pub(crate) fn cli(&self) -> &ArustioCommand {
         &self.cli
     }
 
-    /// Where the programs lie.
+    /// Returns the directory that contains the Arustio binaries.
     pub(crate) fn bin_dir(&self) -> &Path {
         &self.bin_dir
     }
 
-    /// A client of the metadata service alone.
-    pub(crate) async fn loader(&self) -> Result<Loader> {
-        Loader::connect(self.cli.server()).await
+    /// Connects a client that populates the namespace without the store.
+    pub(crate) async fn loader(&self) -> Result<NamespaceLoader> {
+        NamespaceLoader::connect(self.cli.server()).await
     }
 
-    /// Where the server keeps the namespace.
-    pub(crate) fn state_folder(&self) -> PathBuf {
+    /// Returns the data directory of the server's state engine.
+    pub(crate) fn state_dir(&self) -> PathBuf {
         self.path("server").join("meta").join("state")
     }
 
-    /// Ends the server in order, so that its data can be looked at.
+    /// Stops the Arustio server gracefully, so that its data can be inspected.
     pub(crate) async fn stop_server(&mut self) -> Result<()> {
         match self.server.take() {
             Some(server) => server.stop().await,
@@ -172,17 +183,17 @@ impl Stage {
         }
     }
 
-    /// Starts the server again on its data.
+    /// Restarts the Arustio server with its existing data directory.
     pub(crate) async fn start_server(&mut self, settings: &[(&str, &str)]) -> Result<()> {
         let data = self.path("server");
         let started = processes::start_server_with(&self.bin_dir, &data, settings);
         let (server, address) = started.await?;
-        self.cli = ArustioCommand::new(&self.bin_dir, &address, self.folder.path());
+        self.cli = ArustioCommand::new(&self.bin_dir, &address, self.temp_dir.path());
         self.server = Some(server);
         Ok(())
     }
 
-    /// The server's resident memory now, in bytes.
+    /// Returns the server's current resident memory, in bytes.
     pub(crate) fn server_memory(&self) -> Result<u64> {
         let id = self.server.as_ref().and_then(Process::id);
         let path = format!("/proc/{}/status", id.context("the server has ended")?);
@@ -190,9 +201,9 @@ impl Stage {
         memory_line(&status, "VmRSS:").context("no resident memory is told")
     }
 
-    /// A path in the private folder.
+    /// Returns the path of `name` in the fixture's temporary directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.temp_dir.path().join(name)
     }
 
     /// Runs one command with `--json` and returns its result.
@@ -200,12 +211,14 @@ impl Stage {
         self.service().measure(arguments).await
     }
 
-    /// CPU seconds that the servers and all ended commands have used so far.
+    /// Returns the CPU seconds used so far by the servers and by all child processes that have
+    /// exited.
     pub(crate) fn cpu_seconds(&self) -> Result<f64> {
         self.service().cpu_seconds()
     }
 
-    /// The command, and the servers whose time counts.
+    /// Returns the CLI together with the processes whose CPU time is measured: the Arustio and S3
+    /// servers.
     pub(crate) fn service(&self) -> Service<'_> {
         let servers = self.server.iter().chain([&self.s3]);
         Service {
@@ -215,26 +228,27 @@ impl Stage {
         }
     }
 
-    /// Runs the limit's own program; returns bytes per second (or objects).
-    pub(crate) async fn plain(&self, verb: &str, rest: &[&str]) -> Result<f64> {
+    /// Runs a plain S3 operation in a child process. Returns bytes per second, or objects per
+    /// second for `fill`.
+    pub(crate) async fn plain(&self, operation: &str, extra_args: &[&str]) -> Result<f64> {
         let program = std::env::current_exe()?;
         let output = Command::new(program)
-            .args(["plain", verb, &self.endpoint, BUCKET])
-            .args(rest)
+            .args(["plain", operation, &self.endpoint, BUCKET])
+            .args(extra_args)
             .kill_on_drop(true)
             .output()
             .await?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "plain {verb}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "plain {operation}: {stderr}");
         let value: Value = serde_json::from_slice(&output.stdout)?;
         let bytes = value["bytes"].as_f64().context("bytes")?;
         Ok(bytes / value["seconds"].as_f64().context("seconds")?)
     }
 
-    /// Bytes of objects that the S3 server has sent so far.
+    /// Returns the number of object bytes that the S3 server has sent so far.
     pub(crate) async fn store_bytes(&self) -> Result<f64> {
         let stats = self.stats.as_ref().context("this store does not count")?;
-        sent(&processes::stats(stats).await?)
+        bytes_sent(&processes::stats(stats).await?)
     }
 
     /// Returns the traffic of the S3 server since it started.
@@ -248,13 +262,13 @@ impl Stage {
         };
         Ok(StoreTraffic {
             requests: total("requests"),
-            bytes_read: sent(&stats)? as u64,
+            bytes_read: bytes_sent(&stats)? as u64,
             bytes_written: total("bytes_in"),
         })
     }
 
-    /// Runs a command and watches its output and memory.
-    pub(crate) async fn watch(&self, arguments: &[&str]) -> Result<Watched> {
+    /// Runs a CLI command and measures its timing, output lines and peak memory.
+    pub(crate) async fn watch(&self, arguments: &[&str]) -> Result<CommandStats> {
         let started = Instant::now();
         let mut child = self
             .cli
@@ -280,7 +294,7 @@ impl Stage {
         }
         let status = child.wait().await?;
         ensure!(status.success(), "it ended with {status}");
-        Ok(Watched {
+        Ok(CommandStats {
             first_line,
             total: started.elapsed(),
             lines,
@@ -288,7 +302,8 @@ impl Stage {
         })
     }
 
-    /// A fresh data folder's start-up: to the ready line, then to a first answer.
+    /// Starts a server with an empty data directory. Returns the time until it reports that it is
+    /// ready, and the time until its first response.
     pub(crate) async fn cold_start(&self, round: usize) -> Result<(Duration, Duration)> {
         let data = self.path(&format!("start-{round}"));
         let started = Instant::now();
@@ -301,18 +316,18 @@ impl Stage {
         Ok((ready, served))
     }
 
-    /// Ends everything.
+    /// Stops the servers and deletes the temporary directory.
     pub(crate) async fn stop(self) -> Result<()> {
         if let Some(server) = self.server {
             server.stop().await?;
         }
         self.s3.stop().await?;
-        self.folder.close().context("cannot remove the folder")
+        self.temp_dir.close().context("cannot remove the folder")
     }
 }
 
-/// Bytes that an S3 server has sent, as its counters say.
-fn sent(stats: &Value) -> Result<f64> {
+/// Returns the total `GetObject` response bytes in the S3 server's counters.
+fn bytes_sent(stats: &Value) -> Result<f64> {
     let operations = stats["operations"].as_object().context("no operations")?;
     let reads = operations
         .iter()
@@ -320,13 +335,13 @@ fn sent(stats: &Value) -> Result<f64> {
     Ok(reads.filter_map(|(_, one)| one["bytes_out"].as_f64()).sum())
 }
 
-/// The high-water mark of a process, read until it is gone.
+/// Polls a process until it exits and returns its peak resident memory, in bytes.
 async fn peak_memory(pid: u32) -> u64 {
     let mut peak = 0;
     let path = format!("/proc/{pid}/status");
     while let Ok(status) = tokio::fs::read_to_string(&path).await {
         let Some(bytes) = memory_line(&status, "VmHWM:") else {
-            break; // a zombie has no memory any more
+            break; // A zombie process reports no memory.
         };
         peak = peak.max(bytes);
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -334,13 +349,13 @@ async fn peak_memory(pid: u32) -> u64 {
     peak
 }
 
-/// The high-water mark of a process that runs.
+/// Returns the peak resident memory of a running process, in bytes.
 pub(crate) fn peak_memory_of(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     memory_line(&status, "VmHWM:").context("no memory is told")
 }
 
-/// A line of a process's `status` that states memory, in bytes.
+/// Parses the memory field `name` from the text of `/proc/<pid>/status` and returns it in bytes.
 fn memory_line(status: &str, name: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = line.trim().trim_end_matches("kB").trim().parse().ok()?;

@@ -1,9 +1,9 @@
-//! Fills the namespace without a store: merges, proposed through the client library's
-//! seam to the metadata service, as a listing of a store would bring them.
+//! Populates the namespace without a store, by proposing the merges that a store listing would
+//! produce. It calls the client library's metadata interface directly.
 //!
-//! Names and identities come from one seed, so that two runs load the same: names as data
-//! sets have them, identities as S3 states them (32 hexadecimal digits, which do not
-//! compress well).
+//! Entries are generated deterministically, so every run loads the same data. File names resemble
+//! those of real data sets, and object versions resemble S3 ETags: 32 hexadecimal digits, which
+//! compress poorly.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,25 +29,26 @@ use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::echo::Sizes;
+use crate::echo::MessageSizes;
 
-/// Merges under way at a time.
-const AT_ONCE: usize = 8;
-/// How long one merge may take, repeats included.
-const DEADLINE: Duration = Duration::from_secs(60);
+/// The number of merges in flight at a time.
+const MERGE_CONCURRENCY: usize = 8;
+/// The timeout for one merge, including retries.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time that a session lives without being renewed: longer than any load.
-const SESSION: Duration = Duration::from_secs(6 * 60 * 60);
+/// The session's time to live. It exceeds the duration of any load, so the session is never
+/// renewed.
+const SESSION_TTL: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// A client of the metadata service alone.
+/// A client that populates the namespace using only the metadata service.
 #[derive(Debug)]
-pub(crate) struct Loader {
+pub(crate) struct NamespaceLoader {
     metadata: Arc<RemoteMetadata>,
     identity: ClusterIdentity,
 }
 
-impl Loader {
-    /// Connects.
+impl NamespaceLoader {
+    /// Connects to the metadata server at `address`.
     pub(crate) async fn connect(address: &str) -> Result<Self> {
         let config = ClientConfig {
             addresses: vec![address.to_owned()],
@@ -59,15 +60,15 @@ impl Loader {
         Ok(Self { metadata, identity })
     }
 
-    /// What stands under a name.
+    /// Returns the status of `path`.
     pub(crate) async fn stat(&self, path: &FsPath) -> Result<FileStatus> {
-        match self.ask(path).await? {
+        match self.query_stat(path).await? {
             QueryResponse::Status(status) => Ok(status),
             other => bail!("{path}: {other:?}"),
         }
     }
 
-    async fn ask(&self, path: &FsPath) -> Result<QueryResponse> {
+    async fn query_stat(&self, path: &FsPath) -> Result<QueryResponse> {
         let query = Query::Stat {
             path: path.clone(),
             guards: Vec::new(),
@@ -78,8 +79,8 @@ impl Loader {
             .await?)
     }
 
-    /// Bytes of a stat and of its answer, as they travel.
-    pub(crate) async fn stat_sizes(&self) -> Result<Sizes> {
+    /// Returns the encoded sizes of a typical stat request and its response.
+    pub(crate) async fn stat_sizes(&self) -> Result<MessageSizes> {
         let path = FsPath::new("/bench-00000000")?;
         let query = Query::Stat {
             path,
@@ -92,20 +93,23 @@ impl Loader {
             deadline_millis: 30_000,
             more: Vec::new(),
         };
-        let status = self.made(&FsPath::new("/bench-sizes")?).await?;
+        let status = self.ensure_directory(&FsPath::new("/bench-sizes")?).await?;
         let response = wire::QueryResponse {
             answer: Some((&QueryResponse::Status(status)).into()),
             more: Vec::new(),
         };
-        Ok(Sizes {
+        Ok(MessageSizes {
             request: request.encoded_len(),
-            answer: response.encoded_len(),
+            response: response.encoded_len(),
         })
     }
 
-    /// Bytes of a creation and of its answer as they travel, and of its entry in the log.
-    pub(crate) async fn create_sizes(&self) -> Result<(Sizes, usize)> {
-        let status = self.made(&FsPath::new("/bench-sizes-1000")?).await?;
+    /// Returns the encoded sizes of a typical create request and its response, and the size of its
+    /// Raft log entry in bytes.
+    pub(crate) async fn create_sizes(&self) -> Result<(MessageSizes, usize)> {
+        let status = self
+            .ensure_directory(&FsPath::new("/bench-sizes-1000")?)
+            .await?;
         let outcome = Outcome::DirectoryCreated {
             status,
             effects: Vec::new(),
@@ -129,9 +133,9 @@ impl Loader {
             more: Vec::new(),
             refused: false,
         };
-        let sizes = Sizes {
+        let sizes = MessageSizes {
             request: request.encoded_len(),
-            answer: response.encoded_len(),
+            response: response.encoded_len(),
         };
         Ok((sizes, entry.len()))
     }
@@ -140,18 +144,18 @@ impl Loader {
         RequestContext {
             cluster: self.identity.cluster,
             incarnation: self.identity.incarnation,
-            deadline: DEADLINE,
+            deadline: MERGE_TIMEOUT,
             now: SystemClock.now(),
             ..RequestContext::default()
         }
     }
 
-    /// Makes a directory outside mounts, or finds it; its status.
-    async fn made(&self, path: &FsPath) -> Result<FileStatus> {
+    /// Creates a directory outside any mount if it does not exist, and returns its status.
+    async fn ensure_directory(&self, path: &FsPath) -> Result<FileStatus> {
         let mut session = self.session().await?;
-        let made = session.propose(&mkdir(path)).await?;
+        let outcome = session.propose(&mkdir(path)).await?;
         session.close().await?;
-        match made {
+        match outcome {
             Outcome::DirectoryCreated { status, .. } => Ok(status),
             other => bail!("{path}: {other:?}"),
         }
@@ -160,7 +164,7 @@ impl Loader {
     async fn session(&self) -> Result<Session<'_>> {
         let open = Command::OpenSession {
             nonce: rand::random(),
-            ttl: SESSION,
+            ttl: SESSION_TTL,
         };
         let context = self.context();
         match self.metadata.propose(&context, &open).await?.outcome {
@@ -173,7 +177,7 @@ impl Loader {
         }
     }
 
-    async fn position(&self) -> Result<LogIndex> {
+    async fn applied_index(&self) -> Result<LogIndex> {
         match self
             .metadata
             .query(Query::Identity, Consistency::Linearizable)
@@ -184,15 +188,16 @@ impl Loader {
         }
     }
 
-    /// Fills a directory of a mount with files `from..to`; afterwards it counts as
-    /// listed completely.
-    pub(crate) async fn files(&self, dir: &FsPath, files: Range<u64>) -> Result<()> {
+    /// Adds the files numbered `files` to `dir`, which must be under a mount. Afterward the
+    /// directory counts as completely listed.
+    pub(crate) async fn add_files(&self, dir: &FsPath, add_files: Range<u64>) -> Result<()> {
         let mut session = self.session().await?;
-        self.files_in(&mut session, dir, files).await?;
+        self.add_files_in_session(&mut session, dir, add_files)
+            .await?;
         session.close().await
     }
 
-    async fn files_in(
+    async fn add_files_in_session(
         &self,
         session: &mut Session<'_>,
         dir: &FsPath,
@@ -215,7 +220,8 @@ impl Loader {
         self.merge(session, dir, pages).await
     }
 
-    /// Makes directories `dir-000000...` in a directory of a mount.
+    /// Creates `count` subdirectories (`part-000000` and so on) in `dir`, which must be under a
+    /// mount.
     pub(crate) async fn directories(&self, dir: &FsPath, count: u64) -> Result<()> {
         let starts = (0..count).step_by(MAX_MERGE_ENTRIES);
         let pages = starts.map(|start| {
@@ -238,31 +244,31 @@ impl Loader {
         session.close().await
     }
 
-    /// Fills directories `directory(n)` of `dir` with `each` files.
+    /// Adds `files_per_dir` files to each subdirectory of `dir` whose index is in `directories`.
     pub(crate) async fn tree(
         &self,
         dir: &FsPath,
         directories: Range<u64>,
-        each: u64,
+        files_per_dir: u64,
     ) -> Result<()> {
-        let workers = (0..AT_ONCE as u64).map(|worker| {
-            let mine = (directories.start + worker..directories.end).step_by(AT_ONCE);
-            self.directories_in(dir, mine, each)
+        let workers = (0..MERGE_CONCURRENCY as u64).map(|worker| {
+            let indexes = (directories.start + worker..directories.end).step_by(MERGE_CONCURRENCY);
+            self.fill_directories(dir, indexes, files_per_dir)
         });
         try_join_all(workers).await.map(drop)
     }
 
-    async fn directories_in(
+    async fn fill_directories(
         &self,
         dir: &FsPath,
-        mine: impl Iterator<Item = u64>,
-        each: u64,
+        indexes: impl Iterator<Item = u64>,
+        files_per_dir: u64,
     ) -> Result<()> {
         let mut session = self.session().await?;
-        for n in mine {
+        for n in indexes {
             let dir = dir.join(&directory(n))?;
-            let files = n * each..(n + 1) * each;
-            self.files_in(&mut session, &dir, files).await?;
+            let files = n * files_per_dir..(n + 1) * files_per_dir;
+            self.add_files_in_session(&mut session, &dir, files).await?;
         }
         session.close().await
     }
@@ -275,9 +281,9 @@ impl Loader {
     ) -> Result<()> {
         let status = self.stat(dir).await?;
         let mount = status.mount.context("the directory lies in no mount")?;
-        let seen = self.position().await?;
-        // One at a time: pages that come in order make a directory known as a whole, and
-        // what one of them holds is much larger than what is waited for.
+        let seen = self.applied_index().await?;
+        // Merge one page at a time: pages that arrive in order mark the directory as completely
+        // listed, and each page is large enough that the round trip is negligible.
         for (range, entries) in pages {
             let count = entries.len() as u64;
             let merge = Command::Merge(Merge {
@@ -302,10 +308,10 @@ impl Loader {
     }
 }
 
-/// Requests of one session, one after the other.
+/// A metadata session that proposes commands sequentially.
 #[derive(Debug)]
 struct Session<'a> {
-    loader: &'a Loader,
+    loader: &'a NamespaceLoader,
     id: SessionId,
     sequence: u64,
 }
@@ -340,7 +346,7 @@ fn mkdir(path: &FsPath) -> Command {
     }
 }
 
-/// The name of the n-th directory.
+/// Returns the name of the `n`th generated directory.
 pub(crate) fn directory(n: u64) -> String {
     format!("part-{n:06}")
 }

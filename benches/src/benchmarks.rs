@@ -1,0 +1,295 @@
+//! Selects and runs benchmarks, and prints and saves their results.
+
+mod blocks;
+mod cache;
+mod epoch;
+mod failover;
+mod meta;
+mod mount;
+mod namespace;
+mod stalled_node;
+mod startup;
+mod transfer;
+mod trees;
+mod workloads;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result, bail};
+use arustio_testkit::processes::S3Choice;
+use clap::Args;
+
+use crate::fixture::Fixture;
+use crate::idle;
+use crate::mounter::Mounter;
+use crate::report::ReportLine;
+
+/// The values that `--row` accepts, in the order of the table in `docs/performance.md`.
+const BENCHMARKS: [&str; 21] = [
+    "1",
+    "2",
+    "3",
+    "4",
+    "5",
+    "6",
+    "7",
+    "8",
+    "9",
+    "10",
+    "11",
+    "12",
+    "13",
+    "14",
+    "15",
+    "16",
+    "stop",
+    "memory",
+    "trees",
+    "mount",
+    "workloads",
+];
+
+/// Options for the duration and size of the benchmarks.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct RunOptions {
+    /// The number of rounds, each of which measures Arustio and the baseline; the spread is
+    /// unreliable below 5
+    #[arg(long, default_value_t = 5)]
+    pub(crate) rounds: usize,
+    /// The duration of each measurement in the stat and create benchmarks, in seconds
+    #[arg(long, default_value_t = 2.0)]
+    pub(crate) seconds: f64,
+    /// The number of files in the epoch (default 10,000), trees (3,000), mount (5,000) and
+    /// workloads (2,000) benchmarks
+    #[arg(long)]
+    pub(crate) files: Option<u64>,
+    /// Store latency in the cold read, concurrent cold read, epoch, trees, mount and workloads
+    /// benchmarks; by default trees is measured with both 0 and 30, and workloads with 30
+    #[arg(long, value_name = "MS")]
+    pub(crate) store_delay: Option<u64>,
+    /// The S3 server for trees and mount; with a store delay, the built-in one is always used
+    #[arg(long, value_enum, default_value = "minio")]
+    pub(crate) s3: S3Choice,
+    /// In mount, MiB of the large file (default 1,024); the written file is half that size. In
+    /// workloads, MiB of the model (default 512); the other files scale with it
+    #[arg(long, value_name = "MIB")]
+    pub(crate) size: Option<u64>,
+    /// A multiplier for the number of files in the rename, listing and metadata size benchmarks
+    #[arg(long, default_value_t = 1)]
+    pub(crate) scale: u64,
+}
+
+impl RunOptions {
+    /// Returns the duration of one measurement, in milliseconds.
+    fn millis(self) -> u64 {
+        (self.seconds * 1e3) as u64
+    }
+}
+
+/// Options that shorten the `mount` and `workloads` benchmarks.
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// Run only these parts. mount: large, small, list, write, create. workloads: model, query,
+    /// epoch, records, checkpoint
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "row")]
+    only: Vec<String>,
+    /// Skip rclone and s3fs in mount and workloads
+    #[arg(long)]
+    no_peers: bool,
+    /// Generate the input of mount and workloads in this directory, and reuse it in later runs
+    #[arg(long, value_name = "DIR")]
+    input_dir: Option<PathBuf>,
+    /// In mount and workloads, pause briefly between runs instead of waiting for an idle machine
+    #[arg(long)]
+    no_idle_wait: bool,
+}
+
+impl Selection {
+    /// Fails if `--only` names a part that is not in `known`.
+    fn check(&self, known: &[&str]) -> Result<()> {
+        let mut names = self.only.iter();
+        match names.find(|name| !known.contains(&name.as_str())) {
+            Some(name) => bail!("unknown name {name:?} in --only; choose from {known:?}"),
+            None => Ok(()),
+        }
+    }
+
+    fn includes(&self, part: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|name| name == part)
+    }
+
+    /// Returns the third-party mounts to compare with.
+    fn peers(&self) -> Result<Vec<Mounter>> {
+        match self.no_peers {
+            true => Ok(Vec::new()),
+            false => Mounter::installed_peers(),
+        }
+    }
+
+    /// Creates the directory for generated input and returns its absolute path.
+    fn input_root(&self, fixture: &Fixture) -> Result<PathBuf> {
+        let root = match &self.input_dir {
+            Some(directory) => std::path::absolute(directory)?,
+            None => fixture.path("input"),
+        };
+        std::fs::create_dir_all(&root)
+            .with_context(|| format!("cannot create {}", root.display()))?;
+        Ok(root)
+    }
+
+    async fn wait_until_idle(&self) -> Result<()> {
+        match self.no_idle_wait {
+            true => idle::pause().await,
+            false => drop(idle::wait_for_idle().await?),
+        }
+        Ok(())
+    }
+}
+
+/// Runs one benchmark, or all if `benchmark` is `None`, and prints the results. Fails if any
+/// benchmark misses a threshold or cannot run.
+pub(crate) async fn run(
+    bin_dir: Option<PathBuf>,
+    benchmark: Option<&str>,
+    options: RunOptions,
+    selection: &Selection,
+    json: bool,
+) -> Result<()> {
+    let bin_dir = bin_dir.context("--bin-dir is missing")?;
+    if options.rounds == 0
+        || options.scale == 0
+        || options.seconds.is_nan()
+        || options.seconds < 0.1
+    {
+        bail!("--rounds and --scale must be at least 1, --seconds at least 0.1");
+    }
+    let benchmarks: Vec<&str> = match benchmark {
+        Some(benchmark) if BENCHMARKS.contains(&benchmark) => vec![benchmark],
+        Some(benchmark) => bail!("row {benchmark:?} is not measured yet; known are {BENCHMARKS:?}"),
+        None => BENCHMARKS.to_vec(),
+    };
+    let (mut failed, mut lines) = (Vec::new(), Vec::new());
+    for benchmark in benchmarks {
+        let measured = measure(&bin_dir, benchmark, options, selection)
+            .await
+            .unwrap_or_else(|error| {
+                eprintln!("{error:#}");
+                failed.push(benchmark);
+                Vec::new()
+            });
+        for line in measured {
+            if line.failed() {
+                failed.push(line.row);
+            }
+            if json {
+                println!("{}", serde_json::to_string(&line)?);
+            } else {
+                println!("{}", line.to_text());
+            }
+            lines.push(serde_json::to_string(&line)? + "\n");
+        }
+    }
+    if !lines.is_empty() {
+        save_results(&lines.concat())?;
+    }
+    failed.dedup();
+    if !failed.is_empty() {
+        bail!("these benchmarks missed a threshold or could not run: {failed:?}");
+    }
+    Ok(())
+}
+
+/// Saves this run's results in a new file in `benches/results`, as input for `docs/performance.md`.
+fn save_results(lines: &str) -> Result<()> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("results");
+    let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?;
+    let file = dir.join(format!("{}.jsonl", timestamp.as_secs()));
+    std::fs::create_dir_all(&dir)?;
+    std::fs::write(&file, lines).with_context(|| format!("cannot write {}", file.display()))
+}
+
+async fn measure(
+    bin_dir: &Path,
+    benchmark: &str,
+    options: RunOptions,
+    selection: &Selection,
+) -> Result<Vec<ReportLine>> {
+    if benchmark == "13" {
+        return cache::measure(options).context("row 13");
+    }
+    if benchmark == "15" {
+        return failover::measure(bin_dir).await.context("row 15");
+    }
+    if benchmark == "stop" {
+        return stalled_node::measure(bin_dir, options)
+            .await
+            .context("row stop");
+    }
+    if benchmark == "2" {
+        return measure_same_host_reads(bin_dir, options)
+            .await
+            .context("row 2");
+    }
+    if benchmark == "trees" {
+        return trees::measure(bin_dir, options).await.context("row trees");
+    }
+    if benchmark == "mount" {
+        return mount::measure(bin_dir, options, selection)
+            .await
+            .context("row mount");
+    }
+    if benchmark == "workloads" {
+        let measured = workloads::measure(bin_dir, options, selection).await;
+        return measured.context("row workloads");
+    }
+    let settings: &[(&str, &str)] = match benchmark {
+        "12" => &namespace::SMALL_MEMORY,
+        "14" => &epoch::CACHE_SETTINGS,
+        _ => &[],
+    };
+    let store_delay = match benchmark {
+        "4" | "5" | "14" => options.store_delay.unwrap_or(0),
+        _ => 0,
+    };
+    let mut fixture = Fixture::start(bin_dir, settings, Duration::from_millis(store_delay)).await?;
+    let measured = match benchmark {
+        "1" => blocks::socket_read(&fixture, options).await,
+        "3" => blocks::small_random_read(&fixture, options).await,
+        "5" => blocks::concurrent_cold_read(&fixture, options).await,
+        "6" => blocks::cold_random_read(&fixture, options).await,
+        "4" => transfer::cold_read(&fixture, options.rounds).await,
+        "7" => transfer::write(&fixture, options.rounds).await,
+        "8" => meta::stat(&fixture, options).await,
+        "9" => meta::create(&fixture, options).await,
+        "10" => namespace::rename(&fixture, options).await,
+        "11" => namespace::list(&mut fixture, options).await,
+        "12" => namespace::metadata_size(&mut fixture, options).await,
+        "14" => epoch::measure(&fixture, options).await,
+        "16" => startup::measure(&fixture, options.rounds).await,
+        _ => transfer::memory(&fixture).await,
+    };
+    let stopped = fixture.stop().await;
+    let mut lines = measured.with_context(|| format!("row {benchmark}"))?;
+    stopped?;
+    if store_delay > 0 {
+        for line in &mut lines {
+            line.params["store_delay_ms"] = store_delay.into();
+        }
+    }
+    Ok(lines)
+}
+
+/// Measures same-host reads from the memory tier and from the disk tier, each with its own fixture.
+async fn measure_same_host_reads(bin_dir: &Path, options: RunOptions) -> Result<Vec<ReportLine>> {
+    let mut lines = Vec::new();
+    let tiers: [(&str, &[_]); 2] = [("memory", &[]), ("disk", &blocks::DISK_TIER_SETTINGS)];
+    for (tier, settings) in tiers {
+        let fixture = Fixture::start(bin_dir, settings, Duration::ZERO).await?;
+        let measured = blocks::same_host_read(&fixture, tier, options).await;
+        let stopped = fixture.stop().await;
+        lines.extend(measured?);
+        stopped?;
+    }
+    Ok(lines)
+}

@@ -1,0 +1,72 @@
+//! The epoch benchmark: the second pass over many small files, read as a training job reads them.
+
+use anyhow::{Context, Result, ensure};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use serde_json::json;
+
+use super::RunOptions;
+use super::transfer::Series;
+use crate::fixture::Fixture;
+use crate::report::ReportLine;
+use crate::tree;
+
+/// Server settings under which all files fit in the memory tier, just as the baseline has them in
+/// the page cache. A node shares at most half of its memory with clients.
+pub(crate) const CACHE_SETTINGS: [(&str, &str); 2] = [
+    ("ARUSTIO_BLOCK__MEMORY__CAPACITY", "3GiB"),
+    ("ARUSTIO_BLOCK__DISK__CAPACITY", "4GiB"),
+];
+const FILE_BYTES: usize = 100 << 10;
+const READERS: usize = 8;
+
+/// Measures 8 readers that read cached 100 KiB files in random order on the block node's host. The
+/// baseline reads the same files from a local directory.
+pub(crate) async fn measure(fixture: &Fixture, options: RunOptions) -> Result<Vec<ReportLine>> {
+    let dir = fixture.path("tree");
+    let files = options.files.unwrap_or(10_000);
+    tree::generate(
+        &dir,
+        files,
+        FILE_BYTES..=FILE_BYTES,
+        &mut SmallRng::seed_from_u64(14),
+    )?;
+    let local = dir.to_str().context("the folder's name")?;
+    let copy = [
+        "fs",
+        "copy-from-local",
+        "-r",
+        "--threads",
+        "64",
+        local,
+        "/data",
+    ];
+    fixture.cli().run(&copy).await?;
+    let load = ["fs", "load", "--wait", "/data/tree"];
+    fixture.cli().run(&load).await?;
+    let streams = READERS.to_string();
+    let command = [
+        "bench",
+        "epoch",
+        "--epochs",
+        "2",
+        "--streams",
+        &streams,
+        "/data/tree",
+    ];
+    let mut ours = Series::default();
+    let (mut baselines, mut ratios) = (vec![], vec![]);
+    for _ in 0..options.rounds {
+        let baseline = tree::rate(&dir, READERS).await?;
+        let rate = ours.measure(fixture, &command).await?;
+        baselines.push(baseline);
+        ratios.push(rate / baseline);
+    }
+    let last = fixture.measure(&command).await?;
+    let from_store = last["params"]["ufs_bytes"].as_u64();
+    ensure!(from_store == Some(0), "not all of it is cached: {last}");
+    let params = json!({"files": files, "size": FILE_BYTES, "readers": READERS});
+    let line = ours.line("14", "second epoch", params)?;
+    let line = line.with_baseline("the files in a local directory", &baselines, &ratios)?;
+    Ok(vec![line.with_threshold(0.1, 0.5)])
+}

@@ -1,0 +1,189 @@
+//! Namespace scale benchmarks: renaming and listing large directories, and the metadata size per
+//! file.
+//!
+//! `--scale` multiplies the number of files. The thresholds for one million files also apply to ten
+//! million.
+
+use anyhow::{Context, Result};
+use arustio_types::FsPath;
+use serde_json::json;
+
+use crate::benchmarks::RunOptions;
+use crate::engine;
+use crate::fixture::Fixture;
+use crate::report::{ReportLine, median};
+
+/// The number of files per directory in the metadata size benchmark.
+const FILES_PER_DIR: u64 = 1_000;
+/// The number of files in the listing and metadata size benchmarks at scale 1.
+const FILES: u64 = 1_000_000;
+/// The number of entries in the large directory of the rename benchmark at scale 1.
+const LARGE_DIR_ENTRIES: u64 = 100_000;
+/// The number of renames in one measurement.
+const RENAMES: &str = "200";
+
+/// Server settings for the metadata size benchmark. They are small, so that all bounded caches and
+/// buffers are full before half of the files are loaded.
+pub(crate) const SMALL_MEMORY: [(&str, &str); 2] = [
+    ("ARUSTIO_METADATA__STATE__BLOCK_CACHE", "32MiB"),
+    ("ARUSTIO_METADATA__STATE__WRITE_BUFFER", "16MiB"),
+];
+
+/// Compares the rename latency of a large directory with that of a directory with 10 entries.
+pub(crate) async fn rename(fixture: &Fixture, options: RunOptions) -> Result<Vec<ReportLine>> {
+    let large_entries = LARGE_DIR_ENTRIES * options.scale;
+    let (mut small, mut large, mut ratios) = (vec![], vec![], vec![]);
+    for _ in 0..options.rounds {
+        let small_micros = median_rename_micros(fixture, 10).await?;
+        let large_micros = median_rename_micros(fixture, large_entries).await?;
+        small.push(small_micros);
+        large.push(large_micros);
+        ratios.push(small_micros / large_micros);
+    }
+    let params = json!({"entries": large_entries, "moves": RENAMES, "under": "no mount"});
+    let mut line = ReportLine::new("10", "rename", params, median(&large)?, "us");
+    line.p50_us = Some(median(&large)?);
+    Ok(vec![
+        line.with_baseline("a directory with 10 entries", &small, &ratios)?
+            .with_threshold(0.77, 1.0),
+    ])
+}
+
+/// Returns the median latency of renaming a directory with `entries` entries, in microseconds.
+async fn median_rename_micros(fixture: &Fixture, entries: u64) -> Result<f64> {
+    let entries = entries.to_string();
+    let command = [
+        "bench",
+        "meta",
+        "--op",
+        "rename",
+        "--clients",
+        "1",
+        "--files",
+        &entries,
+        "--count",
+        RENAMES,
+        "--duration",
+        "10m",
+        "--keep",
+        "/",
+    ];
+    let output = fixture.measure(&command).await?;
+    output["p50_us"].as_f64().context("no p50_us")
+}
+
+/// Measures the listing of one large directory: throughput, time to the first page, and client
+/// memory.
+pub(crate) async fn list(fixture: &mut Fixture, options: RunOptions) -> Result<Vec<ReportLine>> {
+    let files = FILES * options.scale;
+    let dir = "/data/large";
+    create_unsynced_dir(fixture, dir).await?;
+    let path = FsPath::new(dir)?;
+    let loader = fixture.loader().await?;
+    loader.add_files(&path, 0..files).await?;
+    let inode = loader.stat(&path).await?.inode;
+    fixture.stop_server().await?;
+    let copy = fixture.path("state-copy");
+    engine::copy(&fixture.state_dir(), &copy)?;
+    fixture.start_server(&[]).await?;
+    let (mut ours, mut scans, mut ratios) = (vec![], vec![], vec![]);
+    let (mut first, mut peak) = (vec![], vec![]);
+    for _ in 0..options.rounds {
+        let listed = fixture.watch(&["fs", "ls", dir]).await?;
+        anyhow::ensure!(listed.lines == files, "{} of {files} entries", listed.lines);
+        let rate = files as f64 / listed.total.as_secs_f64();
+        let scan = engine::scan_rate(&copy, inode).await?;
+        ours.push(rate);
+        scans.push(scan);
+        ratios.push(rate / scan);
+        first.push(listed.first_line.as_secs_f64());
+        peak.push(listed.peak_rss as f64);
+    }
+    let params = json!({"entries": files, "command": "fs ls"});
+    let report_line =
+        |workload, value, unit| ReportLine::new("11", workload, params.clone(), value, unit);
+    let (page, memory) = (0.1, f64::from(64 << 20));
+    Ok(vec![
+        report_line("list", median(&ours)?, "entries/s")
+            .with_baseline("RocksDB scan of the same keys", &scans, &ratios)?
+            .with_threshold(0.25, 0.5),
+        report_line("list, first page", median(&first)?, "s")
+            .with_baseline("allowed 100 ms", &[page], &ratios_to_budget(page, &first))?
+            .with_threshold(1.0, 1.0),
+        report_line("list, client memory", median(&peak)?, "B")
+            .with_baseline(
+                "allowed 64 MiB",
+                &[memory],
+                &ratios_to_budget(memory, &peak),
+            )?
+            .with_threshold(1.0, 1.0),
+    ])
+}
+
+/// Measures the disk space and the server memory that the metadata of one file takes.
+pub(crate) async fn metadata_size(
+    fixture: &mut Fixture,
+    options: RunOptions,
+) -> Result<Vec<ReportLine>> {
+    let directories = FILES * options.scale / FILES_PER_DIR;
+    let dir = "/data/many";
+    create_unsynced_dir(fixture, dir).await?;
+    let path = FsPath::new(dir)?;
+    let loader = fixture.loader().await?;
+    loader.directories(&path, directories).await?;
+    let empty = engine::disk_bytes(&fixture.state_dir())?;
+    let half = directories / 2;
+    loader.tree(&path, 0..half, FILES_PER_DIR).await?;
+    let before = fixture.server_memory()?;
+    loader.tree(&path, half..directories, FILES_PER_DIR).await?;
+    let after = fixture.server_memory()?;
+    let growth_per_file =
+        after.saturating_sub(before) as f64 / ((directories - half) * FILES_PER_DIR) as f64;
+    fixture.stop_server().await?;
+    let dir = fixture.state_dir();
+    engine::compact(&dir).await?;
+    let files = directories * FILES_PER_DIR;
+    let bytes = engine::disk_bytes(&dir)? as f64 / files as f64;
+    fixture.start_server(&[]).await?;
+    let params = json!({
+        "files": files,
+        "per_directory": FILES_PER_DIR,
+        "settings": SMALL_MEMORY.iter().map(|(key, value)| json!({*key: value})).collect::<Vec<_>>(),
+        "rss_half": before,
+        "rss_full": after,
+        "disk_before": empty,
+    });
+    // Count zero growth as one byte, so that the ratio is finite.
+    let growth_per_file = growth_per_file.max(1.0);
+    let line = |workload, value: f64, name, baseline: f64, goal: f64| {
+        ReportLine::new("12", workload, params.clone(), value, "B/file")
+            .with_baseline(name, &[baseline], &[baseline / value])
+            .map(|line| line.with_threshold(1.0, baseline / goal))
+    };
+    Ok(vec![
+        line("disk", bytes, "allowed 160 B", 160.0, 100.0)?,
+        line(
+            "daemon's memory",
+            growth_per_file,
+            "allowed 60 B",
+            60.0,
+            10.0,
+        )?,
+    ])
+}
+
+/// Creates a directory under the mount that is never synced with the store.
+async fn create_unsynced_dir(fixture: &Fixture, dir: &str) -> Result<()> {
+    let commands: [&[&str]; 2] = [
+        &["fs", "mkdir", dir],
+        &["fs", "set-conf", dir, "sync.interval=never"],
+    ];
+    for command in commands {
+        fixture.cli().run(command).await?;
+    }
+    Ok(())
+}
+
+fn ratios_to_budget(baseline: f64, values: &[f64]) -> Vec<f64> {
+    values.iter().map(|value| baseline / value).collect()
+}

@@ -1,0 +1,172 @@
+//! Large-transfer benchmarks: cold reads, writes, and the client's peak memory.
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+
+use crate::fixture::Fixture;
+use crate::report::{ReportLine, median};
+
+const GIB: &str = "1073741824";
+
+pub(super) fn number(value: &Value, key: &str) -> Result<f64> {
+    value[key]
+        .as_f64()
+        .with_context(|| format!("no {key} in {value}"))
+}
+
+/// Measures 1 GiB writes. `THROUGH` is compared with a plain multipart upload, and `CACHE_THROUGH`
+/// is only reported.
+pub(crate) async fn write(fixture: &Fixture, rounds: usize) -> Result<Vec<ReportLine>> {
+    let (mut through, mut cached) = (Series::default(), Series::default());
+    let (mut baselines, mut ratios) = (vec![], vec![]);
+    for _ in 0..rounds {
+        let ours = bench_write(&mut through, fixture, "THROUGH").await?;
+        let plain = fixture.plain("put", &["plain-put", GIB]).await?;
+        baselines.push(plain);
+        ratios.push(ours / plain);
+        bench_write(&mut cached, fixture, "CACHE_THROUGH").await?;
+    }
+    let params = |write_type: &str| json!({"size": GIB, "write_type": write_type});
+    Ok(vec![
+        through
+            .line("7", "write", params("THROUGH"))?
+            .with_baseline("plain multipart upload", &baselines, &ratios)?
+            .with_threshold(0.9, 1.0),
+        cached.line("7", "write", params("CACHE_THROUGH"))?,
+    ])
+}
+
+/// The throughput of each round, and its cost in CPU seconds per GiB for the servers and client
+/// combined.
+#[derive(Debug, Default)]
+pub(super) struct Series {
+    pub(super) rates: Vec<f64>,
+    costs: Vec<f64>,
+}
+
+impl Series {
+    /// Runs an `arustio bench` command, records its throughput and CPU cost, and returns bytes per
+    /// second.
+    pub(super) async fn measure(&mut self, fixture: &Fixture, command: &[&str]) -> Result<f64> {
+        let before = fixture.cpu_seconds()?;
+        let output = fixture.measure(command).await?;
+        let rate = number(&output, "rate")?;
+        let gibs = rate * number(&output, "seconds")? / f64::from(1 << 30);
+        self.costs.push((fixture.cpu_seconds()? - before) / gibs);
+        self.rates.push(rate);
+        Ok(rate)
+    }
+
+    pub(super) fn line(
+        &self,
+        benchmark: &'static str,
+        workload: &'static str,
+        params: Value,
+    ) -> Result<ReportLine> {
+        let mut line = ReportLine::new(benchmark, workload, params, median(&self.rates)?, "B/s");
+        line.cpu_s_per_gib = Some(median(&self.costs)?);
+        Ok(line)
+    }
+}
+
+async fn bench_write(series: &mut Series, fixture: &Fixture, write_type: &str) -> Result<f64> {
+    let command = [
+        "bench",
+        "write",
+        "--size",
+        "1GiB",
+        "--write-type",
+        write_type,
+        "/data",
+    ];
+    series.measure(fixture, &command).await
+}
+
+/// Measures cold sequential reads of 1 GiB, with and without cache fill, against plain S3 reads.
+/// Then measures warm reads against raw TCP over loopback.
+pub(crate) async fn cold_read(fixture: &Fixture, rounds: usize) -> Result<Vec<ReportLine>> {
+    let (mut baselines, mut loopback_rates) = (vec![], vec![]);
+    let (mut no_fill, mut fill, mut warm) =
+        (Series::default(), Series::default(), Series::default());
+    let (mut no_fill_ratios, mut fill_ratios, mut warm_ratios) = (vec![], vec![], vec![]);
+    for round in 0..rounds {
+        // A new object has a new content id, so each round starts cold.
+        let key = format!("cold-{round}");
+        let path = format!("/data/{key}");
+        fixture.plain("put", &[&key, GIB]).await?;
+        let plain = fixture.plain("get", &[&key]).await?;
+        let read = ["bench", "read", &path];
+        let uncached = ["bench", "read", "--no-cache", &path];
+        let no_fill_rate = no_fill.measure(fixture, &uncached).await?;
+        let fill_rate = fill.measure(fixture, &read).await?;
+        // A second pass caches the blocks that the first pass could not fill in time.
+        fixture.measure(&read).await?;
+        let warm_rate = warm.measure(fixture, &read).await?;
+        let loopback = crate::loopback::rate(1).await?;
+        baselines.push(plain);
+        loopback_rates.push(loopback);
+        no_fill_ratios.push(no_fill_rate / plain);
+        fill_ratios.push(fill_rate / plain);
+        warm_ratios.push(warm_rate / loopback);
+        // Empty the cache, so that the next round starts like the first.
+        fixture.cli().run(&["fs", "free", &path]).await?;
+        fixture.cli().run(&["fs", "rm", &path]).await?;
+    }
+    let cold = |fill: bool| json!({"size": GIB, "fill": fill, "readers": 1});
+    let warm_params = json!({"size": GIB, "wire": "as the client chooses", "readers": 1});
+    Ok(vec![
+        no_fill
+            .line("4", "cold read", cold(false))?
+            .with_baseline("plain GET", &baselines, &no_fill_ratios)?
+            .with_threshold(0.9, 1.0),
+        fill.line("4", "cold read", cold(true))?
+            .with_baseline("plain GET", &baselines, &fill_ratios)?
+            .with_threshold(0.7, 0.9),
+        warm.line("4", "warm read", warm_params)?.with_baseline(
+            "raw loopback TCP",
+            &loopback_rates,
+            &warm_ratios,
+        )?,
+    ])
+}
+
+/// Measures the client's peak memory while copying 4 GiB, and the time to the first line of a
+/// listing of 100,000 keys.
+pub(crate) async fn memory(fixture: &Fixture) -> Result<Vec<ReportLine>> {
+    let source = fixture.path("4g.bin");
+    std::fs::File::create(&source)?.set_len(4 << 30)?;
+    let from = source.to_str().context("the folder's name")?;
+    let target = fixture.path("back.bin");
+    let back = target.to_str().context("the folder's name")?;
+    // `watch` needs at least one line of output. With `--json`, a copy prints one object.
+    let up = fixture
+        .watch(&["--json", "fs", "copy-from-local", from, "/data/4g.bin"])
+        .await?;
+    let down = fixture
+        .watch(&["--json", "fs", "copy-to-local", "/data/4g.bin", back])
+        .await?;
+    std::fs::remove_file(&target)?;
+    fixture.plain("fill", &["many", "100000", "100"]).await?;
+    let listed = fixture.watch(&["fs", "ls", "-R", "/data/many"]).await?;
+    let mut lines = Vec::new();
+    for (workload, watched) in [("copy up", &up), ("copy down", &down)] {
+        let params = json!({"size": 4u64 << 30, "seconds": watched.total.as_secs_f64()});
+        let allowed = f64::from(256 << 20);
+        let peak = watched.peak_rss as f64;
+        let line = ReportLine::new("memory", workload, params, peak, "B");
+        let line = line.with_baseline("allowed 256 MiB", &[allowed], &[allowed / peak])?;
+        lines.push(line.with_threshold(1.0, 2.0));
+    }
+    let params = json!({
+        "lines": listed.lines,
+        "seconds": listed.total.as_secs_f64(),
+        "peak_rss": listed.peak_rss,
+    });
+    let first = listed.first_line.as_secs_f64();
+    lines.push(
+        ReportLine::new("memory", "ls -R, first line", params, first, "s")
+            .with_baseline("allowed 1 s", &[1.0], &[1.0 / first])?
+            .with_threshold(1.0, 5.0),
+    );
+    Ok(lines)
+}

@@ -1,0 +1,334 @@
+//! The `trees` benchmark: copying, renaming, deleting and counting directory trees in a bucket,
+//! compared with s5cmd and rclone.
+//!
+//! Each tool has its own copy of the same files, and the tools run each job one after another. The
+//! baseline for a job is the fastest third-party tool. Downloads are compared with the uploaded
+//! files, and renames, deletes and counts are checked against the store. A wrong result fails the
+//! benchmark regardless of its speed.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use arustio_testkit::processes;
+use futures::{StreamExt, TryStreamExt};
+use object_store::ObjectStore;
+use object_store::aws::AmazonS3;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use serde_json::{Value, json};
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+
+use super::RunOptions;
+use crate::copier::{Copier, Job};
+use crate::fixture::{BUCKET, Fixture};
+use crate::idle::wait_for_idle;
+use crate::report::{ReportLine, median};
+use crate::tree;
+
+/// The default number of files to copy. The count job uses 46/3 times as many.
+const DEFAULT_FILES: u64 = 3000;
+const FILE_SIZES: RangeInclusive<usize> = 1 << 10..=100 << 10;
+/// The number of files per local directory.
+const FILES_PER_DIR: u64 = 100;
+const GIB: usize = 1 << 30;
+/// The default store delays in milliseconds: a nearby store and a high-latency one.
+const STORE_DELAYS_MS: [u64; 2] = [0, 30];
+/// How long background work may continue after a command returns.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The suffix that the rename job appends to each tool's key prefix.
+const RENAMED_SUFFIX: &str = "-moved";
+
+/// Runs all jobs with the configured store delay, or with each of [`STORE_DELAYS_MS`] by default.
+pub(crate) async fn measure(bin_dir: &Path, run_options: RunOptions) -> Result<Vec<ReportLine>> {
+    let peers = Copier::installed_peers().await?;
+    let mut lines = Vec::new();
+    for delay in run_options
+        .store_delay
+        .map_or(STORE_DELAYS_MS.to_vec(), |delay| vec![delay])
+    {
+        let fixture =
+            Fixture::for_comparison(bin_dir, run_options.s3, Duration::from_millis(delay)).await?;
+        let measured = compare_tools(&fixture, &peers, run_options, delay).await;
+        let stopped = fixture.stop().await;
+        lines.extend(measured?);
+        stopped?;
+    }
+    Ok(lines)
+}
+
+async fn compare_tools(
+    fixture: &Fixture,
+    peers: &[Copier],
+    run_options: RunOptions,
+    delay: u64,
+) -> Result<Vec<ReportLine>> {
+    let files = run_options.files.unwrap_or(DEFAULT_FILES);
+    let (counted, directories) = (files * 46 / 3, files * 2);
+    let (tree, file) = (fixture.path("tree"), fixture.path("file"));
+    let mut rng = SmallRng::seed_from_u64(46);
+    for first in (0..files).step_by(FILES_PER_DIR as usize) {
+        let dir = tree.join(format!("from-{first:06}"));
+        tree::generate(&dir, FILES_PER_DIR.min(files - first), FILE_SIZES, &mut rng)?;
+    }
+    tree::generate(&file, 1, GIB..=GIB, &mut rng)?;
+    let (objects, dir_count) = (counted.to_string(), directories.to_string());
+    fixture
+        .plain("fill", &["many", &objects, &dir_count])
+        .await?;
+
+    let mut comparison = Comparison {
+        fixture,
+        order: peers.iter().chain([&Copier::Arustio]).collect(),
+        store: processes::bucket(fixture.endpoint(), BUCKET)?,
+    };
+    let [mut up, mut cold, mut warm, mut count]: [Times; 4] = Default::default();
+    let [mut file_up, mut file_warm, mut file_down, mut file_uncached]: [Times; 4] =
+        Default::default();
+    let [mut renamed, mut removed]: [RemovalTimes; 2] = Default::default();
+    let (fill, empty): (&[_], &[_]) = (&["fs", "load", "--wait"], &["fs", "free"]);
+    for _ in 0..run_options.rounds {
+        comparison.upload(&tree, &mut up).await?;
+        comparison.download(&tree, fill, &[], &mut warm).await?;
+        comparison.download(&tree, empty, &[], &mut cold).await?;
+        comparison.rename(files, &mut renamed).await?;
+        comparison.remove(RENAMED_SUFFIX, &mut removed).await?;
+        comparison.upload(&file, &mut file_up).await?;
+        comparison
+            .download(&file, fill, &[], &mut file_warm)
+            .await?;
+        comparison
+            .download(&file, empty, &[], &mut file_down)
+            .await?;
+        comparison
+            .download(&file, empty, &["--no-cache"], &mut file_uncached)
+            .await?;
+        comparison.remove("", &mut RemovalTimes::default()).await?;
+        comparison.count(counted, &mut count).await?;
+        comparison.order.rotate_right(1);
+    }
+    let small = json!({"files": files, "store_delay_ms": delay});
+    let large = json!({"files": 1, "size": GIB, "store_delay_ms": delay});
+    let many = json!({"files": counted, "directories": directories, "store_delay_ms": delay});
+    let with_threshold = |line: ReportLine| line.with_threshold(1.0, 1.0);
+    Ok(vec![
+        with_threshold(up.line("up", &small)?),
+        with_threshold(cold.line("down, cold", &small)?),
+        with_threshold(warm.line("down, cached", &small)?),
+        with_threshold(renamed.returned.line("rename", &small)?),
+        renamed.finished.line("rename, objects", &small)?,
+        with_threshold(removed.returned.line("remove", &small)?),
+        removed.finished.line("remove, objects", &small)?,
+        with_threshold(count.line("first count", &many)?),
+        with_threshold(file_up.line("up", &large)?),
+        // This run also fills the cache (ADR 0039), so the threshold applies to `--no-cache` instead.
+        file_down.line("down, cold", &large)?,
+        with_threshold(file_warm.line("down, cached", &large)?),
+        with_threshold(file_uncached.line("down, --no-cache", &large)?),
+    ])
+}
+
+/// The tools under comparison and the store that they share. Each tool uses its name as its key
+/// prefix.
+struct Comparison<'a> {
+    fixture: &'a Fixture,
+    /// The order in which the tools run. It rotates each round, because the first tool gets an idle
+    /// disk but cold store caches.
+    order: Vec<&'a Copier>,
+    store: AmazonS3,
+}
+
+impl Comparison<'_> {
+    fn all(&self) -> impl Iterator<Item = &Copier> {
+        self.order.iter().copied()
+    }
+
+    async fn upload(&self, source: &Path, times: &mut Times) -> Result<()> {
+        let from = source.to_str().context("the folder's name")?;
+        for copier in self.all() {
+            let (key, started) = (copier.name(), wait_for_idle().await?);
+            copier.run(self.fixture, Job::Upload { from, key }).await?;
+            times.add(copier, started);
+        }
+        Ok(())
+    }
+
+    /// Times each tool's download and compares it with `source`. `prepare` is the CLI command that
+    /// loads or empties Arustio's cache first.
+    async fn download(
+        &self,
+        source: &Path,
+        prepare: &[&str],
+        options: &[&str],
+        times: &mut Times,
+    ) -> Result<()> {
+        let ours = format!("/data/{}", Copier::Arustio.name());
+        self.fixture
+            .cli()
+            .run(&[prepare, &[&ours]].concat())
+            .await?;
+        let download_dir = self.fixture.path("back");
+        let to = download_dir.to_str().context("the folder's name")?;
+        for copier in self.all() {
+            let (key, started) = (copier.name(), wait_for_idle().await?);
+            copier
+                .run(self.fixture, Job::Download { key, to, options })
+                .await?;
+            times.add(copier, started);
+            let mut diff = Command::new("diff");
+            let same = diff
+                .args(["-r", "-q"])
+                .arg(source)
+                .arg(&download_dir)
+                .output()
+                .await?;
+            let differs = String::from_utf8_lossy(&same.stdout);
+            ensure!(
+                same.status.success(),
+                "{key} brought something else: {differs}"
+            );
+            std::fs::remove_dir_all(&download_dir)?;
+        }
+        Ok(())
+    }
+
+    async fn rename(&self, files: u64, times: &mut RemovalTimes) -> Result<()> {
+        for copier in self.all() {
+            let key = copier.name();
+            let to = &format!("{key}{RENAMED_SUFFIX}");
+            self.run_until_empty(copier, key, Job::Rename { key, to }, times)
+                .await?;
+            let moved: Vec<_> = self
+                .store
+                .list(Some(&to.as_str().into()))
+                .try_collect()
+                .await?;
+            ensure!(
+                moved.len() as u64 == files,
+                "{key} moved {} files",
+                moved.len()
+            );
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, suffix: &str, times: &mut RemovalTimes) -> Result<()> {
+        for copier in self.all() {
+            let key = &format!("{}{suffix}", copier.name());
+            self.run_until_empty(copier, key, Job::Remove { key }, times)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a job that removes everything under `key`, then waits until the store has no objects
+    /// there. Records both durations.
+    async fn run_until_empty(
+        &self,
+        copier: &Copier,
+        key: &str,
+        job: Job<'_>,
+        times: &mut RemovalTimes,
+    ) -> Result<()> {
+        let started = wait_for_idle().await?;
+        copier.run(self.fixture, job).await?;
+        times.returned.add(copier, started);
+        let key = key.into();
+        let emptied = async {
+            while self
+                .store
+                .list(Some(&key))
+                .next()
+                .await
+                .transpose()?
+                .is_some()
+            {
+                sleep(POLL_INTERVAL).await;
+            }
+            anyhow::Ok(())
+        };
+        let emptied = timeout(COMPLETION_TIMEOUT, emptied).await;
+        emptied.with_context(|| format!("{key} is still there after {COMPLETION_TIMEOUT:?}"))??;
+        times.finished.add(copier, started);
+        Ok(())
+    }
+
+    async fn count(&self, files: u64, times: &mut Times) -> Result<()> {
+        self.fixture.remount().await?;
+        for copier in self.all() {
+            let started = wait_for_idle().await?;
+            let counted = copier.count(self.fixture, "many").await?;
+            times.add(copier, started);
+            ensure!(counted == files, "{} counts {counted} files", copier.name());
+        }
+        Ok(())
+    }
+}
+
+/// The seconds until a command returned, and until the store had no objects left under the old
+/// prefix.
+#[derive(Debug, Default)]
+struct RemovalTimes {
+    returned: Times,
+    finished: Times,
+}
+
+/// The duration of one job in seconds, per tool and round.
+#[derive(Debug, Default)]
+struct Times {
+    ours: Vec<f64>,
+    peers: BTreeMap<&'static str, Vec<f64>>,
+}
+
+impl Times {
+    fn add(&mut self, copier: &Copier, started: Instant) {
+        let seconds = started.elapsed().as_secs_f64();
+        match copier {
+            Copier::Arustio => self.ours.push(seconds),
+            other => self.peers.entry(other.name()).or_default().push(seconds),
+        }
+    }
+
+    /// Returns Arustio's result, with the fastest third-party tool as the baseline.
+    fn line(&self, workload: &'static str, params: &Value) -> Result<ReportLine> {
+        let mut medians = Vec::new();
+        for (name, times) in &self.peers {
+            medians.push((median(times)?, *name));
+        }
+        let fastest = medians
+            .iter()
+            .min_by(|one, other| one.0.total_cmp(&other.0));
+        let (_, name) = fastest.context("nothing to compare with")?;
+        let baselines = &self.peers[name];
+        let ratios = baselines.iter().zip(&self.ours);
+        let ratios: Vec<f64> = ratios.map(|(baseline, ours)| baseline / ours).collect();
+        let line = ReportLine::new("trees", workload, params.clone(), median(&self.ours)?, "s");
+        let mut line = line.with_baseline(name, baselines, &ratios)?;
+        let peers = medians.iter();
+        line.peers = peers
+            .map(|(rate, name)| json!({"name": name, "rate": rate}))
+            .collect();
+        Ok(line)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fastest_peer_is_the_baseline_and_less_time_is_better() {
+        let times = Times {
+            ours: vec![2.0, 2.0, 2.0],
+            peers: BTreeMap::from([("a", vec![9.0, 1.0, 9.0]), ("b", vec![3.0, 3.0, 3.0])]),
+        };
+        let line = times.line("up", &Value::Null).unwrap();
+        assert_eq!(line.limit, json!({"name": "b", "rate": 3.0}));
+        assert_eq!(line.ratio, Some(1.5));
+        assert_eq!(line.peers.len(), 2);
+    }
+}

@@ -1,0 +1,67 @@
+//! Waits for the machine to become idle, so that one job's background work does not slow down the
+//! next job.
+//!
+//! After a job returns, the kernel may still flush dirty pages, the store may purge deleted
+//! objects, and Arustio's cache may write blocks to disk.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use tokio::time::sleep;
+
+/// How long the machine must be idle. This exceeds a block node's delay before it writes blocks to
+/// disk.
+const IDLE_WINDOW: Duration = Duration::from_millis(1_250);
+/// The maximum CPU time of all cores during an idle window, in 10 ms ticks.
+const MAX_BUSY_TICKS: u64 = 15;
+/// The maximum number of pages that may be dirtied during an idle window.
+const MAX_DIRTIED_PAGES: u64 = 1_024;
+/// The maximum number of windows to wait, because a machine with other work never becomes idle.
+const MAX_IDLE_CHECKS: usize = 10;
+
+/// Waits until the machine is idle, for at most [`MAX_IDLE_CHECKS`] windows. Returns the start time
+/// for the next measurement.
+pub(crate) async fn wait_for_idle() -> Result<Instant> {
+    for _ in 0..MAX_IDLE_CHECKS {
+        rustix::fs::sync();
+        let (ticks, pages) = (busy_ticks()?, dirtied_pages()?);
+        sleep(IDLE_WINDOW).await;
+        if busy_ticks()? <= ticks + MAX_BUSY_TICKS && dirtied_pages()? <= pages + MAX_DIRTIED_PAGES
+        {
+            break;
+        }
+    }
+    Ok(Instant::now())
+}
+
+/// Flushes dirty pages and pauses once, without checking that the machine is idle.
+pub(crate) async fn pause() {
+    rustix::fs::sync();
+    sleep(IDLE_WINDOW).await;
+}
+
+/// Drops the kernel's cached pages, directory entries and inodes. Requires root.
+pub(crate) fn drop_page_cache() -> Result<()> {
+    rustix::fs::sync();
+    std::fs::write("/proc/sys/vm/drop_caches", "3").context("cannot drop the page cache")
+}
+
+/// Returns the user and system CPU time since boot, in ticks.
+fn busy_ticks() -> Result<u64> {
+    let text = std::fs::read_to_string("/proc/stat")?;
+    let ticks = text.split_whitespace().skip(1).take(3);
+    ticks
+        .map(|ticks| ticks.parse::<u64>().context("/proc/stat"))
+        .sum()
+}
+
+/// Returns the number of pages dirtied since boot.
+fn dirtied_pages() -> Result<u64> {
+    let text = std::fs::read_to_string("/proc/vmstat")?;
+    let pages = text
+        .lines()
+        .find_map(|line| line.strip_prefix("nr_dirtied "));
+    pages
+        .and_then(|pages| pages.parse().ok())
+        .context("/proc/vmstat")
+}
