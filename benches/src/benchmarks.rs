@@ -121,9 +121,10 @@ impl Selection {
 
     /// Returns the third-party mounts to compare with.
     fn peers(&self) -> Result<Vec<Mounter>> {
-        match self.no_peers {
-            true => Ok(Vec::new()),
-            false => Mounter::installed_peers(),
+        if self.no_peers {
+            Ok(Vec::new())
+        } else {
+            Mounter::installed_peers()
         }
     }
 
@@ -139,9 +140,10 @@ impl Selection {
     }
 
     async fn wait_until_idle(&self) -> Result<()> {
-        match self.no_idle_wait {
-            true => idle::pause().await,
-            false => drop(idle::wait_for_idle().await?),
+        if self.no_idle_wait {
+            idle::pause().await
+        } else {
+            idle::wait_for_idle().await?;
         }
         Ok(())
     }

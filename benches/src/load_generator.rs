@@ -66,10 +66,7 @@ impl LoadShape {
             run_client(end, client, channel, &send_request)
         });
         let latencies = try_join_all(loops).await?;
-        let (elapsed, cpu) = (
-            started.elapsed(),
-            self::process_cpu_time().saturating_sub(cpu),
-        );
+        let (elapsed, cpu) = (started.elapsed(), process_cpu_time().saturating_sub(cpu));
         let mut micros: Vec<u32> = latencies.into_iter().flatten().collect();
         micros.sort_unstable();
         let last = micros.len().checked_sub(1).context("nothing was done")?;

@@ -209,9 +209,10 @@ impl NamespaceLoader {
             let end = files.end.min(start + page);
             let entries: Vec<_> = (start..end).map(file).collect();
             let range = KeyRange {
-                from: match start == files.start {
-                    true => String::new(),
-                    false => name(start),
+                from: if start == files.start {
+                    String::new()
+                } else {
+                    name(start)
                 },
                 to: (end < files.end).then(|| name(end)),
             };

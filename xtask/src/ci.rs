@@ -255,15 +255,14 @@ fn examples(metadata: &Metadata) -> Step {
     };
     let examples = run(TargetKind::Example, built.join("examples"));
     let programs: Vec<Cmd> = examples.chain(run(TargetKind::Bin, built)).collect();
-    match programs.is_empty() {
-        true => Step::skip(
+    if programs.is_empty() {
+        Step::skip(
             "examples",
             "the package arustio-examples has no programs yet",
-        ),
-        false => {
-            let build = [suite::programs()].into_iter();
-            Step::commands("examples", build.chain(programs).collect())
-        }
+        )
+    } else {
+        let build = [suite::programs()].into_iter();
+        Step::commands("examples", build.chain(programs).collect())
     }
 }
 
@@ -314,12 +313,13 @@ fn sim_and_chaos() -> Result<()> {
 /// Returns the step that runs the demo. It reuses the development build, because only correctness
 /// matters here.
 fn demo() -> Result<Step> {
-    Ok(match programs::demo_exists()? {
-        true => Step::commands("demo", vec![Cmd::cargo("xtask demo --small --profile dev")]),
-        false => Step::skip(
+    Ok(if programs::demo_exists()? {
+        Step::commands("demo", vec![Cmd::cargo("xtask demo --small --profile dev")])
+    } else {
+        Step::skip(
             "demo",
             "the package arustio-testkit has no program arustio-demo yet",
-        ),
+        )
     })
 }
 

@@ -104,9 +104,10 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn run(&self) -> Result<()> {
-        let words = match self.words.is_empty() {
-            true => vec!["help".into()],
-            false => self.words.clone(),
+        let words = if self.words.is_empty() {
+            vec!["help".into()]
+        } else {
+            self.words.clone()
         };
         // Only subcommands that start servers rebuild, so stopping a cluster never waits for the
         // compiler.

@@ -80,9 +80,10 @@ pub(crate) fn build(
     if watch.join().is_err() {
         eprintln!("xtask: the progress display failed; the build did not");
     }
-    match status.success() {
-        true => Ok(()),
-        false => bail!("`{cmd}` failed ({status})"),
+    if status.success() {
+        Ok(())
+    } else {
+        bail!("`{cmd}` failed ({status})")
     }
 }
 
@@ -105,9 +106,12 @@ impl BuildProgress {
     fn new(metadata: &Metadata, targets: Targets<'_>, rocksdb: RocksDb) -> Self {
         let weights = weights();
         let source = rocksdb.is_compiled().then(|| RocksDbSource::find(metadata));
-        let weigh = |name: &str| match name == ROCKSDB && source.is_some() {
-            true => ROCKSDB_SOURCE_WEIGHT,
-            false => weights.get(name).copied().unwrap_or(DEFAULT_WEIGHT),
+        let weigh = |name: &str| {
+            if name == ROCKSDB && source.is_some() {
+                ROCKSDB_SOURCE_WEIGHT
+            } else {
+                weights.get(name).copied().unwrap_or(DEFAULT_WEIGHT)
+            }
         };
         let mut remaining = HashMap::new();
         for package in required_packages(metadata, targets) {
@@ -188,16 +192,16 @@ impl BuildProgress {
         let done = self.done + rocksdb_fraction * ROCKSDB_SOURCE_WEIGHT;
         let fraction_done = done / self.total;
         let built = self.count - self.remaining.len();
-        let rest = match fraction_done > MIN_PROGRESS_FOR_ESTIMATE {
-            true => {
-                let rest = elapsed.mul_f64((1.0 - fraction_done).max(0.0) / fraction_done);
-                format!("about {} to go on this machine", human_time(rest))
-            }
-            false => "how long it takes is known in a moment".to_owned(),
+        let rest = if fraction_done > MIN_PROGRESS_FOR_ESTIMATE {
+            let rest = elapsed.mul_f64((1.0 - fraction_done).max(0.0) / fraction_done);
+            format!("about {} to go on this machine", human_time(rest))
+        } else {
+            "how long it takes is known in a moment".to_owned()
         };
-        let source = match rocksdb_fraction > 0.0 {
-            true => format!(" (RocksDB's source: {:.0} %)", rocksdb_fraction * 100.0),
-            false => String::new(),
+        let source = if rocksdb_fraction > 0.0 {
+            format!(" (RocksDB's source: {:.0} %)", rocksdb_fraction * 100.0)
+        } else {
+            String::new()
         };
         let (percent, time) = (fraction_done * 100.0, human_time(elapsed));
         let count = self.count;

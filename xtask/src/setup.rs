@@ -290,9 +290,12 @@ fn install_commands(tools: &[&Tool]) -> Option<[Cmd; 2]> {
 
 fn install_packages(packages: &[&str]) -> Option<[Cmd; 2]> {
     find_program("apt-get")?;
-    let apt = || match is_root() {
-        true => Cmd::new("apt-get"),
-        false => Cmd::new("sudo").arg("apt-get"),
+    let apt = || {
+        if is_root() {
+            Cmd::new("apt-get")
+        } else {
+            Cmd::new("sudo").arg("apt-get")
+        }
     };
     let install = apt()
         .words("install --yes --no-install-recommends")

@@ -51,9 +51,10 @@ impl Phase {
         let Some(targets) = self.builds else {
             return Ok(());
         };
-        let build = match self.runs_tests {
-            true => self.cmd.clone().arg("--no-run"),
-            false => self.cmd.clone(),
+        let build = if self.runs_tests {
+            self.cmd.clone().arg("--no-run")
+        } else {
+            self.cmd.clone()
         };
         eprintln!("$ {build}");
         progress::build(build, targets, RocksDb::System, env)

@@ -269,11 +269,13 @@ impl Rounds {
         line.p50_us = Some(median(&self.p50)?);
         line.p99_us = Some(median(&self.p99)?);
         line.cpu_us_per_op = Some(median(&self.cpu)?);
-        let apply_thresholds =
-            |line: ReportLine, (threshold, goal): (f64, f64)| match enforce_thresholds {
-                true => line.with_threshold(threshold, goal),
-                false => line,
-            };
+        let apply_thresholds = |line: ReportLine, (threshold, goal): (f64, f64)| {
+            if enforce_thresholds {
+                line.with_threshold(threshold, goal)
+            } else {
+                line
+            }
+        };
         let mut first = line.clone();
         if !self.etcd.is_empty() {
             let rate = median(&self.etcd)?;

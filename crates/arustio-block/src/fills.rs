@@ -119,12 +119,13 @@ impl FillQuery {
             start.is_multiple_of(CHUNK) && (end.is_multiple_of(CHUNK) || end == self.block_len);
         let is_in_bounds =
             start < end && end <= self.block_len && self.block_len <= self.key.size.bytes();
-        match is_aligned && is_in_bounds {
-            true => Ok(()),
-            false => Err(BlockError::InvalidFillRange {
+        if is_aligned && is_in_bounds {
+            Ok(())
+        } else {
+            Err(BlockError::InvalidFillRange {
                 key: self.key,
                 range: self.range.clone(),
-            }),
+            })
         }
     }
 }
@@ -199,9 +200,10 @@ impl FillCoordinator {
                     changes,
                     lease_expiry,
                 };
-                Some(match offer.parts.is_empty() {
-                    true => FillLookup::Wait(waiter),
-                    false => FillLookup::Offer(offer),
+                Some(if offer.parts.is_empty() {
+                    FillLookup::Wait(waiter)
+                } else {
+                    FillLookup::Offer(offer)
                 })
             }
         })

@@ -272,9 +272,10 @@ impl Inner {
         if !drains && bytes > 0 && !spills.fits(bytes, max_bytes) {
             let full = !spills.fits(bytes, self.max_spill_bytes);
             let counters = self.disk.counters();
-            match full {
-                true => counters.spills_dropped.add(1),
-                false => counters.not_admitted.add(1),
+            if full {
+                counters.spills_dropped.add(1)
+            } else {
+                counters.not_admitted.add(1)
             }
             return false;
         }
@@ -508,9 +509,10 @@ impl BlockStore for TieredStore {
         if self.inner.closed.load(Ordering::Acquire) {
             return Ok(WriteOutcome::Rejected(WriteRejection::Closed));
         }
-        let write_back = match write.wanted {
-            true => WriteBack::Required,
-            false => WriteBack::BestEffort,
+        let write_back = if write.wanted {
+            WriteBack::Required
+        } else {
+            WriteBack::BestEffort
         };
         Ok(self.inner.write(image, write_back).await)
     }

@@ -84,9 +84,10 @@ pub(crate) async fn fs(
             let options = RenameOptions {
                 replace: force,
                 parents: true,
-                objects: match wait {
-                    true => ObjectsMove::BeforeReturn,
-                    false => ObjectsMove::ByServer,
+                objects: if wait {
+                    ObjectsMove::BeforeReturn
+                } else {
+                    ObjectsMove::ByServer
                 },
                 ..RenameOptions::default()
             };

@@ -237,9 +237,10 @@ fn name_of<'a>(status: &'a FileStatus, base: Option<&FsPath>) -> (&'a str, &'sta
         Some("") | None => status.path.as_str(),
         Some(relative) => relative,
     };
-    match status.is_dir() && !name.ends_with('/') {
-        true => (name, "/"),
-        false => (name, ""),
+    if status.is_dir() && !name.ends_with('/') {
+        (name, "/")
+    } else {
+        (name, "")
     }
 }
 

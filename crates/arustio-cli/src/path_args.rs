@@ -17,16 +17,15 @@ pub(crate) fn fs_path(arg: &OsStr) -> Result<FsPath, FsError> {
     FsPath::from_bytes(arg.as_bytes()).map_err(|error| {
         let error = FsError::from(error);
         // Users who are used to `cp` may pass a local file here.
-        match !arg.as_bytes().starts_with(b"/") && Path::new(arg).exists() {
-            true => {
-                let message = format!(
-                    "{}; this is a local file: copy it with `arustio fs copy-from-local`, or write \
+        if !arg.as_bytes().starts_with(b"/") && Path::new(arg).exists() {
+            let message = format!(
+                "{}; this is a local file: copy it with `arustio fs copy-from-local`, or write \
                      {LOCAL_PREFIX}PATH with `cp` and `mirror`",
-                    error.message()
-                );
-                FsError::new(error.kind(), message)
-            }
-            false => error,
+                error.message()
+            );
+            FsError::new(error.kind(), message)
+        } else {
+            error
         }
     })
 }

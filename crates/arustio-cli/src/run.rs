@@ -172,9 +172,10 @@ fn report(error: &FsError, verbose: bool) -> ExitCode {
 /// Sets up logging to stderr. By default only errors and FUSE warnings are logged; `--verbose` or
 /// `ARUSTIO_LOG` enables more.
 fn init_logging(global: &Global) {
-    let default_level = match global.verbose {
-        true => LevelFilter::INFO,
-        false => LevelFilter::ERROR,
+    let default_level = if global.verbose {
+        LevelFilter::INFO
+    } else {
+        LevelFilter::ERROR
     };
     let env_filter = std::env::var("ARUSTIO_LOG").ok();
     let filter = env_filter.and_then(|text| text.parse::<Targets>().ok());

@@ -333,11 +333,10 @@ fn default_block_client(
     let local = config.local.enabled && config.read.verify != Verify::Always;
     match system_id.filter(|_| local) {
         Some(system_id) => {
-            let framed = match fd_passing::has_cgroup_memory_limit() {
-                true => framed,
-                false => {
-                    framed.with_fd_passing(system_id.clone(), fd_passing::MIN_FD_PASSING_BYTES)
-                }
+            let framed = if fd_passing::has_cgroup_memory_limit() {
+                framed
+            } else {
+                framed.with_fd_passing(system_id.clone(), fd_passing::MIN_FD_PASSING_BYTES)
             };
             let framed = Box::new(framed);
             Arc::new(LocalBlocks::new(framed, system_id, &config.local, buffers))

@@ -124,9 +124,10 @@ impl FileSystem for ArustioFileSystem {
             SyncPolicy::IfExpired
         };
         let (namespace, guards) = (&self.namespace, &options.guards);
-        let status = match options.resolve_link {
-            true => namespace.stat_resolved(path, freshness, guards).await,
-            false => namespace.stat_guarded(path, freshness, guards).await,
+        let status = if options.resolve_link {
+            namespace.stat_resolved(path, freshness, guards).await
+        } else {
+            namespace.stat_guarded(path, freshness, guards).await
         };
         status.map_err(|error| error.at(path).during("stat"))
     }

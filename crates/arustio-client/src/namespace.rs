@@ -228,9 +228,10 @@ impl NamespaceOps {
         let ancestors = path.ancestors().into_iter().rev();
         for path in [path.clone()].into_iter().chain(ancestors) {
             if let Ok(QueryResponse::Status(status)) = self.metadata.query_stat(&path).await {
-                let outcome = match force {
-                    true => self.ufs_sync.check_version(&status).await,
-                    false => self.ufs_sync.refresh(&status, false).await,
+                let outcome = if force {
+                    self.ufs_sync.check_version(&status).await
+                } else {
+                    self.ufs_sync.refresh(&status, false).await
                 };
                 let outcome = outcome.map_err(|error| error.unguarded(guards))?;
                 return Ok(outcome != SyncOutcome::Unchanged);
@@ -304,9 +305,10 @@ impl NamespaceOps {
                 // effect.
                 let created = !options.exist_ok || !effects.is_empty();
                 self.effects.execute(effects, session).await?;
-                match created {
-                    true => self.ensure_attributes(status, options.attributes).await,
-                    false => Ok(status),
+                if created {
+                    self.ensure_attributes(status, options.attributes).await
+                } else {
+                    Ok(status)
                 }
             }
             (other, _) => Err(unexpected("making a directory", &other)),
@@ -462,9 +464,10 @@ impl NamespaceOps {
         };
         // List these before deleting the objects. Afterward, a file that a directory was hiding
         // looks like any other file.
-        let reported = match removed.saw_unusable_keys {
-            true => self.report_unusable_keys(path, &mut summary).await,
-            false => Ok(()),
+        let reported = if removed.saw_unusable_keys {
+            self.report_unusable_keys(path, &mut summary).await
+        } else {
+            Ok(())
         };
         let executed = self.effects.execute(effects, removed.session).await;
         if executed.is_err() {

@@ -111,9 +111,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn u6_an_outage_costs_little_more_than_its_length() {
         let (started, outage) = (Instant::now(), Duration::from_secs(50));
-        let step = async || match started.elapsed() < outage {
-            true => Err(busy()),
-            false => Ok(()),
+        let step = async || {
+            if started.elapsed() < outage {
+                Err(busy())
+            } else {
+                Ok(())
+            }
         };
         retry().run(step).await.unwrap();
         assert!(started.elapsed() <= outage + 2 * BACKOFF.max);

@@ -308,9 +308,12 @@ impl<'a> TreeRunner<'a> {
         recursive: bool,
     ) -> TreeSummary {
         let mut summary = TreeSummary::default();
-        let jobs = stream::iter(paths).flat_map(|path| match recursive {
-            true => self.walk_paths(path),
-            false => stream::iter([Ok(path)]).boxed(),
+        let jobs = stream::iter(paths).flat_map(|path| {
+            if recursive {
+                self.walk_paths(path)
+            } else {
+                stream::iter([Ok(path)]).boxed()
+            }
         });
         let set = |path: FsPath| async move {
             self.fs.set_attributes(&path, change.clone()).await?;
@@ -337,9 +340,10 @@ impl<'a> TreeRunner<'a> {
     /// Listings omit these keys, so without the errors the operation would appear to be complete.
     fn unusable_keys(&self, path: FsPath, consequence: &'static str) -> BoxStream<'_, FsError> {
         let findings = async move {
-            match self.is_stored_directory(&path).await {
-                true => self.unusable_key_errors(&path, consequence),
-                false => stream::empty().boxed(),
+            if self.is_stored_directory(&path).await {
+                self.unusable_key_errors(&path, consequence)
+            } else {
+                stream::empty().boxed()
             }
         };
         stream::once(findings).flatten().boxed()

@@ -208,9 +208,10 @@ impl UfsSync {
         if self.freshness.synced_within(mount, key.as_str(), max_age) {
             // Another task may have added the entry while the response that it is missing was in
             // flight.
-            return Ok(match self.freshness.generation() == generation {
-                true => SyncOutcome::Unchanged,
-                false => SyncOutcome::SyncedByPeer,
+            return Ok(if self.freshness.generation() == generation {
+                SyncOutcome::Unchanged
+            } else {
+                SyncOutcome::SyncedByPeer
             });
         }
         let prefix = mounted.directory_key(&absent.dir)?;

@@ -76,9 +76,10 @@ fn status(path: &str, kind: FileKind) -> FileStatus {
 /// Generates the entries of a deep directory and then a wide one, each directory before its
 /// contents.
 fn tree(top: &FsPath) -> impl Iterator<Item = FileStatus> + use<> {
-    let count = match top.as_str().starts_with("/many") {
-        true => LARGE_TREE_FILES,
-        false => SMALL_TREE_FILES,
+    let count = if top.as_str().starts_with("/many") {
+        LARGE_TREE_FILES
+    } else {
+        SMALL_TREE_FILES
     };
     // Include the top directory's name, so that different trees have no relative path in common.
     let suffix = top.name().unwrap_or_default().to_owned();
@@ -124,9 +125,10 @@ impl FileSystem for SyntheticFs {
         unsupported()
     }
     async fn stat(&self, path: &FsPath, _: StatOptions) -> Result<FileStatus> {
-        match path.name().is_some_and(|name| name.starts_with("new")) {
-            true => Err(FsError::on(ErrorKind::NotFound, path, "nobody made it")),
-            false => Ok(status(path.as_str(), FileKind::Directory)),
+        if path.name().is_some_and(|name| name.starts_with("new")) {
+            Err(FsError::on(ErrorKind::NotFound, path, "nobody made it"))
+        } else {
+            Ok(status(path.as_str(), FileKind::Directory))
         }
     }
     fn list(&self, path: &FsPath, _: ListOptions) -> BoxStream<'static, Result<FileStatus>> {

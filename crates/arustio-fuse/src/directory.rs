@@ -329,20 +329,17 @@ impl Listing {
         }
         let stored_name = self.peeked.as_ref().and_then(|status| status.path.name());
         let is_first = |local: &mut Arc<str>| stored_name.is_none_or(|name| **local <= *name);
-        let (name, stored) = match self.local.front_mut().is_some_and(is_first) {
-            true => {
-                let name = self.local.pop_front().unwrap_or_default();
-                self.peeked
-                    .take_if(|status| status.path.name() == Some(&name));
-                (name, None)
-            }
-            false => {
-                let Some(status) = self.peeked.take() else {
-                    return Ok(Next::End);
-                };
-                let name = Arc::from(status.path.name().unwrap_or_default());
-                (name, Some((Arc::new(status), self.observed)))
-            }
+        let (name, stored) = if self.local.front_mut().is_some_and(is_first) {
+            let name = self.local.pop_front().unwrap_or_default();
+            self.peeked
+                .take_if(|status| status.path.name() == Some(&name));
+            (name, None)
+        } else {
+            let Some(status) = self.peeked.take() else {
+                return Ok(Next::End);
+            };
+            let name = Arc::from(status.path.name().unwrap_or_default());
+            (name, Some((Arc::new(status), self.observed)))
         };
         let offset = offset_of(&name);
         Ok(Next::Item(Item {

@@ -100,9 +100,10 @@ impl Entries {
         let is_in_use = || inode.is_open() || inode.is_unpublished();
         let mut is_current = false;
         if !inode.is_detached() && inode.version().is_some() {
-            let _name = match inode.is_unpublished() {
-                true => None,
-                false => inode.lock_shared(&self.locks).await,
+            let _name = if inode.is_unpublished() {
+                None
+            } else {
+                inode.lock_shared(&self.locks).await
             };
             let Some(entry) = inode.entry() else {
                 return Ok(());

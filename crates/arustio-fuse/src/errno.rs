@@ -46,9 +46,10 @@ pub(crate) fn log(error: FsError) -> Errno {
             | ErrorKind::Stale
             | ErrorKind::Moved
     );
-    match is_routine {
-        true => tracing::debug!(%error, "request rejected"),
-        false => tracing::warn!("{error}"),
+    if is_routine {
+        tracing::debug!(%error, "request rejected")
+    } else {
+        tracing::warn!("{error}")
     }
     number(&error)
 }

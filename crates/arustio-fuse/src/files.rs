@@ -146,9 +146,10 @@ impl Files {
             return Err(Errno::TXTBSY);
         }
         // Under the name lock, an unlink either sees this handle or has already finished.
-        let name = match inode.is_unpublished() {
-            true => None,
-            false => inode.lock_shared(&self.contents.locks).await,
+        let name = if inode.is_unpublished() {
+            None
+        } else {
+            inode.lock_shared(&self.contents.locks).await
         };
         if mode.is_none() {
             self.attach_cached_copy(&inode);
@@ -160,9 +161,10 @@ impl Files {
         }
         drop(name);
         let to_verify = inode.permissions_to_verify();
-        let prepared = match to_verify.is_none_or(|current| handle.grant.is_allowed_by(current)) {
-            true => self.prepare(&inode, request).await,
-            false => Err(Errno::ACCESS),
+        let prepared = if to_verify.is_none_or(|current| handle.grant.is_allowed_by(current)) {
+            self.prepare(&inode, request).await
+        } else {
+            Err(Errno::ACCESS)
         };
         if let Err(errno) = prepared {
             handle.release();

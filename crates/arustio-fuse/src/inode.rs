@@ -326,9 +326,10 @@ impl Inode {
     /// Returns for how much longer the attributes may be cached.
     pub(crate) fn attribute_ttl(&self) -> Duration {
         let state = self.state.lock();
-        match state.detached {
-            true => Duration::ZERO,
-            false => state.remaining_ttl(),
+        if state.detached {
+            Duration::ZERO
+        } else {
+            state.remaining_ttl()
         }
     }
 

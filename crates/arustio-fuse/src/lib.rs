@@ -417,9 +417,10 @@ fn serve(session: Session, at: MountPoint, config: &MountConfig) -> io::Result<B
     options
         .mount_options
         .extend(config.read_only.then_some(MountOption::RO));
-    options.acl = match config.allow_other {
-        true => SessionACL::All,
-        false => SessionACL::Owner,
+    options.acl = if config.allow_other {
+        SessionACL::All
+    } else {
+        SessionACL::Owner
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     options.n_threads = Some(threads.min(MAX_SESSION_THREADS));

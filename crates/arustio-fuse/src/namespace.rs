@@ -200,9 +200,10 @@ impl Namespace {
             for directory in directories {
                 self.locate(directory).await?;
             }
-            match directories.map(Inode::location) == before {
-                true => unexplained += 1,
-                false => unexplained = 0,
+            if directories.map(Inode::location) == before {
+                unexplained += 1
+            } else {
+                unexplained = 0
             }
             if unexplained == MAX_UNEXPLAINED_FAILURES || retry.is_expired() {
                 return Err(error);

@@ -194,9 +194,10 @@ impl Publisher {
                 record
                     .state
                     .publish_failed(errno, trigger == Trigger::Timer);
-                match is_transient(&error) {
-                    true => record.timer.postpone(now),
-                    false => record.timer.reset(Duration::ZERO, now),
+                if is_transient(&error) {
+                    record.timer.postpone(now)
+                } else {
+                    record.timer.reset(Duration::ZERO, now)
                 }
                 drop(record);
                 self.report(&entry, &staging, &error);

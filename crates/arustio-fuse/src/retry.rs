@@ -98,9 +98,10 @@ mod tests {
     async fn run_with_outage(kind: ErrorKind, outage: Duration) -> (bool, u64) {
         let started = Instant::now();
         let request = || async move {
-            match started.elapsed() < outage {
-                true => Err(FsError::new(kind, "injected")),
-                false => Ok(()),
+            if started.elapsed() < outage {
+                Err(FsError::new(kind, "injected"))
+            } else {
+                Ok(())
             }
         };
         let result = Retry::new(TIMEOUT).run(request).await;

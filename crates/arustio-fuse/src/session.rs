@@ -514,9 +514,10 @@ impl Filesystem for Session {
         // Writeback of a mapping has an exact offset, and its caller is not the application.
         let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let appends = OFlags::from_bits_retain(flags.0 as u32).contains(OFlags::APPEND);
-        let mode = match appends && !is_writeback {
-            true => WriteMode::Append.into(),
-            false => handle.positional_mode(),
+        let mode = if appends && !is_writeback {
+            WriteMode::Append.into()
+        } else {
+            handle.positional_mode()
         };
         if let Some(owner) = owner.filter(|_| !is_writeback) {
             handle.record_write(owner.0);

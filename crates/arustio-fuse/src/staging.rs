@@ -585,17 +585,19 @@ impl Drop for Staging {
         let Some(disk) = local.disk.take() else {
             return;
         };
-        match self.record.get_mut().is_worth_retaining() {
-            true => self.dir.retain(disk),
-            false => self.dir.recycle(disk, &local.file),
+        if self.record.get_mut().is_worth_retaining() {
+            self.dir.retain(disk)
+        } else {
+            self.dir.recycle(disk, &local.file)
         }
     }
 }
 
 fn read_exact(file: &File, offset: u64, length: u64) -> io::Result<Bytes> {
     let bytes = read_at(file, offset, length)?;
-    match bytes.len() as u64 == length {
-        true => Ok(bytes),
-        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    if bytes.len() as u64 == length {
+        Ok(bytes)
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
     }
 }

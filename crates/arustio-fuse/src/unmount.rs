@@ -47,9 +47,10 @@ pub fn unmount(dir: &Path, lazy: bool) -> io::Result<()> {
         let message = "not an Arustio mount";
         return Err(io::Error::new(io::ErrorKind::NotFound, message));
     }
-    let flags = match lazy {
-        true => UnmountFlags::DETACH,
-        false => UnmountFlags::empty(),
+    let flags = if lazy {
+        UnmountFlags::DETACH
+    } else {
+        UnmountFlags::empty()
     };
     let failure = match rustix::mount::unmount(dir, flags | UnmountFlags::NOFOLLOW) {
         Ok(()) => return Ok(()),

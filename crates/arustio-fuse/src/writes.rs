@@ -224,9 +224,10 @@ impl Writes {
                 return Ok(());
             }
         }
-        match self.dir.space.available() > available || self.evict() {
-            true => Ok(()),
-            false => Err(disk_full()),
+        if self.dir.space.available() > available || self.evict() {
+            Ok(())
+        } else {
+            Err(disk_full())
         }
     }
 

@@ -40,9 +40,10 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    match options.trace {
-        true => trace(options),
-        false => run_seeds(options),
+    if options.trace {
+        trace(options)
+    } else {
+        run_seeds(options)
     }
 }
 
@@ -144,9 +145,10 @@ fn run_seeds(options: Options) -> ExitCode {
             replay_command(options, failure.seed)
         );
     }
-    match results.failures.is_empty() {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::FAILURE,
+    if results.failures.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
     }
 }
 

@@ -274,9 +274,10 @@ fn write_family(
         }
         Ok::<_, BackupError>(ControlFlow::Continue(()))
     })?;
-    match frame.is_empty() {
-        true => Ok(()),
-        false => frames.frame(FrameKind::Records, &frame.into_bytes()),
+    if frame.is_empty() {
+        Ok(())
+    } else {
+        frames.frame(FrameKind::Records, &frame.into_bytes())
     }
 }
 

@@ -622,11 +622,12 @@ impl<S: StateMachine> Consensus<S> {
             Growth::Needed => reserve / 2,
             Growth::New => reserve,
         };
-        match free_space < needed {
-            true => Err(StoreError::NoSpace {
+        if free_space < needed {
+            Err(StoreError::NoSpace {
                 left: ByteSize(free_space),
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 

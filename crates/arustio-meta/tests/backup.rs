@@ -327,12 +327,13 @@ fn a_backup_truncated_at_any_length_is_rejected() {
     let (bytes, _) = write_backup(&*populated_world().engine);
     for length in 0..bytes.len() {
         let error = expect_rejected(&bytes[..length]);
-        match length < 8 {
-            true => assert!(matches!(error, BackupError::NotABackup)),
-            false => assert!(
+        if length < 8 {
+            assert!(matches!(error, BackupError::NotABackup))
+        } else {
+            assert!(
                 matches!(error, BackupError::Truncated { .. }),
                 "{length}: {error}"
-            ),
+            )
         }
     }
 }

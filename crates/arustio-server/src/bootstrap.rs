@@ -251,9 +251,10 @@ fn decide_join(
         return BootstrapStep::Fail(wiped_error(member_id));
     }
     let initial_member = bootstrap.initial_members.get(&member_id);
-    match initial_member.is_some_and(|initial_member| initial_member.instance == local.instance) {
-        true => BootstrapStep::Adopt(bootstrap.clone()),
-        false => BootstrapStep::Join(bootstrap.clone(), members),
+    if initial_member.is_some_and(|initial_member| initial_member.instance == local.instance) {
+        BootstrapStep::Adopt(bootstrap.clone())
+    } else {
+        BootstrapStep::Join(bootstrap.clone(), members)
     }
 }
 
@@ -292,11 +293,12 @@ fn decide_bootstrap(local: &LocalMember, responses: &HelloResponses) -> Bootstra
         member_ids.insert(local.member);
     }
     if !member_ids.contains(&local.member) {
-        return BootstrapStep::Wait(match unreachable.is_empty() {
-            true => "none of the servers in cluster.members has a cluster yet; this server is not \
+        return BootstrapStep::Wait(if unreachable.is_empty() {
+            "none of the servers in cluster.members has a cluster yet; this server is not \
                      among them, so it waits for them to found one"
-                .to_owned(),
-            false => format!("a cluster to join; {unreachable}"),
+                .to_owned()
+        } else {
+            format!("a cluster to join; {unreachable}")
         });
     }
     if let Some((member_id, _)) =

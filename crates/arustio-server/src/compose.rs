@@ -79,28 +79,29 @@ impl Server {
             .into_iter()
             .chain(addresses.frames)
             .collect();
-        let token = match checked.settings.server.insecure {
-            true => None,
-            false => Some(Arc::new(Token::write(&protected_addresses)?)),
+        let token = if checked.settings.server.insecure {
+            None
+        } else {
+            Some(Arc::new(Token::write(&protected_addresses)?))
         };
         let endpoints = block_node::data_endpoints(&checked, addresses, frames.as_ref());
         let advertised = checked.advertised(addresses.grpc);
         let metrics = Metrics::new();
         let settings = checked.settings.clone();
         let servers = checked.cluster.metadata.clone();
-        let starter = match settings.has(Role::Metadata) {
-            true => {
-                let (data, metrics) = (Arc::clone(&data), metrics.clone());
-                let address = advertised.clone();
-                let prepare =
-                    move || MetadataNodeStarter::prepare(&checked, data, address, engine, metrics);
-                Some(blocking(prepare).await?)
-            }
-            false => None,
+        let starter = if settings.has(Role::Metadata) {
+            let (data, metrics) = (Arc::clone(&data), metrics.clone());
+            let address = advertised.clone();
+            let prepare =
+                move || MetadataNodeStarter::prepare(&checked, data, address, engine, metrics);
+            Some(blocking(prepare).await?)
+        } else {
+            None
         };
-        let blocks = match settings.has(Role::Block) {
-            true => Some(block_node::open(&settings, &data, &metrics, endpoints).await?),
-            false => None,
+        let blocks = if settings.has(Role::Block) {
+            Some(block_node::open(&settings, &data, &metrics, endpoints).await?)
+        } else {
+            None
         };
         let metadata = starter.as_ref().map(|starter| MetadataPart {
             deferred: Arc::clone(&starter.deferred),

@@ -435,18 +435,20 @@ impl ServerConfig {
         let http = resolve_listen_address("http.listen", &self.http.listen, self.server.insecure)?;
         let needs_address =
             grpc.ip().is_unspecified() && self.configured_address(&cluster).is_none();
-        let detected_ip = match needs_address && !self.has(Role::Metadata) {
-            true => Some(source_address::detect(grpc.ip(), &cluster.metadata)?),
-            false => None,
+        let detected_ip = if needs_address && !self.has(Role::Metadata) {
+            Some(source_address::detect(grpc.ip(), &cluster.metadata)?)
+        } else {
+            None
         };
         if needs_address && self.has(Role::Metadata) && cluster.has_others() {
             let reason = "the other metadata servers need an address at which they reach this \
                           one: --advertise HOST:PORT";
             return Err(invalid_setting("server.advertise", reason));
         }
-        let frames = match self.has(Role::Block) {
-            true => Some(self.frames_address(grpc)?),
-            false => None,
+        let frames = if self.has(Role::Block) {
+            Some(self.frames_address(grpc)?)
+        } else {
+            None
         };
         Ok(CheckedServer {
             settings: self,
@@ -513,12 +515,13 @@ impl GrpcConfig {
 }
 
 fn check_window(setting: &'static str, window: ByteSize) -> Result<(), ServerError> {
-    match (ByteSize::kib(64)..=ByteSize::gib(1)).contains(&window) {
-        true => Ok(()),
-        false => Err(invalid_setting(
+    if (ByteSize::kib(64)..=ByteSize::gib(1)).contains(&window) {
+        Ok(())
+    } else {
+        Err(invalid_setting(
             setting,
             "it has to lie between 64KiB and 1GiB",
-        )),
+        ))
     }
 }
 

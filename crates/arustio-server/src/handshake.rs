@@ -66,9 +66,10 @@ impl PeerHandshake {
         challenge: &Challenge,
     ) -> wire::HelloResponse {
         let proof = self.key.prove(Side::Responder, caller_challenge, challenge);
-        let listed = match self.me.listed.is_empty() {
-            true => vec![self.me.member.get()],
-            false => self.me.listed.keys().map(|number| number.get()).collect(),
+        let listed = if self.me.listed.is_empty() {
+            vec![self.me.member.get()]
+        } else {
+            self.me.listed.keys().map(|number| number.get()).collect()
         };
         wire::HelloResponse {
             protocol: PROTOCOL_VERSION,

@@ -80,9 +80,12 @@ pub(crate) async fn transfer_leadership(store: &Consensus<Namespace>) {
 pub(crate) fn metadata_servers(node: &MetadataNode, own_address: &str) -> Vec<String> {
     let members = node.store.membership();
     let own_id = node.store.identity().member;
-    let address = |member: NodeId| match member == own_id {
-        true => Some(own_address),
-        false => members.address(member),
+    let address = |member: NodeId| {
+        if member == own_id {
+            Some(own_address)
+        } else {
+            members.address(member)
+        }
     };
     let leader = node.store.status().leader;
     let all = leader.into_iter().chain(members.members.keys().copied());

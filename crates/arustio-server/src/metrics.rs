@@ -131,9 +131,10 @@ impl Metrics {
     ) {
         self.register_collector(move || {
             let status = *status.borrow();
-            let states = match status.role == RaftRole::Leader {
-                true => liveness.states(status.term),
-                false => NodeStates::default(),
+            let states = if status.role == RaftRole::Leader {
+                liveness.states(status.term)
+            } else {
+                NodeStates::default()
             };
             let counts = [
                 ("registered", states.registered),

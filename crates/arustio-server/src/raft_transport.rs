@@ -181,9 +181,12 @@ impl RaftTransport for GrpcTransport {
             .collect();
         let linked: Vec<_> = links.open.keys().copied().collect();
         for member in linked {
-            match links.addresses(member).is_empty() || members.removed.contains(&member) {
-                true => drop(links.open.remove(&member).map(|link| link.stop.cancel())),
-                false => links.update_addresses(member),
+            if links.addresses(member).is_empty() || members.removed.contains(&member) {
+                if let Some(link) = links.open.remove(&member) {
+                    link.stop.cancel();
+                }
+            } else {
+                links.update_addresses(member)
             }
         }
     }

@@ -113,9 +113,10 @@ impl Sealer {
     /// encryption fails.
     pub fn seal_mount(&self, mut spec: MountSpec) -> Result<MountSpec, SealError> {
         if let Credential::Clear(secrets) = &spec.credential {
-            spec.credential = match secrets.is_empty() {
-                true => Credential::Provider,
-                false => Credential::Sealed(self.seal(&spec.path, secrets)?),
+            spec.credential = if secrets.is_empty() {
+                Credential::Provider
+            } else {
+                Credential::Sealed(self.seal(&spec.path, secrets)?)
             };
         }
         Ok(spec)

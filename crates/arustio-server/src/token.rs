@@ -380,9 +380,10 @@ mod tests {
         let directory = home.path().join("arustio");
         fs::create_dir(&directory).unwrap();
         // Only root can choose an arbitrary group.
-        let group = match rustix::process::geteuid().is_root() {
-            true => 4242,
-            false => rustix::process::getegid().as_raw(),
+        let group = if rustix::process::geteuid().is_root() {
+            4242
+        } else {
+            rustix::process::getegid().as_raw()
         };
         std::os::unix::fs::chown(&directory, None, Some(group)).unwrap();
         let token = write(&[&directory]).unwrap();

@@ -119,9 +119,10 @@ async fn run_and_clean_up(
         result = run_checks(&fixture, options, images) => result,
         result = daemon::fail_on_shutdown(daemon.is_some()) => result,
     };
-    let cleaned = match options.image_only {
-        true => Ok(()),
-        false => fixture.clean_up().await,
+    let cleaned = if options.image_only {
+        Ok(())
+    } else {
+        fixture.clean_up().await
     };
     result?;
     cleaned?;

@@ -53,9 +53,10 @@ pub async fn run(options: MountSuiteOptions) -> Result<()> {
         }
     }
     fixture.stop().await?;
-    match failed.is_empty() {
-        true => Ok(()),
-        false => bail!("{}", failed.join(", ")),
+    if failed.is_empty() {
+        Ok(())
+    } else {
+        bail!("{}", failed.join(", "))
     }
 }
 

@@ -587,9 +587,12 @@ async fn p3_batch_delete_fails_if_the_response_has_a_key_that_was_not_requested(
         <LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents></ListBucketResult>";
     const DELETE_RESPONSE: &str = "<DeleteResult><Error><Key>c</Key><Code>AccessDenied</Code>\
         <Message>no</Message></Error></DeleteResult>";
-    let endpoint = start_scripted_server(|request| match request.starts_with("POST ") {
-        true => ("200 OK", DELETE_RESPONSE),
-        false => ("200 OK", LIST_RESPONSE),
+    let endpoint = start_scripted_server(|request| {
+        if request.starts_with("POST ") {
+            ("200 OK", DELETE_RESPONSE)
+        } else {
+            ("200 OK", LIST_RESPONSE)
+        }
     })
     .await;
     let ufs = open_with(&endpoint, "s3://bucket", "hush-hush", None);

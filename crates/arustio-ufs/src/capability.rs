@@ -145,9 +145,12 @@ impl Capabilities {
         if !mount.probed {
             return self;
         }
-        let support = |atomic: bool| match atomic {
-            true => Support::Atomic,
-            false => Support::Checked,
+        let support = |atomic: bool| {
+            if atomic {
+                Support::Atomic
+            } else {
+                Support::Checked
+            }
         };
         self.create_only = support(mount.create_only);
         self.replace_if = support(mount.replace_if);

@@ -9,12 +9,13 @@ use crate::error::ConfigError;
 /// Validates a region name. Its characters are restricted because it becomes part of a host name.
 pub(crate) fn checked_region(region: &str) -> Result<String, ConfigError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    match !region.is_empty() && region.chars().all(is_allowed) {
-        true => Ok(region.to_owned()),
-        false => Err(ConfigError::InvalidOption {
+    if !region.is_empty() && region.chars().all(is_allowed) {
+        Ok(region.to_owned())
+    } else {
+        Err(ConfigError::InvalidOption {
             key: "region",
             reason: "it has letters, digits and hyphens, such as eu-central-1".to_owned(),
-        }),
+        })
     }
 }
 
@@ -47,9 +48,10 @@ pub(crate) fn checked_endpoint(endpoint: &str) -> Result<String, ConfigError> {
             reason: reason.to_owned(),
         })
     };
-    let with_scheme = match endpoint.contains("://") {
-        true => endpoint.to_owned(),
-        false => format!("https://{endpoint}"),
+    let with_scheme = if endpoint.contains("://") {
+        endpoint.to_owned()
+    } else {
+        format!("https://{endpoint}")
     };
     let Ok(uri) = with_scheme.parse::<http::Uri>() else {
         return reject("it is not a URL such as http://minio:9000");

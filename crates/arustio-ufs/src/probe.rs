@@ -80,9 +80,10 @@ pub async fn probe(
         .into_iter()
         .chain(permission_warnings.uploads)
         .collect();
-    let capabilities = match may_delete {
-        true => probe.measure_and_clean_up().await?,
-        false => ufs.capabilities(),
+    let capabilities = if may_delete {
+        probe.measure_and_clean_up().await?
+    } else {
+        ufs.capabilities()
     };
     Ok(ProbeReport {
         capabilities,

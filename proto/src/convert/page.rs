@@ -387,13 +387,14 @@ fn unpack(
         pushed.map_err(|error| failed(error.to_string()))?;
         previous = PreviousEntry::of(&entry);
     }
-    match bytes.is_empty() {
-        true => Ok(entries),
-        false => Err(ConvertError::Packed {
+    if bytes.is_empty() {
+        Ok(entries)
+    } else {
+        Err(ConvertError::Packed {
             field: FIELD,
             entry: count,
             reason: "bytes follow the last entry".to_owned(),
-        }),
+        })
     }
 }
 
@@ -410,9 +411,10 @@ fn unpack_entry<'a>(
         return Err("it has a flag that this release does not know");
     }
     let has = |flag| flags & flag != 0;
-    let kind = match has(flag::DIRECTORY) {
-        true => FileKind::Directory,
-        false => FileKind::File,
+    let kind = if has(flag::DIRECTORY) {
+        FileKind::Directory
+    } else {
+        FileKind::File
     };
     let name = take_text(input, MAX_TEXT_LEN)?;
     let inode = InodeId::new(previous.inode.wrapping_add(take_signed(input)? as u64));

@@ -32,9 +32,10 @@ fn package(table: &Table, member: &Member) -> Vec<String> {
     };
     let mut findings = Vec::new();
     for dependency in &member.dependencies {
-        findings.extend(match dependency.internal {
-            true => internal(table, &member.name, rule, dependency),
-            false => external(table, &member.name, rule, dependency),
+        findings.extend(if dependency.internal {
+            internal(table, &member.name, rule, dependency)
+        } else {
+            external(table, &member.name, rule, dependency)
         });
     }
     let found = rule.never.intersection(&member.tree);
@@ -129,9 +130,12 @@ fn misplaced(table: &Table, mention: &Mention) -> Option<String> {
     let mut rules = table.named.iter();
     let rule =
         rules.find(|rule| rule.package == mention.package && rule.outside == mention.outside)?;
-    let is_allowed = |allowed_path: &String| match allowed_path.ends_with('/') {
-        true => mention.path.starts_with(allowed_path),
-        false => mention.path == *allowed_path,
+    let is_allowed = |allowed_path: &String| {
+        if allowed_path.ends_with('/') {
+            mention.path.starts_with(allowed_path)
+        } else {
+            mention.path == *allowed_path
+        }
     };
     if rule.only.iter().any(is_allowed) {
         return None;

@@ -315,9 +315,10 @@ impl Catalog {
                 };
             }
         }
-        match end == index.blocks.slot_count() {
-            true => WalkStep::End,
-            false => WalkStep::Empty { next: end },
+        if end == index.blocks.slot_count() {
+            WalkStep::End
+        } else {
+            WalkStep::Empty { next: end }
         }
     }
 

@@ -185,9 +185,10 @@ impl Disks {
     pub(crate) async fn put(&self, image: BlockImage) -> WriteOutcome {
         let mut tiers = self.ranked(image.key);
         tiers.sort_by_key(|tier| tier.cached_presence(image.key).is_none());
-        let mut outcome = WriteOutcome::Rejected(match self.inner.stop.is_cancelled() {
-            true => WriteRejection::Closed,
-            false => WriteRejection::WritesOff,
+        let mut outcome = WriteOutcome::Rejected(if self.inner.stop.is_cancelled() {
+            WriteRejection::Closed
+        } else {
+            WriteRejection::WritesOff
         });
         for tier in tiers {
             outcome = tier.put(image.clone()).await;

@@ -229,9 +229,10 @@ impl LeaseTable {
             }
             grants.push(self.grant(key, range, holder, now));
         }
-        match grants.is_empty() {
-            true => self.reject(FillRejection::Busy),
-            false => FillDecision::Granted(grants),
+        if grants.is_empty() {
+            self.reject(FillRejection::Busy)
+        } else {
+            FillDecision::Granted(grants)
         }
     }
 

@@ -73,21 +73,23 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
         RaftCommand::Transfer { id } => {
             let to = id.map(GroupChange::parse_member_id).transpose()?;
             let leader = admin.transfer(to).await?;
-            match out.is_json() {
-                true => out.object(&json!({"leader": leader.get()})),
-                false => out.line(&format!("member {leader} leads")),
+            if out.is_json() {
+                out.object(&json!({"leader": leader.get()}))
+            } else {
+                out.line(&format!("member {leader} leads"))
             }
         }
         RaftCommand::Snapshot => {
             let snapshot = admin.snapshot().await?;
-            match out.is_json() {
-                true => out.object(
+            if out.is_json() {
+                out.object(
                     &json!({"member": snapshot.created_by.get(), "index": snapshot.index.get()}),
-                ),
-                false => out.line(&format!(
+                )
+            } else {
+                out.line(&format!(
                     "member {} made a snapshot up to entry {} and dropped its log below it",
                     snapshot.created_by, snapshot.index
-                )),
+                ))
             }
         }
     }
@@ -100,9 +102,10 @@ async fn change(
     message: &str,
 ) -> Result<(), FsError> {
     let group = admin.change(&change).await?;
-    match out.is_json() {
-        true => print_json(out, &group),
-        false => out.line(&printable(message)),
+    if out.is_json() {
+        print_json(out, &group)
+    } else {
+        out.line(&printable(message))
     }
 }
 
@@ -158,9 +161,10 @@ fn member_json(group: &MetadataGroup, member: &GroupMember) -> Value {
 /// field.
 fn state(group: &MetadataGroup, member: &GroupMember) -> String {
     let Some(progress) = member.progress else {
-        return match member.id == group.responder_id {
-            true => "answers".to_owned(),
-            false => "unknown".to_owned(),
+        return if member.id == group.responder_id {
+            "answers".to_owned()
+        } else {
+            "unknown".to_owned()
         };
     };
     let behind = group.log_last.get().saturating_sub(progress.matched.get());

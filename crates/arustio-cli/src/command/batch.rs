@@ -85,9 +85,10 @@ pub(crate) fn exit_code(mut summary: TreeSummary) -> Result<u8, FsError> {
         0 => String::new(),
         unlisted => format!(", {unlisted} of which are not named here"),
     };
-    let rest = match summary.aborted {
-        true => "; the rest was left, since nothing succeeded any more",
-        false => "",
+    let rest = if summary.aborted {
+        "; the rest was left, since nothing succeeded any more"
+    } else {
+        ""
     };
     let total = done + summary.failed;
     eprintln!("{} of {total} were not done{more}{rest}", summary.failed);

@@ -172,15 +172,19 @@ async fn rows(
     entries: &[FileStatus],
     style: ListingStyle,
 ) -> Result<Vec<String>, FsError> {
-    let cached = match json || style.long {
-        true => fs.cached_bytes(entries).await?,
-        false => vec![None; entries.len()],
+    let cached = if json || style.long {
+        fs.cached_bytes(entries).await?
+    } else {
+        vec![None; entries.len()]
     };
     let rows = entries.iter().zip(cached);
     Ok(rows
-        .map(|(status, cached)| match json {
-            true => output::entry_json(status, cached).to_string(),
-            false => row(base, status, cached, style),
+        .map(|(status, cached)| {
+            if json {
+                output::entry_json(status, cached).to_string()
+            } else {
+                row(base, status, cached, style)
+            }
         })
         .collect())
 }

@@ -61,8 +61,9 @@ fn print_if_matching(
     if !has_name || !has_kind {
         return Ok(());
     }
-    match out.is_json() {
-        true => out.object(&output::entry_json(entry, None)),
-        false => out.line(&printable(entry.path.as_str())),
+    if out.is_json() {
+        out.object(&output::entry_json(entry, None))
+    } else {
+        out.line(&printable(entry.path.as_str()))
     }
 }

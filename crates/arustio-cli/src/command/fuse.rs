@@ -88,9 +88,10 @@ pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, Fs
             }
             let result = unmount(&dir, lazy).map_err(|error| {
                 let busy = error.kind() == std::io::ErrorKind::ResourceBusy;
-                let message = match busy {
-                    true => "it is in use; close its files, or detach it now with --lazy".into(),
-                    false => error.to_string(),
+                let message = if busy {
+                    "it is in use; close its files, or detach it now with --lazy".into()
+                } else {
+                    error.to_string()
                 };
                 failed(error.kind(), &dir, message).during("unmount")
             });

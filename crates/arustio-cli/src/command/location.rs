@@ -27,9 +27,10 @@ pub(crate) async fn location(
                 printable(location.status.path.as_str())
             ))?;
         }
-        match blocks {
-            true => by_block(out, &location)?,
-            false => by_node(out, &location)?,
+        if blocks {
+            by_block(out, &location)?
+        } else {
+            by_node(out, &location)?
         }
     }
     Ok(0)
@@ -94,9 +95,10 @@ fn by_block(out: &mut Output, location: &FileLocation) -> Result<(), FsError> {
             continue;
         }
         let owners: Vec<String> = owners.iter().map(|node| node.address.clone()).collect();
-        let owners = match owners.is_empty() {
-            true => "no block node".to_owned(),
-            false => printable(&owners.join(" ")),
+        let owners = if owners.is_empty() {
+            "no block node".to_owned()
+        } else {
+            printable(&owners.join(" "))
         };
         out.line(&format!("{index}\t{offset}\t{length}\t{owners}"))?;
     }

@@ -115,11 +115,12 @@ async fn tree_usage(
 ) -> Result<PathUsage, FsError> {
     let stale_ok = du_options.stale_ok;
     let usage = fs.usage(path, UsageOptions { stale_ok }).await?;
-    let cached = match du_options.cached {
+    let cached = if du_options.cached {
         // Computing the usage has just synced the tree, so a stale read from the nearest server is
         // equally fresh.
-        true => cached::cache_usage(fs, path, true).await?,
-        false => CacheUsage::default(),
+        cached::cache_usage(fs, path, true).await?
+    } else {
+        CacheUsage::default()
     };
     Ok(PathUsage { usage, cached })
 }
@@ -130,9 +131,10 @@ async fn file_usage(
     entry: &FileStatus,
     du_options: DuOptions,
 ) -> Result<PathUsage, FsError> {
-    let cached = match du_options.cached {
-        true => fs.cached_bytes(std::slice::from_ref(entry)).await?,
-        false => Vec::new(),
+    let cached = if du_options.cached {
+        fs.cached_bytes(std::slice::from_ref(entry)).await?
+    } else {
+        Vec::new()
     };
     Ok(PathUsage {
         usage: Usage {
@@ -165,12 +167,13 @@ fn du_line(
     }
     let size = output::size(usage.bytes, du_options.human);
     let name = printable(path.as_str());
-    match du_options.cached {
-        true => out.line(&format!(
+    if du_options.cached {
+        out.line(&format!(
             "{size}\t{}\t{name}",
             cached.format(du_options.human)
-        )),
-        false => out.line(&format!("{size}\t{name}")),
+        ))
+    } else {
+        out.line(&format!("{size}\t{name}"))
     }
 }
 

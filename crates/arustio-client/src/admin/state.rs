@@ -260,9 +260,10 @@ impl ChunkVerifier {
     }
 
     fn check_ended(&self) -> Result<()> {
-        match self.ended {
-            true => Ok(()),
-            false => Err(self.corruption_error()),
+        if self.ended {
+            Ok(())
+        } else {
+            Err(self.corruption_error())
         }
     }
 

@@ -304,9 +304,10 @@ impl Admin {
         let index = LogIndex::new(checkpoint.index);
         let mut hashes = BTreeMap::new();
         for member in members {
-            let hash = match member.id.get() == checkpoint.answered_by {
-                true => Ok(hash_from_wire(checkpoint.sum)),
-                false => self.checkpoint_hash_at(member, index).await,
+            let hash = if member.id.get() == checkpoint.answered_by {
+                Ok(hash_from_wire(checkpoint.sum))
+            } else {
+                self.checkpoint_hash_at(member, index).await
             };
             let hash = hash.map_err(|error| with_member(member.id, error.during(operation)))?;
             hashes.insert(member.id, hash);

@@ -326,9 +326,10 @@ fn parse_lease_response(
         _ => return Err(response_error(node, &response)),
     }
     result.parts = response.parts;
-    match result.has_valid_leases(&request.range) {
-        true => Ok(result),
-        false => Err(rejected(node, "it gave leases that were not asked for")),
+    if result.has_valid_leases(&request.range) {
+        Ok(result)
+    } else {
+        Err(rejected(node, "it gave leases that were not asked for"))
     }
 }
 

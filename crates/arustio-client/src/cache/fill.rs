@@ -122,7 +122,7 @@ impl Lease {
             Some(BlockWriteResult::Stored | BlockWriteResult::AlreadyPresent) => {}
             // The node has ended the lease.
             Some(BlockWriteResult::Rejected(_) | BlockWriteResult::LeaseLost) => {
-                drop(self.mark_ended())
+                self.mark_ended();
             }
             None => self.update(LeaseAction::Release),
         }

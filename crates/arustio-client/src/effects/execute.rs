@@ -395,9 +395,10 @@ pub(super) fn depth_of(effect: &EffectKind) -> usize {
 /// Returns the depth of a directory key. Returns `usize::MAX` for a file, so that files are
 /// processed before all directories.
 fn depth_of_directory(key: &UfsKey) -> usize {
-    match key.as_str().ends_with('/') {
-        true => key.as_str().matches('/').count(),
-        false => usize::MAX,
+    if key.as_str().ends_with('/') {
+        key.as_str().matches('/').count()
+    } else {
+        usize::MAX
     }
 }
 

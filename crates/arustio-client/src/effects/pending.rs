@@ -177,9 +177,10 @@ impl PendingWait {
         let is_other_writer = matches!(blocker.pending_op, PendingOp::Intent(_))
             && !blocker.claimable_in.is_zero()
             && !runner.running.contains(blocker.pending_op);
-        let (timeout, waited) = match is_other_writer {
-            true => (runner.busy_timeout, self.blocked_by_writers),
-            false => (runner.pending_wait, self.started.elapsed()),
+        let (timeout, waited) = if is_other_writer {
+            (runner.busy_timeout, self.blocked_by_writers)
+        } else {
+            (runner.pending_wait, self.started.elapsed())
         };
         let time_left = timeout.saturating_sub(waited);
         if time_left.is_zero() {
@@ -449,12 +450,13 @@ impl EffectRunner {
         }
         let (runner, pending_op) = (Arc::clone(self), work.pending_op);
         let take_over = async move { runner.take_over(origin, pending_op).await };
-        match origin.awaited {
+        if origin.awaited {
             // If the caller were canceled after the claim, this session would hold the work for as
             // long as the client lives. Background scans are canceled only when their client
             // closes.
-            true => self.tasks.run_to_completion(take_over).await,
-            false => take_over.await,
+            self.tasks.run_to_completion(take_over).await
+        } else {
+            take_over.await
         }
     }
 

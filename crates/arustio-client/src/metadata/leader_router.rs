@@ -467,9 +467,10 @@ impl LeaderRouter {
     }
 
     fn base_timeout(&self, server: &str) -> Duration {
-        match self.servers.lock().is_responsive(server) {
-            true => INITIAL_ATTEMPT_TIMEOUT,
-            false => self.connect_timeout + FIRST_RESPONSE_TIMEOUT,
+        if self.servers.lock().is_responsive(server) {
+            INITIAL_ATTEMPT_TIMEOUT
+        } else {
+            self.connect_timeout + FIRST_RESPONSE_TIMEOUT
         }
     }
 
@@ -484,9 +485,10 @@ impl LeaderRouter {
         }
         let known = self.servers.lock().identity().is_some();
         let reached = known || state.attempts_in_doubt > 0 || state.server_errors.any_responded();
-        let max_wait = match reached {
-            true => state.call.timeout,
-            false => self.connect_timeout.min(state.call.timeout),
+        let max_wait = if reached {
+            state.call.timeout
+        } else {
+            self.connect_timeout.min(state.call.timeout)
         };
         let delay = RETRY_BACKOFF.delay(state.backoffs);
         if max_wait.saturating_sub(state.started.elapsed()) <= delay + FIRST_RESPONSE_TIMEOUT {
@@ -644,9 +646,10 @@ impl LeaderRouter {
             return Err(FailedAttempt { failure, unsent });
         }
         servers.record_response(server);
-        match hello.leading {
-            true => servers.set_leader(server),
-            false => servers.clear_leader(server),
+        if hello.leading {
+            servers.set_leader(server)
+        } else {
+            servers.clear_leader(server)
         }
         Ok(hello)
     }

@@ -266,9 +266,10 @@ impl RemoteMetadata {
     /// newer epoch.
     fn fresh_view(&self) -> Option<Arc<ClusterView>> {
         let view = self.cached_view(MAX_VIEW_AGE)?;
-        match self.epoch.is_newer_than(view.epoch) {
-            true => self.cached_view(MIN_VIEW_REFRESH_INTERVAL),
-            false => Some(view),
+        if self.epoch.is_newer_than(view.epoch) {
+            self.cached_view(MIN_VIEW_REFRESH_INTERVAL)
+        } else {
+            Some(view)
         }
     }
 }

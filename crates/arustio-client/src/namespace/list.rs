@@ -76,9 +76,10 @@ impl NamespaceOps {
                 paused: Arc::default(),
                 recursive: options.recursive,
                 skip_mounts: options.skip_mounts,
-                sync_policy: match options.stale_ok {
-                    true => SyncPolicy::StaleOk,
-                    false => SyncPolicy::IfExpired,
+                sync_policy: if options.stale_ok {
+                    SyncPolicy::StaleOk
+                } else {
+                    SyncPolicy::IfExpired
                 },
             };
             if let Err(error) = lister.run(&path).await {
@@ -295,9 +296,10 @@ impl<'a> Lister<'a> {
             open.frames.push(DirFrame::new(path, cursor, None));
             return Ok(());
         };
-        let scope = match self.recursive {
-            true => WalkScope::Tree,
-            false => WalkScope::Entries,
+        let scope = if self.recursive {
+            WalkScope::Tree
+        } else {
+            WalkScope::Entries
         };
         let mut walk = DirWalk::begin(&self.namespace.ufs_sync, target_dir, scope).await?;
         walk.renewal = lock.renewal();

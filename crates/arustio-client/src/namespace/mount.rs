@@ -213,9 +213,10 @@ impl NamespaceOps {
             };
             let ours = (self.mounts.open(open_request)?, spec.uri.as_str());
             let theirs = (Arc::clone(&mounted.ufs), other.spec.uri.as_str());
-            let (deeper, shallower) = match is_under(ours.1, theirs.1) {
-                true => (ours, theirs),
-                false => (theirs, ours),
+            let (deeper, shallower) = if is_under(ours.1, theirs.1) {
+                (ours, theirs)
+            } else {
+                (theirs, ours)
             };
             let relative = deeper.1.strip_prefix(shallower.1.trim_end_matches('/'));
             let relative = relative.unwrap_or_default().trim_matches('/');
@@ -255,9 +256,10 @@ impl NamespaceOps {
         } else {
             let probed = probe(&*ufs, self.entropy.bits(), SMALL_REQUEST_DEADLINE).await;
             let probed = probed.map_err(FsError::caused_by)?;
-            tried.push(match probed.capabilities.measured {
-                true => "write, read, copy and delete of an object of its own: yes".to_owned(),
-                false => "delete: no, and so nothing was written".to_owned(),
+            tried.push(if probed.capabilities.measured {
+                "write, read, copy and delete of an object of its own: yes".to_owned()
+            } else {
+                "delete: no, and so nothing was written".to_owned()
             });
             probed.to_mount()
         };

@@ -47,9 +47,10 @@ impl NamespaceOps {
     /// Returns the totals for `path`, or an inner `Err` with the directories that have to be loaded
     /// first. With `stale_ok`, returns the totals of whatever metadata any server has.
     async fn sum_usage(&self, path: &FsPath, stale_ok: bool) -> Result<Result<Usage, Vec<FsPath>>> {
-        let consistency = match stale_ok {
-            true => Consistency::Stale,
-            false => Consistency::Linearizable,
+        let consistency = if stale_ok {
+            Consistency::Stale
+        } else {
+            Consistency::Linearizable
         };
         let mut usage = Usage::default();
         let mut after = None;

@@ -419,9 +419,10 @@ async fn fetch_without_lease(fetcher: Fetcher, range: Range<u64>, sender: Sender
 async fn run_leased_fetch(fetcher: Fetcher, leases: Vec<FillLeaseGuard>, sender: Sender) {
     let has_no_waiters =
         |guard: &FillLeaseGuard| fetcher.content.fill_demand.has_no_waiters(guard.lease.ttl);
-    let max_delay = match leases.first().is_some_and(has_no_waiters) {
-        true => COALESCE_DELAY_WITHOUT_WAITERS,
-        false => COALESCE_DELAY,
+    let max_delay = if leases.first().is_some_and(has_no_waiters) {
+        COALESCE_DELAY_WITHOUT_WAITERS
+    } else {
+        COALESCE_DELAY
     };
     let mut fetch = LeasedFetch {
         last_renewal: Instant::now(),

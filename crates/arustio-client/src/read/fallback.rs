@@ -52,16 +52,16 @@ impl Fetcher {
             stream.wait_until_idle(STREAM_IDLE_BEFORE_HEDGE).await;
         }
         Counters::add(&self.counters.hedges, 1);
-        let parts = match single_replica {
-            true => Vec::new(),
-            false => {
-                self.read_from_fallback_nodes(view, Some(slow_node), request)
-                    .await
-            }
+        let parts = if single_replica {
+            Vec::new()
+        } else {
+            self.read_from_fallback_nodes(view, Some(slow_node), request)
+                .await
         };
-        match parts.is_empty() {
-            true => self.read_block_from_store(request).await,
-            false => Some(parts),
+        if parts.is_empty() {
+            self.read_block_from_store(request).await
+        } else {
+            Some(parts)
         }
     }
 

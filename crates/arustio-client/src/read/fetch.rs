@@ -436,9 +436,10 @@ impl Fetcher {
     }
 
     pub(super) fn record_fill(&self, accepted: bool) {
-        let counter = match accepted {
-            true => &self.counters.fills,
-            false => &self.counters.fills_dropped,
+        let counter = if accepted {
+            &self.counters.fills
+        } else {
+            &self.counters.fills_dropped
         };
         Counters::add(counter, 1);
     }
@@ -512,9 +513,10 @@ impl StoreRangeReader {
     /// longer than the range.
     pub(super) async fn next(&mut self, fetcher: &Fetcher) -> Result<Option<Piece>> {
         let Some(bytes) = self.body.next().await else {
-            return match self.position == self.range.end {
-                true => Ok(None),
-                false => Err(fetcher.wrong_length_error(&self.range, self.position)),
+            return if self.position == self.range.end {
+                Ok(None)
+            } else {
+                Err(fetcher.wrong_length_error(&self.range, self.position))
             };
         };
         let bytes = bytes.map_err(|error| fetcher.map_store_error(error))?;

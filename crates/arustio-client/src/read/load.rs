@@ -213,9 +213,10 @@ impl LoadJob {
         fetcher.check_mount().await?;
         let loader = Loader { job: self, fetcher };
         loader.load().await?;
-        match self.verify {
-            true => loader.verify().await,
-            false => Ok(()),
+        if self.verify {
+            loader.verify().await
+        } else {
+            Ok(())
         }
     }
 }

@@ -141,9 +141,10 @@ impl TreeRunner<'_> {
             };
             return stream::iter([Ok(step)]).boxed();
         }
-        let top = match to == *target {
-            true => Ok(String::new()),
-            false => from.name(),
+        let top = if to == *target {
+            Ok(String::new())
+        } else {
+            from.name()
         };
         let top = match top.and_then(|top| modes.visit(&top, &source, false).map(|()| top)) {
             Ok(top) => top,

@@ -235,9 +235,10 @@ impl<'a> Comparison<'a> {
     fn record_extra(&mut self, target: &TreeEntry) {
         self.close_extra_dirs(&target.path);
         let is_dir = target.kind == TreeKind::Directory;
-        let is_excluded = match is_dir {
-            true => self.options.filter.excludes_directory(&target.path),
-            false => !self.options.filter.selects(&target.path),
+        let is_excluded = if is_dir {
+            self.options.filter.excludes_directory(&target.path)
+        } else {
+            !self.options.filter.selects(&target.path)
         };
         if target.mount_point || is_excluded {
             self.extra_dirs.clear();
@@ -281,15 +282,16 @@ impl<'a> Comparison<'a> {
             self.record_extra(target);
             return;
         }
-        let (kind, message) = match is_dir {
-            true => (
+        let (kind, message) = if is_dir {
+            (
                 ErrorKind::IsADirectory,
                 "it is a directory, but a file in the source; use --delete to replace it",
-            ),
-            false => (
+            )
+        } else {
+            (
                 ErrorKind::NotADirectory,
                 "it is a file, but a directory in the source; use --delete to replace it",
-            ),
+            )
         };
         let error = self.target_error(kind, &target.path, message);
         self.ready.push_back(Err(error));
@@ -303,15 +305,16 @@ impl<'a> Comparison<'a> {
             && is_dir
             && (target.mount_point || target.target.is_some())
         {
-            let (kind, message) = match target.mount_point {
-                true => (
+            let (kind, message) = if target.mount_point {
+                (
                     ErrorKind::Unsupported,
                     "it is another mount; mirror into it separately",
-                ),
-                false => (
+                )
+            } else {
+                (
                     ErrorKind::NotADirectory,
                     "it is a symbolic link, and nothing is written through it; remove it first",
-                ),
+                )
             };
             let error = self.target_error(kind, &target.path, message);
             self.blocked = Some((source.path.clone(), Some(error)));

@@ -139,9 +139,12 @@ fn create_local(path: &Path, mode: u32, follow_links: bool) -> bool {
     {
         return false;
     }
-    let find = || match follow_links {
-        true => fs::metadata(path),
-        false => fs::symlink_metadata(path),
+    let find = || {
+        if follow_links {
+            fs::metadata(path)
+        } else {
+            fs::symlink_metadata(path)
+        }
     };
     DirBuilder::new().mode(mode).create(path).is_ok()
         || find().is_ok_and(|metadata| metadata.is_dir())

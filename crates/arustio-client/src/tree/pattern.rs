@@ -286,16 +286,15 @@ pub async fn expand(fs: &dyn FileSystem, input: &str) -> Result<Vec<FsPath>> {
         if name.contains("**") {
             return matching_recursively(fs, matches, &names[at..], only_directories).await;
         }
-        matches = match has_pattern(name) {
-            false => {
-                let name = without_escapes(name);
-                let joined = matches
-                    .iter()
-                    .map(|dir| dir.join(&name).map_err(FsError::from));
-                let joined = joined.collect::<Result<_>>()?;
-                existing(fs, joined, last && only_directories).await?
-            }
-            true => matching(fs, &matches, name, !last || only_directories).await?,
+        matches = if has_pattern(name) {
+            matching(fs, &matches, name, !last || only_directories).await?
+        } else {
+            let name = without_escapes(name);
+            let joined = matches
+                .iter()
+                .map(|dir| dir.join(&name).map_err(FsError::from));
+            let joined = joined.collect::<Result<_>>()?;
+            existing(fs, joined, last && only_directories).await?
         };
     }
     require_matches(matches, input)

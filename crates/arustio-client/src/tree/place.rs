@@ -119,9 +119,10 @@ impl TreeEntry {
     pub(super) fn from_status(path: String, status: &FileStatus) -> Self {
         Self {
             path,
-            kind: match status.is_dir() {
-                true => TreeKind::Directory,
-                false => TreeKind::File,
+            kind: if status.is_dir() {
+                TreeKind::Directory
+            } else {
+                TreeKind::File
             },
             size: status.size,
             modified: status.modified,

@@ -124,9 +124,10 @@ impl Plan<'_> {
             let message = "it is a directory; use -r to copy it";
             return Err(copy_error(ErrorKind::IsADirectory, &from, message));
         }
-        let to = match self.into_directory && !(is_tree && self.rename_tree) {
-            true => self.target.join(&from.name()?)?,
-            false => self.target.clone(),
+        let to = if self.into_directory && !(is_tree && self.rename_tree) {
+            self.target.join(&from.name()?)?
+        } else {
+            self.target.clone()
         };
         // The target that the user specified may be a link. A link inside it is rejected, because
         // an earlier copy may have created it.

@@ -67,10 +67,11 @@ impl UfsSync {
             seen: lock.seen,
             ..self.resolve_dir(dir).await?
         };
-        let walked = match target_dir.inode == inode && target_dir.mount == mounted.id() {
-            true => self.walk_limited(target_dir, max_pages).await,
+        let walked = if target_dir.inode == inode && target_dir.mount == mounted.id() {
+            self.walk_limited(target_dir, max_pages).await
+        } else {
             // The path refers to a different directory by now.
-            false => Ok(false),
+            Ok(false)
         };
         let complete = matches!(walked, Ok(true));
         lock.release(complete).await;

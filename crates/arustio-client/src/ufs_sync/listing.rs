@@ -188,9 +188,10 @@ impl<'a> DirWalk<'a> {
     ) -> Result<DirWalk<'a>> {
         let mounted = sync.mounts.mounted(target_dir.mount).await?;
         let prefix = mounted.directory_key(&target_dir.path)?;
-        let scope = match mounted.ufs.capabilities().lists_trees {
-            true => scope,
-            false => WalkScope::Entries,
+        let scope = if mounted.ufs.capabilities().lists_trees {
+            scope
+        } else {
+            WalkScope::Entries
         };
         let now = Instant::now();
         let seen = (target_dir.seen, now);
@@ -487,9 +488,10 @@ impl<'a> DirWalk<'a> {
             parent: Some(ParentDir::new(&dir.target)),
             ..SubdirMerge::default()
         };
-        match continues {
-            true => merged.open = Some(dir),
-            false => merged.finished = Some((dir.target.inode, dir.finish(self.sync).await?)),
+        if continues {
+            merged.open = Some(dir)
+        } else {
+            merged.finished = Some((dir.target.inode, dir.finish(self.sync).await?))
         }
         Ok(Some(merged))
     }
@@ -546,9 +548,10 @@ impl<'a> DirWalk<'a> {
             }
             // The directory's own entries must be merged in order, so they need a non-recursive
             // listing. That listing also finds the subdirectories that can be walked concurrently.
-            let scope = match outer.merged_elsewhere {
-                true => WalkScope::Tree,
-                false => WalkScope::Entries,
+            let scope = if outer.merged_elsewhere {
+                WalkScope::Tree
+            } else {
+                WalkScope::Entries
             };
             let mut sibling = self.fork(scope, outer);
             sibling.last_dir = last_dir;

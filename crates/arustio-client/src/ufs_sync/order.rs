@@ -198,9 +198,10 @@ impl PageSplitter {
                 return Some(dir);
             }
             // A directory's marker sorts before all of its contents.
-            match key == dir && entry.size == 0 {
-                true => current.page.entries.push(entry.clone()),
-                false => current.page.common_prefixes.push(dir.clone()),
+            if key == dir && entry.size == 0 {
+                current.page.entries.push(entry.clone())
+            } else {
+                current.page.common_prefixes.push(dir.clone())
             }
             self.open(dir);
         }

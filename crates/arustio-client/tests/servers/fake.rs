@@ -303,14 +303,16 @@ impl MetadataService for FakeService {
             more: Vec::new(),
             refused: false,
         };
-        let apply_or_reject =
-            |other: &wire::RequestContext| match rejected_sequences.contains(&other.sequence) {
-                true => wire::ProposeResponse {
+        let apply_or_reject = |other: &wire::RequestContext| {
+            if rejected_sequences.contains(&other.sequence) {
+                wire::ProposeResponse {
                     refused: true,
                     ..wire::ProposeResponse::default()
-                },
-                false => done(self.apply(other)),
-            };
+                }
+            } else {
+                done(self.apply(other))
+            }
+        };
         let more = more.iter().map(apply_or_reject).collect();
         Ok(Response::new(wire::ProposeResponse {
             more,

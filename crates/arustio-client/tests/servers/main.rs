@@ -178,9 +178,10 @@ async fn rejected_command_in_a_batch_gets_its_own_error() {
     let remote = client(cluster.addresses());
     let proposals = (1..=40).map(async |sequence| (sequence, propose(&remote, sequence).await));
     for (sequence, result) in futures::future::join_all(proposals).await {
-        match rejected.contains(&sequence) {
-            true => assert_eq!(result.unwrap_err().kind(), ErrorKind::NoSpace),
-            false => assert_eq!(result.unwrap().attempts, 1),
+        if rejected.contains(&sequence) {
+            assert_eq!(result.unwrap_err().kind(), ErrorKind::NoSpace)
+        } else {
+            assert_eq!(result.unwrap().attempts, 1)
         }
     }
 }

@@ -689,9 +689,10 @@ impl State {
                 confirmed: true,
             };
         }
-        match status.is_dir() {
-            true => self.path = Some(status.path.clone()),
-            false => self.version = Some(status),
+        if status.is_dir() {
+            self.path = Some(status.path.clone())
+        } else {
+            self.version = Some(status)
         }
     }
 }

@@ -141,9 +141,10 @@ fn resolve_own_attempt(record: &mut Record, newest: &Arc<FileStatus>) -> Option<
         state.acknowledge_up_to(attempt.size);
         return Some(Resolution::Committed(Arc::clone(newest)));
     }
-    match is_append {
-        true => state.prefix_stored(attempt.size),
-        false => state.base_replaced(attempt.size),
+    if is_append {
+        state.prefix_stored(attempt.size)
+    } else {
+        state.base_replaced(attempt.size)
     }
     record.base = Some(Arc::clone(newest));
     record.in_doubt.clear();

@@ -378,9 +378,10 @@ impl Publisher {
             let bytes = read.map_err(disk_error)?;
             upload.sent = range.end;
             let is_unchanged = staging.record().state.is_unchanged(&range);
-            match is_unchanged {
-                true => upload.writer.write_unchanged(bytes).await?,
-                false => upload.writer.write(bytes).await?,
+            if is_unchanged {
+                upload.writer.write_unchanged(bytes).await?
+            } else {
+                upload.writer.write(bytes).await?
             }
         }
         Ok(())

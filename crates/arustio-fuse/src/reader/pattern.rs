@@ -24,9 +24,10 @@ impl ReadPattern {
     /// Records a read from a file of `size` bytes. `for_page_cache` is set for a mapping, too.
     pub(crate) fn record(&mut self, length: u64, size: u64, for_page_cache: bool) {
         self.bytes += length;
-        match length <= SMALL_READ_BYTES {
-            true => self.small_reads += 1,
-            false => self.large_reads += 1,
+        if length <= SMALL_READ_BYTES {
+            self.small_reads += 1
+        } else {
+            self.large_reads += 1
         }
         let is_mostly_small = self.small_reads > MIN_SMALL_READS + 4 * self.large_reads;
         self.wants_page_cache |= for_page_cache || is_mostly_small || self.bytes >= size;

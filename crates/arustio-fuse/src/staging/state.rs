@@ -288,9 +288,10 @@ impl State {
         let is_stored = matches!(self.phase, Phase::Clean | Phase::Dirty)
             && !self.released
             && self.extends_base();
-        match is_stored {
-            true => self.local_from..self.base_size.max(self.local_from),
-            false => 0..0,
+        if is_stored {
+            self.local_from..self.base_size.max(self.local_from)
+        } else {
+            0..0
         }
     }
 
@@ -301,11 +302,11 @@ impl State {
 
     /// Returns the number of new bytes that can be uploaded before the file is closed.
     pub(crate) fn streamable(&self) -> u64 {
-        match self.phase == Phase::Dirty && !self.stream_stopped && self.poison.is_none() {
-            true => self
-                .frontier
-                .saturating_sub(self.streamed.max(self.unchanged.end)),
-            false => 0,
+        if self.phase == Phase::Dirty && !self.stream_stopped && self.poison.is_none() {
+            self.frontier
+                .saturating_sub(self.streamed.max(self.unchanged.end))
+        } else {
+            0
         }
     }
 
@@ -349,9 +350,10 @@ impl State {
     /// Returns the range of local bytes that the open upload has received.
     pub(crate) fn releasable(&self) -> Range<u64> {
         let is_valid = !self.stream_stopped && !self.restart;
-        match self.phase == Phase::Dirty && is_valid && self.acknowledged.is_none() {
-            true => self.local_from..self.streamed.max(self.local_from),
-            false => 0..0,
+        if self.phase == Phase::Dirty && is_valid && self.acknowledged.is_none() {
+            self.local_from..self.streamed.max(self.local_from)
+        } else {
+            0..0
         }
     }
 
@@ -424,9 +426,10 @@ impl State {
         self.prefix_stored(size);
         self.frontier = self.size;
         (self.acknowledged, self.unreported, self.released) = (None, None, false);
-        self.end_publish(match size == self.size {
-            true => Phase::Clean,
-            false => Phase::Dirty,
+        self.end_publish(if size == self.size {
+            Phase::Clean
+        } else {
+            Phase::Dirty
         });
     }
 

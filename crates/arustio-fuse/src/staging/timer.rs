@@ -38,9 +38,10 @@ impl Timer {
     /// Returns when to publish. A file that has grown by 10% does not wait for a quiet period.
     pub(crate) fn deadline(&self, new_bytes: u64, size: u64) -> Option<Instant> {
         let log = self.appends.map(|(first, last)| {
-            let max_delay = match new_bytes.saturating_mul(10) >= size {
-                true => QUIET_PERIOD,
-                false => MAX_LOG_DELAY,
+            let max_delay = if new_bytes.saturating_mul(10) >= size {
+                QUIET_PERIOD
+            } else {
+                MAX_LOG_DELAY
             };
             let due = (last + QUIET_PERIOD).min(first + max_delay);
             due.max(self.log_not_before.unwrap_or(due))

@@ -25,9 +25,10 @@ impl Unchanged {
 
     /// Removes `range` from the set.
     pub(super) fn change(&mut self, range: &Range<u64>) {
-        match range.end >= self.end {
-            true => self.end = self.end.min(range.start),
-            false => self.modified.extend(cells(range)),
+        if range.end >= self.end {
+            self.end = self.end.min(range.start)
+        } else {
+            self.modified.extend(cells(range))
         }
     }
 

@@ -157,12 +157,13 @@ impl<'r> FrameReader<'r> {
     fn read_bytes(&mut self, into: &mut [u8]) -> Result<(), BackupError> {
         let offset = self.offset;
         self.from.read_exact(into).map_err(|source| {
-            match source.kind() == io::ErrorKind::UnexpectedEof {
-                true => BackupError::Truncated { at: offset },
-                false => BackupError::Io {
+            if source.kind() == io::ErrorKind::UnexpectedEof {
+                BackupError::Truncated { at: offset }
+            } else {
+                BackupError::Io {
                     action: "read",
                     source,
-                },
+                }
             }
         })?;
         self.hash.update(into);

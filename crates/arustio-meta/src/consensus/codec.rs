@@ -168,9 +168,10 @@ pub(crate) fn decode_change(bytes: &[u8]) -> Result<MembershipChange, FatalError
     let other = reader.id()?;
     let instance = reader.read_u128()?;
     let address = reader.text()?;
-    let level = match has_levels {
-        true => reader.level()?,
-        false => FeatureLevel::FIRST,
+    let level = if has_levels {
+        reader.level()?
+    } else {
+        FeatureLevel::FIRST
     };
     reader.end()?;
     Ok(match kind {

@@ -81,9 +81,10 @@ impl RaftLog {
     ) -> Result<Self, FatalError> {
         match read_identity(engine.as_ref())? {
             None => {
-                let start = match initial_members.voters.is_empty() {
-                    true => LogPosition::default(),
-                    false => START,
+                let start = if initial_members.voters.is_empty() {
+                    LogPosition::default()
+                } else {
+                    START
                 };
                 bootstrap(engine.as_ref(), identity, initial_members, start)?;
             }
@@ -219,9 +220,10 @@ impl RaftLog {
             let entry = entry_at(key, value)?;
             bytes += size(&entry);
             newest.push(entry);
-            Ok::<_, FatalError>(match bytes >= limit {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            Ok::<_, FatalError>(if bytes >= limit {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             })
         })?;
         newest.reverse();

@@ -157,9 +157,10 @@ impl<S: StateMachine> Member<S> {
     /// Starts an election immediately if this member is the only voter, instead of waiting for the
     /// election timeout.
     pub(crate) fn start(&mut self) -> Result<(), FatalError> {
-        match self.peer.is_sole_voter() {
-            true => self.peer.campaign(),
-            false => Ok(()),
+        if self.peer.is_sole_voter() {
+            self.peer.campaign()
+        } else {
+            Ok(())
         }
     }
 
@@ -246,11 +247,12 @@ impl<S: StateMachine> Member<S> {
         self.snapshots.received.clear();
         self.create_snapshot_if_needed()?;
         self.compact()?;
-        match self.removed {
-            true => Err(FatalError::Removed {
+        if self.removed {
+            Err(FatalError::Removed {
                 member: self.peer.status().member,
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 

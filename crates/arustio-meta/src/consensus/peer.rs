@@ -337,9 +337,10 @@ impl Peer {
 
     /// Reports to raft-rs whether a snapshot sent to member `id` arrived.
     pub(crate) fn snapshot_sent(&mut self, id: NodeId, arrived: bool) {
-        let status = match arrived {
-            true => SnapshotStatus::Finish,
-            false => SnapshotStatus::Failure,
+        let status = if arrived {
+            SnapshotStatus::Finish
+        } else {
+            SnapshotStatus::Failure
         };
         self.node.report_snapshot(id.get(), status);
         self.randomize_election_timeout();
@@ -513,9 +514,10 @@ impl Peer {
     pub(crate) fn finish(&mut self, started: StartedRound) -> Result<RoundOutput, FatalError> {
         let mut ready = started.ready;
         let must_sync = ready.must_sync() && !self.mutations.has(Mutation::SkipSync);
-        let durability = match must_sync {
-            true => Durability::Synced,
-            false => Durability::Buffered,
+        let durability = if must_sync {
+            Durability::Synced
+        } else {
+            Durability::Buffered
         };
         let mut hard_state = ready.hs().cloned();
         if let Some(install) = started.install {

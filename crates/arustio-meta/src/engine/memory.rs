@@ -436,9 +436,10 @@ mod tests {
             let mut batch = Batch::new();
             batch.put(Family::Inodes, [number], "");
             let synced = number == 2;
-            let durability = match synced {
-                true => Durability::Synced,
-                false => Durability::Buffered,
+            let durability = if synced {
+                Durability::Synced
+            } else {
+                Durability::Buffered
             };
             engine.write(batch, durability).unwrap();
         }

@@ -287,9 +287,10 @@ impl<'a> Reader<'a> {
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<T, RecordError>,
     ) -> Result<Option<T>, RecordError> {
-        match self.flag()? {
-            true => read(self).map(Some),
-            false => Ok(None),
+        if self.flag()? {
+            read(self).map(Some)
+        } else {
+            Ok(None)
         }
     }
 

@@ -263,12 +263,11 @@ fn pending_op_or_index(
     value: &[u8],
     record: impl FnOnce(&[u8]) -> Result<Value, StateMachineError>,
 ) -> Result<Value, StateMachineError> {
-    match record_key.starts_with(key::RECORDS) {
-        true => record(value),
-        false => {
-            let id = key::last_number(record_key).ok_or_else(malformed_key)?;
-            Ok(json!({"index_of": id, "key": hex(record_key)}))
-        }
+    if record_key.starts_with(key::RECORDS) {
+        record(value)
+    } else {
+        let id = key::last_number(record_key).ok_or_else(malformed_key)?;
+        Ok(json!({"index_of": id, "key": hex(record_key)}))
     }
 }
 

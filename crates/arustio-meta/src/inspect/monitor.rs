@@ -37,9 +37,10 @@ impl ScanMonitor {
     }
 
     fn check_stopped(&self, kind: EngineKind) -> Result<(), EngineError> {
-        match self.stopped.load(Ordering::Relaxed) {
-            true => Err(EngineError::Abandoned { kind }),
-            false => Ok(()),
+        if self.stopped.load(Ordering::Relaxed) {
+            Err(EngineError::Abandoned { kind })
+        } else {
+            Ok(())
         }
     }
 }

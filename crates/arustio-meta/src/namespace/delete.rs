@@ -44,9 +44,10 @@ pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs<'_>)
         }
         // An entry that is deleted only from the namespace must be found at the same path by the
         // next sync, so its object has to finish moving first.
-        match request.arustio_only || (request.recursive && resolved.dir().is_some()) {
-            true => pending_ops::await_name(txn, ctx, mount_ctx, request.path)?,
-            false => move_conflicts::await_name(txn, ctx, mount_ctx, request.path)?,
+        if request.arustio_only || (request.recursive && resolved.dir().is_some()) {
+            pending_ops::await_name(txn, ctx, mount_ctx, request.path)?
+        } else {
+            move_conflicts::await_name(txn, ctx, mount_ctx, request.path)?
         }
     }
     let mut outcome = match (&resolved.inode.kind(), request.recursive) {

@@ -222,9 +222,10 @@ pub(crate) fn status(
         }
     };
     status.modified = attributes.modified;
-    status.mode = match status.is_link() {
-        true => LINK_MODE,
-        false => attributes.mode,
+    status.mode = if status.is_link() {
+        LINK_MODE
+    } else {
+        attributes.mode
     };
     status.owner.clone_from(&attributes.owner);
     status.group.clone_from(&attributes.group);

@@ -110,9 +110,12 @@ fn id_of_new_version(
     let can_append = old.file().is_some_and(|file| {
         file.size <= request.length && file.target.is_none() && request.target.is_none()
     });
-    let is_allowed = |id: &FileId| match *id == old.file_id() {
-        true => can_append,
-        false => id.is_minted(),
+    let is_allowed = |id: &FileId| {
+        if *id == old.file_id() {
+            can_append
+        } else {
+            id.is_minted()
+        }
     };
     match intent.file_id.filter(is_allowed) {
         Some(id) => Ok(id),

@@ -269,9 +269,10 @@ impl<'v> ListedDir<'v> {
     ) -> Read<()> {
         let txn = &self.view.txn;
         let resolved = resolve::resolve_entry(txn, &self.resolved, name, dentry, record)?;
-        let conf = match self.has_settings_below {
-            true => settings::own(txn, &resolved.path)?.inherit_from(&self.conf),
-            false => self.conf.clone(),
+        let conf = if self.has_settings_below {
+            settings::own(txn, &resolved.path)?.inherit_from(&self.conf)
+        } else {
+            self.conf.clone()
         };
         let status = inode::status(&resolved, &conf, self.view.identity.incarnation);
         let entry = Entry::from_status(&status, entries.shared());

@@ -100,9 +100,10 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
         &range,
         ctx.limits.supports_symlinks,
     );
-    let seen = match ctx.mutations.has(Mutation::MergeWithoutIndexes) {
-        true => LogIndex::new(u64::MAX),
-        false => request.seen,
+    let seen = if ctx.mutations.has(Mutation::MergeWithoutIndexes) {
+        LogIndex::new(u64::MAX)
+    } else {
+        request.seen
     };
     let removals = Removals::load(txn, dir.id)?;
     let created_after_listing = dir.dir().is_some_and(|dir| dir.listed_since > seen);
@@ -582,9 +583,10 @@ impl MergeState<'_> {
     /// Returns the log index from which a directory that this merge discovers is considered to
     /// exist.
     fn new_dir_index(&self) -> LogIndex {
-        match self.ctx.limits.dates_dirs_by_sync {
-            true => self.seen.min(self.ctx.log_index),
-            false => self.ctx.log_index,
+        if self.ctx.limits.dates_dirs_by_sync {
+            self.seen.min(self.ctx.log_index)
+        } else {
+            self.ctx.log_index
         }
     }
 

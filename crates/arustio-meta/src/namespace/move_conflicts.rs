@@ -166,9 +166,10 @@ pub(crate) fn confirm_missing(
         prefix_path = resolve::path_in(&prefix_path, name)?;
         is_hidden |= await_own_keys(txn, ctx, mount_ctx, &prefix_path)?.is_some();
     }
-    match is_hidden {
-        true => Ok(()),
-        false => Proofs(proofs).require_absence(ctx, missing),
+    if is_hidden {
+        Ok(())
+    } else {
+        Proofs(proofs).require_absence(ctx, missing)
     }
 }
 

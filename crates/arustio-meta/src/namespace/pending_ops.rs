@@ -324,9 +324,10 @@ fn millis_until_claimable(
     if holder == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
         return Ok(0);
     }
-    let in_doubt_until = match in_doubt_expired(ctx, in_doubt_until) {
-        true => 0,
-        false => in_doubt_until,
+    let in_doubt_until = if in_doubt_expired(ctx, in_doubt_until) {
+        0
+    } else {
+        in_doubt_until
     };
     let lease = session::lease_end(txn, holder)?;
     Ok(lease.max(in_doubt_until).saturating_sub(ctx.time))
@@ -362,9 +363,10 @@ pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, pending_op: PendingOp) -> 
 /// exists or has another holder.
 pub(crate) fn held_intent(txn: &Txn<'_>, ctx: &Context, id: IntentId) -> Step<Intent> {
     let intent = txn.intent(id)?.ok_or(Outcome::Superseded)?;
-    match intent.holder == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
-        true => Ok(intent),
-        false => Err(Outcome::Superseded.into()),
+    if intent.holder == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
+        Ok(intent)
+    } else {
+        Err(Outcome::Superseded.into())
     }
 }
 
@@ -372,9 +374,10 @@ pub(crate) fn held_intent(txn: &Txn<'_>, ctx: &Context, id: IntentId) -> Step<In
 /// exists or has another executor.
 pub(crate) fn held_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<Effect> {
     let effect = txn.effect(id)?.ok_or(Outcome::Superseded)?;
-    match effect.executor == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
-        true => Ok(effect),
-        false => Err(Outcome::Superseded.into()),
+    if effect.executor == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
+        Ok(effect)
+    } else {
+        Err(Outcome::Superseded.into())
     }
 }
 

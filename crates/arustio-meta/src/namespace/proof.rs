@@ -42,13 +42,14 @@ impl Proofs<'_> {
 
     /// Aborts with `NeedsSync` unless the whole directory was synced recently.
     pub(crate) fn require_dir_sync(self, ctx: &Context, dir: &FsPath) -> Step<()> {
-        match self.covers(ctx, dir) {
-            true => Ok(()),
-            false => Err(Outcome::NeedsSync {
+        if self.covers(ctx, dir) {
+            Ok(())
+        } else {
+            Err(Outcome::NeedsSync {
                 dir: dir.clone(),
                 name: None,
             }
-            .into()),
+            .into())
         }
     }
 }

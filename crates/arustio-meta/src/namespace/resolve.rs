@@ -180,13 +180,13 @@ impl ResolvedPath {
     /// Returns `None` if path resolution derives `key` anyway. Resolution derives the old key while
     /// an enclosing directory is being moved (P3).
     pub(crate) fn key_to_record(&self, path: &FsPath, key: &UfsKey) -> Option<UfsKey> {
-        let derived = self
-            .mount_ctx
-            .as_ref()
-            .map(|mount_ctx| match key.as_str().ends_with('/') {
-                true => mount_ctx.current_dir_key(path),
-                false => mount_ctx.current_file_key(path),
-            });
+        let derived = self.mount_ctx.as_ref().map(|mount_ctx| {
+            if key.as_str().ends_with('/') {
+                mount_ctx.current_dir_key(path)
+            } else {
+                mount_ctx.current_file_key(path)
+            }
+        });
         (derived.as_ref() != Some(key)).then(|| key.clone())
     }
 

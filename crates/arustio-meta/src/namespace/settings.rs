@@ -55,9 +55,10 @@ pub(crate) fn any_below(txn: &Txn<'_>, path: &FsPath) -> Read<bool> {
 }
 
 fn child_prefix(path: &FsPath) -> String {
-    match path.is_root() {
-        true => "/".to_owned(),
-        false => format!("{path}/"),
+    if path.is_root() {
+        "/".to_owned()
+    } else {
+        format!("{path}/")
     }
 }
 
@@ -95,9 +96,10 @@ pub(crate) fn change(
             .map_err(|error| setting_rejection(path, error))?;
     }
     let record_key = path.as_str().as_bytes().to_vec();
-    match conf.is_empty() {
-        true => txn.delete(Family::Settings, record_key),
-        false => txn.put(Family::Settings, record_key, &conf),
+    if conf.is_empty() {
+        txn.delete(Family::Settings, record_key)
+    } else {
+        txn.put(Family::Settings, record_key, &conf)
     }
     Ok(Outcome::Done)
 }

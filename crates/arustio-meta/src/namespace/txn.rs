@@ -252,9 +252,10 @@ impl<'e> Txn<'e> {
             return Ok(());
         };
         let (first, last) = (ids[*first].get(), ids[*last].get());
-        match last - first < MAX_DENSE_IDS_PER_INODE * ids.len() as u64 {
-            true => self.scan_inodes(ids, &order, visit),
-            false => self.get_inodes(ids, &order, visit),
+        if last - first < MAX_DENSE_IDS_PER_INODE * ids.len() as u64 {
+            self.scan_inodes(ids, &order, visit)
+        } else {
+            self.get_inodes(ids, &order, visit)
         }
     }
 

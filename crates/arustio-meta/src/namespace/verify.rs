@@ -98,13 +98,14 @@ impl VerifyReport {
     }
 
     fn add(&mut self, inode: Option<InodeId>, description: String) {
-        match self.problems.len() < MAX_REPORTED_PROBLEMS {
-            true => self.problems.push(VerifyProblem {
+        if self.problems.len() < MAX_REPORTED_PROBLEMS {
+            self.problems.push(VerifyProblem {
                 inode,
                 path: None,
                 description,
-            }),
-            false => self.more_problems += 1,
+            })
+        } else {
+            self.more_problems += 1
         }
     }
 
@@ -223,9 +224,10 @@ impl Verifier<'_> {
     }
 
     fn defer_problem(&mut self, inode: InodeId, description: String) {
-        match self.suspects.len() < MAX_SUSPECTS {
-            true => self.suspects.entry(inode).or_default().push(description),
-            false => self.report.add_inode_problem(inode, description),
+        if self.suspects.len() < MAX_SUSPECTS {
+            self.suspects.entry(inode).or_default().push(description)
+        } else {
+            self.report.add_inode_problem(inode, description)
         }
     }
 

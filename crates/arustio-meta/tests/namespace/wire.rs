@@ -134,10 +134,7 @@ proptest! {
     ) {
         let mut world = populated(if tiny { Limits::TINY } else { Limits::SERVER });
         for (sequence, (command, at, to, number, is_retargeted)) in (100..).zip(commands) {
-            let mut command = match is_retargeted {
-                true => retarget(command, &at, &to, number),
-                false => command,
-            };
+            let mut command = if is_retargeted { retarget(command, &at, &to, number) } else { command };
             if let Command::Merge(merge) = &mut command
                 && let Some(status) = world.status(&merge.dir)
             {
@@ -168,10 +165,7 @@ proptest! {
         let names = [&attributes.owner, &attributes.group];
         let is_valid = attributes.mode.is_none_or(|mode| mode <= 0o7777)
             && names.into_iter().flatten().all(|name| name.len() <= 255);
-        let expected = match is_valid {
-            true => attributes,
-            false => AttributeChange::default(),
-        };
+        let expected = if is_valid { attributes } else { AttributeChange::default() };
         prop_assert_eq!(status.mode, expected.mode.unwrap_or(0o644));
         prop_assert_eq!(status.owner, expected.owner.unwrap_or_default());
         prop_assert_eq!(status.modified, expected.modified.unwrap_or(Timestamp::from_millis(5)));

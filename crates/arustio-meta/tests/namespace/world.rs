@@ -425,9 +425,10 @@ impl World {
             },
             "begin" => Command::BeginWrite(BeginWrite {
                 path: path(args.at(2)),
-                mode: match args.flag("excl") {
-                    true => CreateMode::Exclusive,
-                    false => CreateMode::Overwrite,
+                mode: if args.flag("excl") {
+                    CreateMode::Exclusive
+                } else {
+                    CreateMode::Overwrite
                 },
                 parents: args.flag("parents"),
                 write_id: self.write_id(args),

@@ -123,9 +123,10 @@ fn parse_member(text: &str) -> Result<(NodeId, &str), &'static str> {
         return Err("has the number 0, which no server can have");
     }
     let address = address.trim();
-    match is_address(address) {
-        true => Ok((NodeId::new(member_id), address)),
-        false => Err("has no address"),
+    if is_address(address) {
+        Ok((NodeId::new(member_id), address))
+    } else {
+        Err("has no address")
     }
 }
 

@@ -177,11 +177,12 @@ fn read_file(path: &Path, warnings: &mut Vec<String>) -> Result<Table, ServerErr
         .map_err(|error| file_error(error_with_suggestion(&error)))?;
     let previous_warnings = warnings.len();
     drop_removed_settings(&mut table, &path.display().to_string(), warnings);
-    let checked = match warnings.len() == previous_warnings {
-        true => toml::from_str(&text),
+    let checked = if warnings.len() == previous_warnings {
+        toml::from_str(&text)
+    } else {
         // The text still contains removed keys, so validate the table instead. Errors then have no
         // line number.
-        false => Value::Table(table.clone()).try_into(),
+        Value::Table(table.clone()).try_into()
     };
     let _: ServerConfig = checked.map_err(|error| file_error(error_with_suggestion(&error)))?;
     Ok(table)

@@ -73,9 +73,10 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
     stop: CancellationToken,
 ) {
     let sender = FrameSender::new(write);
-    let sender = Arc::new(match peer.is_local {
-        true => sender.without_sendfile(),
-        false => sender,
+    let sender = Arc::new(if peer.is_local {
+        sender.without_sendfile()
+    } else {
+        sender
     });
     let (sending, stall_timeout) = (Arc::clone(&sender), endpoint.config.stall_timeout);
     let _sender = AbortOnDropHandle::new(tokio::spawn(
@@ -291,9 +292,10 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         // A peer with no protocol version in common detects that from this response and
         // disconnects.
         let server_hello = Hello {
-            features: match self.accepts_memfds() {
-                true => known | body::FILES,
-                false => known,
+            features: if self.accepts_memfds() {
+                known | body::FILES
+            } else {
+                known
             },
             cluster,
             incarnation,

@@ -126,9 +126,10 @@ pub(super) fn update_lease(endpoint: &Arc<Endpoint>, header: &Header) -> Result<
             return Err(Failure::new(ErrorKind::InvalidArgument, message));
         }
     };
-    Ok(match was_held {
-        true => Reply::status(header, Status::Ok),
-        false => Reply::status(header, Status::Miss),
+    Ok(if was_held {
+        Reply::status(header, Status::Ok)
+    } else {
+        Reply::status(header, Status::Miss)
     })
 }
 

@@ -154,9 +154,10 @@ impl Reply {
         let mut permits = self.permits;
         let mut file = self.file;
         for (index, (header, payload)) in self.frames.into_iter().enumerate() {
-            let permits = match index == last {
-                true => std::mem::take(&mut permits),
-                false => Vec::new(),
+            let permits = if index == last {
+                std::mem::take(&mut permits)
+            } else {
+                Vec::new()
             };
             traffic.record_response(&header);
             match file.take() {

@@ -166,14 +166,15 @@ impl MetadataNodeStarter {
             let (cluster, incarnation) = (identity.cluster, identity.incarnation);
             let namespace = Namespace::open(Arc::clone(&state), cluster, incarnation);
             let namespace = engine.apply_limits(namespace.map_err(FatalError::Apply)?);
-            let initial_members = match owner.joined {
-                true => Vec::new(),
-                false => owner
+            let initial_members = if owner.joined {
+                Vec::new()
+            } else {
+                owner
                     .bootstrap
                     .initial_members
                     .clone()
                     .into_iter()
-                    .collect(),
+                    .collect()
             };
             let store = ConsensusBuilder::new(raft, identity, log, namespace, seed)
                 .initial_members(initial_members)

@@ -134,9 +134,10 @@ fn validate_files(files: &[wire::SnapshotFile]) -> Result<u64, Failure> {
         }
         total = total.saturating_add(file.bytes);
     }
-    match total <= MAX_SNAPSHOT_BYTES {
-        true => Ok(total),
-        false => Err(invalid_snapshot(format!("a snapshot of {total} bytes"))),
+    if total <= MAX_SNAPSHOT_BYTES {
+        Ok(total)
+    } else {
+        Err(invalid_snapshot(format!("a snapshot of {total} bytes")))
     }
 }
 

@@ -210,9 +210,10 @@ fn was_not_admitted(status: &Status) -> bool {
 /// Returns the target's own error unchanged, and marks a transport error as undecided.
 fn relayed_failure(target: NodeId, status: &Status) -> Failure {
     let failure = Failure::from(status);
-    match failure.from_service {
-        true => failure,
-        false => no_response(target, &failure.message),
+    if failure.from_service {
+        failure
+    } else {
+        no_response(target, &failure.message)
     }
 }
 

@@ -294,9 +294,10 @@ fn call_mount(dir: &Path, operation: &Operation) -> io::Result<Reply> {
             token,
             overwrite,
         } => {
-            let mut file = match overwrite {
-                true => File::create(dir.join(path))?,
-                false => File::create_new(dir.join(path))?,
+            let mut file = if *overwrite {
+                File::create(dir.join(path))?
+            } else {
+                File::create_new(dir.join(path))?
             };
             let written = file.write_all(&content::generate(*token));
             // `close` publishes the file, and dropping it would discard the result.
@@ -314,9 +315,10 @@ fn call_mount(dir: &Path, operation: &Operation) -> io::Result<Reply> {
             to,
             overwrite,
         } => {
-            let flags = match overwrite {
-                true => RenameFlags::empty(),
-                false => RenameFlags::NOREPLACE,
+            let flags = if *overwrite {
+                RenameFlags::empty()
+            } else {
+                RenameFlags::NOREPLACE
             };
             rustix::fs::renameat_with(CWD, dir.join(from), CWD, dir.join(to), flags)?;
         }

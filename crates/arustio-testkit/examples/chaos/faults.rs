@@ -124,9 +124,10 @@ impl<'a> Injection<'a> {
             Fault::PartitionLeaderOneWay => {
                 let peers = self.testbed.hosts(&followers)?;
                 self.targets.extend(leader);
-                match self.rng.random() {
-                    true => self.filter(&peers, &leader_host, DROP).await,
-                    false => self.filter(&leader_host, &peers, DROP).await,
+                if self.rng.random() {
+                    self.filter(&peers, &leader_host, DROP).await
+                } else {
+                    self.filter(&leader_host, &peers, DROP).await
                 }
             }
             Fault::PartitionClient => {

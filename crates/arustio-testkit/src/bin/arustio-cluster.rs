@@ -151,9 +151,10 @@ async fn run(args: Args) -> Result<()> {
         }
         ClusterCommand::Down { dir, purge } => {
             let mut cluster = LocalCluster::open(&dir)?;
-            match purge {
-                true => cluster.purge().await,
-                false => cluster.down().await,
+            if purge {
+                cluster.purge().await
+            } else {
+                cluster.down().await
             }
         }
         ClusterCommand::Kill { dir, signal, node } => {

@@ -125,9 +125,10 @@ impl Plan {
             format: FORMAT_VERSION,
             program: program.to_owned(),
             nodes: Vec::new(),
-            network: match shape.namespaces {
-                true => Some(Network::create()?),
-                false => None,
+            network: if shape.namespaces {
+                Some(Network::create()?)
+            } else {
+                None
             },
             dir,
         };

@@ -252,13 +252,14 @@ impl CommandOutput {
 
     /// Fails unless the command's stdout or stderr contains `expected`.
     pub(super) fn expect_text(self, expected: &str) -> Result<Self> {
-        match self.combined.contains(expected) {
-            true => Ok(self),
-            false => bail!(
+        if self.combined.contains(expected) {
+            Ok(self)
+        } else {
+            bail!(
                 "`{}` does not say {expected:?}: {}",
                 self.command_line,
                 self.combined.trim()
-            ),
+            )
         }
     }
 

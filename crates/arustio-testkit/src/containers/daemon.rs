@@ -126,9 +126,10 @@ pub(super) async fn rerun_in_namespaces(dir: &Path) -> Result<u8> {
 /// returns an error.
 pub(super) async fn fail_on_shutdown(has_parent: bool) -> Result<()> {
     let parent_exit = async {
-        match has_parent {
-            true => wait_for_stdin_eof().await,
-            false => std::future::pending().await,
+        if has_parent {
+            wait_for_stdin_eof().await
+        } else {
+            std::future::pending().await
         }
     };
     tokio::select! {

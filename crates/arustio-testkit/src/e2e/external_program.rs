@@ -7,12 +7,11 @@ use super::fixture::Fixture;
 use super::table::StepCounters;
 
 pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
-    match fixture.options.outside.is_some() {
-        true => fixture.step("a stranger's program", run).await,
-        false => {
-            eprintln!("  no stranger's program was given with --outside");
-            Ok(())
-        }
+    if fixture.options.outside.is_some() {
+        fixture.step("a stranger's program", run).await
+    } else {
+        eprintln!("  no stranger's program was given with --outside");
+        Ok(())
     }
 }
 

@@ -103,9 +103,10 @@ impl Fixture {
             Some(root) => root.clone(),
             None => cargo_sources()?,
         };
-        let max_files = match options.small {
-            true => SMALL_RUN_FILES,
-            false => FULL_RUN_FILES,
+        let max_files = if options.small {
+            SMALL_RUN_FILES
+        } else {
+            FULL_RUN_FILES
         };
         let sources = Sources::choose(&root, max_files)?;
         let bytes = sources.tree.bytes();
@@ -348,9 +349,10 @@ where
 /// Formats a CLI command for messages. A long command is abbreviated to its first and last
 /// arguments.
 fn display_command(args: &[&str]) -> String {
-    let (first, last) = match args.len() > MAX_DISPLAYED_ARGS {
-        true => (&args[..MAX_DISPLAYED_ARGS / 2], &args[args.len() - 2..]),
-        false => (args, &[][..]),
+    let (first, last) = if args.len() > MAX_DISPLAYED_ARGS {
+        (&args[..MAX_DISPLAYED_ARGS / 2], &args[args.len() - 2..])
+    } else {
+        (args, &[][..])
     };
     let dots = (!last.is_empty()).then_some("...");
     let args: Vec<&str> = first

@@ -138,7 +138,7 @@ async fn mv(fixture: &Fixture, from: &str, to: &str) -> Result<StepCounters> {
 
 async fn remove(fixture: &mut Fixture) -> Result<StepCounters> {
     let (dir, _) = nth_largest_dir(fixture, 1)?;
-    let (other, files) = self::nth_largest_dir(fixture, 2)?;
+    let (other, files) = nth_largest_dir(fixture, 2)?;
     let file = files.iter().next().context("a file")?.0.to_owned();
     let name = format!("{MOUNT}/{dir}");
     let mut counters = fixture

@@ -194,9 +194,10 @@ fn walk(dir: &Path, visit: &mut impl FnMut(&Path) -> Result<()>) -> Result<()> {
     let failed = || dir.display().to_string();
     for entry in fs::read_dir(dir).with_context(failed)? {
         let path = entry.with_context(failed)?.path();
-        match path.is_dir() {
-            true => walk(&path, visit)?,
-            false => visit(&path)?,
+        if path.is_dir() {
+            walk(&path, visit)?
+        } else {
+            visit(&path)?
         }
     }
     Ok(())

@@ -151,9 +151,10 @@ fn arbitrary_frames_do_not_affect_other_connections() {
         let bytes = [&greeting.encode()[..], &body, &bytes].concat();
         runtime.block_on(async {
             let socket = daemon.dir.path().join("data").join("block.sock");
-            match local {
-                true => send_until_closed(UnixStream::connect(socket).await.unwrap(), &bytes).await,
-                false => send_until_closed(daemon.connect("frames").await, &bytes).await,
+            if local {
+                send_until_closed(UnixStream::connect(socket).await.unwrap(), &bytes).await
+            } else {
+                send_until_closed(daemon.connect("frames").await, &bytes).await
             }
             assert!(good.lock().await.responds_to_ping().await);
         });

@@ -12,9 +12,10 @@ use super::peer::{BlockNode as _, forged, hello, key, payload_text, read, start,
 async fn unknown_version_gets_an_error_with_both_versions_and_is_closed() {
     let mut server = start(|_| ()).await;
     for after_handshake in [false, true] {
-        let mut peer = match after_handshake {
-            true => server.peer().await,
-            false => server.connect_without_handshake().await,
+        let mut peer = if after_handshake {
+            server.peer().await
+        } else {
+            server.connect_without_handshake().await
         };
         let (header, payload) = hello(&Hello::default());
         peer.send_raw(&forged(&header, 4, &[9])).await;

@@ -147,9 +147,10 @@ async fn ctrl_c_stops_a_load_and_loaded_blocks_stay_cached() {
     let mut child = env.spawn(&["fs", "load", "/data"]);
     eventually(async || {
         let usage = fs(&env, &["--json", "du", "-s", "/data"]).await.ok();
-        match parse_json_lines(&usage)[0]["cached_bytes"] == 3 * MIB {
-            true => Ok(()),
-            false => Err(usage),
+        if parse_json_lines(&usage)[0]["cached_bytes"] == 3 * MIB {
+            Ok(())
+        } else {
+            Err(usage)
         }
     })
     .await;

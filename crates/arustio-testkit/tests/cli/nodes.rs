@@ -10,9 +10,10 @@ use super::env::TestEnv;
 async fn node_table(env: &TestEnv) -> String {
     eventually(async || {
         let text = env.run(&["--json", "admin", "node", "list"]).await.ok();
-        match text.contains("\"capacity\":null") {
-            true => Err(text),
-            false => Ok(()),
+        if text.contains("\"capacity\":null") {
+            Err(text)
+        } else {
+            Ok(())
         }
     })
     .await;

@@ -325,12 +325,11 @@ impl MetadataClient for InterceptedMetadata {
             self.inner.propose(context, command).await?;
             return Err(FsError::new(ErrorKind::Unknown, "the response was lost"));
         }
-        let proposed = match self.loses_attributes {
-            true => {
-                let command = without_attributes(command.clone());
-                self.inner.propose(context, &command).await?
-            }
-            false => self.inner.propose(context, command).await?,
+        let proposed = if self.loses_attributes {
+            let command = without_attributes(command.clone());
+            self.inner.propose(context, &command).await?
+        } else {
+            self.inner.propose(context, command).await?
         };
         // These outcomes only request a sync or a wait, so nothing was applied.
         if !matches!(
@@ -449,9 +448,10 @@ impl FileSystemExt for ArustioFileSystem {
         let mut found = BTreeMap::new();
         while let Some(entry) = entries.next().await {
             let entry = entry.unwrap();
-            let content = match entry.is_dir() {
-                true => None,
-                false => Some(self.read(entry.path.as_str()).await.unwrap()),
+            let content = if entry.is_dir() {
+                None
+            } else {
+                Some(self.read(entry.path.as_str()).await.unwrap())
             };
             found.insert(
                 entry.path.relative_to(&p(path)).unwrap().to_owned(),

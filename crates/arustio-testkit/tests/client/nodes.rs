@@ -551,9 +551,10 @@ async fn responses_report_newer_views_and_unknown_node_ids_are_rejected() {
         // Even a cache miss reports the node's epoch.
         let parts = frames.read(&registered.entry.node, request.clone(), TEST_TIMEOUT);
         assert!(parts.await.unwrap().is_empty());
-        match reported_epoch.is_newer_than(old) {
-            true => Ok(()),
-            false => Err("no newer view than before".to_owned()),
+        if reported_epoch.is_newer_than(old) {
+            Ok(())
+        } else {
+            Err("no newer view than before".to_owned())
         }
     })
     .await;

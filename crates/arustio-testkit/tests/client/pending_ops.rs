@@ -147,9 +147,12 @@ async fn p2_open_write_blocks_delete_and_rename_of_the_file_and_its_parents() {
     assert_eq!(impatient.read("/data/d/f").await.unwrap(), "old");
     let (patient, notices) = client_with_notices(&cluster, |_| ()).await;
     let removing = tokio::spawn(async move { patient.rm_r("/data/d").await });
-    eventually(async || match notices.lines().is_empty() {
-        true => Err("it does not wait".to_owned()),
-        false => Ok(()),
+    eventually(async || {
+        if notices.lines().is_empty() {
+            Err("it does not wait".to_owned())
+        } else {
+            Ok(())
+        }
     })
     .await;
     assert!(

@@ -158,12 +158,13 @@ async fn run_until_hung(
         scenario.dir.clone(),
     );
     let task = killable.start(async move { operation.execute(&fs, &dir).await });
-    eventually(
-        async || match task.is_finished() || cluster.s3.faults().hits(scenario.rule) > 0 {
-            true => Ok(()),
-            false => Err("neither done nor at its request".to_owned()),
-        },
-    )
+    eventually(async || {
+        if task.is_finished() || cluster.s3.faults().hits(scenario.rule) > 0 {
+            Ok(())
+        } else {
+            Err("neither done nor at its request".to_owned())
+        }
+    })
     .await;
     if cluster.s3.faults().hits(scenario.rule) > 0 {
         return None;
@@ -215,9 +216,10 @@ async fn die_at_every_request(profile: Profile, operations: &[Operation], max_re
             inject_faults(&cluster, operation, death, request_index)
         })
         .collect();
-    let lease = match operations.contains(&Operation::WriteInParts) {
-        true => MULTIPART_SESSION_TTL,
-        false => SHORT_SESSION_TTL,
+    let lease = if operations.contains(&Operation::WriteInParts) {
+        MULTIPART_SESSION_TTL
+    } else {
+        SHORT_SESSION_TTL
     };
     let dying = scenarios
         .chunks(SCENARIOS_PER_CLIENT)
@@ -522,14 +524,15 @@ async fn p4_server_recovers_local_stores_only_if_listed_in_recovery_stores() {
             std::future::pending::<()>().await;
         });
         eventually(async || {
-            match fs
+            if fs
                 .pending_ops()
                 .await
                 .iter()
                 .any(|item| item.subject == path)
             {
-                true => Ok(()),
-                false => Err(format!("{path} is not announced")),
+                Ok(())
+            } else {
+                Err(format!("{path} is not announced"))
             }
         })
         .await;

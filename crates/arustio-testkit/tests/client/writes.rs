@@ -172,9 +172,10 @@ async fn w1_attributes_are_sent_with_the_command_that_creates_the_entry() {
             let changes = matches!(command, Command::SetAttributes { .. });
             count.fetch_add(usize::from(changes), Ordering::Relaxed);
         };
-        let fs = match older {
-            true => client_of_mixed_version_group(&cluster, hook).await,
-            false => client_with_hook(&cluster, hook).await,
+        let fs = if older {
+            client_of_mixed_version_group(&cluster, hook).await
+        } else {
+            client_with_hook(&cluster, hook).await
         };
         let attributes = |mode| AttributeChange {
             mode: Some(mode),
@@ -242,9 +243,10 @@ async fn w3_a_writer_that_is_dropped_or_aborted_leaves_nothing() {
                 .await
                 .unwrap();
             writer.write(Bytes::from(vec![b'x'; size])).await.unwrap();
-            match dropped {
-                true => drop(writer),
-                false => writer.abort().await.unwrap(),
+            if dropped {
+                drop(writer)
+            } else {
+                writer.abort().await.unwrap()
             }
             fs.wait_until_no_pending_ops().await;
             assert!(!fs.exists("/data/f").await);

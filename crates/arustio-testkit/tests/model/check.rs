@@ -69,11 +69,12 @@ fn check_output(step: &Step, output: &StepOutput, tree: &Tree) -> Result<(), Str
             }
             let expected = (files, directories, bytes as u64);
             let found = (usage.files, usage.directories, usage.bytes);
-            match expected == found {
-                true => Ok(()),
-                false => Err(format!(
+            if expected == found {
+                Ok(())
+            } else {
+                Err(format!(
                     "files, directories, bytes: {found:?} instead of {expected:?}"
-                )),
+                ))
             }
         }
         _ => Ok(()),
@@ -136,9 +137,10 @@ fn check_entries(
 }
 
 fn report_mismatches(subject: &str, mismatches: Vec<String>) -> Result<(), String> {
-    match mismatches.is_empty() {
-        true => Ok(()),
-        false => Err(format!("{subject}: {}", mismatches.join("; "))),
+    if mismatches.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("{subject}: {}", mismatches.join("; ")))
     }
 }
 

@@ -73,15 +73,16 @@ impl Seed {
             let mut candidate = steps.clone();
             candidate.drain(from.min(steps.len())..(from + chunk_len).min(steps.len()));
             attempts += 1;
-            match candidate.is_empty() {
-                false => match self.run_isolated(candidate.clone(), 1).await {
+            if candidate.is_empty() {
+                from += chunk_len
+            } else {
+                match self.run_isolated(candidate.clone(), 1).await {
                     Err(failure) => {
                         candidate.truncate(failure.step_index + 1);
                         (steps, message) = (candidate, failure.message);
                     }
                     Ok(()) => from += chunk_len,
-                },
-                true => from += chunk_len,
+                }
             }
             if from >= steps.len() {
                 (from, chunk_len) = (0, chunk_len.min(steps.len()) / 2);
@@ -113,9 +114,10 @@ async fn run_steps(number: u64, steps: &[Step], check_interval: usize) -> Result
         let client = (step_index / check_interval) % CLIENTS;
         let result = async {
             run_step(&mut world, &mut tree, step).await?;
-            match full_check {
-                true => check::everything(&world, &tree, client, file_stride).await,
-                false => Ok(()),
+            if full_check {
+                check::everything(&world, &tree, client, file_stride).await
+            } else {
+                Ok(())
             }
         };
         let result = tokio::time::timeout(STEP_TIMEOUT, result).await;

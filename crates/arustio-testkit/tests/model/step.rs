@@ -308,9 +308,10 @@ impl StepGenerator {
 
     fn file_or_link(&mut self) -> Content {
         let Content(number) = self.content();
-        match self.rng.random_bool(0.15) {
-            true => Content(number | Content::LINK),
-            false => Content(number),
+        if self.rng.random_bool(0.15) {
+            Content(number | Content::LINK)
+        } else {
+            Content(number)
         }
     }
 

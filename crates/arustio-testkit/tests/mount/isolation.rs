@@ -47,9 +47,10 @@ pub(crate) fn isolated(test: impl FnOnce()) {
 
 /// Like [`isolated`], but also skips the test unless it runs as root.
 pub(crate) fn isolated_as_root(test: impl FnOnce()) {
-    match rustix::process::geteuid().is_root() {
-        true => isolated(test),
-        false => eprintln!("skipped: this test needs root"),
+    if rustix::process::geteuid().is_root() {
+        isolated(test)
+    } else {
+        eprintln!("skipped: this test needs root")
     }
 }
 
@@ -69,9 +70,10 @@ fn wait(child: Child) -> io::Result<()> {
     let output = child.wait_with_output()?;
     // A filter that matches no test also exits with 0.
     let ran = String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
-    match output.status.success() && ran {
-        true => Ok(()),
-        false => Err(io::Error::other(format!("child failed: {}", output.status))),
+    if output.status.success() && ran {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("child failed: {}", output.status)))
     }
 }
 

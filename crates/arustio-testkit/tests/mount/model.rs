@@ -99,9 +99,10 @@ impl Run {
     /// Starts a mount that lasts until the end of the run, and returns its mount point.
     fn mount(&self, name: &str) -> std::path::PathBuf {
         let options = MountOptions {
-            options: match self.config.passthrough {
-                true => &["passthrough=yes"],
-                false => &[],
+            options: if self.config.passthrough {
+                &["passthrough=yes"]
+            } else {
+                &[]
             },
             pid_namespace: self.config.pid_namespace,
             ..MountOptions::default()

@@ -430,9 +430,12 @@ fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
         rustix::mount::mount_bind(cluster.path("store/data"), &view.0).unwrap();
         let store = format!("file://{}", cluster.path("store").display());
         cluster.cli(&["fs", "mount", "/store", &store]);
-        let place = |name: &str| match name.starts_with('/') {
-            true => name.to_owned(),
-            false => format!("local:{}", cluster.path(name).display()),
+        let place = |name: &str| {
+            if name.starts_with('/') {
+                name.to_owned()
+            } else {
+                format!("local:{}", cluster.path(name).display())
+            }
         };
         let mirror =
             |from, to| cluster.try_cli(&["fs", "mirror", "--delete", &place(from), &place(to)]);

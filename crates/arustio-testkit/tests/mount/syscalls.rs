@@ -48,9 +48,10 @@ pub(crate) fn with_mapping(
 ) -> io::Result<()> {
     let length = usize::try_from(rustix::fs::fstat(file)?.st_size).unwrap();
     let protection = ProtFlags::READ | ProtFlags::WRITE;
-    let flags = match writable {
-        true => MapFlags::SHARED,
-        false => MapFlags::PRIVATE,
+    let flags = if writable {
+        MapFlags::SHARED
+    } else {
+        MapFlags::PRIVATE
     };
     // SAFETY: the slice covers exactly the new mapping and is dropped before `munmap`. Callers
     // ensure that no other process changes the file in the meantime.

@@ -175,9 +175,10 @@ impl ManagedUfs {
                 retry_state.wait_for_retry(error).await?;
                 continue;
             }
-            let found = match retry_state.is_retry() {
-                true => self.head(key).await.ok().flatten(),
-                false => None,
+            let found = if retry_state.is_retry() {
+                self.head(key).await.ok().flatten()
+            } else {
+                None
             };
             return match found.filter(|entry| entry.write_id == Some(write_id)) {
                 Some(own_object) => Ok(Written {

@@ -70,9 +70,10 @@ impl PartLayout {
         }
         let (count, end) = self.contiguous_prefix;
         let part_size = *self.part_size.get_or_insert(length);
-        let offset = match number == count + 1 {
-            true => end,
-            false => part_size.saturating_mul(u64::from(number.saturating_sub(1))),
+        let offset = if number == count + 1 {
+            end
+        } else {
+            part_size.saturating_mul(u64::from(number.saturating_sub(1)))
         };
         let fits =
             (number == count + 1 || length <= part_size) && self.is_range_free(offset, length);

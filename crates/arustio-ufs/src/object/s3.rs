@@ -126,9 +126,10 @@ impl S3Ufs {
         if let Some(measured) = &request.measured {
             capabilities = capabilities.with_mount(measured);
         }
-        let unsupported = match settings.conditional_put {
-            true => UnsupportedFeatures::default(),
-            false => UnsupportedFeatures::write_preconditions(),
+        let unsupported = if settings.conditional_put {
+            UnsupportedFeatures::default()
+        } else {
+            UnsupportedFeatures::write_preconditions()
         };
         let shared = Shared {
             client: BucketClient::new(http, keyring, &settings),
@@ -157,9 +158,10 @@ impl S3Ufs {
 /// Returns the capabilities assumed for a store that has not been probed (U7). Amazon S3 is trusted
 /// to enforce write preconditions; other stores are not.
 fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
-    let support = match settings.is_third_party {
-        true => Support::Checked,
-        false => Support::Atomic,
+    let support = if settings.is_third_party {
+        Support::Checked
+    } else {
+        Support::Atomic
     };
     Capabilities {
         create_only: support,
@@ -511,9 +513,10 @@ impl UnderFileSystem for S3Ufs {
             WriteMode::ReplaceIf(version) if options.keep_headers => Some(version),
             _ => None,
         };
-        let headers = match options.link {
-            true => ObjectHeaders::new(HeaderMap::new()),
-            false => ObjectHeaders::for_write(shared, key, keep_from).await?,
+        let headers = if options.link {
+            ObjectHeaders::new(HeaderMap::new())
+        } else {
+            ObjectHeaders::for_write(shared, key, keep_from).await?
         };
         let options = UfsWriteOptions {
             deadline: deadline_timer.check(shared.location(key))?,
@@ -595,9 +598,10 @@ pub(super) fn version_from_headers(headers: &HeaderMap) -> Result<ObjectVersion,
 /// Builds an object version from an ETag. A strong ETag loses its quotes; a weak one (`W/...`) is
 /// kept verbatim.
 pub(super) fn version_from_etag(etag: &str, version_id: Option<&str>) -> ObjectVersion {
-    let identity = match etag.starts_with("W/") {
-        true => etag,
-        false => etag.trim_matches('"'),
+    let identity = if etag.starts_with("W/") {
+        etag
+    } else {
+        etag.trim_matches('"')
     };
     ObjectVersion {
         version_id: version_id.map(str::to_owned),

@@ -72,12 +72,13 @@ pub(super) async fn copy(
     let enforces_both = capabilities.copy_source_if == Support::Atomic
         && capabilities.copy_target_if == Support::Atomic;
     let required = &options.source_version;
-    let (found, content) = match use_fallback && !enforces_both {
-        true => fetch_source(shared, source, required).await?,
-        false => (
+    let (found, content) = if use_fallback && !enforces_both {
+        fetch_source(shared, source, required).await?
+    } else {
+        (
             stat_source(shared, source, use_fallback.then_some(required)).await?,
             None,
-        ),
+        )
     };
     let job = CopyJob {
         shared,

@@ -166,9 +166,10 @@ impl CredentialChain {
         let provider_exists = self.provider_is_configured
             || temporary.last.is_some()
             || matches!(fault, Fault::Rejected(_));
-        Err(match provider_exists {
-            true => Fault::CredentialsUnavailable(fault.describe()),
-            false => no_credentials(),
+        Err(if provider_exists {
+            Fault::CredentialsUnavailable(fault.describe())
+        } else {
+            no_credentials()
         })
     }
 }

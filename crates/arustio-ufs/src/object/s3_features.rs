@@ -102,12 +102,12 @@ impl UnsupportedFeatures {
     /// Returns `capabilities` with every unsupported precondition downgraded to at most
     /// [`Support::Checked`].
     pub(super) fn restrict(&self, mut capabilities: Capabilities) -> Capabilities {
-        let downgrade = |support: Support, conditions: &[Feature]| match conditions
-            .iter()
-            .any(|feature| self.contains(*feature))
-        {
-            true => support.min(Support::Checked),
-            false => support,
+        let downgrade = |support: Support, conditions: &[Feature]| {
+            if conditions.iter().any(|feature| self.contains(*feature)) {
+                support.min(Support::Checked)
+            } else {
+                support
+            }
         };
         let completions = [Feature::CompleteCreate, Feature::CompleteReplace];
         capabilities.create_only = downgrade(capabilities.create_only, &[Feature::Create]);

@@ -134,9 +134,10 @@ impl Listing {
     /// Returns the `start-after` parameter for resuming after `after`. For a common prefix, it also
     /// skips all keys under that prefix.
     fn start_after_param(&self, after: &UfsKey) -> String {
-        match self.options.delimiter && after.as_str().ends_with('/') {
-            true => format!("{after}{}", char::MAX),
-            false => after.to_string(),
+        if self.options.delimiter && after.as_str().ends_with('/') {
+            format!("{after}{}", char::MAX)
+        } else {
+            after.to_string()
         }
     }
 
@@ -181,11 +182,12 @@ impl Listing {
         let is_under_prefix = keys
             .chain(&page.common_prefixes)
             .all(|key| key.as_str().starts_with(prefix));
-        match is_sorted && is_under_prefix {
-            true => Ok(()),
-            false => Err(Fault::InvalidResponse(
+        if is_sorted && is_under_prefix {
+            Ok(())
+        } else {
+            Err(Fault::InvalidResponse(
                 "names are not listed in byte order".to_owned(),
-            )),
+            ))
         }
     }
 }

@@ -56,9 +56,10 @@ impl SendProgress {
     pub(super) async fn wait_for_stall(&self, timeouts: TransferTimeouts) -> HttpError {
         loop {
             let last = *self.0.lock();
-            let timeout = match last.is_complete {
-                true => timeouts.response,
-                false => timeouts.idle,
+            let timeout = if last.is_complete {
+                timeouts.response
+            } else {
+                timeouts.idle
             };
             if last.at.elapsed() >= timeout {
                 return StallTimeout(timeout).into_http_error();

@@ -330,9 +330,10 @@ pub async fn deletes_enforce_preconditions(fixture: &StoreUnderTest) {
     let results: Vec<_> = many.collect().await;
     assert_eq!(results.len(), 3, "one result for each request");
     for done in results {
-        match done.request.key == fixture.key("delete/kept") {
-            true => assert_kind(done.result, ErrorKind::Conflict),
-            false => drop(done.result.expect("deleted or absent")),
+        if done.request.key == fixture.key("delete/kept") {
+            assert_kind(done.result, ErrorKind::Conflict)
+        } else {
+            done.result.expect("deleted or absent");
         }
     }
     assert!(fixture.read_all("delete/kept").await.is_some());

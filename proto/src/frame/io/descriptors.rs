@@ -43,11 +43,12 @@ impl ReceivedFds {
     fn add(&self, fds: impl Iterator<Item = OwnedFd>) -> io::Result<()> {
         let mut queue = self.0.lock();
         queue.extend(fds);
-        match queue.len() > MAX_QUEUED_FDS {
-            true => Err(io::Error::other(
+        if queue.len() > MAX_QUEUED_FDS {
+            Err(io::Error::other(
                 "it sent descriptors that nobody asked for",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

@@ -180,9 +180,10 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
     async fn discard(&mut self, length: u64) -> io::Result<()> {
         let mut rest = (&mut self.reader).take(length);
         let skipped = tokio::io::copy(&mut rest, &mut tokio::io::sink()).await?;
-        match skipped == length {
-            true => Ok(()),
-            false => Err(io::ErrorKind::UnexpectedEof.into()),
+        if skipped == length {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::UnexpectedEof.into())
         }
     }
 }

@@ -288,9 +288,10 @@ impl FrameSender {
         if !queue.frames.is_empty() {
             self.frames_queued.notify_one();
         }
-        match queue.closed {
-            true => Err(SenderClosed),
-            false => Ok(()),
+        if queue.closed {
+            Err(SenderClosed)
+        } else {
+            Ok(())
         }
     }
 

@@ -82,9 +82,10 @@ async fn back_up(
     let Some(backup_info) = backup.completed() else {
         return Ok(());
     };
-    match out.is_json() {
-        true => out.object(&backup_json(backup_info, file)),
-        false => out.line(&format!(
+    if out.is_json() {
+        out.object(&backup_json(backup_info, file))
+    } else {
+        out.line(&format!(
             "{}: cluster {} at entry {}, {} records, {}, made by member {}\ncredentials are not \
              in it, nor is the cluster key (cluster.key): keep that apart",
             printable(&file.to_string_lossy()),
@@ -93,7 +94,7 @@ async fn back_up(
             backup_info.records,
             size(backup_info.bytes, true),
             backup_info.created_by
-        )),
+        ))
     }
 }
 
@@ -136,9 +137,10 @@ async fn verify(
     let verification = admin.verify(member, problems, on_progress).await;
     progress.finish();
     let verification = verification?;
-    match out.is_json() {
-        true => print_json(out, &verification)?,
-        false => print_text(out, &verification)?,
+    if out.is_json() {
+        print_json(out, &verification)?
+    } else {
+        print_text(out, &verification)?
     }
     out.flush()?;
     verification.verdict()

@@ -23,9 +23,10 @@ pub(super) async fn run(admin: &Admin, out: &mut Output, verb: NodeCommand) -> R
     };
     let id = node_id(id)?;
     let nodes = admin.change_node(id, change).await?;
-    match out.is_json() {
-        true => print_json(out, &nodes),
-        false => out.line(&confirmation(id, change)),
+    if out.is_json() {
+        print_json(out, &nodes)
+    } else {
+        out.line(&confirmation(id, change))
     }
 }
 
@@ -66,9 +67,10 @@ fn confirmation(id: NodeId, change: NodeChange) -> String {
 }
 
 fn list(out: &mut Output, nodes: &BlockNodes) -> Result<(), FsError> {
-    match out.is_json() {
-        true => print_json(out, nodes),
-        false => table(nodes).iter().try_for_each(|line| out.line(line)),
+    if out.is_json() {
+        print_json(out, nodes)
+    } else {
+        table(nodes).iter().try_for_each(|line| out.line(line))
     }
 }
 
@@ -106,9 +108,12 @@ fn table(nodes: &BlockNodes) -> Vec<String> {
     ];
     let mut rows = vec![header.map(str::to_owned)];
     for node in &nodes.nodes {
-        let known = |bytes: u64| match node.tiers.is_empty() {
-            true => "-".to_owned(),
-            false => size(bytes, true),
+        let known = |bytes: u64| {
+            if node.tiers.is_empty() {
+                "-".to_owned()
+            } else {
+                size(bytes, true)
+            }
         };
         rows.push([
             node.id().to_string(),

@@ -75,9 +75,10 @@ fn states(nodes: &BlockNodes) -> String {
             texts.push(format!("{count} {text}"));
         }
     }
-    match texts.is_empty() {
-        true => "no nodes: everything is read from the stores".to_owned(),
-        false => texts.join(", "),
+    if texts.is_empty() {
+        "no nodes: everything is read from the stores".to_owned()
+    } else {
+        texts.join(", ")
     }
 }
 
@@ -116,9 +117,10 @@ fn stores(used: &ClientUsage) -> String {
     let breakdown: Vec<_> = nonzero
         .map(|(name, one)| format!("{} {name}", one.requests))
         .collect();
-    let breakdown = match breakdown.is_empty() {
-        true => String::new(),
-        false => format!(" ({})", breakdown.join(", ")),
+    let breakdown = if breakdown.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", breakdown.join(", "))
     };
     let failed = match total.errors {
         0 => String::new(),

@@ -62,9 +62,10 @@ impl Baseline {
     }
 
     pub(super) fn text(&self, rate: f64) -> String {
-        let shown = match self.bytes {
-            true => format!("{}/s", ByteSize(self.rate as u64).human()),
-            false => format!("{:.0}/s", self.rate),
+        let shown = if self.bytes {
+            format!("{}/s", ByteSize(self.rate as u64).human())
+        } else {
+            format!("{:.0}/s", self.rate)
         };
         let percent = self.percent(rate);
         // Show one decimal below 10%, so that a small ratio is not rounded to zero.

@@ -106,9 +106,10 @@ impl FdCache {
         if in_backoff(self.miss_backoff.get(&key)) || in_backoff(self.node_backoff.get(&node)) {
             return Lookup::Skip;
         }
-        match may_request && self.in_flight.insert(key) {
-            true => Lookup::Request,
-            false => Lookup::Skip,
+        if may_request && self.in_flight.insert(key) {
+            Lookup::Request
+        } else {
+            Lookup::Skip
         }
     }
 

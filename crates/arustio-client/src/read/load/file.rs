@@ -392,9 +392,10 @@ impl Loader<'_> {
     fn group_into_runs(&self, missing_blocks: Vec<MissingBlock>) -> Vec<Vec<MissingBlock>> {
         let read = &self.job.read_path.config;
         let length = self.fetcher.content.length();
-        let max_bytes = match length <= read.whole_object.get() {
-            true => length,
-            false => read.part.get().max(self.fetcher.content.block_size.bytes()),
+        let max_bytes = if length <= read.whole_object.get() {
+            length
+        } else {
+            read.part.get().max(self.fetcher.content.block_size.bytes())
         };
         plan::group(missing_blocks, |run, block| {
             let start = run.first().map_or(0, |first| first.key.start());

@@ -103,9 +103,10 @@ impl LocalTarget {
             let error = FsError::new(kind, message).during("write");
             Err(error.at_text(&path.to_string_lossy()))
         };
-        let metadata = match keep_links {
-            true => fs::symlink_metadata(path),
-            false => fs::metadata(path),
+        let metadata = if keep_links {
+            fs::symlink_metadata(path)
+        } else {
+            fs::metadata(path)
         };
         let metadata = match metadata {
             Ok(metadata) => metadata,
@@ -197,9 +198,10 @@ impl LocalTarget {
 
 fn system_time(time: Timestamp) -> SystemTime {
     let offset = Duration::from_millis(time.millis().unsigned_abs());
-    let converted = match time.millis() < 0 {
-        true => SystemTime::UNIX_EPOCH.checked_sub(offset),
-        false => SystemTime::UNIX_EPOCH.checked_add(offset),
+    let converted = if time.millis() < 0 {
+        SystemTime::UNIX_EPOCH.checked_sub(offset)
+    } else {
+        SystemTime::UNIX_EPOCH.checked_add(offset)
     };
     converted.unwrap_or(SystemTime::UNIX_EPOCH)
 }

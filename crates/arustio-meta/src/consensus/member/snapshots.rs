@@ -92,9 +92,10 @@ impl Snapshots {
     /// snapshot deleted before then would be recreated over and over and never sent.
     pub(super) fn release_if_idle(&mut self, peer: &mut Peer, max_idle_ticks: u32) {
         let needed = self.in_use().is_some() || peer.progress().iter().any(|other| other.snapshot);
-        self.idle_ticks = match needed {
-            true => 0,
-            false => self.idle_ticks.saturating_add(1),
+        self.idle_ticks = if needed {
+            0
+        } else {
+            self.idle_ticks.saturating_add(1)
         };
         if self.idle_ticks > max_idle_ticks && self.current.take().is_some() {
             peer.offer_snapshot(None);

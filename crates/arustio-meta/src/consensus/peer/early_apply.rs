@@ -45,9 +45,10 @@ impl Peer {
     /// Returns the applied index to report to raft-rs, which must not exceed the commit index even
     /// when entries were applied early.
     pub(super) fn clamp_to_committed(&self, applied: LogIndex) -> LogIndex {
-        match self.mutations.has(Mutation::AnswerBeforeCommit) {
-            true => applied.min(LogIndex::new(self.node.raft.raft_log.committed)),
-            false => applied,
+        if self.mutations.has(Mutation::AnswerBeforeCommit) {
+            applied.min(LogIndex::new(self.node.raft.raft_log.committed))
+        } else {
+            applied
         }
     }
 }

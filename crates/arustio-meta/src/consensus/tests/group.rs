@@ -288,9 +288,10 @@ fn promote_and_remove_succeed_at_every_phase_of_the_quorum_check() {
             world.ticks(20 + phase);
             tick_leader(&mut world, leader);
             let follower = id(((leader + 1) % 3) as u64 + 1);
-            let request = match promotes {
-                true => promote(learner, None),
-                false => MembershipChange::Remove { id: follower },
+            let request = if promotes {
+                promote(learner, None)
+            } else {
+                MembershipChange::Remove { id: follower }
             };
             let (reply, mut changed) = oneshot::channel();
             let member = &mut world.nodes[leader].member;

@@ -25,9 +25,10 @@ impl Record for Intent {
 
     /// Format 2 added the file id and the attributes.
     fn version(&self) -> u8 {
-        match self.file_id.is_some() || self.attributes != AttributeChange::default() {
-            true => 2,
-            false => 1,
+        if self.file_id.is_some() || self.attributes != AttributeChange::default() {
+            2
+        } else {
+            1
         }
     }
 

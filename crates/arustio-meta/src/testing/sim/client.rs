@@ -409,12 +409,11 @@ impl Client {
     /// Runs a linearizable query, retrying until it succeeds.
     async fn query(&self, query: Query) -> QueryResponse {
         loop {
-            let server = match self.with_probability(40) {
-                true => self.state.borrow().server,
-                false => {
-                    self.switch_server(None);
-                    self.state.borrow().server
-                }
+            let server = if self.with_probability(40) {
+                self.state.borrow().server
+            } else {
+                self.switch_server(None);
+                self.state.borrow().server
             };
             let response = self
                 .port

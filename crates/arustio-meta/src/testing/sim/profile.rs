@@ -65,26 +65,17 @@ impl Profile {
     }
 
     pub(super) fn users(self) -> usize {
-        match self.store_heavy {
-            true => 5,
-            false => 4,
-        }
+        if self.store_heavy { 5 } else { 4 }
     }
 
     /// Returns the percentage of user operations that are on files.
     pub(super) fn file_percent(self) -> u32 {
-        match self.store_heavy {
-            true => 80,
-            false => 25,
-        }
+        if self.store_heavy { 80 } else { 25 }
     }
 
     /// Returns the percentage of store requests that get no response.
     pub(super) fn store_fault_percent(self) -> u32 {
-        match self.store_heavy {
-            true => 25,
-            false => 6,
-        }
+        if self.store_heavy { 25 } else { 6 }
     }
 
     pub(super) fn fault_interval(self) -> Duration {
@@ -120,9 +111,10 @@ impl Profile {
             (Fault::ClientFroze, 30),
             (Fault::ExternalWrite, 20),
         ];
-        let weights: &[(Fault, u32)] = match self.store_heavy {
-            true => &STORE_FAULTS,
-            false => &RAFT_FAULTS,
+        let weights: &[(Fault, u32)] = if self.store_heavy {
+            &STORE_FAULTS
+        } else {
+            &RAFT_FAULTS
         };
         let total: u32 = weights.iter().map(|(_, weight)| weight).sum();
         let mut roll = rng.random_range(0..total);

@@ -173,11 +173,12 @@ fn check_same_entry(known: &ObservedEntry, observed: &ObservedEntry) -> Checked<
 }
 
 fn check_same_hash(index: u64, expected: u128, actual: u128) -> Checked<()> {
-    match expected == actual {
-        true => Ok(()),
-        false => Err(InvariantViolation::new(
+    if expected == actual {
+        Ok(())
+    } else {
+        Err(InvariantViolation::new(
             "replicas have equal states",
             format!("after entry {index}: {expected:032x} and {actual:032x}"),
-        )),
+        ))
     }
 }

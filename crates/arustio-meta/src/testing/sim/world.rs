@@ -321,12 +321,11 @@ impl<'t> World<'t> {
             .namespace
             .verify()
             .map_err(|error| to_violation(error.to_string()))?;
-        match report.is_consistent() {
-            true => Ok(()),
-            false => {
-                let problems = report.problems.iter().map(ToString::to_string);
-                Err(to_violation(problems.collect::<Vec<_>>().join("; ")))
-            }
+        if report.is_consistent() {
+            Ok(())
+        } else {
+            let problems = report.problems.iter().map(ToString::to_string);
+            Err(to_violation(problems.collect::<Vec<_>>().join("; ")))
         }
     }
 
@@ -391,12 +390,13 @@ impl<'t> World<'t> {
         if self.has_recovered() {
             return Ok(true);
         }
-        match now > since + RECOVERY_TIMEOUT {
-            true => Err(InvariantViolation::new(
+        if now > since + RECOVERY_TIMEOUT {
+            Err(InvariantViolation::new(
                 "everything heals",
                 self.describe_stall(),
-            )),
-            false => Ok(false),
+            ))
+        } else {
+            Ok(false)
         }
     }
 

@@ -60,9 +60,10 @@ fn render_status(status: &FileStatus) -> String {
         FileKind::File => {
             let content = status.content_id().unwrap();
             let is_writer_assigned = content.get() < 1_000;
-            let content = match is_writer_assigned {
-                true => content.get().to_string(),
-                false => "derived".to_owned(),
+            let content = if is_writer_assigned {
+                content.get().to_string()
+            } else {
+                "derived".to_owned()
             };
             format!(
                 "file {} size={} content={content}",
@@ -175,9 +176,10 @@ pub(super) fn render_outcome(outcome: &Outcome) -> String {
 
 fn lines(items: impl IntoIterator<Item = String>) -> String {
     let all: Vec<String> = items.into_iter().collect();
-    match all.is_empty() {
-        true => "nothing".to_owned(),
-        false => all.join("\n"),
+    if all.is_empty() {
+        "nothing".to_owned()
+    } else {
+        all.join("\n")
     }
 }
 

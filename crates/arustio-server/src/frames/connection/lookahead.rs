@@ -99,9 +99,10 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             Ok(header) => header,
             Err(error) => return Err(error.into()),
         };
-        let file = match header.flags.has(Flags::IN_FILE) {
-            true => self.descriptors.take(),
-            false => None,
+        let file = if header.flags.has(Flags::IN_FILE) {
+            self.descriptors.take()
+        } else {
+            None
         };
         // All received bytes are consumed, so a leftover descriptor cannot belong to a later
         // request.

@@ -37,9 +37,10 @@ impl AdminHandler {
     fn addressed_node(&self, member: u64) -> Result<&MetadataNode, Failure> {
         let node = self.node.get_or_unavailable()?;
         let own = node.store.identity().member;
-        match member == 0 || own.get() == member {
-            true => Ok(node),
-            false => Err(wrong_member_error(own, member)),
+        if member == 0 || own.get() == member {
+            Ok(node)
+        } else {
+            Err(wrong_member_error(own, member))
         }
     }
 

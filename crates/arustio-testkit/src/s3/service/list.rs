@@ -57,9 +57,10 @@ pub(super) async fn objects_v2(
 }
 
 fn start_after(store: &Store, key: &str) -> Resume {
-    match store.profile().behavior().start_after_skips_prefix {
-        true => Resume::Past(key.to_owned()),
-        false => Resume::After(key.to_owned()),
+    if store.profile().behavior().start_after_skips_prefix {
+        Resume::Past(key.to_owned())
+    } else {
+        Resume::After(key.to_owned())
     }
 }
 

@@ -307,9 +307,10 @@ impl<'a> Worker<'a> {
             return Ok(None);
         }
         let expected = call(ORACLE);
-        match found == expected {
-            true => Ok(found.ok()),
-            false => Err(self.violation(&format!("{line}, expected {expected:?}"))),
+        if found == expected {
+            Ok(found.ok())
+        } else {
+            Err(self.violation(&format!("{line}, expected {expected:?}")))
         }
     }
 

@@ -250,11 +250,12 @@ impl Client {
             }
             PutResult::NotWritten => {
                 let pending_op = PendingOp::Intent(grant.intent);
-                match self.clear_intent(pending_op, session).await {
-                    true => CallOutcome::NoEffect,
+                if self.clear_intent(pending_op, session).await {
+                    CallOutcome::NoEffect
+                } else {
                     // A client that took over the intent may have published the write before our
                     // check.
-                    false => CallOutcome::Unknown,
+                    CallOutcome::Unknown
                 }
             }
             // If the object was written between the last check and the abort, the next sync finds

@@ -37,9 +37,10 @@ impl LogMatching {
             if seen.insert(index, term) == Some(term) {
                 break;
             }
-            let previous_term = match index == first {
-                true => state.truncated.term,
-                false => entry(id, peer, index - 1)?.0,
+            let previous_term = if index == first {
+                state.truncated.term
+            } else {
+                entry(id, peer, index - 1)?.0
             };
             let link = (checksum, previous_term);
             let known = *self.links.entry((index, term)).or_insert(link);

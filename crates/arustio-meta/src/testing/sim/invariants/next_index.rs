@@ -7,11 +7,12 @@ use super::{Checked, InvariantViolation};
 use crate::consensus::test_access::PeerState;
 
 pub(super) fn check(id: NodeId, state: &PeerState) -> Checked<()> {
-    match state.next_too_low {
-        false => Ok(()),
-        true => Err(InvariantViolation::new(
+    if state.next_too_low {
+        Err(InvariantViolation::new(
             "the next entry lies above what is matched",
             format!("not for the leader {id} in term {}", state.term),
-        )),
+        ))
+    } else {
+        Ok(())
     }
 }

@@ -17,12 +17,13 @@ impl OneLeader {
             return Ok(());
         }
         let leader = *self.0.entry(state.term).or_insert(id);
-        match leader == id {
-            true => Ok(()),
-            false => Err(InvariantViolation::new(
+        if leader == id {
+            Ok(())
+        } else {
+            Err(InvariantViolation::new(
                 "one leader per term",
                 format!("members {leader} and {id} lead in term {}", state.term),
-            )),
+            ))
         }
     }
 }

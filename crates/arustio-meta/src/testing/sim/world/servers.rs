@@ -53,15 +53,14 @@ impl World<'_> {
         let booted = server.boot(&self.env, faults, seed);
         if let Err(error) = booted {
             // The server failed during startup. That is acceptable only if the fault was injected.
-            return match is_injected(&error) {
-                true => {
-                    self.crash(index, Fault::CrashInRound);
-                    Ok(())
-                }
-                false => Err(InvariantViolation::new(
+            return if is_injected(&error) {
+                self.crash(index, Fault::CrashInRound);
+                Ok(())
+            } else {
+                Err(InvariantViolation::new(
                     "a member starts again",
                     format!("member {id} does not: {error}"),
-                )),
+                ))
             };
         }
         if let Some(process) = self.servers[index].process.as_ref() {
@@ -364,9 +363,10 @@ impl World<'_> {
 }
 
 fn fail_after_writes(faults: &Arc<FaultPlan>, writes: u64, before: bool) {
-    let fault = match before {
-        true => WriteFault::Before,
-        false => WriteFault::After,
+    let fault = if before {
+        WriteFault::Before
+    } else {
+        WriteFault::After
     };
     faults.fail_at(faults.writes() + writes, fault);
 }

@@ -243,9 +243,10 @@ fn check_content<'a>(
         }
         position += count;
     }
-    match position < base_cells {
-        true => Err(format!("truncated: {position} of {base_cells} cells")),
-        false => Ok(writes),
+    if position < base_cells {
+        Err(format!("truncated: {position} of {base_cells} cells"))
+    } else {
+        Ok(writes)
     }
 }
 
