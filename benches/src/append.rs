@@ -27,7 +27,7 @@ pub(crate) struct Append {
 
 /// Runs the synced-append baseline in a child process and returns appends per second.
 pub(crate) async fn rate(file: &Path, bytes: usize, seconds: f64) -> Result<f64> {
-    let name = file.to_str().context("the folder's name")?;
+    let name = file.to_str().context("the file path is not UTF-8")?;
     let arguments = [
         "append".to_owned(),
         name.to_owned(),
@@ -35,7 +35,9 @@ pub(crate) async fn rate(file: &Path, bytes: usize, seconds: f64) -> Result<f64>
         format!("--seconds={seconds}"),
     ];
     let output = load_generator::run_helper(&arguments).await?;
-    output["rate"].as_f64().context("no rate")
+    output["rate"]
+        .as_f64()
+        .context("the helper's output has no `rate`")
 }
 
 /// Appends to the file for the configured time and prints appends per second as JSON.

@@ -158,17 +158,17 @@ pub(crate) async fn run(
     selection: &Selection,
     json: bool,
 ) -> Result<()> {
-    let bin_dir = bin_dir.context("--bin-dir is missing")?;
+    let bin_dir = bin_dir.context("--bin-dir is required")?;
     if options.rounds == 0
         || options.scale == 0
         || options.seconds.is_nan()
         || options.seconds < 0.1
     {
-        bail!("--rounds and --scale must be at least 1, --seconds at least 0.1");
+        bail!("--rounds and --scale must be at least 1, and --seconds at least 0.1");
     }
     let benchmarks: Vec<&str> = match benchmark {
         Some(benchmark) if BENCHMARKS.contains(&benchmark) => vec![benchmark],
-        Some(benchmark) => bail!("row {benchmark:?} is not measured yet; known are {BENCHMARKS:?}"),
+        Some(benchmark) => bail!("unknown benchmark {benchmark:?}; choose from {BENCHMARKS:?}"),
         None => BENCHMARKS.to_vec(),
     };
     let (mut failed, mut lines) = (Vec::new(), Vec::new());
@@ -218,32 +218,36 @@ async fn measure(
     selection: &Selection,
 ) -> Result<Vec<ReportLine>> {
     if benchmark == "13" {
-        return cache::measure(options).context("row 13");
+        return cache::measure(options).context("cache eviction benchmark");
     }
     if benchmark == "15" {
-        return failover::measure(bin_dir).await.context("row 15");
+        return failover::measure(bin_dir)
+            .await
+            .context("leader failover benchmark");
     }
     if benchmark == "stop" {
         return stalled_node::measure(bin_dir, options)
             .await
-            .context("row stop");
+            .context("stalled node benchmark");
     }
     if benchmark == "2" {
         return measure_same_host_reads(bin_dir, options)
             .await
-            .context("row 2");
+            .context("same-host read benchmark");
     }
     if benchmark == "trees" {
-        return trees::measure(bin_dir, options).await.context("row trees");
+        return trees::measure(bin_dir, options)
+            .await
+            .context("trees benchmark");
     }
     if benchmark == "mount" {
         return mount::measure(bin_dir, options, selection)
             .await
-            .context("row mount");
+            .context("mount benchmark");
     }
     if benchmark == "workloads" {
         let measured = workloads::measure(bin_dir, options, selection).await;
-        return measured.context("row workloads");
+        return measured.context("workloads benchmark");
     }
     let settings: &[(&str, &str)] = match benchmark {
         "12" => &namespace::SMALL_MEMORY,
@@ -272,7 +276,7 @@ async fn measure(
         _ => transfer::memory(&fixture).await,
     };
     let stopped = fixture.stop().await;
-    let mut lines = measured.with_context(|| format!("row {benchmark}"))?;
+    let mut lines = measured.with_context(|| format!("benchmark {benchmark}"))?;
     stopped?;
     if store_delay > 0 {
         for line in &mut lines {

@@ -121,7 +121,7 @@ pub(crate) fn replay_foyer(policy: &str, capacity: u64, trace: &Trace) -> Result
         "sieve" => SieveConfig.into(),
         _ => FifoConfig::default().into(),
     };
-    let capacity = usize::try_from(capacity).context("a capacity beyond this machine")?;
+    let capacity = usize::try_from(capacity).context("the cache capacity does not fit in usize")?;
     let cache: Cache<BlockKey, u32> = CacheBuilder::new(capacity)
         .with_shards(1)
         .with_eviction_config(eviction)
@@ -165,9 +165,15 @@ mod tests {
             let capacity = trace.bytes / 10;
             let arustio = replay_arustio(capacity, &trace).hits;
             let other = replay_foyer("s3fifo", capacity, &trace).unwrap().hits;
-            assert!(arustio > 0.97 * other, "{arustio} beside {other}");
+            assert!(
+                arustio > 0.97 * other,
+                "hit ratio {arustio}, but {other} with foyer's S3-FIFO"
+            );
             let lru = replay_foyer("lru", capacity, &trace).unwrap().hits;
-            assert!(arustio > 1.05 * lru, "{arustio} beside {lru} of LRU");
+            assert!(
+                arustio > 1.05 * lru,
+                "hit ratio {arustio}, but {lru} with LRU"
+            );
             gains_over_lru.push(arustio / lru);
         }
         assert!(gains_over_lru[1] > gains_over_lru[0], "{gains_over_lru:?}");

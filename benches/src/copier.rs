@@ -56,11 +56,11 @@ impl Copier {
         let mut peers = Vec::new();
         match processes::find_program("s5cmd") {
             Some(found) => peers.push(Self::S5cmd(resolve_wrapper(&found, "s5cmd").await?)),
-            None => eprintln!("s5cmd is not installed (PyPI: s5cmd), so it is left out"),
+            None => eprintln!("skipping s5cmd: it is not installed (PyPI: s5cmd)"),
         }
         match processes::find_program("rclone") {
             Some(found) => peers.push(Self::Rclone(found)),
-            None => eprintln!("rclone is not installed (Debian: rclone), so it is left out"),
+            None => eprintln!("skipping rclone: it is not installed (Debian: rclone)"),
         }
         ensure!(
             !peers.is_empty(),
@@ -100,7 +100,7 @@ impl Copier {
         let output: Value = serde_json::from_slice(&self.run(fixture, Job::Count { key }).await?)?;
         let files = output.get("files").or_else(|| output.get("count"));
         let files = files.and_then(Value::as_u64);
-        files.with_context(|| format!("no number of files in {output}"))
+        files.with_context(|| format!("no file count in the output: {output}"))
     }
 }
 
@@ -181,7 +181,7 @@ async fn resolve_wrapper(found: &Path, name: &str) -> Result<PathBuf> {
     let mut command = Command::new(found);
     command.arg("run").stdin(Stdio::piped()).kill_on_drop(true);
     let wrapper = command.spawn()?;
-    let first = wrapper.id().context("it ended at once")?;
+    let first = wrapper.id().context("the program exited immediately")?;
     let probe = async {
         let mut id = first;
         loop {
@@ -202,5 +202,5 @@ async fn resolve_wrapper(found: &Path, name: &str) -> Result<PathBuf> {
         }
     };
     let program = timeout(START_TIMEOUT, probe).await;
-    program.with_context(|| format!("{} does not start {name}", found.display()))
+    program.with_context(|| format!("timed out waiting for {} to start {name}", found.display()))
 }

@@ -70,7 +70,7 @@ impl EchoBaseline {
     /// Starts the echo server in a child process.
     pub(crate) async fn start() -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        let mut process = Process::spawn("the echo", command.args(["echo", "serve"]))?;
+        let mut process = Process::spawn("the echo server", command.args(["echo", "serve"]))?;
         let address = process.first_line().await?;
         Ok(Self {
             _process: process,
@@ -124,7 +124,7 @@ async fn serve() -> Result<()> {
     let service = EchoServer::new(EchoService(Bytes::from(vec![7; MAX_RESPONSE_BYTES])));
     let served = Server::builder().add_service(service);
     let served = served.serve_with_incoming(incoming).await;
-    served.context("the echo ended")
+    served.context("the echo server failed")
 }
 
 /// An echo service that responds with a slice of a preallocated buffer.

@@ -23,38 +23,49 @@ pub(crate) enum Engine {
     /// Read every entry of a directory and the inode records that they refer to
     Scan {
         /// The engine's data directory
-        folder: PathBuf,
+        data_dir: PathBuf,
         /// The inode ID of the directory to scan
         directory: u64,
     },
     /// Compact all data in the engine
     Compact {
         /// The engine's data directory
-        folder: PathBuf,
+        data_dir: PathBuf,
     },
 }
 
 /// Scans a directory in a child process and returns entries per second.
 pub(crate) async fn scan_rate(data_dir: &Path, directory: InodeId) -> Result<f64> {
-    let data_dir = data_dir.to_str().context("the folder's name")?.to_owned();
+    let data_dir = data_dir
+        .to_str()
+        .context("the directory path is not UTF-8")?
+        .to_owned();
     let directory = directory.get().to_string();
     let output =
         load_generator::run_helper(&["engine".into(), "scan".into(), data_dir, directory]).await?;
-    output["rate"].as_f64().context("no rate")
+    output["rate"]
+        .as_f64()
+        .context("the helper's output has no `rate`")
 }
 
 /// Compacts the engine in a child process.
 pub(crate) async fn compact(data_dir: &Path) -> Result<()> {
-    let data_dir = data_dir.to_str().context("the folder's name")?.to_owned();
+    let data_dir = data_dir
+        .to_str()
+        .context("the directory path is not UTF-8")?
+        .to_owned();
     let output = load_generator::run_helper(&["engine".into(), "compact".into(), data_dir]).await?;
-    output["compacted"].as_bool().context("no answer").map(drop)
+    output["compacted"]
+        .as_bool()
+        .context("the helper's output has no `compacted`")
+        .map(drop)
 }
 
 /// Runs the operation in this process and prints its result as JSON.
 pub(crate) fn run(engine: &Engine) -> Result<()> {
     match engine {
         Engine::Scan {
-            folder: data_dir,
+            data_dir,
             directory,
         } => {
             let engine = open(data_dir)?;
@@ -68,7 +79,7 @@ pub(crate) fn run(engine: &Engine) -> Result<()> {
             let rate = entries as f64 / started.elapsed().as_secs_f64();
             println!("{}", json!({"entries": entries, "rate": rate}));
         }
-        Engine::Compact { folder: data_dir } => {
+        Engine::Compact { data_dir } => {
             open(data_dir)?.compact()?;
             println!("{}", json!({"compacted": true}));
         }

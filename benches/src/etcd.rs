@@ -68,7 +68,7 @@ impl Etcd {
     /// if etcd is not installed.
     pub(crate) async fn start(dir: &Path) -> Result<Option<Self>> {
         let Some(program) = processes::find_program("etcd") else {
-            eprintln!("etcd is not installed (Debian: etcd-server), so it is left out");
+            eprintln!("skipping etcd: it is not installed (Debian: etcd-server)");
             return Ok(None);
         };
         let address = format!("127.0.0.1:{}", processes::free_port()?);
@@ -89,7 +89,7 @@ impl Etcd {
             address,
         };
         let first = timeout(START_TIMEOUT, etcd.first_write()).await;
-        first.context("etcd took too long to start")??;
+        first.context("timed out waiting for etcd to start")??;
         Ok(Some(etcd))
     }
 
@@ -148,7 +148,10 @@ pub(crate) async fn run(load: EtcdLoad) -> Result<()> {
                 key: Bytes::from_static(READ_KEY),
             };
             let found = client.range(read).await?.into_inner();
-            ensure!(found.kvs.len() == 1, "etcd lost the key");
+            ensure!(
+                found.kvs.len() == 1,
+                "etcd did not return the key that was just written"
+            );
             shape.drive(&address, |channel, _, _| range(channel)).await
         }
         EtcdOperation::Put => {

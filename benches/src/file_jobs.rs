@@ -31,7 +31,7 @@ pub(crate) enum FileJob {
     /// Read the files of a directory in random order
     Epoch {
         /// The directory that contains the files
-        folder: PathBuf,
+        dir: PathBuf,
         /// The number of files to read
         files: u64,
         /// The number of reader threads
@@ -42,7 +42,7 @@ pub(crate) enum FileJob {
     /// List a directory and stat each file
     List {
         /// The directory to list
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// Write a file and close it
     Write {
@@ -54,7 +54,7 @@ pub(crate) enum FileJob {
     /// Create files of 4 KiB each
     Create {
         /// The directory for the files; it is created if necessary
-        folder: PathBuf,
+        dir: PathBuf,
         /// The number of files to create
         files: u64,
         /// The number of writer threads
@@ -74,7 +74,7 @@ pub(crate) fn run(job: &FileJob) -> Result<()> {
     let bytes = match job {
         FileJob::Read { file } => read(file, buffer)?,
         FileJob::Epoch {
-            folder: dir,
+            dir,
             files,
             threads,
             seed,
@@ -84,7 +84,7 @@ pub(crate) fn run(job: &FileJob) -> Result<()> {
                 .collect();
             tree::epoch(&mut names, *threads, *seed)?
         }
-        FileJob::List { folder: dir } => {
+        FileJob::List { dir } => {
             let mut bytes = 0;
             for entry in fs::read_dir(dir)? {
                 bytes += entry?.metadata()?.len();
@@ -101,7 +101,7 @@ pub(crate) fn run(job: &FileJob) -> Result<()> {
             mib * IO_BYTES as u64
         }
         FileJob::Create {
-            folder: dir,
+            dir,
             files,
             threads,
         } => create(dir, *files, *threads, &buffer[..SMALL_FILE_BYTES])?,

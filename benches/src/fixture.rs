@@ -196,9 +196,9 @@ impl Fixture {
     /// Returns the server's current resident memory, in bytes.
     pub(crate) fn server_memory(&self) -> Result<u64> {
         let id = self.server.as_ref().and_then(Process::id);
-        let path = format!("/proc/{}/status", id.context("the server has ended")?);
+        let path = format!("/proc/{}/status", id.context("the server is not running")?);
         let status = std::fs::read_to_string(&path)?;
-        memory_line(&status, "VmRSS:").context("no resident memory is told")
+        memory_line(&status, "VmRSS:").context("the process status has no VmRSS line")
     }
 
     /// Returns the path of `name` in the fixture's temporary directory.
@@ -239,15 +239,23 @@ impl Fixture {
             .output()
             .await?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "plain {operation}: {stderr}");
+        ensure!(
+            output.status.success(),
+            "plain {operation} failed: {stderr}"
+        );
         let value: Value = serde_json::from_slice(&output.stdout)?;
-        let bytes = value["bytes"].as_f64().context("bytes")?;
-        Ok(bytes / value["seconds"].as_f64().context("seconds")?)
+        let bytes = value["bytes"]
+            .as_f64()
+            .context("the helper's output has no `bytes`")?;
+        Ok(bytes
+            / value["seconds"]
+                .as_f64()
+                .context("the helper's output has no `seconds`")?)
     }
 
     /// Returns the number of object bytes that the S3 server has sent so far.
     pub(crate) async fn store_bytes(&self) -> Result<f64> {
-        let stats = self.stats.as_ref().context("this store does not count")?;
+        let stats = self.stats.as_ref().context("this store has no counters")?;
         bytes_sent(&processes::stats(stats).await?)
     }
 
@@ -255,7 +263,9 @@ impl Fixture {
     pub(crate) async fn store_traffic(&self) -> Result<StoreTraffic> {
         let stats = self.stats.as_ref().context("this store has no counters")?;
         let stats = processes::stats(stats).await?;
-        let operations = stats["operations"].as_object().context("no operations")?;
+        let operations = stats["operations"]
+            .as_object()
+            .context("the store's counters have no `operations`")?;
         let total = |counter: &str| {
             let counts = operations.values().filter_map(|one| one[counter].as_u64());
             counts.sum()
@@ -276,12 +286,18 @@ impl Fixture {
             .args(arguments)
             .stdout(Stdio::piped())
             .spawn()?;
-        let pid = child.id().context("it ended at once")?;
-        let stdout = child.stdout.take().context("its output")?;
+        let pid = child.id().context("the command exited immediately")?;
+        let stdout = child
+            .stdout
+            .take()
+            .context("cannot capture the command's output")?;
         let memory = tokio::spawn(peak_memory(pid));
         let mut reader = BufReader::with_capacity(1 << 16, stdout);
         let mut line = String::new();
-        ensure!(reader.read_line(&mut line).await? > 0, "no output");
+        ensure!(
+            reader.read_line(&mut line).await? > 0,
+            "the command printed nothing"
+        );
         let first_line = started.elapsed();
         let mut rest = Vec::new();
         let mut lines = 1;
@@ -293,7 +309,7 @@ impl Fixture {
             lines += rest.iter().filter(|byte| **byte == b'\n').count() as u64;
         }
         let status = child.wait().await?;
-        ensure!(status.success(), "it ended with {status}");
+        ensure!(status.success(), "the command failed with {status}");
         Ok(CommandStats {
             first_line,
             total: started.elapsed(),
@@ -322,13 +338,17 @@ impl Fixture {
             server.stop().await?;
         }
         self.s3.stop().await?;
-        self.temp_dir.close().context("cannot remove the folder")
+        self.temp_dir
+            .close()
+            .context("cannot remove the temporary directory")
     }
 }
 
 /// Returns the total `GetObject` response bytes in the S3 server's counters.
 fn bytes_sent(stats: &Value) -> Result<f64> {
-    let operations = stats["operations"].as_object().context("no operations")?;
+    let operations = stats["operations"]
+        .as_object()
+        .context("the store's counters have no `operations`")?;
     let reads = operations
         .iter()
         .filter(|(name, _)| name.contains("GetObject"));
@@ -352,7 +372,7 @@ async fn peak_memory(pid: u32) -> u64 {
 /// Returns the peak resident memory of a running process, in bytes.
 pub(crate) fn peak_memory_of(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    memory_line(&status, "VmHWM:").context("no memory is told")
+    memory_line(&status, "VmHWM:").context("the process status has no VmHWM line")
 }
 
 /// Parses the memory field `name` from the text of `/proc/<pid>/status` and returns it in bytes.

@@ -51,7 +51,7 @@ fn busy_ticks() -> Result<u64> {
     let text = std::fs::read_to_string("/proc/stat")?;
     let ticks = text.split_whitespace().skip(1).take(3);
     ticks
-        .map(|ticks| ticks.parse::<u64>().context("/proc/stat"))
+        .map(|ticks| ticks.parse::<u64>().context("cannot parse /proc/stat"))
         .sum()
 }
 
@@ -63,5 +63,5 @@ fn dirtied_pages() -> Result<u64> {
         .find_map(|line| line.strip_prefix("nr_dirtied "));
     pages
         .and_then(|pages| pages.parse().ok())
-        .context("/proc/vmstat")
+        .context("cannot parse /proc/vmstat")
 }

@@ -69,7 +69,10 @@ impl LoadShape {
         let (elapsed, cpu) = (started.elapsed(), process_cpu_time().saturating_sub(cpu));
         let mut micros: Vec<u32> = latencies.into_iter().flatten().collect();
         micros.sort_unstable();
-        let last = micros.len().checked_sub(1).context("nothing was done")?;
+        let last = micros
+            .len()
+            .checked_sub(1)
+            .context("no request completed")?;
         let quantile = |fraction: f64| micros[((fraction * last as f64) as usize).min(last)];
         let output = json!({
             "rate": micros.len() as f64 / elapsed.as_secs_f64(),
@@ -108,11 +111,11 @@ pub(crate) async fn connect(address: &str) -> Result<Channel> {
     let channel = endpoint.connect_with_connector(tower::service_fn(dial));
     channel
         .await
-        .with_context(|| format!("cannot reach {address}"))
+        .with_context(|| format!("cannot connect to {address}"))
 }
 
 async fn dial(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
-    let missing = || io::Error::new(io::ErrorKind::InvalidInput, "an address is missing");
+    let missing = || io::Error::new(io::ErrorKind::InvalidInput, "the URI has no host");
     let authority = uri.authority().ok_or_else(missing)?;
     let stream = TcpStream::connect(authority.as_str()).await?;
     stream.set_nodelay(true)?;
@@ -130,7 +133,7 @@ pub(crate) async fn run_helper(arguments: &[String]) -> Result<Value> {
         .await?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}: {stderr}", arguments.join(" "));
-    serde_json::from_slice(&output.stdout).context("its output")
+    serde_json::from_slice(&output.stdout).context("cannot parse the helper's output")
 }
 
 fn process_cpu_time() -> Duration {

@@ -62,7 +62,9 @@ pub(crate) async fn run(role: Loopback) -> Result<()> {
         Loopback::Pong => Ok(baseline::pong(listen().await?).await?),
         Loopback::Ping { address } => {
             let micros = baseline::ping(&address, ROUND_TRIPS, MAX_DURATION).await?;
-            let median = micros.get(micros.len() / 2).context("no turn was made")?;
+            let median = micros
+                .get(micros.len() / 2)
+                .context("no round trip completed")?;
             print_json(&json!({ "p50_us": median }))
         }
     }
@@ -80,7 +82,7 @@ pub(crate) async fn rate(streams: usize) -> Result<f64> {
     ];
     load_generator::run_helper(&receive).await?["rate"]
         .as_f64()
-        .context("no rate")
+        .context("the helper's output has no `rate`")
 }
 
 /// Returns the median round-trip time of a small message, in microseconds.
@@ -89,13 +91,13 @@ pub(crate) async fn ping_pong() -> Result<f64> {
     let ping = ["loopback".to_owned(), "ping".to_owned(), address];
     load_generator::run_helper(&ping).await?["p50_us"]
         .as_f64()
-        .context("no p50_us")
+        .context("the helper's output has no `p50_us`")
 }
 
 async fn spawn_listener(arguments: &[&str]) -> Result<(Process, String)> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("loopback").args(arguments);
-    let mut process = Process::spawn("the other end", &mut command)?;
+    let mut process = Process::spawn("the loopback listener", &mut command)?;
     let address = process.first_line().await?;
     Ok((process, address))
 }

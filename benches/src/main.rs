@@ -116,7 +116,7 @@ async fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("bench failed: {error:#}");
+            eprintln!("benchmark failed: {error:#}");
             ExitCode::FAILURE
         }
     }

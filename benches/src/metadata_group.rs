@@ -84,11 +84,14 @@ impl MetadataGroup {
             }
             sleep(POLL_INTERVAL).await;
         }
-        bail!("nobody leads")
+        bail!("timed out waiting for a leader")
     }
 
     /// Stops all servers gracefully.
     pub(crate) async fn stop(mut self) -> Result<()> {
-        self.cluster.down().await.context("the three servers")
+        self.cluster
+            .down()
+            .await
+            .context("failed to stop the metadata servers")
     }
 }

@@ -54,7 +54,7 @@ impl Mounter {
         let mut add_if_installed =
             |name: &str, variant: fn(PathBuf) -> Self| match processes::find_program(name) {
                 Some(found) => peers.push(variant(found)),
-                None => eprintln!("{name} is not installed (Debian: {name}), so it is left out"),
+                None => eprintln!("skipping {name}: it is not installed (Debian: {name})"),
             };
         add_if_installed("rclone", Self::Rclone);
         add_if_installed("s3fs", Self::S3fs);
@@ -137,7 +137,7 @@ impl Mounter {
             anyhow::Ok(())
         };
         let ready = timeout(START_TIMEOUT, ready).await;
-        ready.with_context(|| format!("{name} does not mount"))??;
+        ready.with_context(|| format!("timed out waiting for {name} to mount"))??;
         Ok(mounted)
     }
 }
@@ -145,7 +145,9 @@ impl Mounter {
 /// Returns whether `dir` is on a different file system than its parent.
 async fn is_mounted(dir: &Path) -> Result<bool> {
     use std::os::unix::fs::MetadataExt as _;
-    let parent = dir.parent().context("it is below the stage's folder")?;
+    let parent = dir
+        .parent()
+        .context("the mount point has no parent directory")?;
     let (here, parent) = (tokio::fs::metadata(dir), tokio::fs::metadata(parent));
     Ok(here.await?.dev() != parent.await?.dev())
 }
@@ -154,7 +156,7 @@ impl Mounted {
     /// Returns the peak resident memory of the FUSE process, in bytes.
     pub(crate) fn peak_memory(&self) -> Result<u64> {
         let id = self.process.as_ref().and_then(Process::id);
-        fixture::peak_memory_of(id.context("the mount has ended")?)
+        fixture::peak_memory_of(id.context("the FUSE process has exited")?)
     }
 
     /// Kills the FUSE process, unmounts the directory and deletes the local cache.

@@ -64,7 +64,7 @@ impl NamespaceLoader {
     pub(crate) async fn stat(&self, path: &FsPath) -> Result<FileStatus> {
         match self.query_stat(path).await? {
             QueryResponse::Status(status) => Ok(status),
-            other => bail!("{path}: {other:?}"),
+            other => bail!("unexpected response to a stat of {path}: {other:?}"),
         }
     }
 
@@ -157,7 +157,7 @@ impl NamespaceLoader {
         session.close().await?;
         match outcome {
             Outcome::DirectoryCreated { status, .. } => Ok(status),
-            other => bail!("{path}: {other:?}"),
+            other => bail!("unexpected outcome of creating {path}: {other:?}"),
         }
     }
 
@@ -173,7 +173,7 @@ impl NamespaceLoader {
                 id: session,
                 sequence: 0,
             }),
-            other => bail!("opening a session: {other:?}"),
+            other => bail!("unexpected outcome of opening a session: {other:?}"),
         }
     }
 
@@ -184,7 +184,7 @@ impl NamespaceLoader {
             .await?
         {
             QueryResponse::Identity { applied, .. } => Ok(applied),
-            other => bail!("asking for the position: {other:?}"),
+            other => bail!("unexpected response to the identity query: {other:?}"),
         }
     }
 
@@ -281,7 +281,7 @@ impl NamespaceLoader {
         pages: impl Iterator<Item = (KeyRange, Vec<MergeEntry>)>,
     ) -> Result<()> {
         let status = self.stat(dir).await?;
-        let mount = status.mount.context("the directory lies in no mount")?;
+        let mount = status.mount.context("the directory is not under a mount")?;
         let seen = self.applied_index().await?;
         // Merge one page at a time: pages that arrive in order mark the directory as completely
         // listed, and each page is large enough that the round trip is negligible.
@@ -299,10 +299,10 @@ impl NamespaceLoader {
                 Outcome::Merged(report) => {
                     ensure!(
                         report.added == count,
-                        "{dir}: {report:?}, not {count} added"
+                        "expected the merge to add {count} entries to {dir}, got {report:?}"
                     );
                 }
-                other => bail!("{dir}: {other:?}"),
+                other => bail!("unexpected outcome of a merge into {dir}: {other:?}"),
             }
         }
         Ok(())

@@ -27,10 +27,15 @@ pub(crate) struct Pread {
 
 /// Runs the `pread` baseline in a child process and returns bytes per second.
 pub(crate) async fn rate(file: &Path, request: usize, total: u64) -> Result<f64> {
-    let file = file.to_str().context("the file's name")?.to_owned();
+    let file = file
+        .to_str()
+        .context("the file path is not UTF-8")?
+        .to_owned();
     let (request, total) = (format!("--request={request}"), format!("--total={total}"));
     let output = load_generator::run_helper(&["pread".into(), file, request, total]).await?;
-    output["rate"].as_f64().context("no rate")
+    output["rate"]
+        .as_f64()
+        .context("the helper's output has no `rate`")
 }
 
 /// Runs the `pread` baseline in this process and prints bytes per second as JSON.

@@ -47,7 +47,7 @@ impl Redis {
         command.args(["--port", &port, "--bind", "127.0.0.1"]);
         command.args(["--save", "", "--appendonly", "no", "--loglevel", "warning"]);
         let Ok(process) = Process::spawn("redis-server", &mut command) else {
-            eprintln!("redis is not installed (Debian: redis-server), so it is left out");
+            eprintln!("skipping Redis: it is not installed (Debian: redis-server)");
             return Ok(None);
         };
         let redis = Self {
@@ -55,7 +55,7 @@ impl Redis {
             address: format!("127.0.0.1:{port}"),
         };
         let ready = timeout(START_TIMEOUT, redis.first_write()).await;
-        ready.context("redis took too long to start")??;
+        ready.context("timed out waiting for Redis to start")??;
         Ok(Some(redis))
     }
 
@@ -73,7 +73,7 @@ impl Redis {
         socket.write_all(set.as_bytes()).await?;
         let mut response = [0; 5];
         socket.read_exact(&mut response).await?;
-        ensure!(&response == b"+OK\r\n", "redis did not take the value");
+        ensure!(&response == b"+OK\r\n", "Redis rejected the SET command");
         Ok(())
     }
 

@@ -151,7 +151,7 @@ impl ReportLine {
         let ratio = self.ratio.map_or_else(String::new, |ratio| {
             let threshold = self
                 .floor
-                .map_or_else(|| "stated".to_owned(), |f| format!("floor {f}"));
+                .map_or_else(|| "no threshold".to_owned(), |f| format!("threshold {f}"));
             format!("  ratio {ratio:.3} +- {:.3} ({threshold})", self.spread)
         });
         let baseline = match (self.limit["name"].as_str(), self.limit["rate"].as_f64()) {
@@ -168,7 +168,7 @@ impl ReportLine {
         let verdict = if self.failed() { "  FAILED" } else { "" };
         let noise = if self.unmeasurable { "  NOISY" } else { "" };
         let mut text = format!(
-            "row {:>2} {:<16} {rate}{ratio}{baseline}{cpu}{noise}{verdict}  {}",
+            "benchmark {:>2} {:<16} {rate}{ratio}{baseline}{cpu}{noise}{verdict}  {}",
             self.row, self.workload, self.params
         );
         if let Some(store) = self.store {
@@ -208,7 +208,7 @@ fn quantile(values: &[f64], fraction: f64) -> Result<f64> {
     let last = sorted
         .len()
         .checked_sub(1)
-        .context("nothing was measured")?;
+        .context("there are no measurements")?;
     let at = fraction * last as f64;
     let (low, high) = (at.floor() as usize, at.ceil() as usize);
     let weight = at - at.floor();

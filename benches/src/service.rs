@@ -42,9 +42,13 @@ fn cpu_ticks(process: &str, fields: std::ops::Range<usize>) -> Result<u64> {
     let path = format!("/proc/{process}/stat");
     let stat = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
     // The program name is in parentheses and may contain any character.
-    let (_, rest) = stat.rsplit_once(") ").context("an unknown format")?;
+    let (_, rest) = stat
+        .rsplit_once(") ")
+        .context("unexpected format of the process's stat file")?;
     let after_name = 2;
     let values = rest.split(' ').skip(fields.start - after_name);
     let ticks = values.take(fields.len()).map(str::parse::<u64>);
-    ticks.sum::<Result<u64, _>>().context("an unknown format")
+    ticks
+        .sum::<Result<u64, _>>()
+        .context("unexpected format of the process's stat file")
 }

@@ -20,7 +20,7 @@ use crate::load_generator;
 #[derive(Debug, Args)]
 pub(crate) struct Tree {
     /// The directory that contains the files
-    folder: PathBuf,
+    dir: PathBuf,
     /// The number of concurrent readers
     #[arg(long)]
     readers: usize,
@@ -50,15 +50,20 @@ pub(crate) fn generate(
 
 /// Runs the local epoch baseline in a child process and returns bytes per second.
 pub(crate) async fn rate(dir: &Path, readers: usize) -> Result<f64> {
-    let dir = dir.to_str().context("the folder's name")?.to_owned();
+    let dir = dir
+        .to_str()
+        .context("the directory path is not UTF-8")?
+        .to_owned();
     let output =
         load_generator::run_helper(&["tree".into(), dir, format!("--readers={readers}")]).await?;
-    output["rate"].as_f64().context("no rate")
+    output["rate"]
+        .as_f64()
+        .context("the helper's output has no `rate`")
 }
 
 /// Runs the local epoch baseline in this process and prints bytes per second as JSON.
 pub(crate) fn run(tree: &Tree) -> Result<()> {
-    let entries = std::fs::read_dir(&tree.folder)?;
+    let entries = std::fs::read_dir(&tree.dir)?;
     let mut files = entries
         .map(|entry| Ok(entry?.path()))
         .collect::<Result<Vec<PathBuf>>>()?;

@@ -66,7 +66,7 @@ pub const MAX_OUTCOME_BYTES: usize = 64 << 20;
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ConvertError {
     /// The bytes are not a valid protobuf message of the expected type.
-    #[error("cannot read {what}: {source}")]
+    #[error("cannot decode {what}: {source}")]
     Decode {
         /// A description of the expected message.
         what: &'static str,
@@ -74,7 +74,10 @@ pub enum ConvertError {
         source: prost::DecodeError,
     },
     /// The message was encoded by a newer release, in a format that this one cannot read.
-    #[error("{what} has format {found}, this release reads up to {supported}: upgrade this side")]
+    #[error(
+        "{what} has format {found}, but this release only supports formats up to \
+             {supported}: upgrade this side of the connection"
+    )]
     NewerFormat {
         /// A description of the message.
         what: &'static str,
@@ -84,7 +87,7 @@ pub enum ConvertError {
         supported: u32,
     },
     /// A required field is missing, or holds a variant unknown to this release.
-    #[error("{field} is missing, or of a kind that this release does not know")]
+    #[error("{field} is missing or has a variant that this release does not support")]
     Missing {
         /// The name of the missing field.
         field: &'static str,
@@ -98,7 +101,7 @@ pub enum ConvertError {
         source: InvalidPath,
     },
     /// A message, string or list exceeds its length limit.
-    #[error("{field} has length {length}, at most {limit} is taken")]
+    #[error("{field} has length {length}, which exceeds the limit of {limit}")]
     TooLong {
         /// The name of the field or message that is too long.
         field: &'static str,
@@ -108,7 +111,7 @@ pub enum ConvertError {
         limit: usize,
     },
     /// The packed entries of a directory page are malformed.
-    #[error("{field} cannot be read at entry {entry}: {reason}")]
+    #[error("cannot decode {field} at entry {entry}: {reason}")]
     Packed {
         /// The name of the field that contains the packed entries.
         field: &'static str,
@@ -118,7 +121,7 @@ pub enum ConvertError {
         reason: String,
     },
     /// A numeric field holds an unknown enum code or an out-of-range value.
-    #[error("{field} cannot be {value}")]
+    #[error("{field} has the invalid value {value}")]
     Value {
         /// The name of the field.
         field: &'static str,
@@ -126,7 +129,7 @@ pub enum ConvertError {
         value: i64,
     },
     /// A command contains a plaintext credential where only an encrypted one is allowed.
-    #[error("a credential in clear must be sealed before it is recorded")]
+    #[error("a plaintext credential must be encrypted before it is stored")]
     PlaintextSecret,
 }
 
@@ -187,7 +190,7 @@ pub fn encode_entry(context: &RequestContext, command: &Command) -> Result<Vec<u
 /// Decodes the output of [`encode_entry`]. Fails if the bytes are malformed, use a newer format, or
 /// contain a plaintext credential.
 pub fn decode_entry(bytes: &[u8]) -> Result<(RequestContext, Command), ConvertError> {
-    let record: wire::LogRecord = decode(bytes, MAX_COMMAND_BYTES, "an entry of the log")?;
+    let record: wire::LogRecord = decode(bytes, MAX_COMMAND_BYTES, "a log entry")?;
     let command: Command = field::message(record.command, "entry.command")?;
     reject_plaintext_secret(&command)?;
     Ok((field::message(record.context, "entry.context")?, command))

@@ -40,7 +40,7 @@ const NAME: &str = "[a-zA-Z0-9äß☃-][a-zA-Z0-9 äß☃-]{0,8}";
 /// Generates a valid path, which may be the root.
 pub fn path() -> impl Strategy<Value = FsPath> {
     vec(NAME, 0..4).prop_map(|names| {
-        FsPath::new(&format!("/{}", names.join("/"))).expect("the names break no rule")
+        FsPath::new(&format!("/{}", names.join("/"))).expect("the generated names are valid")
     })
 }
 
@@ -69,8 +69,9 @@ pub fn version() -> impl Strategy<Value = ObjectVersion> {
 
 /// Generates a valid block size.
 pub fn block_size() -> impl Strategy<Value = BlockSize> {
-    (BlockSize::MIN.log2()..=BlockSize::MAX.log2())
-        .prop_map(|log2| BlockSize::from_log2(log2).expect("within the bounds"))
+    (BlockSize::MIN.log2()..=BlockSize::MAX.log2()).prop_map(|log2| {
+        BlockSize::from_log2(log2).expect("the exponent is within the valid range")
+    })
 }
 
 fn write_id() -> impl Strategy<Value = WriteId> {

@@ -31,9 +31,7 @@ const IO_WORKERS_PER_CORE: usize = 1;
 
 pub(crate) fn run() -> Result<()> {
     if find_program(STRESS_TOOL).is_none() {
-        println!(
-            "busy: skipped, since {STRESS_TOOL} is not installed; `cargo xtask setup` names it"
-        );
+        println!("busy: skipped, because {STRESS_TOOL} is not installed; see `cargo xtask setup`");
         return Ok(());
     }
     let env = setup::ensure_build_tools()?;
@@ -57,7 +55,7 @@ pub(crate) fn run() -> Result<()> {
     tests.quiet_env(&env).run()?;
     drop(stress);
     let time = human_time(start.elapsed());
-    println!("busy: the tests that live in real time passed beside {STRESS_TOOL} in {time}");
+    println!("busy: the integration tests passed under {STRESS_TOOL} load in {time}");
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use crate::programs::{self, Profile};
 use crate::setup::{self, BuildEnv};
 use crate::shell::{Cmd, find_program, human_time};
 use crate::suite::Phase;
-use crate::{busy, layers, package, suite, tidy, workspace};
+use crate::{busy, layers, package, spelling, suite, tidy, workspace};
 
 /// The action that a CI step performs.
 enum Action {
@@ -116,7 +116,7 @@ pub(crate) fn run() -> Result<()> {
                 "\nci: FAILED in step {}/{count}, {name}, after {time}",
                 index + 1
             );
-            return Err(error).with_context(|| format!("ci step {name}"));
+            return Err(error).with_context(|| format!("ci step {name} failed"));
         }
         let outcome = if skipped {
             "skipped".to_owned()
@@ -146,6 +146,7 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
     Ok(vec![
         Step::commands("format", vec![Cmd::cargo("fmt --all --check")]),
         Step::xtask_command("tidy", "cargo xtask tidy", tidy::run),
+        Step::xtask_command("spelling", "cargo xtask spelling", spelling::run),
         Step::xtask_command("layers", "cargo xtask layers", layers::run),
         Step::xtask_command("package", "cargo xtask package", package::run),
         deny(),
@@ -258,7 +259,7 @@ fn examples(metadata: &Metadata) -> Step {
     if programs.is_empty() {
         Step::skip(
             "examples",
-            "the package arustio-examples has no programs yet",
+            "the package arustio-examples has no binaries or examples yet",
         )
     } else {
         let build = [suite::programs()].into_iter();
@@ -318,7 +319,7 @@ fn demo() -> Result<Step> {
     } else {
         Step::skip(
             "demo",
-            "the package arustio-testkit has no program arustio-demo yet",
+            "the package arustio-testkit has no binary arustio-demo yet",
         )
     })
 }

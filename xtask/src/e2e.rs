@@ -71,7 +71,7 @@ fn build_external_package() -> Result<PathBuf> {
     let root = workspace::root()?;
     let dir = target_dir()?.join(EXTERNAL_PACKAGE);
     let package = dir.join("package");
-    copy_package(&root, &package).context("the package in examples/outside")?;
+    copy_package(&root, &package).context("cannot copy the package in examples/outside")?;
     let build = Cmd::cargo("build --manifest-path")
         .arg(package.join("Cargo.toml"))
         .arg("--target-dir")

@@ -47,7 +47,7 @@ impl Install {
         }
         if !on_path(&bin) {
             println!(
-                "{0} is not on the PATH; add it: export PATH=\"{0}:$PATH\"",
+                "{0} is not on the PATH; add it with: export PATH=\"{0}:$PATH\"",
                 bin.display()
             );
         }
@@ -116,18 +116,18 @@ fn print_sizes(paths: &[PathBuf]) -> Result<u64> {
 fn confirmed() -> Result<bool> {
     if !std::io::stdin().is_terminal() {
         return Err(Exit::needs_user(
-            "nothing was removed: repeat with --yes to remove what is listed above",
+            "nothing was removed; rerun with --yes to remove the paths listed above",
         )
         .into());
     }
-    print!("remove all of it? [y/N] ");
+    print!("remove all of these? [y/N] ");
     std::io::stdout()
         .flush()
         .context("cannot write to the terminal")?;
     let mut response = String::new();
     std::io::stdin()
         .read_line(&mut response)
-        .context("cannot read the answer")?;
+        .context("cannot read from the terminal")?;
     Ok(matches!(response.trim(), "y" | "Y" | "yes"))
 }
 
@@ -163,7 +163,7 @@ pub(crate) fn replace(from: &Path, to: &Path) -> Result<u64> {
 
 fn bin_dir(prefix: Option<&Path>) -> Result<PathBuf> {
     let prefix = match prefix {
-        Some(prefix) => std::path::absolute(prefix).context("the prefix is no folder")?,
+        Some(prefix) => std::path::absolute(prefix).context("the prefix is not a valid path")?,
         None => home()?.join(".local"),
     };
     Ok(prefix.join("bin"))
@@ -179,7 +179,7 @@ pub(crate) fn xdg_dir(variable: &str, home_relative_default: &str) -> Result<Pat
 fn home() -> Result<PathBuf> {
     let home = std::env::var_os("HOME").map(PathBuf::from);
     home.filter(|home| home.is_absolute())
-        .context("HOME is not set; name a folder with --prefix")
+        .context("HOME is not set; specify a directory with --prefix")
 }
 
 fn on_path(dir: &Path) -> bool {

@@ -27,13 +27,13 @@ pub(crate) fn run() -> Result<()> {
     }
     if !findings.is_empty() {
         bail!(
-            "{} against the table in xtask/layers.toml",
+            "{}; xtask/layers.toml lists the allowed dependencies",
             plural(findings.len(), "finding")
         );
     }
     let packages = plural(facts.packages.len(), "package");
     println!(
-        "layers: {packages} as the table says ({})",
+        "layers: checked {packages}, no findings ({})",
         human_time(start.elapsed())
     );
     Ok(())

@@ -21,6 +21,7 @@ mod rocksdb;
 mod setup;
 mod shell;
 mod source;
+mod spelling;
 mod suite;
 mod tidy;
 mod workspace;
@@ -70,8 +71,10 @@ enum Command {
     Busy,
     /// Run all CI checks, fastest first
     Ci,
-    /// Check module headers, file sizes, trait contracts, guarantee coverage and hard-coded paths
+    /// Check module headers, file sizes, trait contracts, guarantee coverage, paths and wording
     Tidy,
+    /// Check the spelling of all files
+    Spelling,
     /// Check the metadata and contents of the packages that would be published
     Package,
     /// Check the dependencies against xtask/layers.toml
@@ -107,6 +110,7 @@ fn run(command: Command) -> Result<()> {
         Command::Busy => busy::run(),
         Command::Ci => ci::run(),
         Command::Tidy => tidy::run(),
+        Command::Spelling => spelling::run(),
         Command::Package => package::run(),
         Command::Layers => layers::run(),
     }

@@ -58,9 +58,12 @@ pub(crate) fn run() -> Result<()> {
         eprintln!("package: {finding}");
     }
     if !findings.is_empty() {
-        bail!("{} findings in what would be published", findings.len());
+        bail!(
+            "{} findings in the packages that would be published",
+            findings.len()
+        );
     }
-    println!("package: {count} packages in order");
+    println!("package: checked {count} packages, no findings");
     Ok(())
 }
 
@@ -100,26 +103,35 @@ fn docs_features(package: &Package) -> Vec<String> {
 fn check_manifest(package: &Package) -> Vec<String> {
     let keywords = package.keywords.len();
     let checks = [
-        (package.description.is_some(), "it has no description"),
-        (package.license.is_some(), "it has no licence"),
-        (package.rust_version.is_some(), "it has no rust-version"),
-        (!package.categories.is_empty(), "it has no categories"),
+        (
+            package.description.is_some(),
+            "the manifest has no description",
+        ),
+        (package.license.is_some(), "the manifest has no license"),
+        (
+            package.rust_version.is_some(),
+            "the manifest has no rust-version",
+        ),
+        (
+            !package.categories.is_empty(),
+            "the manifest has no categories",
+        ),
         (
             (1..=MAX_KEYWORDS).contains(&keywords),
-            "it needs 1 to 5 keywords",
+            "the manifest needs 1 to 5 keywords",
         ),
         (
             package.documentation.as_deref() == Some(&format!("https://docs.rs/{}", package.name)),
-            "its documentation is not at docs.rs/NAME",
+            "`documentation` must be https://docs.rs/NAME",
         ),
         // The project has no permanent URL, so a link would point to its current host.
         (
             package.repository.is_none() && package.homepage.is_none(),
-            "it names a repository or a home page, which may move",
+            "the manifest must not set `repository` or `homepage`, because they may change",
         ),
         (
             !package.metadata["docs"]["rs"].is_null(),
-            "it says nothing about its features in [package.metadata.docs.rs]",
+            "the manifest has no [package.metadata.docs.rs] section to select its features",
         ),
     ];
     let failed = checks.into_iter().filter(|(passed, _)| !passed);
@@ -133,14 +145,14 @@ fn check_contents(package: &Package) -> Result<Vec<String>> {
     let dir = package
         .manifest_path
         .parent()
-        .context("a manifest in a folder")?;
+        .context("the manifest path has no parent directory")?;
     let mut findings: Vec<String> = list
         .lines()
         .filter_map(|file| check_file(file, dir.as_std_path()))
         .collect();
     for needed in ["LICENSE", "Cargo.toml"] {
         if !list.lines().any(|file| file == needed) {
-            findings.push(format!("{needed} is not packed"));
+            findings.push(format!("{needed} is missing from the package"));
         }
     }
     Ok(findings)
@@ -152,10 +164,10 @@ fn check_file(file: &str, dir: &Path) -> Option<String> {
         return None;
     }
     if !is_allowed_file(file) {
-        return Some(format!("{file} does not belong into it"));
+        return Some(format!("{file} does not belong in the package"));
     }
     let size = std::fs::metadata(dir.join(file)).map_or(0, |found| found.len());
-    (size > MAX_FILE_BYTES).then(|| format!("{file} has {}", human_size(size)))
+    (size > MAX_FILE_BYTES).then(|| format!("{file} is too large ({})", human_size(size)))
 }
 
 fn is_allowed_file(file: &str) -> bool {
@@ -192,7 +204,7 @@ mod tests {
 
     #[test]
     fn published_packages_build_their_docs_with_their_docs_rs_features() {
-        let metadata = workspace::members().expect("cargo reads the workspace");
+        let metadata = workspace::members().expect("cargo should be able to read the workspace");
         let shown: Vec<String> = docs(&metadata).iter().map(Cmd::to_string).collect();
         let client = shown.iter().find(|line| line.contains(" arustio-client "));
         assert!(

@@ -365,7 +365,7 @@ pub(crate) fn build_and_exec(
 ) -> Result<()> {
     let metadata = workspace::members()?;
     if !has_program(&metadata, program) {
-        bail!("the package {} has no program {} yet", program.0, program.1);
+        bail!("the package {} has no binary {} yet", program.0, program.1);
     }
     let dir = match profile {
         Profile::Dev => {
@@ -393,7 +393,7 @@ pub(crate) fn build_optimized(programs: &[&str]) -> Result<PathBuf> {
     // tests. The tests need more features than the binaries, and any difference would recompile
     // half of the dependencies.
     let build = Cmd::cargo("build --workspace --example sim --config")
-        .arg(workspace::root()?.join("xtask/optimised.toml"))
+        .arg(workspace::root()?.join("xtask/optimized.toml"))
         .args(programs.iter().flat_map(|program| ["--bin", program]));
     eprintln!("$ {build}");
     progress::build(build, Targets::Programs(programs), RocksDb::System, &env)?;

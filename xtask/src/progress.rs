@@ -64,11 +64,14 @@ pub(crate) fn build(
         .clone()
         .arg("--message-format=json-render-diagnostics")
         .spawn_piped()?;
-    let stdout = cargo.stdout.take().context("cargo has no output")?;
+    let stdout = cargo
+        .stdout
+        .take()
+        .context("cannot capture cargo's output")?;
     let (sender, receiver) = channel();
     let watch = thread::Builder::new().name("build-progress".to_owned());
     let watch = watch.spawn(move || progress.watch(&receiver));
-    let watch = watch.context("cannot start a thread")?;
+    let watch = watch.context("cannot start the progress thread")?;
     for message in Message::parse_stream(BufReader::new(stdout)) {
         if let Ok(Message::CompilerArtifact(artifact)) = message {
             // The progress thread normally runs until the sender is dropped.
@@ -78,7 +81,7 @@ pub(crate) fn build(
     drop(sender);
     let status = cargo.wait().context("cannot wait for cargo")?;
     if watch.join().is_err() {
-        eprintln!("xtask: the progress display failed; the build did not");
+        eprintln!("xtask: progress reporting failed; the build is not affected");
     }
     if status.success() {
         Ok(())
@@ -194,19 +197,19 @@ impl BuildProgress {
         let built = self.count - self.remaining.len();
         let rest = if fraction_done > MIN_PROGRESS_FOR_ESTIMATE {
             let rest = elapsed.mul_f64((1.0 - fraction_done).max(0.0) / fraction_done);
-            format!("about {} to go on this machine", human_time(rest))
+            format!("about {} remaining", human_time(rest))
         } else {
-            "how long it takes is known in a moment".to_owned()
+            "estimating the remaining time".to_owned()
         };
         let source = if rocksdb_fraction > 0.0 {
-            format!(" (RocksDB's source: {:.0} %)", rocksdb_fraction * 100.0)
+            format!(" (RocksDB source: {:.0} %)", rocksdb_fraction * 100.0)
         } else {
             String::new()
         };
         let (percent, time) = (fraction_done * 100.0, human_time(elapsed));
         let count = self.count;
         Some(format!(
-            "{percent:.0} % built in {time}, {built} of {count} parts{source}; {rest}"
+            "{percent:.0} % built in {time}, {built} of {count} units{source}; {rest}"
         ))
     }
 }
@@ -291,7 +294,10 @@ impl RocksDbSource {
 
     fn fraction_done(&self) -> f64 {
         let new = count_object_files(&self.build_dir).saturating_sub(self.initial_files);
-        #[expect(clippy::cast_precision_loss, reason = "some hundred files")]
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "there are only a few hundred files"
+        )]
         let new = new as f64;
         (new / ROCKSDB_FILES).min(1.0)
     }

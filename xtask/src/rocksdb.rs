@@ -56,7 +56,7 @@ const LIBRARIES: [&str; 6] = [
     "libstdc++.a",
 ];
 const SOURCE_BUILD_NOTICE: &str =
-    "RocksDB is compiled from its source: about 17 minutes on two cores, once";
+    "RocksDB will be compiled from source once, which takes about 17 minutes on two cores";
 
 /// Selects a RocksDB for this checkout. `requested` is the choice from the command line. If it is
 /// `None`, an existing configuration is kept without any output.
@@ -67,18 +67,23 @@ pub(crate) fn configure(requested: Option<RocksDb>) -> Result<()> {
         .any(|name| std::env::var_os(name).is_some());
     match requested {
         Some(RocksDb::Bundled) => choose_source(&settings),
-        Some(RocksDb::System) => match find_system_library().and_then(|found| link(&settings, &found)) {
+        Some(RocksDb::System) => match find_system_library()
+            .and_then(|found| link(&settings, &found))
+        {
             Ok(()) => Ok(()),
             Err(error) => Err(Exit::needs_user(format!(
-                "the RocksDB of this system cannot be used: {error:#}. `--rocksdb bundled` compiles it"
+                "cannot use the system's RocksDB: {error:#}. Use `--rocksdb bundled` to compile \
+                 it from source"
             ))
             .into()),
         },
         None if set_in_env || is_configured(&settings) => Ok(()),
         None => {
             if find_system_library().is_err() {
-                let benefit = "spares compiling RocksDB, about 17 minutes on two cores";
-                if setup::offer_package(PACKAGE, benefit, is_supported_apt_version)? == OfferResult::Declined {
+                let benefit = "avoids compiling RocksDB, which takes about 17 minutes on two cores";
+                if setup::offer_package(PACKAGE, benefit, is_supported_apt_version)?
+                    == OfferResult::Declined
+                {
                     return choose_source(&settings);
                 }
             }
@@ -97,7 +102,8 @@ pub(crate) fn configure(requested: Option<RocksDb>) -> Result<()> {
 
 /// Returns whether builds in this checkout link a precompiled RocksDB.
 fn is_system() -> bool {
-    let chosen = config_path().and_then(|file| fs::read_to_string(file).context("no choice"));
+    let chosen = config_path()
+        .and_then(|file| fs::read_to_string(file).context("RocksDB is not configured"));
     chosen.is_ok_and(|text| text.contains("ROCKSDB_LIB_DIR"))
         || std::env::var_os("ROCKSDB_LIB_DIR").is_some()
 }
@@ -110,7 +116,7 @@ pub(crate) fn describe() -> Result<String> {
         .find_map(|line| line.strip_prefix("ROCKSDB_LIB_DIR = "));
     Ok(match dir {
         Some(dir) => dir.trim_matches('"').to_owned(),
-        None => "compiled from its source".to_owned(),
+        None => "compiled from source".to_owned(),
     })
 }
 
@@ -160,12 +166,13 @@ fn find_system_library() -> Result<Library> {
     let header = fs::read_to_string(header)
         .ok()
         .with_context(|| format!("{PACKAGE} is not installed"))?;
-    let version = header_version(&header).context("its header names no version")?;
+    let version =
+        header_version(&header).context("cannot find a version in RocksDB's version.h")?;
     if !is_supported(version) {
         let (major, minor) = version;
-        anyhow::bail!("{PACKAGE} is {major}.{minor}, and 7.8 to 10.4 fit");
+        anyhow::bail!("{PACKAGE} has version {major}.{minor}, but only 7.8 to 10.4 are supported");
     }
-    let compiler = setup::cxx_compiler().context("there is no C++ compiler")?;
+    let compiler = setup::cxx_compiler().context("no C++ compiler was found")?;
     let find = |name: &&str| {
         let found = Cmd::new(&compiler)
             .arg(format!("-print-file-name={name}"))
@@ -225,7 +232,7 @@ fn link(settings: &Path, library: &Library) -> Result<()> {
     }
     let dir = dir
         .to_str()
-        .context("the cache folder's name is not UTF-8")?;
+        .context("the cache directory's path is not UTF-8")?;
     write(
         settings,
         &format!("ROCKSDB_LIB_DIR = {dir:?}\nROCKSDB_STATIC = \"1\"\n"),
@@ -233,7 +240,7 @@ fn link(settings: &Path, library: &Library) -> Result<()> {
 }
 
 fn combine(staging_dir: &Path, library: &Library) -> Result<()> {
-    let compiler = find_program("cc").context("there is no C compiler")?;
+    let compiler = find_program("cc").context("no C compiler was found")?;
     let (source, object) = (staging_dir.join("missing.c"), staging_dir.join("missing.o"));
     fs::write(&source, include_str!("rocksdb/missing.c")).context("cannot write missing.c")?;
     let compile = Cmd::new(&compiler)
@@ -277,15 +284,16 @@ mod tests {
     #[test]
     fn a_configuration_is_invalid_if_its_archive_is_missing() {
         let dir = std::env::temp_dir().join(format!("arustio-xtask-{}", std::process::id()));
-        fs::create_dir_all(&dir).expect("a folder for the test");
+        fs::create_dir_all(&dir).expect("the test directory should be created");
         let settings = dir.join("rocksdb.toml");
         assert!(!is_configured(&settings));
-        write(&settings, "ROCKSDB_COMPILE = \"1\"\n").expect("the file is written");
+        write(&settings, "ROCKSDB_COMPILE = \"1\"\n").expect("the configuration should be written");
         assert!(is_configured(&settings));
-        write(&settings, &format!("ROCKSDB_LIB_DIR = {dir:?}\n")).expect("the file is written");
+        write(&settings, &format!("ROCKSDB_LIB_DIR = {dir:?}\n"))
+            .expect("the configuration should be written");
         assert!(!is_configured(&settings));
-        fs::write(dir.join("librocksdb.a"), "").expect("an archive");
+        fs::write(dir.join("librocksdb.a"), "").expect("the archive should be written");
         assert!(is_configured(&settings));
-        fs::remove_dir_all(&dir).expect("the folder is removed");
+        fs::remove_dir_all(&dir).expect("the test directory should be removed");
     }
 }

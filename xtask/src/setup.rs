@@ -46,14 +46,14 @@ enum Need {
 const TOOLS: &[Tool] = &[
     Tool {
         name: "C++ compiler",
-        purpose: "builds and links what is C++",
+        purpose: "compiles and links C++ code",
         find: cxx_compiler,
         apt_packages: &["g++"],
         need: Need::Required,
     },
     Tool {
         name: "libclang",
-        purpose: "makes the bindings to RocksDB",
+        purpose: "generates the RocksDB bindings",
         find: libclang,
         apt_packages: &["clang", "libclang-dev"],
         need: Need::Required,
@@ -67,14 +67,14 @@ const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "ccache",
-        purpose: "optional: makes the second build of RocksDB's source short",
+        purpose: "optional: speeds up rebuilds of RocksDB from source",
         find: || find_program("ccache"),
         apt_packages: &["ccache"],
         need: Need::Faster,
     },
     Tool {
         name: "stress-ng",
-        purpose: "optional: keeps the machine busy for `cargo xtask busy`",
+        purpose: "optional: generates the load for `cargo xtask busy`",
         find: || find_program("stress-ng"),
         apt_packages: &["stress-ng"],
         need: Need::Faster,
@@ -95,7 +95,7 @@ const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "mold",
-        purpose: "optional: a quicker linker, used only if your own cargo configuration names it",
+        purpose: "optional: a faster linker, used only if your cargo configuration selects it",
         find: || find_program("mold"),
         apt_packages: &["mold"],
         need: Need::Optional,
@@ -160,7 +160,7 @@ fn print_tools() -> Result<()> {
         describe_minio()
     );
     println!("{:<13} {}", "RocksDB", rocksdb::describe()?);
-    println!("setup: everything that a build needs is here");
+    println!("setup: all required build tools are installed");
     Ok(())
 }
 
@@ -192,14 +192,15 @@ fn install_tools(required: &[&'static Tool]) -> Result<()> {
     let Some(commands) = install_commands(&wanted) else {
         let names: Vec<_> = required.iter().map(|tool| tool.name).collect();
         return Err(Exit::needs_user(format!(
-            "there is no apt-get here; install these with the system's package manager and repeat: {}",
+            "apt-get is not available; install these tools with the system's package manager \
+             and retry: {}",
             names.join(", ")
         ))
         .into());
     };
     if !may_install(&commands)? {
         return Err(Exit::needs_user(format!(
-            "a build needs what is missing above. Type this, then repeat:\n  {}",
+            "the build needs the missing tools listed above. Run this command, then retry:\n  {}",
             command_line(&commands)
         ))
         .into());
@@ -256,7 +257,7 @@ pub(crate) fn offer_package(
         if prompted {
             return Ok(OfferResult::Declined);
         }
-        eprintln!("setup: type this for it: {}", command_line(&commands));
+        eprintln!("setup: to install it, run: {}", command_line(&commands));
         return Ok(OfferResult::Unavailable);
     }
     for command in &commands {
@@ -329,7 +330,7 @@ fn may_install(commands: &[Cmd]) -> Result<bool> {
     let mut response = String::new();
     std::io::stdin()
         .read_line(&mut response)
-        .context("cannot read the answer")?;
+        .context("cannot read from the terminal")?;
     Ok(matches!(response.trim(), "y" | "Y" | "yes"))
 }
 
@@ -489,11 +490,11 @@ mod tests {
     #[test]
     fn the_install_command_runs_apt_get_update_first() {
         if find_program("apt-get").is_none() {
-            eprintln!("skipped: there is no apt-get here");
+            eprintln!("skipped: apt-get is not available");
             return;
         }
-        let commands =
-            install_commands(&TOOLS.iter().collect::<Vec<_>>()).expect("apt-get was found");
+        let commands = install_commands(&TOOLS.iter().collect::<Vec<_>>())
+            .expect("apt-get should be available");
         let line = command_line(&commands);
         assert!(line.contains("apt-get update && "), "{line}");
         assert!(

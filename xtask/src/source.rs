@@ -118,7 +118,7 @@ fn read_file(root: &Path, path: &Path, sources: &mut Vec<Source>) -> Result<()> 
     };
     let relative = path
         .strip_prefix(root)
-        .context("a file outside of the workspace")?;
+        .context("the file is outside the workspace")?;
     let path = relative.to_string_lossy().replace('\\', "/");
     sources.push(Source { path, text });
     Ok(())

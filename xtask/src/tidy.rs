@@ -10,6 +10,7 @@ mod manifests;
 mod modules;
 #[cfg(test)]
 mod tests;
+mod wording;
 
 use std::fmt;
 use std::time::Instant;
@@ -46,7 +47,7 @@ impl fmt::Display for Finding {
 
 type Rule = fn(&[Source]) -> Vec<Finding>;
 
-const RULES: [Rule; 12] = [
+const RULES: [Rule; 14] = [
     files::headers,
     files::file_lengths,
     files::untracked_todos,
@@ -59,6 +60,8 @@ const RULES: [Rule; 12] = [
     modules::no_cycles,
     modules::unique_public_type_names,
     guarantees::tested_and_cited,
+    wording::rejected_words,
+    wording::bare_constants,
 ];
 
 pub(crate) fn run() -> Result<()> {
@@ -71,12 +74,12 @@ pub(crate) fn run() -> Result<()> {
     }
     if !findings.is_empty() {
         bail!(
-            "{}; docs/style.md says what the rules are for",
+            "{}; docs/style.md explains the rules",
             plural(findings.len(), "finding")
         );
     }
     println!(
-        "tidy: {} in order ({})",
+        "tidy: checked {}, no findings ({})",
         plural(sources.len(), "file"),
         human_time(start.elapsed())
     );

@@ -9,11 +9,11 @@ use crate::shell::Cmd;
 
 /// Returns the workspace root, regardless of the directory that `cargo xtask` was started in.
 pub(crate) fn root() -> Result<PathBuf> {
-    let manifest =
-        std::env::var_os("CARGO_MANIFEST_DIR").context("start this program as `cargo xtask`")?;
+    let manifest = std::env::var_os("CARGO_MANIFEST_DIR")
+        .context("CARGO_MANIFEST_DIR is not set; run this program as `cargo xtask`")?;
     let root = Path::new(&manifest)
         .parent()
-        .context("the package xtask has no folder above it")?;
+        .context("the xtask package has no parent directory")?;
     Ok(root.to_owned())
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn resolved() -> Result<Metadata> {
 pub(crate) fn resolved_for_host() -> Result<Metadata> {
     let version = Cmd::cargo("-vV").read()?;
     let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-    let host = host.context("cargo does not say for which machine it builds")?;
+    let host = host.context("`cargo -vV` did not report the host platform")?;
     let mut command = MetadataCommand::new();
     let filter = ["--filter-platform".to_owned(), host.to_owned()];
     command.current_dir(root()?).other_options(filter);

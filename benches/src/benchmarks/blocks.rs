@@ -36,7 +36,7 @@ async fn warm_cache(fixture: &Fixture) -> Result<()> {
             return Ok(());
         }
     }
-    anyhow::bail!("{PATH} does not stay in the cache")
+    anyhow::bail!("{PATH} is still not fully cached after repeated reads")
 }
 
 /// Measures warm sequential reads over sockets, with raw TCP as the baseline.

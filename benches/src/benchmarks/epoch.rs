@@ -31,7 +31,7 @@ pub(crate) async fn measure(fixture: &Fixture, options: RunOptions) -> Result<Ve
         FILE_BYTES..=FILE_BYTES,
         &mut SmallRng::seed_from_u64(14),
     )?;
-    let local = dir.to_str().context("the folder's name")?;
+    let local = dir.to_str().context("the directory path is not UTF-8")?;
     let copy = [
         "fs",
         "copy-from-local",
@@ -64,7 +64,7 @@ pub(crate) async fn measure(fixture: &Fixture, options: RunOptions) -> Result<Ve
     }
     let last = fixture.measure(&command).await?;
     let from_store = last["params"]["ufs_bytes"].as_u64();
-    ensure!(from_store == Some(0), "not all of it is cached: {last}");
+    ensure!(from_store == Some(0), "some files were not cached: {last}");
     let params = json!({"files": files, "size": FILE_BYTES, "readers": READERS});
     let line = ours.line("14", "second epoch", params)?;
     let line = line.with_baseline("the files in a local directory", &baselines, &ratios)?;

@@ -93,7 +93,7 @@ async fn kill(cluster: &mut LocalCluster, leader: &str, load: &WriterState) -> R
     let next = acknowledged.wait_for(|started| *started > exited);
     timeout(FAILOVER_TIMEOUT, next)
         .await
-        .context("no write went through any more")??;
+        .context("no write succeeded after the leader was killed")??;
     Ok(killed.elapsed())
 }
 
@@ -105,7 +105,7 @@ async fn write(load: &WriterState, writer: usize) -> Result<Vec<String>> {
         let path = load.root.join(&name)?;
         let started = Instant::now();
         let result = load.fs.mkdir(&path, MkdirOptions::default()).await;
-        result.with_context(|| format!("a writer saw an error at {path}"))?;
+        result.with_context(|| format!("a writer failed to create {path}"))?;
         names.push(name);
         load.acknowledged.send_if_modified(|last| {
             let later = started > *last;
@@ -129,7 +129,7 @@ async fn verify(load: &WriterState, acknowledged: &BTreeSet<String>) -> Result<(
     let unexpected = found.difference(acknowledged).count();
     ensure!(
         lost == 0 && unexpected == 0 && found.len() == listed.len(),
-        "{lost} acknowledged names are lost, {unexpected} are there that nobody acknowledged"
+        "{lost} acknowledged directories are missing, and {unexpected} unacknowledged ones exist"
     );
     Ok(())
 }

@@ -224,7 +224,7 @@ impl Rounds {
         self.p50.push(number(&output, "p50_us")?);
         self.p99.push(number(&output, "p99_us")?);
         let connections = output["params"]["connections"].as_u64();
-        self.connections = connections.context("no number of connections")?;
+        self.connections = connections.context("the output has no connection count")?;
         Ok(())
     }
 

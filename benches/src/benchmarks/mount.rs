@@ -118,7 +118,7 @@ pub(crate) async fn measure(
     selection: &Selection,
 ) -> Result<Vec<ReportLine>> {
     if !rustix::process::geteuid().is_root() {
-        bail!("only root can empty the kernel's page cache, and unmount what has hung");
+        bail!("run this benchmark as root: it drops the page cache and unmounts hung mounts");
     }
     selection.check(&Job::ALL.map(Job::name))?;
     let peers = selection.peers()?;
@@ -153,7 +153,7 @@ async fn compare_mounts(
         .filter(|case| selection.includes(case.job.name()));
     let selected: Vec<_> = selected.collect();
     let local = prepare_input(fixture, sizes, selection)?;
-    let from = local.to_str().context("the folder's name")?;
+    let from = local.to_str().context("the directory path is not UTF-8")?;
     let copy = ["fs", "copy-from-local", "-r", from, "/data/all"];
     fixture.cli().run(&copy).await?;
 
@@ -274,16 +274,22 @@ async fn run_case(root: &Path, case: &Case, sizes: Sizes, round: usize) -> Resul
     let output = load_generator::run_helper(&arguments).await?;
     ensure!(
         output["bytes"].as_u64() == Some(bytes),
-        "{output} instead of {bytes} bytes"
+        "expected {bytes} bytes, got {output}"
     );
-    Ok(amount as f64 / output["seconds"].as_f64().context("seconds")?)
+    Ok(amount as f64
+        / output["seconds"]
+            .as_f64()
+            .context("the helper's output has no `seconds`")?)
 }
 
 /// Checks that the file written through Arustio's mount has its full size in the store.
 async fn verify_upload(fixture: &Fixture, sizes: Sizes) -> Result<()> {
     let store = processes::bucket(fixture.endpoint(), BUCKET)?;
     let found = store.head(&"all/new/large".into()).await?;
-    ensure!(found.size == (sizes.large / 2).max(1) * MIB, "{found:?}");
+    ensure!(
+        found.size == (sizes.large / 2).max(1) * MIB,
+        "the uploaded object has the wrong size: {found:?}"
+    );
     Ok(())
 }
 

@@ -69,7 +69,9 @@ async fn median_rename_micros(fixture: &Fixture, entries: u64) -> Result<f64> {
         "/",
     ];
     let output = fixture.measure(&command).await?;
-    output["p50_us"].as_f64().context("no p50_us")
+    output["p50_us"]
+        .as_f64()
+        .context("the output has no `p50_us`")
 }
 
 /// Measures the listing of one large directory: throughput, time to the first page, and client
@@ -90,7 +92,11 @@ pub(crate) async fn list(fixture: &mut Fixture, options: RunOptions) -> Result<V
     let (mut first, mut peak) = (vec![], vec![]);
     for _ in 0..options.rounds {
         let listed = fixture.watch(&["fs", "ls", dir]).await?;
-        anyhow::ensure!(listed.lines == files, "{} of {files} entries", listed.lines);
+        anyhow::ensure!(
+            listed.lines == files,
+            "listed {} of {files} entries",
+            listed.lines
+        );
         let rate = files as f64 / listed.total.as_secs_f64();
         let scan = engine::scan_rate(&copy, inode).await?;
         ours.push(rate);

@@ -148,7 +148,7 @@ impl Nodes {
             .kill_on_drop(true)
             .output()
             .await?;
-        ensure!(put.status.success(), "the file could not be put");
+        ensure!(put.status.success(), "failed to upload the test file");
         let options = [
             format!("access_key_id={ACCESS_KEY}"),
             format!("secret_access_key={SECRET_KEY}"),
@@ -163,7 +163,10 @@ impl Nodes {
         self.cli.run(&mount).await?;
         self.wait_for_nodes().await?;
         let load = ["fs", "load", "--wait", "--replicas", REPLICAS, PATH];
-        self.cli.run(&load).await.context("all copies")?;
+        self.cli
+            .run(&load)
+            .await
+            .context("failed to load all replicas")?;
         Ok(())
     }
 
@@ -180,7 +183,7 @@ impl Nodes {
             }
         };
         let joined = timeout(JOIN_TIMEOUT, joined).await;
-        joined.context("not all nodes have joined")?
+        joined.context("timed out waiting for all block nodes to join")?
     }
 
     /// Returns the closed-loop throughput in requests per second.
@@ -239,15 +242,20 @@ impl Nodes {
 /// after it. `stopped` is the time of the stop since the Unix epoch.
 fn compare(output: &Value, stopped: Duration) -> Result<StallResult> {
     let paced = &output["params"]["paced"][0];
-    let started = paced["began_unix_ms"].as_u64().context("when it began")?;
-    let seconds = paced["p99_us_by_second"].as_array().context("seconds")?;
+    let started = paced["began_unix_ms"]
+        .as_u64()
+        .context("the output has no start time")?;
+    let seconds = paced["p99_us_by_second"]
+        .as_array()
+        .context("the output has no per-second latencies")?;
     let seconds: Vec<f64> = seconds.iter().filter_map(Value::as_f64).collect();
     let stopped = stopped.checked_sub(Duration::from_millis(started));
-    let stopped = stopped.context("the node was stopped before the run began")?;
+    let stopped = stopped.context("the node was stopped before the run started")?;
     let second = usize::try_from(stopped.as_secs())?;
     let slowest = |from: usize| {
         let window = seconds.get(from..from + COMPARED_SECONDS);
-        let window = window.with_context(|| format!("a stop at {stopped:?} leaves no room"))?;
+        let window = window
+            .with_context(|| format!("a stop at {stopped:?} leaves too few seconds to compare"))?;
         Ok::<_, anyhow::Error>(window.iter().copied().fold(0.0, f64::max))
     };
     let first = second

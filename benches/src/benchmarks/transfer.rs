@@ -135,9 +135,9 @@ pub(crate) async fn cold_read(fixture: &Fixture, rounds: usize) -> Result<Vec<Re
 pub(crate) async fn memory(fixture: &Fixture) -> Result<Vec<ReportLine>> {
     let source = fixture.path("4g.bin");
     std::fs::File::create(&source)?.set_len(4 << 30)?;
-    let from = source.to_str().context("the folder's name")?;
+    let from = source.to_str().context("the file path is not UTF-8")?;
     let target = fixture.path("back.bin");
-    let back = target.to_str().context("the folder's name")?;
+    let back = target.to_str().context("the file path is not UTF-8")?;
     // `watch` needs at least one line of output. With `--json`, a copy prints one object.
     let up = fixture
         .watch(&["--json", "fs", "copy-from-local", from, "/data/4g.bin"])

@@ -148,7 +148,7 @@ impl Comparison<'_> {
     }
 
     async fn upload(&self, source: &Path, times: &mut Times) -> Result<()> {
-        let from = source.to_str().context("the folder's name")?;
+        let from = source.to_str().context("the directory path is not UTF-8")?;
         for copier in self.all() {
             let (key, started) = (copier.name(), wait_for_idle().await?);
             copier.run(self.fixture, Job::Upload { from, key }).await?;
@@ -172,7 +172,9 @@ impl Comparison<'_> {
             .run(&[prepare, &[&ours]].concat())
             .await?;
         let download_dir = self.fixture.path("back");
-        let to = download_dir.to_str().context("the folder's name")?;
+        let to = download_dir
+            .to_str()
+            .context("the directory path is not UTF-8")?;
         for copier in self.all() {
             let (key, started) = (copier.name(), wait_for_idle().await?);
             copier
@@ -189,7 +191,7 @@ impl Comparison<'_> {
             let differs = String::from_utf8_lossy(&same.stdout);
             ensure!(
                 same.status.success(),
-                "{key} brought something else: {differs}"
+                "the download by {key} differs from the source: {differs}"
             );
             std::fs::remove_dir_all(&download_dir)?;
         }
@@ -209,7 +211,7 @@ impl Comparison<'_> {
                 .await?;
             ensure!(
                 moved.len() as u64 == files,
-                "{key} moved {} files",
+                "{key} moved the wrong number of files: {}",
                 moved.len()
             );
         }
@@ -252,7 +254,8 @@ impl Comparison<'_> {
             anyhow::Ok(())
         };
         let emptied = timeout(COMPLETION_TIMEOUT, emptied).await;
-        emptied.with_context(|| format!("{key} is still there after {COMPLETION_TIMEOUT:?}"))??;
+        emptied
+            .with_context(|| format!("{key} still has objects after {COMPLETION_TIMEOUT:?}"))??;
         times.finished.add(copier, started);
         Ok(())
     }
@@ -263,7 +266,11 @@ impl Comparison<'_> {
             let started = wait_for_idle().await?;
             let counted = copier.count(self.fixture, "many").await?;
             times.add(copier, started);
-            ensure!(counted == files, "{} counts {counted} files", copier.name());
+            ensure!(
+                counted == files,
+                "{} returned the wrong file count: {counted}",
+                copier.name()
+            );
         }
         Ok(())
     }

@@ -223,7 +223,7 @@ impl BlockConfig {
         let disk = disk_capacity(&self.disk, machine)?;
         if self.fill.lease.is_zero() || self.fill.lease > MAX_LEASE_DURATION {
             let lease = format!("{:?}", self.fill.lease);
-            let reason = "it has to be more than nothing and at most 60s";
+            let reason = "it must be greater than 0 and at most 60s";
             return Err(invalid_setting("fill.lease", lease, reason));
         }
         check_thread_count("disk.read_threads", self.disk.read_threads)?;
@@ -255,7 +255,7 @@ fn disk_capacity(disk: &DiskConfig, machine: &MachineResources) -> Result<ByteSi
         return Err(invalid_setting(
             "disk.capacity",
             capacity,
-            "with disk.directories each of them has its own capacity",
+            "remove it when disk.directories is set, because each directory has its own capacity",
         ));
     }
     let mut total = 0_u64;
@@ -263,11 +263,11 @@ fn disk_capacity(disk: &DiskConfig, machine: &MachineResources) -> Result<ByteSi
         let path = directory.path.display();
         let earlier = disk.directories.iter().take(position);
         let reason = if !directory.path.is_absolute() {
-            "it has to be an absolute path"
+            "it must be an absolute path"
         } else if earlier.clone().any(|other| other.path == directory.path) {
-            "it is there twice"
+            "it is listed twice"
         } else if directory.capacity.get() == 0 {
-            "its capacity has to be more than 0"
+            "its capacity must be more than 0"
         } else {
             total = total.saturating_add(directory.capacity.get());
             continue;
@@ -288,7 +288,11 @@ fn check_thread_count(name: &'static str, number: usize) -> Result<(), BlockErro
     if (1..=MAX_THREADS).contains(&number) {
         return Ok(());
     }
-    Err(invalid_setting(name, number, "it has to be 1 to 1024"))
+    Err(invalid_setting(
+        name,
+        number,
+        "it must be between 1 and 1024",
+    ))
 }
 
 fn invalid_setting(name: &'static str, value: impl ToString, reason: &'static str) -> BlockError {

@@ -329,7 +329,7 @@ async fn recover(
     tracing::info!(
         blocks = usage.blocks,
         bytes = usage.used,
-        "the cache on disk has been read"
+        "finished scanning the disk cache"
     );
     // It is not an error if no receiver is left.
     let _ = done.send(true);

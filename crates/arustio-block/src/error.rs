@@ -12,7 +12,7 @@ use arustio_types::{BlockKey, Classify, ErrorKind};
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
     /// The block length is zero or exceeds the block size in the key.
-    #[error("block {key} cannot be {block_len} bytes long: a block of this size has 1 to {} bytes", key.size.bytes())]
+    #[error("invalid length {block_len} for block {key}: it must be between 1 and {} bytes", key.size.bytes())]
     BlockLength {
         /// The block's key.
         key: BlockKey,
@@ -20,7 +20,10 @@ pub enum BlockError {
         block_len: u64,
     },
     /// The payload of a write extends past the end of the block.
-    #[error("bytes {offset}..{offset}+{len} do not lie inside block {key} of {block_len} bytes")]
+    #[error(
+        "bytes {offset}..{offset}+{len} are outside block {key}, which is {block_len} bytes \
+             long"
+    )]
     OutOfBlock {
         /// The block's key.
         key: BlockKey,
@@ -32,7 +35,8 @@ pub enum BlockError {
         block_len: u64,
     },
     /// The range of a fill request is empty, outside the block, or not aligned to chunk boundaries.
-    #[error("bytes {}..{} of block {key} are no run of whole chunks of it", range.start, range.end)]
+    #[error("invalid fill range {}..{} for block {key}: it must consist of whole chunks of the \
+             block", range.start, range.end)]
     InvalidFillRange {
         /// The block's key.
         key: BlockKey,
@@ -58,7 +62,7 @@ pub enum BlockError {
         source: io::Error,
     },
     /// A setting has an invalid value.
-    #[error("setting {name} = {value} of the block cache is refused: {reason}")]
+    #[error("invalid block cache setting {name} = {value}: {reason}")]
     Setting {
         /// The setting's path in the configuration.
         name: &'static str,
@@ -68,7 +72,7 @@ pub enum BlockError {
         reason: &'static str,
     },
     /// The machine's available memory or free disk space could not be determined.
-    #[error("cannot find out {what}: {source}; give the cache capacities in the configuration")]
+    #[error("cannot determine {what}: {source}; set the cache capacities in the configuration")]
     Probe {
         /// A description of the resource that was queried.
         what: &'static str,
@@ -76,7 +80,7 @@ pub enum BlockError {
         source: io::Error,
     },
     /// The block node is shutting down.
-    #[error("the block node is closing")]
+    #[error("the block node is shutting down")]
     Closed,
 }
 

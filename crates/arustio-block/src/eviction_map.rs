@@ -76,7 +76,10 @@ impl<E> EvictionMap<E> {
     /// Inserts an entry that weighs `weight` bytes. `key` must not be in the map yet.
     pub fn insert(&mut self, key: BlockKey, entry: E, weight: u64) -> EvictionEntry<'_, E> {
         let hash = self.hasher.hash_one(key);
-        debug_assert!(self.find(key, hash).is_none(), "one entry for a key");
+        debug_assert!(
+            self.find(key, hash).is_none(),
+            "the key is already in the map"
+        );
         let slot = self.policy.insert(fingerprint(hash), weight);
         if slot.index() == self.slots.len() {
             push_with_small_growth(&mut self.slots, None);
@@ -242,7 +245,7 @@ impl<E> DerefMut for EvictionEntry<'_, E> {
 
 impl<E: fmt::Debug> fmt::Debug for EvictionEntry<'_, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Place").field(&self.entry).finish()
+        f.debug_tuple("EvictionEntry").field(&self.entry).finish()
     }
 }
 
@@ -311,12 +314,12 @@ mod tests {
         }
         assert!(
             worst_case <= 150,
-            "{worst_case} bytes for each entry at worst"
+            "{worst_case} bytes per entry in the worst case"
         );
         let final_cost = map.memory() / map.len() as u64;
         assert!(
             final_cost <= 130,
-            "{final_cost} bytes for each of {}",
+            "{final_cost} bytes per entry with {} entries",
             map.len()
         );
     }

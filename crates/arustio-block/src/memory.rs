@@ -169,7 +169,7 @@ impl MemoryTier {
             if self.take(&mut self.state.lock(), image.key).is_some() {
                 self.counters.corruptions.add(1);
                 let block = image.key;
-                tracing::warn!(%block, "a cached block changed in memory and was dropped");
+                tracing::warn!(%block, "dropped a cached block that is corrupt in memory");
             }
             Parts::none()
         })

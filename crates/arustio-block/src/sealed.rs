@@ -50,7 +50,7 @@ struct Inner {
 #[derive(Debug, thiserror::Error)]
 pub enum MemfdSealError {
     /// The file is not a memfd, or does not allow sealing.
-    #[error("it is no memory file that can be sealed")]
+    #[error("it is not a sealable memfd")]
     NotSealableMemfd,
     /// The file does not have the expected length.
     #[error("it has {found} bytes, not {expected}")]

@@ -78,7 +78,7 @@ fn checked(memory: u64, disk: u64, memfd: bool) -> CheckedBlockConfig {
     };
     config
         .validate(&machine)
-        .expect("defaults with other capacities are valid")
+        .expect("the test settings are valid")
 }
 
 /// A deterministic pseudorandom number generator (SplitMix64).
@@ -94,7 +94,7 @@ impl SeededRng {
     /// Returns the next pseudorandom number.
     #[expect(
         clippy::should_implement_trait,
-        reason = "an endless stream is no iterator here"
+        reason = "the generator never ends, so `Iterator::next` would add a needless `Option`"
     )]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);

@@ -45,14 +45,14 @@ const FOREIGN_COMMANDS: [(&str, &str); 24] = [
 const FOREIGN_OPTIONS: [(&str, &str); 4] = [
     (
         "-F",
-        "there is nothing to follow: a file is written whole, and never grows",
+        "there is nothing to follow, because files are written atomically and never grow",
     ),
     (
         "--follow",
-        "there is nothing to follow: a file is written whole, and never grows",
+        "there is nothing to follow, because files are written atomically and never grow",
     ),
-    ("--recursive", "write -R"),
-    ("--acl", "rights of objects are those of the bucket"),
+    ("--recursive", "use -R"),
+    ("--acl", "objects get their permissions from the bucket"),
 ];
 
 /// The global options that take a separate value argument.
@@ -135,21 +135,21 @@ pub(crate) fn hint(error: &clap::Error) -> Option<String> {
             let arg = context_value(ContextKind::InvalidSubcommand)?;
             if arg == "mount" {
                 return Some(
-                    "`mount` alone says too little: `arustio fs mount PATH URI` mounts a store into \
-                     the namespace, and `arustio fuse mount DIR` shows the namespace as a directory of \
-                     this machine"
+                    "`mount` is ambiguous: `arustio fs mount PATH URI` mounts a store in the \
+                     namespace, and `arustio fuse mount DIR` mounts the namespace as a local \
+                     directory"
                         .to_owned(),
                 );
             }
             let (_, equivalent) = FOREIGN_COMMANDS.iter().find(|(verb, _)| *verb == arg)?;
             Some(format!(
-                "there is no `{arg}`; what does it here: arustio {equivalent}"
+                "unknown command `{arg}`; use: arustio {equivalent}"
             ))
         }
         ErrorKind::UnknownArgument => {
             let arg = context_value(ContextKind::InvalidArg)?;
             let (_, why) = FOREIGN_OPTIONS.iter().find(|(option, _)| *option == arg)?;
-            Some(format!("there is no {arg} here: {why}"))
+            Some(format!("{arg} is not supported: {why}"))
         }
         _ => None,
     }

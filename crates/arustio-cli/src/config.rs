@@ -67,7 +67,8 @@ fn read(path: &Path) -> Result<ClientConfig, FsError> {
     if table.remove(DEPRECATED_KEY).is_some() {
         let path = path.display();
         eprintln!(
-            "{path} sets {DEPRECATED_KEY}, which is gone: bytes of blocks always travel in frames"
+            "warning: {path} sets {DEPRECATED_KEY}, which is deprecated and ignored; \
+                   block data always uses the frame protocol"
         );
         // Deserialize the table, because the text still has the deprecated key. Errors then have no
         // line number.
@@ -104,7 +105,7 @@ fn check_address(address: &str) -> Result<(), FsError> {
         return Ok(());
     }
     let message =
-        format!("{address:?} is not an address: expected host:port, such as 127.0.0.1:7411");
+        format!("invalid address {address:?}: expected host:port, such as 127.0.0.1:7411");
     Err(FsError::new(ErrorKind::InvalidArgument, message))
 }
 

@@ -73,7 +73,7 @@ impl Output {
     }
 
     /// The message of the error that is returned when stdout is a broken pipe.
-    pub(crate) const CLOSED: &'static str = "the reader of the output is gone";
+    pub(crate) const CLOSED: &'static str = "standard output was closed";
 }
 
 fn stdout_error(error: &io::Error) -> FsError {

@@ -19,8 +19,8 @@ pub(crate) fn fs_path(arg: &OsStr) -> Result<FsPath, FsError> {
         // Users who are used to `cp` may pass a local file here.
         if !arg.as_bytes().starts_with(b"/") && Path::new(arg).exists() {
             let message = format!(
-                "{}; this is a local file: copy it with `arustio fs copy-from-local`, or write \
-                     {LOCAL_PREFIX}PATH with `cp` and `mirror`",
+                "{}; this is a local file: copy it with `arustio fs copy-from-local`, or \
+                     write it as {LOCAL_PREFIX}PATH for `cp` and `mirror`",
                 error.message()
             );
             FsError::new(error.kind(), message)

@@ -41,7 +41,7 @@ pub fn main() -> ExitCode {
         && !args.foreground
     {
         if let Err(error) = arustio_fuse::background::close_inherited(args.fd) {
-            let message = format!("cannot see which files are open: {error}");
+            let message = format!("cannot list the inherited file descriptors: {error}");
             return report(&FsError::new(ErrorKind::Internal, message), false);
         }
         if !args.detached {
@@ -56,7 +56,7 @@ pub fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            let message = format!("cannot start: {error}");
+            let message = format!("cannot start the async runtime: {error}");
             return report(&FsError::new(ErrorKind::Internal, message), false);
         }
     };
@@ -128,7 +128,7 @@ async fn interruptible(
         }
     };
     let Some(result) = result else {
-        eprintln!("interrupted, cleaning up (ctrl-C again ends at once)");
+        eprintln!("interrupted, cleaning up (press Ctrl-C again to exit immediately)");
         tokio::select! {
             closed = connection.close() => closed?,
             _ = tokio::signal::ctrl_c() => {}

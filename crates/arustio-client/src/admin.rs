@@ -36,7 +36,7 @@ pub use verify::{MemberCheck, StateHashes, StateReport, Verification};
 
 /// The part of an `Unknown` error that tells the operator how to check whether a change was
 /// applied.
-const CHECK_GROUP_HINT: &str = "look with: arustio admin raft list,";
+const CHECK_GROUP_HINT: &str = "check with `arustio admin raft list`";
 
 /// A client for the administration API of the metadata servers.
 ///
@@ -97,7 +97,7 @@ impl GroupMember {
             return Ok(&self.address);
         }
         let message = format!(
-            "the group does not know yet where member {} is reached: start it",
+            "the group does not know the address of member {} yet; start that server",
             self.id
         );
         Err(FsError::new(ErrorKind::Unavailable, message))
@@ -204,8 +204,11 @@ impl Admin {
             AdminClient::new(channel).get_group(rpc).await
         });
         let response = response.await;
-        let response =
-            response.map_err(|failed| failed.into_query_error().during("list the group"))?;
+        let response = response.map_err(|failed| {
+            failed
+                .into_query_error()
+                .during("list the metadata servers")
+        })?;
         Ok(group_from_wire(response.server, response.value))
     }
 
@@ -258,7 +261,7 @@ impl Admin {
             let mut admin = AdminClient::new(channel);
             admin.transfer_leadership(request(rpc, time_left)).await
         });
-        let operation_name = "hand leadership over";
+        let operation_name = "transfer leadership";
         let response = response.await;
         let response = response.map_err(|failed| {
             failed
@@ -290,7 +293,7 @@ impl Admin {
         let response = response.map_err(|failed| {
             failed
                 .into_mutation_error(CHECK_GROUP_HINT)
-                .during("make a snapshot")
+                .during("create a snapshot")
         })?;
         Ok(CreatedSnapshot {
             created_by: NodeId::new(response.value.answered_by),
@@ -325,7 +328,7 @@ impl GroupChange {
     /// Returns `InvalidArgument` if `number` is 0, which is never a member ID.
     pub fn parse_member_id(number: u64) -> Result<NodeId> {
         if number == 0 {
-            let message = "0 is no number of a member; see: arustio admin raft list";
+            let message = "0 is not a valid member ID; see: arustio admin raft list";
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
         Ok(NodeId::new(number))

@@ -168,7 +168,7 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
     ) -> Result<Option<SharedBlockFile>, NodeError> {
         Err(NodeError::Rejected {
             address: node.address.clone(),
-            cause: "no descriptors are passed this way".to_owned(),
+            cause: "this transport does not support passing file descriptors".to_owned(),
         })
     }
 }
@@ -295,7 +295,7 @@ pub struct BlockFillResult {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeError {
     /// The client could not connect to the node, or lost the connection.
-    #[error("the block node at {address} cannot be reached: {cause}")]
+    #[error("the block node at {address} is unreachable: {cause}")]
     Unreachable {
         /// The address of the node.
         address: String,
@@ -303,7 +303,7 @@ pub enum NodeError {
         cause: String,
     },
     /// The node did not respond before the timeout.
-    #[error("the block node at {address} did not answer within {after:?}")]
+    #[error("the block node at {address} did not respond within {after:?}")]
     Timeout {
         /// The address of the node.
         address: String,
@@ -319,7 +319,7 @@ pub enum NodeError {
         key: BlockKey,
     },
     /// The node rejected the request or sent an invalid response.
-    #[error("the block node at {address} refused: {cause}")]
+    #[error("the request to the block node at {address} failed: {cause}")]
     Rejected {
         /// The address of the node.
         address: String,

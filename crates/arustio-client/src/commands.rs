@@ -155,8 +155,8 @@ impl Proofs {
                 ErrorKind::Conflict,
                 dir,
                 format!(
-                    "the directory changed {max_requests} times while its objects were looked at; \
-                     repeat the command when its other writers are done"
+                    "the directory changed {max_requests} times while it was being synced with \
+                     the store; retry when other clients have finished writing to it"
                 ),
             ));
         }

@@ -269,7 +269,8 @@ impl UfsConfig {
             return Ok(());
         };
         Err(invalid(format!(
-            "ufs.endpoint_map: {invalid_url:?} is not an endpoint: expected http://HOST:PORT or https://HOST"
+            "ufs.endpoint_map: {invalid_url:?} is not a valid endpoint; expected \
+             http://HOST:PORT or https://HOST"
         )))
     }
 }
@@ -281,7 +282,7 @@ fn invalid(message: impl Into<String>) -> FsError {
 fn check_environment(store: &str, variables: &BTreeMap<String, String>) -> Result<(), String> {
     let uri = UfsUri::parse(store).map_err(|error| error.to_string())?;
     if uri.scheme() != Scheme::S3 || !uri.path().is_empty() {
-        return Err("expected a bucket, s3://BUCKET".to_owned());
+        return Err("expected a bucket in the form s3://BUCKET".to_owned());
     }
     if let Some(unsupported) = variables
         .keys()
@@ -289,15 +290,15 @@ fn check_environment(store: &str, variables: &BTreeMap<String, String>) -> Resul
     {
         let allowed = PER_STORE_VARIABLES.join(", ");
         return Err(format!(
-            "{unsupported} cannot be set for one store; these can: {allowed}"
+            "{unsupported} cannot be set per store; the supported variables are: {allowed}"
         ));
     }
     let role = variables.contains_key("AWS_ROLE_ARN");
     if role && !variables.contains_key("AWS_WEB_IDENTITY_TOKEN_FILE") {
         return Err(
-            "a role is assumed with AWS_WEB_IDENTITY_TOKEN_FILE; without one mount with \
-                    the temporary keys of the role: access_key_id, secret_access_key and \
-                    session_token"
+            "AWS_ROLE_ARN requires AWS_WEB_IDENTITY_TOKEN_FILE; without a token file, mount the \
+             store with the role's temporary keys: access_key_id, secret_access_key and \
+             session_token"
                 .to_owned(),
         );
     }
@@ -402,7 +403,7 @@ impl ClientConfig {
             return reject("session_ttl must be at least 1s");
         }
         if self.late_request > MAX_LATE_REQUEST {
-            return reject("late_request must be at most 15m: S3 refuses what is dated earlier");
+            return reject("late_request must be at most 15m, because S3 rejects older requests");
         }
         if !self.read.min_fetch.get().is_power_of_two() {
             return reject("read.min_fetch must be a power of two");
@@ -420,10 +421,12 @@ impl ClientConfig {
             return reject("local.descriptors must be at most 4096");
         }
         if self.write.buffer < self.write.part {
-            return reject("write.buffer must hold at least one write.part");
+            return reject("write.buffer must be at least as large as write.part");
         }
         if self.read.buffer < self.read.whole_object || self.read.buffer < self.read.part {
-            return reject("read.buffer must hold read.whole_object and read.part");
+            return reject(
+                "read.buffer must be at least as large as read.whole_object and read.part",
+            );
         }
         self.ufs.check()
     }
@@ -475,7 +478,10 @@ mod tests {
             let error = config_with(store, names).validate().unwrap_err();
             error.to_string()
         };
-        assert!(error_message("s3://b", &["AWS_SECRET_ACCESS_KEY"]).contains("these can"));
+        assert!(
+            error_message("s3://b", &["AWS_SECRET_ACCESS_KEY"])
+                .contains("the supported variables are")
+        );
         assert!(error_message("s3://b", &["AWS_ROLE_ARN"]).contains("temporary keys"));
         assert!(error_message("s3://b/p", &["AWS_PROFILE"]).contains("s3://BUCKET"));
         assert!(config.validate().is_ok());

@@ -200,7 +200,7 @@ impl EffectRunner {
         let recorded = self.record_in_doubt(session, pending_op, sent).await;
         let seconds = self.sessions.time_until_expiry(sent).as_secs() + 1;
         (self.notice)(&format!(
-            "waiting for an unanswered request on {target}, at most {seconds} s"
+            "waiting for a request on {target} that got no response, at most {seconds} s"
         ));
         tokio::time::sleep_until(self.sessions.expires_at(sent)).await;
         recorded

@@ -104,7 +104,7 @@ impl FileSystem for ArustioFileSystem {
     async fn read_link(&self, path: &FsPath) -> Result<String> {
         let status = self.stat(path, StatOptions::default()).await?;
         status.target.ok_or_else(|| {
-            let message = "it is no symbolic link";
+            let message = "it is not a symbolic link";
             FsError::on(ErrorKind::InvalidArgument, path, message).during("read the link")
         })
     }
@@ -149,7 +149,7 @@ impl FileSystem for ArustioFileSystem {
             namespace.effects.store_retry().run(mkdir).await
         };
         let created = self.write.tasks.run_to_completion(task).await;
-        created.map_err(|error| error.at(path).during("make directory"))
+        created.map_err(|error| error.at(path).during("create directory"))
     }
 
     async fn rename(
@@ -191,7 +191,7 @@ impl FileSystem for ArustioFileSystem {
             .namespace
             .set_attributes(path, change, expected, guards)
             .await;
-        changed.map_err(|error| error.at(path).during("change"))
+        changed.map_err(|error| error.at(path).during("change the attributes of"))
     }
 
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome> {
@@ -245,13 +245,13 @@ impl FileSystem for ArustioFileSystem {
         let root = path.clone();
         Arc::clone(&self.namespace.ufs_sync)
             .sync_report(path.clone())
-            .map_err(move |error| error.at(&root).during("report on"))
+            .map_err(move |error| error.at(&root).during("list the unusable keys under"))
             .boxed()
     }
 
     async fn pending(&self) -> Result<Vec<PendingItem>> {
         let items = self.write.effects.pending_items().await;
-        let items = items.map_err(|error| error.during("list what is pending"))?;
+        let items = items.map_err(|error| error.during("list pending operations"))?;
         Ok(items
             .into_iter()
             .map(|pending_op| pending_op.item)
@@ -260,7 +260,7 @@ impl FileSystem for ArustioFileSystem {
 
     async fn settle_pending(&self) -> Result<PendingReport> {
         let report = self.write.effects.settle_pending().await;
-        report.map_err(|error| error.during("settle what is pending"))
+        report.map_err(|error| error.during("complete pending operations"))
     }
 
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {
@@ -280,7 +280,7 @@ impl FileSystem for ArustioFileSystem {
 
     async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {
         let usage = self.namespace.usage(path, options).await;
-        usage.map_err(|error| error.at(path).during("count"))
+        usage.map_err(|error| error.at(path).during("compute the usage of"))
     }
 
     async fn cached_bytes(&self, files: &[FileStatus]) -> Result<Vec<Option<u64>>> {
@@ -294,7 +294,7 @@ impl FileSystem for ArustioFileSystem {
         };
         lookup
             .await
-            .map_err(|error| error.at(path).during("find the blocks of"))
+            .map_err(|error| error.at(path).during("locate the blocks of"))
     }
 
     fn load(

@@ -111,7 +111,10 @@ impl dyn MetadataClient {
 pub(crate) fn unexpected(operation: &str, response: &impl fmt::Debug) -> FsError {
     FsError::new(
         ErrorKind::Internal,
-        format!("{operation}: the metadata service answered {response:?}; please report this"),
+        format!(
+            "{operation}: unexpected response from the metadata service: {response:?}; \
+                 please report this bug"
+        ),
     )
 }
 
@@ -155,7 +158,7 @@ impl UndecodedPage {
 
 impl fmt::Debug for UndecodedPage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ArrivedPage")
+        f.debug_struct("UndecodedPage")
             .field("next", &self.next)
             .finish_non_exhaustive()
     }

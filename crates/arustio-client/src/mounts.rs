@@ -394,7 +394,7 @@ impl OpenedMount {
                 ErrorKind::Conflict,
                 path,
                 format!(
-                    "the mount {} changed meanwhile; repeat the command",
+                    "the mount {} changed during the operation; retry the command",
                     self.entry.spec.path
                 ),
             )

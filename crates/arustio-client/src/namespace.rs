@@ -107,7 +107,7 @@ impl NamespaceOps {
             {
                 QueryResponse::Status(status) => Ok(status),
                 QueryResponse::Absent(_) => Err(not_found(path)),
-                other => Err(unexpected("looking at a name", &other)),
+                other => Err(unexpected("querying a path", &other)),
             };
         }
         let force = sync_policy == SyncPolicy::Always;
@@ -166,7 +166,7 @@ impl NamespaceOps {
                     // If the sync has just found the path itself, it needs no further refresh.
                     refreshed |= missing == *path;
                 }
-                other => return Err(unexpected("looking at a name", &other)),
+                other => return Err(unexpected("querying a path", &other)),
             }
         }
         Err(not_found(path))
@@ -311,7 +311,7 @@ impl NamespaceOps {
                     Ok(status)
                 }
             }
-            (other, _) => Err(unexpected("making a directory", &other)),
+            (other, _) => Err(unexpected("creating a directory", &other)),
         }
     }
 
@@ -407,7 +407,7 @@ impl NamespaceOps {
                     objects_pending: objects_follow,
                 })
             }
-            other => Err(unexpected("moving", &other)),
+            other => Err(unexpected("renaming", &other)),
         }
     }
 
@@ -456,7 +456,7 @@ impl NamespaceOps {
         };
         let removed = removed?;
         let Outcome::Deleted { effects, names } = removed.outcome else {
-            return Err(unexpected("removing", &removed.outcome));
+            return Err(unexpected("deleting", &removed.outcome));
         };
         let mut summary = DeleteSummary {
             entries: names,

@@ -131,7 +131,10 @@ async fn connect_uri(
 }
 
 fn missing_address_error() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, "an address is missing")
+    io::Error::new(
+        io::ErrorKind::InvalidInput,
+        "expected an address of the form host:port",
+    )
 }
 
 /// Opens a TCP connection to `host:port`, with `TCP_NODELAY` set.

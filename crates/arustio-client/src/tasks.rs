@@ -90,7 +90,7 @@ impl ClientTasks {
     /// Fails with `InvalidArgument` if the client has been closed.
     pub(crate) fn check_open(&self) -> Result<()> {
         if self.stop.is_cancelled() {
-            let message = "this client was closed";
+            let message = "this client has been closed";
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
         Ok(())

@@ -61,7 +61,9 @@ pub fn check_token_dir(dir: &Path) -> io::Result<()> {
     if metadata.is_dir() && is_owner && metadata.mode() & 0o022 == 0 {
         return Ok(());
     }
-    Err(io::Error::other("others can write there"))
+    Err(io::Error::other(
+        "the path is not a directory that only the current user can write to",
+    ))
 }
 
 /// Returns the name of the token file of the server that listens at `address`.

@@ -141,7 +141,7 @@ impl TreeSummary {
         self.add_failures(Self {
             failed: deleted.unusable,
             failures: keys
-                .map(|key| unusable_key(key, "it stays in the store"))
+                .map(|key| unusable_key(key, "it was not deleted from the store"))
                 .collect(),
             ..Self::default()
         });

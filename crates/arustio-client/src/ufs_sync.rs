@@ -521,6 +521,6 @@ fn unmounted_error(path: &FsPath) -> FsError {
     FsError::on(
         arustio_types::ErrorKind::Conflict,
         path,
-        "the mount was removed meanwhile; repeat the command",
+        "the mount was removed during the operation; retry the command",
     )
 }

@@ -54,7 +54,7 @@ impl UsageCounters {
             return;
         }
         if let Err(error) = metadata.report_usage(&delta).await {
-            tracing::debug!(%error, "what this client did is not told");
+            tracing::debug!(%error, "failed to report this client's usage");
         }
     }
 

@@ -163,7 +163,7 @@ impl WritePath {
                 "it is a directory",
             ));
         }
-        let advice = format!("write the {length} bytes that it shall have anew, with overwrite");
+        let advice = format!("overwrite the file with the {length} bytes that it should contain");
         Err(in_place_unsupported(path, &advice))
     }
 
@@ -245,12 +245,12 @@ impl WritePath {
         target: Option<String>,
     ) -> Result<Writer> {
         if path.is_root() {
-            let message = "it is a directory; name a file in it";
+            let message = "it is a directory; specify a file inside it";
             return Err(FsError::on(ErrorKind::IsADirectory, path, message));
         }
         if options.append {
-            let advice = "read the file and write it again with what is new, or write what is \
-                           new to a file of its own";
+            let advice = "read the file and write it again with the new data, or write the new \
+                           data to a separate file";
             return Err(in_place_unsupported(path, advice).during("append to"));
         }
         let guards = &options.guards;
@@ -332,11 +332,11 @@ impl WritePath {
         let (grant, session) = match response {
             (Outcome::WriteStarted(grant), session) => (grant, session),
             (Outcome::Pending(_), _) => {
-                let message =
-                    "somebody else is writing it; choose another name, or wait until it is there";
+                let message = "another writer is writing this file; choose another name, or wait until it \
+                     has finished";
                 return Err(FsError::on(ErrorKind::AlreadyExists, path, message));
             }
-            (other, _) => return Err(unexpected("announcing a write", &other)),
+            (other, _) => return Err(unexpected("recording a write intent", &other)),
         };
         let intent = IntentGuard::new(&self.effects, grant.intent, session);
         let source = replaced.as_ref().and_then(|file| file.source.as_ref());
@@ -382,13 +382,13 @@ impl WritePath {
 
 /// Returns the error for a write that was to replace a version that is no longer current (W2).
 fn replace_conflict(path: &FsPath) -> FsError {
-    let message = "somebody else has replaced or removed it since it was read; nothing was written: \
-                   look, then write again";
+    let message = "another writer has replaced or deleted the file since it was read; nothing \
+                   was written, so check the file and retry";
     FsError::on(ErrorKind::Conflict, path, message)
 }
 
 /// Returns the error for an attempt to modify an object in place. `advice` says what to do instead.
 fn in_place_unsupported(path: &FsPath, advice: &str) -> FsError {
-    let message = format!("a stored object cannot be changed in place; {advice}");
+    let message = format!("a stored object cannot be modified in place; {advice}");
     FsError::on(ErrorKind::Unsupported, path, message)
 }

@@ -4,7 +4,7 @@
 //! engine can hold it in memory. The test has its own binary because it measures the memory of the
 //! whole process.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -103,7 +103,7 @@ fn tree(top: &FsPath) -> impl Iterator<Item = FileStatus> + use<> {
 }
 
 fn unsupported<T>() -> Result<T> {
-    let message = "no work on a tree asks for it";
+    let message = "tree operations do not call this method";
     Err(FsError::new(ErrorKind::Unsupported, message))
 }
 
@@ -126,7 +126,11 @@ impl FileSystem for SyntheticFs {
     }
     async fn stat(&self, path: &FsPath, _: StatOptions) -> Result<FileStatus> {
         if path.name().is_some_and(|name| name.starts_with("new")) {
-            Err(FsError::on(ErrorKind::NotFound, path, "nobody made it"))
+            Err(FsError::on(
+                ErrorKind::NotFound,
+                path,
+                "no such file or directory",
+            ))
         } else {
             Ok(status(path.as_str(), FileKind::Directory))
         }

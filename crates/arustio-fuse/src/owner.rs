@@ -123,7 +123,7 @@ mod tests {
         let owners = Owners::new(4711, 4712);
         assert_eq!(owners.ids("root", "root"), (0, 0));
         assert_eq!(owners.ids("", ""), (4711, 4712));
-        assert_eq!(owners.ids("nobody-has-this-name", "1234"), (4711, 1234));
+        assert_eq!(owners.ids("no-such-user-name", "1234"), (4711, 1234));
         assert_eq!(owners.user(0).as_deref(), Some("root"));
         assert_eq!(owners.user(4711), None, "the default needs no name");
         assert_eq!(owners.group(99_999).as_deref(), Some("99999"));

@@ -1,5 +1,8 @@
 //! Benchmarks key encoding and decoding, and batch writes on each storage engine.
-#![expect(missing_docs, reason = "criterion's macros make undocumented items")]
+#![expect(
+    missing_docs,
+    reason = "criterion's macros generate undocumented items"
+)]
 
 use std::hint::black_box;
 
@@ -50,7 +53,11 @@ fn write(c: &mut Criterion, name: &str, engine: &dyn KvEngine, durability: Durab
             next += FILES_PER_BATCH;
             batch(next)
         };
-        let write = |batch| engine.write(batch, durability).expect("the engine writes");
+        let write = |batch| {
+            engine
+                .write(batch, durability)
+                .expect("batch write succeeds")
+        };
         b.iter_batched(setup, write, BatchSize::SmallInput);
     });
     group.finish();
@@ -64,7 +71,7 @@ fn engines(c: &mut Criterion) {
         ("rocksdb buffered", Durability::Buffered),
         ("rocksdb synced", Durability::Synced),
     ] {
-        let dir = tempfile::tempdir().expect("a folder for a benchmark");
+        let dir = tempfile::tempdir().expect("temporary directory is created");
         let config = RocksConfig::default_for(EngineKind::State);
         let path = dir.path().join("state");
         let engine = RocksEngine::open(EngineKind::State, &path, config);

@@ -1,6 +1,9 @@
 //! Benchmarks the namespace state machine on each storage engine, without Raft or a network:
 //! applying batches of committed commands, and running queries.
-#![expect(missing_docs, reason = "criterion's macros make undocumented items")]
+#![expect(
+    missing_docs,
+    reason = "criterion's macros generate undocumented items"
+)]
 
 use std::cell::RefCell;
 use std::hint::black_box;
@@ -36,7 +39,7 @@ struct Fixture {
 }
 
 fn path(text: &str) -> FsPath {
-    FsPath::new(text).expect("it is a path")
+    FsPath::new(text).expect("path is valid")
 }
 
 fn mkdir(text: &str) -> Command {
@@ -184,7 +187,7 @@ fn bench_commands(c: &mut Criterion, name: &str, fixture: &mut Fixture) {
 
 fn bench_queries(c: &mut Criterion, name: &str, fixture: &Fixture) {
     let mut group = c.benchmark_group(format!("namespace/{name}"));
-    let run_query = |query: Query| fixture.namespace.query(query).expect("it answers");
+    let run_query = |query: Query| fixture.namespace.query(query).expect("query succeeds");
     let stat = Query::Stat {
         path: path("/full/entry-004711"),
         guards: Vec::new(),
@@ -215,7 +218,7 @@ fn namespace(c: &mut Criterion) {
     bench_engine(c, "memory", Arc::new(MemEngine::new(EngineKind::State)));
     #[cfg(feature = "rocksdb")]
     {
-        let dir = tempfile::tempdir().expect("a folder for a benchmark");
+        let dir = tempfile::tempdir().expect("temporary directory is created");
         let config = RocksConfig::default_for(EngineKind::State);
         let path = dir.path().join("state");
         let engine = RocksEngine::open(EngineKind::State, &path, config);

@@ -1,6 +1,9 @@
 //! Benchmarks Raft overhead for groups of one and three members: batches of proposals, and a clock
 //! tick. Everything runs on one thread with in-memory engines.
-#![expect(missing_docs, reason = "criterion's macros make undocumented items")]
+#![expect(
+    missing_docs,
+    reason = "criterion's macros generate undocumented items"
+)]
 
 use std::hint::black_box;
 
@@ -8,8 +11,8 @@ use arustio_meta::consensus::bench::SteppedGroup;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 
 fn group(size: u64) -> SteppedGroup {
-    let group = SteppedGroup::new(size).expect("engines in memory do not fail");
-    group.expect("a group that loses nothing elects a leader")
+    let group = SteppedGroup::new(size).expect("in-memory engines do not fail");
+    group.expect("a group without message loss elects a leader")
 }
 
 fn peer(c: &mut Criterion) {
@@ -24,7 +27,7 @@ fn peer(c: &mut Criterion) {
             bench.bench_function(format!("propose {commands}"), |b| {
                 b.iter(|| {
                     let created = stepped.propose(black_box(commands));
-                    assert_eq!(created.expect("engines in memory do not fail"), commands);
+                    assert_eq!(created.expect("in-memory engines do not fail"), commands);
                 });
             });
         }

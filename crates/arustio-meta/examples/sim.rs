@@ -5,7 +5,7 @@
     clippy::print_stdout,
     clippy::print_stderr,
     clippy::disallowed_methods,
-    reason = "a program that a person starts"
+    reason = "this is a command-line program"
 )]
 
 use std::process::ExitCode;
@@ -73,7 +73,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
             "--steps" => options.setup.steps = number()?,
             "--peers" => options.setup.peers = Some(parse_peers(number()?)?),
             "--mutation" => options.setup.mutation = Some(parse_mutation(&value)?),
-            _ => return Err(format!("there is no flag {flag}")),
+            _ => return Err(format!("unknown flag {flag}")),
         }
     }
     Ok(options)
@@ -83,13 +83,14 @@ fn parse_peers(count: u64) -> Result<u8, String> {
     match count {
         3 => Ok(3),
         5 => Ok(5),
-        _ => Err(format!("--peers {count}: a group has 3 or 5")),
+        _ => Err(format!("--peers {count}: must be 3 or 5")),
     }
 }
 
 fn parse_mutation(name: &str) -> Result<Mutation, String> {
     let valid_names = || Mutation::ALL.map(Mutation::name).join(", ");
-    Mutation::from_name(name).ok_or_else(|| format!("--mutation {name}: one of {}", valid_names()))
+    Mutation::from_name(name)
+        .ok_or_else(|| format!("--mutation {name}: must be one of {}", valid_names()))
 }
 
 /// Runs a single seed and prints every event.
@@ -98,10 +99,7 @@ fn trace(options: Options) -> ExitCode {
         println!("{line}")
     }) {
         Ok(report) => {
-            println!(
-                "seed {} found nothing; trace {:016x}",
-                report.seed, report.trace
-            );
+            println!("seed {} passed; trace {:016x}", report.seed, report.trace);
             ExitCode::SUCCESS
         }
         Err(failure) => {
@@ -204,24 +202,24 @@ fn print_summary(results: &Results, time: Duration) {
         (results.reports.len() + results.failures.len()) as u64,
     );
     row("steps", sum(|report| report.steps));
-    row("  in the shortest seed", min(|report| report.steps));
+    row("  minimum per seed", min(|report| report.steps));
     row("client operations", sum(|report| report.operations));
     row("calls in histories", sum(|report| report.calls));
-    row("  in the shortest seed", min(|report| report.calls));
-    row("entries decided on", sum(|report| report.entries));
+    row("  minimum per seed", min(|report| report.calls));
+    row("committed entries", sum(|report| report.entries));
+    row("scheduled faults", sum(|report| report.faults.scheduled()));
     row(
-        "faults from the schedule",
-        sum(|report| report.faults.scheduled()),
-    );
-    row(
-        "  in the shortest seed",
+        "  minimum per seed",
         min(|report| report.faults.scheduled()),
     );
     print!("{faults}");
     row("histories checked", sum(|report| report.histories));
-    row("  given up undecided", sum(|report| report.undecided));
+    row(
+        "  undecided (search limit reached)",
+        sum(|report| report.undecided),
+    );
     row("violations", results.failures.len() as u64);
     let virtual_time = sum(|report| report.virtual_time.as_secs());
-    row("seconds there", virtual_time);
-    println!("{:<38} {:>12.1}", "seconds here", time.as_secs_f64());
+    row("virtual time (s)", virtual_time);
+    println!("{:<38} {:>12.1}", "wall-clock time (s)", time.as_secs_f64());
 }

@@ -71,14 +71,14 @@ pub enum BackupError {
     },
     /// The file does not start with the magic bytes of a backup.
     #[error(
-        "this is no backup of Arustio's metadata: give a file that arustio admin metadata backup, \
-         or arustio-server metadata backup, wrote"
+        "this file is not an Arustio metadata backup: use a file written by `arustio admin \
+         metadata backup` or `arustio-server metadata backup`"
     )]
     NotABackup,
     /// The backup was written by a newer release, in a format that this one cannot read.
     #[error(
-        "the backup has format {found}, this release reads up to {supported}: restore it with the \
-         release that wrote it, or a later one"
+        "the backup has format {found}, but this release reads only up to format {supported}: \
+         restore it with the release that wrote it, or a newer one"
     )]
     NewerFormat {
         /// The format version of the file.
@@ -88,7 +88,7 @@ pub enum BackupError {
     },
     /// The file ends before its end frame is complete.
     #[error(
-        "the backup is cut short after {at} bytes: copy the file again, or use an earlier backup"
+        "the backup is truncated after {at} bytes: copy the file again, or use an earlier backup"
     )]
     Truncated {
         /// Byte offset of the read that reached the end of the file.
@@ -96,8 +96,8 @@ pub enum BackupError {
     },
     /// The file is corrupt: a checksum or structural check failed.
     #[error(
-        "the backup is damaged near byte {at} ({detail}): copy the file again, or use an earlier \
-         backup"
+        "the backup is corrupt near byte {at} ({detail}): copy the file again, or use an \
+         earlier backup"
     )]
     Damaged {
         /// Approximate byte offset of the corruption.
@@ -107,8 +107,8 @@ pub enum BackupError {
     },
     /// The data directory to restore into already holds the state of a cluster.
     #[error(
-        "a backup is restored only into an empty data folder, and this one holds the state of \
-         cluster {cluster}: give another folder, or empty this one"
+        "a backup can only be restored into an empty data directory, but this one holds the \
+         state of cluster {cluster}: empty it, or choose another directory"
     )]
     NotEmpty {
         /// The cluster whose state is in the data directory.
@@ -121,7 +121,7 @@ pub enum BackupError {
     #[error(transparent)]
     State(#[from] StateMachineError),
     /// The Raft log of the restored cluster cannot be initialized.
-    #[error("cannot found the log of the restored cluster: {0}")]
+    #[error("cannot initialize the Raft log of the restored cluster: {0}")]
     Log(#[source] Box<FatalError>),
 }
 
@@ -160,7 +160,7 @@ pub struct BackupHeader {
 }
 
 impl Record for BackupHeader {
-    const WHAT: &'static str = "the header of a backup";
+    const WHAT: &'static str = "the backup header";
 
     fn write(&self, to: &mut Writer) {
         to.fixed128(self.cluster.get());
@@ -180,7 +180,7 @@ impl Record for BackupHeader {
             incarnation: Incarnation::new(from.varint()?),
             applied: Applied::read(from, 1)?,
             created_at: Timestamp::from_millis(from.signed()?),
-            software: from.text("a release")?.to_owned(),
+            software: from.text("the software version")?.to_owned(),
             max_lease_ms: from.varint()?,
             credential_mounts: from.list(|from| from.varint().map(MountId::new))?,
         })
@@ -230,8 +230,9 @@ fn build_header(engine: &dyn KvEngine, created_at: Timestamp) -> Result<BackupHe
     let txn = Txn::new(engine);
     let identity: Option<IdentityRecord> = txn.get(Family::Meta, key::IDENTITY)?;
     let identity = identity.ok_or_else(|| StateMachineError::Corrupt {
-        what: "the identity of the cluster",
-        detail: "there is none: this server has not founded or joined a cluster yet".to_owned(),
+        what: "the cluster identity",
+        detail: "it is missing, because this server has not bootstrapped or joined a cluster yet"
+            .to_owned(),
     })?;
     let mut max_lease_ms = 0;
     let all = key::RECORDS;

@@ -92,7 +92,7 @@ impl MetaConfig {
     pub fn validate(self) -> Result<CheckedMetaConfig, MetaConfigError> {
         let invalid = |setting, reason| Err(MetaConfigError { setting, reason });
         if self.tick < Duration::from_millis(1) || self.tick > Duration::from_secs(10) {
-            return invalid("tick", "it must lie between 1ms and 10s");
+            return invalid("tick", "it must be between 1ms and 10s");
         }
         if self.heartbeat_ticks == 0 {
             return invalid("heartbeat_ticks", "it must be at least 1");
@@ -109,7 +109,7 @@ impl MetaConfig {
         }
         // A larger command could be committed but never applied.
         if self.max_command == ByteSize(0) || self.max_command.get() > MAX_COMMAND_BYTES as u64 {
-            return invalid("max_command", "it must lie between 1 B and 4 MiB");
+            return invalid("max_command", "it must be between 1 B and 4 MiB");
         }
         if self.max_batch < self.max_command {
             return invalid("max_batch", "it must be at least max_command");
@@ -147,7 +147,7 @@ impl std::ops::Deref for CheckedMetaConfig {
 
 /// The error returned when a [`MetaConfig`] setting is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the setting {setting} makes no sense: {reason}")]
+#[error("invalid setting {setting}: {reason}")]
 pub struct MetaConfigError {
     setting: &'static str,
     reason: &'static str,

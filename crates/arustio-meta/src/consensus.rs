@@ -138,7 +138,7 @@ impl SystemMonotonic {
     /// Creates a clock that starts at zero now.
     #[expect(
         clippy::disallowed_methods,
-        reason = "the one place here that asks the machine"
+        reason = "this is the only place in the crate that reads the system clock"
     )]
     pub fn new() -> Self {
         Self(Instant::now())
@@ -349,7 +349,7 @@ impl<S: StateMachine> ThreadedPreparer<S> {
 
 impl<S: StateMachine> fmt::Debug for ThreadedPreparer<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Thread").finish_non_exhaustive()
+        f.debug_struct("ThreadedPreparer").finish_non_exhaustive()
     }
 }
 
@@ -403,7 +403,10 @@ impl<S: StateMachine> Consensus<S> {
             && envelope.from.cluster == self.identity.cluster
             && envelope.from.incarnation == self.identity.incarnation;
         if !ours {
-            tracing::warn!(?envelope, "dropped a message that is not for this member");
+            tracing::warn!(
+                ?envelope,
+                "dropped a Raft message addressed to another member, cluster or incarnation"
+            );
             return;
         }
         // The message is lost if the queue is full. Raft tolerates that.

@@ -18,10 +18,11 @@ use crate::family::{EngineKind, Family};
 
 /// Recovery instructions, appended to errors which mean that a member's data directory can no
 /// longer be trusted.
-const REPLACE: &str = "a member of a group is replaced: remove it (arustio admin raft remove), add \
-    one with a number that was never used (arustio admin raft add), and start this server with \
-    that number and an empty folder; a server that stands alone is restored from a backup \
-    (arustio-server metadata restore)";
+const REPLACE: &str = "if this server is in a Raft group, replace it: remove it (arustio admin \
+                       raft remove), add a member with an ID that has never been used (arustio \
+                       admin raft add), and start this server with that ID and an empty data \
+                       directory; if it is a single server, restore it from a backup \
+                       (arustio-server metadata restore)";
 
 /// A failure of a key/value engine.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +30,7 @@ pub enum EngineError {
     /// Another process has locked the engine's directory.
     #[error(
         "the {} engine in {} is in use by another process: stop the other server, or choose \
-         another data folder", .kind.name(), .path.display()
+         another data directory", .kind.name(), .path.display()
     )]
     Locked {
         /// The kind of engine that is locked.
@@ -39,7 +40,7 @@ pub enum EngineError {
     },
     /// The stored data is corrupt.
     #[error(
-        "the {} engine in {} is damaged: {detail}; {REPLACE}", .kind.name(), .path.display()
+        "the {} engine in {} is corrupt: {detail}; {REPLACE}", .kind.name(), .path.display()
     )]
     Corrupt {
         /// The kind of engine that is corrupt.
@@ -50,7 +51,7 @@ pub enum EngineError {
         detail: String,
     },
     /// The engine's disk is full.
-    #[error("no space left for the {} engine in {}: free some and start again", .kind.name(), .path.display())]
+    #[error("no space left for the {} engine in {}: free some disk space and restart the server", .kind.name(), .path.display())]
     NoSpace {
         /// The kind of engine that ran out of space.
         kind: EngineKind,
@@ -60,8 +61,8 @@ pub enum EngineError {
     /// The engine's directory was written by a newer release, in a format that this one cannot
     /// read.
     #[error(
-        "the {} engine in {} has format {found}, this release reads up to {supported}: use the \
-         release that wrote it", .kind.name(), .path.display()
+        "the {} engine in {} has format {found}, but this release reads only up to format \
+         {supported}: use the release that wrote it", .kind.name(), .path.display()
     )]
     NewerFormat {
         /// The kind of engine that was being opened.
@@ -75,8 +76,9 @@ pub enum EngineError {
     },
     /// The engine has SST files in a format that the linked RocksDB is too old to read.
     #[error(
-        "the {} engine in {} has tables of a newer RocksDB than this program was built with: start it \
-         once with a server that was installed by `cargo xtask install`, which rewrites them ({detail})",
+        "the {} engine in {} has SST files from a newer RocksDB than this binary was built \
+         with: start it once with a server installed by `cargo xtask install`, which rewrites \
+         them ({detail})",
         .kind.name(), .path.display()
     )]
     NewerTables {
@@ -88,7 +90,7 @@ pub enum EngineError {
         detail: String,
     },
     /// The directory does not contain an engine of the expected kind.
-    #[error("{} does not hold a {} engine: {found}", .path.display(), .expected.name())]
+    #[error("{} does not contain a {} engine: {found}", .path.display(), .expected.name())]
     NotAnEngine {
         /// The kind of engine that was expected.
         expected: EngineKind,
@@ -98,7 +100,7 @@ pub enum EngineError {
         found: String,
     },
     /// The engine does not have the requested column family. This is a bug in the caller.
-    #[error("the {} engine has no family {family}", .kind.name())]
+    #[error("the {} engine has no column family {family}", .kind.name())]
     NoSuchFamily {
         /// The kind of engine that was accessed.
         kind: EngineKind,
@@ -106,7 +108,7 @@ pub enum EngineError {
         family: Family,
     },
     /// A failed restore left the engine without an open database.
-    #[error("the {} engine in {} is closed: a restore failed, start the server again", .kind.name(), .path.display())]
+    #[error("the {} engine in {} is closed because a restore failed: restart the server", .kind.name(), .path.display())]
     Closed {
         /// The kind of engine that is closed.
         kind: EngineKind,
@@ -114,7 +116,7 @@ pub enum EngineError {
         path: PathBuf,
     },
     /// A read of the engine was canceled because its caller stopped waiting.
-    #[error("nobody waits any longer for what is read in the {} engine", .kind.name())]
+    #[error("a read of the {} engine was canceled because its caller stopped waiting", .kind.name())]
     Abandoned {
         /// The kind of engine that was being read.
         kind: EngineKind,
@@ -175,10 +177,13 @@ pub enum StateMachineError {
         detail: String,
     },
     /// A background thread for flushing or syncing the state could not be started.
-    #[error("cannot start a thread for the state: {0}")]
+    #[error("cannot start a background thread for the state machine: {0}")]
     Thread(#[source] io::Error),
     /// A committed command or stored record has a format that only a newer release can read.
-    #[error("{what} has format {found}, this release reads up to {supported}: upgrade this server")]
+    #[error(
+        "{what} has format {found}, but this release reads only up to format {supported}: \
+             upgrade this server"
+    )]
     NewerFormat {
         /// A description of the data that was being decoded.
         what: &'static str,
@@ -205,15 +210,16 @@ impl Classify for StateMachineError {
 #[derive(Debug, thiserror::Error)]
 pub enum FatalError {
     /// The log engine failed, so its contents on disk are unknown.
-    #[error("the log engine failed, so what was promised can no longer be kept: {0}")]
+    #[error("the log engine failed, so this server can no longer guarantee durability: {0}")]
     Log(#[from] EngineError),
     /// The state machine failed and cannot apply further entries.
     #[error("cannot apply committed entries: {0}")]
     Apply(#[from] StateMachineError),
     /// The data directory belongs to another cluster or member.
     #[error(
-        "this data folder belongs to member {found_member} of cluster {found_cluster}, not to \
-         member {member} of cluster {cluster}: use the folder of this member, or an empty one"
+        "this data directory belongs to member {found_member} of cluster {found_cluster}, not \
+         to member {member} of cluster {cluster}: use this member's own directory, or an empty \
+         one"
     )]
     WrongIdentity {
         /// The member ID that this server was started with.
@@ -227,8 +233,8 @@ pub enum FatalError {
     },
     /// The Raft log has lost entries that were already committed or applied.
     #[error(
-        "the log ends at {last}, but the state has applied {applied}: acknowledged entries were \
-         lost here; {REPLACE}"
+        "the Raft log ends at entry {last}, but the state has applied entry {applied}: \
+         acknowledged entries were lost on this server; {REPLACE}"
     )]
     LogBehindState {
         /// Index of the last entry in the log.
@@ -238,8 +244,9 @@ pub enum FatalError {
     },
     /// The Raft log was compacted beyond the entries that the state still has to apply.
     #[error(
-        "the log starts after {truncated}, but the state has applied only {applied}: the two \
-         folders do not belong together, restore both from one backup"
+        "the Raft log starts after entry {truncated}, but the state has only applied entry \
+         {applied}: the log and state directories do not belong together; restore both from the \
+         same backup"
     )]
     StateBehindLog {
         /// Index of the last entry removed by log compaction.
@@ -257,7 +264,8 @@ pub enum FatalError {
     },
     /// A record in the log engine has a format that only a newer release can read.
     #[error(
-        "{what} in the log engine has format {found}, this release reads up to {supported}: use the release that wrote it"
+        "{what} in the log engine has format {found}, but this release reads only up to format \
+         {supported}: use the release that wrote it"
     )]
     NewerLog {
         /// A description of the record, such as "a log entry".
@@ -268,7 +276,7 @@ pub enum FatalError {
         supported: u32,
     },
     /// An operation of the Raft library failed unexpectedly.
-    #[error("the Raft library refused to {action}: {detail}")]
+    #[error("the Raft library failed to {action}: {detail}")]
     Raft {
         /// The operation that failed, such as "start".
         action: &'static str,
@@ -277,9 +285,9 @@ pub enum FatalError {
     },
     /// This member was removed from the Raft group.
     #[error(
-        "member {member} was removed from its group, so this server has nothing left to do: stop \
-         it for good, or empty its data folder and add it under a new number (arustio admin raft \
-         add NEW ADDRESS)"
+        "member {member} was removed from its Raft group: shut this server down permanently, or \
+         empty its data directory and add it with a new member ID (arustio admin raft add NEW \
+         ADDRESS)"
     )]
     Removed {
         /// The ID of the removed member.
@@ -287,9 +295,10 @@ pub enum FatalError {
     },
     /// This replica's state hash differs from the leader's at the same log position.
     #[error(
-        "the state of this server at entry {index} is not that of its group: nothing it holds can \
-         be trusted. Remove it from the group (arustio admin raft remove {member}), empty its \
-         data folder, add it under a new number, and report this with its log"
+        "the state of this server has diverged from its Raft group at entry {index}, so its \
+         data cannot be trusted. Remove it from the group (arustio admin raft remove {member}), \
+         empty its data directory, add it with a new member ID, and report this as a bug with \
+         the server's log"
     )]
     Diverged {
         /// The ID of the diverged member.
@@ -298,7 +307,7 @@ pub enum FatalError {
         index: LogIndex,
     },
     /// The snapshot directory could not be emptied or created at startup.
-    #[error("cannot empty the folder of snapshots {}: {source}", .path.display())]
+    #[error("cannot empty the snapshot directory {}: {source}", .path.display())]
     Snapshots {
         /// The snapshot directory.
         path: PathBuf,
@@ -307,7 +316,7 @@ pub enum FatalError {
         source: io::Error,
     },
     /// A snapshot's data does not match the position in its Raft message.
-    #[error("a snapshot of position {expected} holds the state of position {found}")]
+    #[error("the snapshot for log index {expected} contains the state at index {found}")]
     WrongSnapshot {
         /// The log index in the snapshot's Raft message.
         expected: LogIndex,
@@ -347,21 +356,21 @@ impl Classify for FatalError {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// The request was rejected because the queue is full.
-    #[error("the metadata service is busy: {waiting} requests are waiting; repeat later")]
+    #[error("the metadata service is busy: {waiting} requests are waiting; retry later")]
     Busy {
         /// Maximum number of requests that can be queued.
         waiting: usize,
     },
     /// The request was rejected because this member is not the leader.
-    #[error("this metadata server is not the leader{}; ask the leader", .leader.map(|id| format!(", server {id} is")).unwrap_or_default())]
+    #[error("this metadata server is not the leader{}; send the request to the leader", .leader.map(|id| format!(", server {id} is")).unwrap_or_default())]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
     },
     /// The command was rejected because it would grow the state and the disk is nearly full.
     #[error(
-        "the disk of the metadata service is nearly full ({left} left), so nothing can be added: \
-         remove files or directories, or give its data folder more room"
+        "the metadata service's disk is nearly full ({left} left), so nothing can be added: \
+         remove files or directories, or give its data directory more space"
     )]
     NoSpace {
         /// The free space left on the disk.
@@ -376,18 +385,18 @@ pub enum StoreError {
         reason: String,
     },
     /// Leadership was lost while the proposal was in flight, so its outcome is unknown.
-    #[error(
-        "the leader changed while the request was under way; repeat it with the same request id"
-    )]
+    #[error("the leader changed while the request was in flight; retry with the same request id")]
     LeadershipLost,
     /// The request timed out. The outcome of a proposal is unknown.
-    #[error("no answer within {}; repeat with the same request id", format_duration(*.deadline))]
+    #[error("no response within {}; retry with the same request id", format_duration(*.deadline))]
     DeadlinePassed {
         /// How long the caller waited before timing out.
         deadline: Duration,
     },
     /// The command was rejected because it exceeds the maximum size of a log entry.
-    #[error("the request takes {size} bytes, at most {limit} are allowed; split it")]
+    #[error(
+        "the request is {size} bytes, but the limit is {limit}; split it into smaller requests"
+    )]
     TooLarge {
         /// The encoded size of the command in bytes.
         size: usize,
@@ -397,8 +406,8 @@ pub enum StoreError {
     /// The request was rejected because it is addressed to another cluster, or to an incarnation
     /// from before a restore from backup (N9).
     #[error(
-        "this is cluster {cluster} in incarnation {incarnation}, not the one that the request \
-         is meant for: connect again"
+        "the request is for a different cluster or incarnation; this is cluster {cluster}, \
+         incarnation {incarnation}: reconnect"
     )]
     WrongCluster {
         /// The cluster that this server belongs to.
@@ -408,20 +417,20 @@ pub enum StoreError {
     },
     /// No state checkpoint was recorded at the requested entry, or it is no longer retained.
     #[error(
-        "this metadata server does not know the sum over its state at entry {index}: compare again"
+        "this metadata server has no state checkpoint at entry {index}: run the comparison again"
     )]
     NoCheckpoint {
         /// The requested log index.
         index: LogIndex,
     },
     /// The server is shutting down. The outcome of a proposal is unknown.
-    #[error("the metadata server is stopping; repeat with the same request id")]
+    #[error("the metadata server is stopping; retry with the same request id")]
     Stopped,
     /// The server failed and is about to exit. The outcome of a proposal is unknown.
     #[error("the metadata server failed: {0}")]
     Failed(Arc<FatalError>),
     /// The state machine failed to execute a query.
-    #[error("cannot answer the query: {0}")]
+    #[error("cannot execute the query: {0}")]
     Query(Arc<StateMachineError>),
 }
 

@@ -9,7 +9,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(
     not(any(test, feature = "testing")),
-    expect(unreachable_pub, reason = "offered by `testing` only")
+    expect(unreachable_pub, reason = "only exported by the `testing` module")
 )]
 pub enum Mutation {
     /// The leader applies an entry and responds before the entry is committed.

@@ -122,10 +122,10 @@ impl Namespace {
             return Ok(namespace);
         }
         Err(StateMachineError::Corrupt {
-            what: "the identity of the cluster",
+            what: "the cluster identity",
             detail: format!(
-                "the state belongs to cluster {} (incarnation {}), this server to cluster {} \
-                 (incarnation {}); give each its own data folder",
+                "the state belongs to cluster {} (incarnation {}), but this server belongs to \
+                 cluster {} (incarnation {}); use a separate data directory for each cluster",
                 namespace.identity.cluster, namespace.identity.incarnation, cluster, incarnation
             ),
         })
@@ -135,8 +135,8 @@ impl Namespace {
         parents::backfill(&*engine)?;
         let txn = Txn::new(&*engine);
         let missing = || StateMachineError::Corrupt {
-            what: "the identity of the cluster",
-            detail: "there is none".to_owned(),
+            what: "the cluster identity",
+            detail: "the record is missing".to_owned(),
         };
         let applied = txn.get(Family::Meta, key::APPLIED)?.unwrap_or_default();
         let identity = txn.get(Family::Meta, key::IDENTITY)?.ok_or_else(missing)?;
@@ -174,7 +174,7 @@ impl Namespace {
         let known_levels = u32::try_from(self.limits_by_level.len()).unwrap_or(u32::MAX);
         let index = usize::try_from(level.get() - 1).unwrap_or(usize::MAX);
         let newer = || StateMachineError::NewerFormat {
-            what: "an entry by the rules of a newer release",
+            what: "a log entry with the feature level of a newer release",
             found: level.get(),
             supported: known_levels,
         };
@@ -235,7 +235,7 @@ impl Namespace {
             return Ok(None);
         }
         if entry.payload == UNSEALED_PAYLOAD {
-            let message = "a credential was proposed unsealed; this is a defect of the server";
+            let message = "a credential was proposed unsealed; this is a bug in the server";
             let rejection = Rejection::new(ErrorKind::Internal, message);
             return Ok(Some(Outcome::Rejected(rejection)));
         }

@@ -374,7 +374,7 @@ mod tests {
     fn ticket(lock: &SyncLockResult) -> u64 {
         match lock {
             SyncLockResult::Acquired { ticket, .. } => *ticket,
-            other => panic!("expected a turn, got {other:?}"),
+            other => panic!("expected to acquire the lock, got {other:?}"),
         }
     }
 
@@ -524,7 +524,7 @@ mod tests {
         assert_eq!(table.checked_at(InodeId::new(6), None), None);
         assert!(
             table.has_child_entries(InodeId::new(5)),
-            "a turn for one was given"
+            "a lock was granted for one of its entries"
         );
         assert!(!table.has_child_entries(InodeId::new(4)));
     }
@@ -547,7 +547,7 @@ mod tests {
         assert!(matches!(acquire(6, 110), SyncLockResult::Fresh { .. }));
         assert!(matches!(acquire(6, 111), SyncLockResult::Acquired { .. }));
         table.record_synced_subdirs(tree, &[InodeId::new(8)]);
-        assert_eq!(last_sync(8), None, "its turn was over");
+        assert_eq!(last_sync(8), None, "the lock was already released");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Tests of metadata backups and dumps. A valid backup restores as a new incarnation of the
 //! cluster, and any other input is rejected.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
+#![expect(clippy::unwrap_used, clippy::panic, reason = "test helpers may panic")]
 
 #[path = "namespace/world.rs"]
 mod world;
@@ -351,7 +351,7 @@ fn a_backup_with_any_flipped_bit_is_rejected() {
     assert!(
         expect_rejected(&longer)
             .to_string()
-            .contains("something follows")
+            .contains("unexpected data follows")
     );
 }
 
@@ -378,7 +378,10 @@ fn restore_does_not_overwrite_existing_state() {
     target.restore(&bytes).unwrap();
     let error = target.restore(&bytes).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::AlreadyExists);
-    assert!(error.to_string().contains("empty data folder"), "{error}");
+    assert!(
+        error.to_string().contains("empty data directory"),
+        "{error}"
+    );
 }
 
 /// Uses a golden file with the exact bytes that the first release would have written.
@@ -464,7 +467,10 @@ fn verify_and_backup_stop_when_canceled() {
     assert_eq!(found.files + found.directories(), found.inodes);
     watch.stop();
     let error = inspect::verify(&watched).unwrap_err();
-    assert!(error.to_string().contains("nobody waits"), "{error}");
+    assert!(
+        error.to_string().contains("its caller stopped waiting"),
+        "{error}"
+    );
     let created_at = Timestamp::from_millis(0);
     assert!(backup::write(&watched, &mut Vec::new(), created_at).is_err());
 }

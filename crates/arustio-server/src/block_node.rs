@@ -142,7 +142,7 @@ pub(crate) async fn register(
         // The server still serves metadata. The registration task reports the rejection.
         Outcome::Rejected(_) => Ok(None),
         other => {
-            let reason = format!("it was answered with {other:?}");
+            let reason = format!("unexpected outcome {other:?}");
             Err(ServerError::start("register the block node")(reason))
         }
     }

@@ -137,7 +137,8 @@ pub(crate) async fn count_cached_bytes(
 ) -> Result<Vec<u64>, Failure> {
     let block_counts = extents.iter().map(|(_, blocks)| *blocks);
     if block_counts.fold(0, u64::saturating_add) > MAX_BLOCKS_PER_COUNT {
-        let message = format!("at most {MAX_BLOCKS_PER_COUNT} blocks are counted at a time");
+        let message =
+            format!("too many blocks in one request; the maximum is {MAX_BLOCKS_PER_COUNT}");
         return Err(Failure::new(ErrorKind::InvalidArgument, message));
     }
     let mut cached_bytes = Vec::with_capacity(extents.len());
@@ -193,24 +194,24 @@ pub(crate) async fn wait_for_offer(
 /// Returns a one-line explanation of a rejected fill request.
 pub(crate) fn fill_rejection_message(rejection: FillRejection) -> &'static str {
     match rejection {
-        FillRejection::Stale => "the version is gone from the store below",
-        FillRejection::Uncacheable => "the bytes must not be cached",
-        FillRejection::Busy => "too much is under way",
+        FillRejection::Stale => "this version of the object no longer exists in the store",
+        FillRejection::Uncacheable => "this data must not be cached",
+        FillRejection::Busy => "too many requests are in flight",
     }
 }
 
 /// Returns a one-line explanation of why the cache rejected a write.
 pub(crate) fn write_rejection_message(rejection: WriteRejection) -> &'static str {
     match rejection {
-        WriteRejection::ChecksumMismatch => "the bytes do not match their checksum",
-        WriteRejection::Disagrees => "other bytes are here under this key",
-        WriteRejection::Unaligned => "the bytes cover no whole chunk",
-        WriteRejection::NoSpace => "nothing that may be evicted makes enough room",
-        WriteRejection::TooLarge => "larger than the cache",
-        WriteRejection::Busy => "too much is under way",
-        WriteRejection::Recovering => "the disk is still being read after a restart",
-        WriteRejection::WritesOff => "writing to disk is off for a while",
-        WriteRejection::Closed => "the cache is closing",
+        WriteRejection::ChecksumMismatch => "the data does not match its checksum",
+        WriteRejection::Disagrees => "different data is already cached under this key",
+        WriteRejection::Unaligned => "the data does not cover a complete chunk",
+        WriteRejection::NoSpace => "eviction cannot free enough space",
+        WriteRejection::TooLarge => "the data is larger than the cache",
+        WriteRejection::Busy => "too many writes are in flight",
+        WriteRejection::Recovering => "the disk cache is still being scanned after a restart",
+        WriteRejection::WritesOff => "disk writes are temporarily disabled",
+        WriteRejection::Closed => "the cache is shutting down",
     }
 }
 

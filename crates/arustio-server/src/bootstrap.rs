@@ -137,8 +137,9 @@ pub(crate) fn decide(local: &LocalMember, responses: &HelloResponses) -> Bootstr
         }
         if hello.member != member_id {
             return BootstrapStep::Wait(format!(
-                "{} answers as member {}, but cluster.members lists it as {member_id}: correct the \
-                 list here, or cluster.member there",
+                "a configuration fix: {} identifies as member {}, but cluster.members lists it \
+                 as member {member_id}; correct cluster.members on this server or \
+                 cluster.member on that one",
                 listed_address(local, member_id),
                 hello.member
             ));
@@ -160,8 +161,8 @@ fn copied_dir_error(local: &LocalMember, member_id: NodeId) -> JoinError {
     JoinError::new(
         ErrorKind::Conflict,
         format!(
-            "member {member_id} at {} runs on a copy of this data folder: no two servers may share \
-             one. Give this server (member {}) an empty folder",
+            "member {member_id} at {} is running on a copy of this data directory, and each \
+             server needs its own. Start this server (member {}) with an empty data directory",
             listed_address(local, member_id),
             local.member
         ),
@@ -179,9 +180,9 @@ fn check_cluster_key(local: &LocalMember, responses: &HelloResponses) -> Option<
         .collect();
     let (member_id, _) = *others.first()?;
     let reason = format!(
-        "member {member_id} at {} has another cluster key than this server (member {}), and one \
-         cluster has one key, or nobody could read the credentials of the mounts: copy the file \
-         (cluster.key in the data folder, or cluster.key_file) from one server to all others",
+        "member {member_id} at {} has a different cluster key than this server (member {}). All \
+         members need the same key to decrypt mount credentials; copy the key file (cluster.key \
+         in the data directory, or cluster.key_file) from one server to all others",
         listed_address(local, member_id),
         local.member
     );
@@ -211,7 +212,7 @@ fn decide_membership(local: &LocalMember, responses: &HelloResponses) -> Bootstr
         return BootstrapStep::Fail(JoinError::new(
             ErrorKind::Conflict,
             format!(
-                "{} and {} belong to two different clusters: correct cluster.members",
+                "{} and {} belong to two different clusters; correct cluster.members",
                 listed_address(local, *first),
                 listed_address(local, *other)
             ),
@@ -242,8 +243,8 @@ fn decide_join(
     }
     let Some(info) = members.members.get(&member_id) else {
         return BootstrapStep::Wait(format!(
-            "this server (member {member_id}) does not belong to cluster {} yet; make it a member: \
-             arustio admin raft add {member_id} {}",
+            "this server (member {member_id}) to be added to cluster {}; run: arustio admin \
+             raft add {member_id} {}",
             bootstrap.cluster, local.address
         ));
     };
@@ -263,9 +264,9 @@ fn removed_error(member_id: NodeId) -> JoinError {
     JoinError::new(
         ErrorKind::NotFound,
         format!(
-            "member {member_id} was removed from its cluster, and its number never comes back: stop \
-             this server for good, or give it an empty data folder and a number that was never \
-             used (cluster.member), and add that one: arustio admin raft add NEW ADDRESS"
+            "member {member_id} was removed from its cluster, and member IDs cannot be reused. \
+             Either stop this server permanently, or give it an empty data directory and an \
+             unused ID (cluster.member) and add that ID: arustio admin raft add NEW ADDRESS"
         ),
     )
 }
@@ -276,11 +277,12 @@ fn wiped_error(member_id: NodeId) -> JoinError {
     JoinError::new(
         ErrorKind::Conflict,
         format!(
-            "member {member_id} of this cluster came with another data folder before. A member that \
-             lost its folder has forgotten its votes and must not come back under its number: \
-             bring the old folder back, or remove the member (arustio admin raft remove {member_id}), \
-             add a number that was never used (arustio admin raft add NEW ADDRESS), and start \
-             this server with that number (cluster.member) and an empty folder"
+            "member {member_id} of this cluster previously used a different data directory. A \
+             member that loses its data directory also loses its Raft votes, so it cannot \
+             rejoin with the same ID. Either restore the old directory, or remove the member \
+             (arustio admin raft remove {member_id}), add an unused ID (arustio admin raft add \
+             NEW ADDRESS), and start this server with that ID (cluster.member) and an empty \
+             data directory"
         ),
     )
 }
@@ -294,8 +296,8 @@ fn decide_bootstrap(local: &LocalMember, responses: &HelloResponses) -> Bootstra
     }
     if !member_ids.contains(&local.member) {
         return BootstrapStep::Wait(if unreachable.is_empty() {
-            "none of the servers in cluster.members has a cluster yet; this server is not \
-                     among them, so it waits for them to found one"
+            "the servers in cluster.members to bootstrap a cluster; this server is not \
+                     in that list, and none of them has a cluster yet"
                 .to_owned()
         } else {
             format!("a cluster to join; {unreachable}")
@@ -305,17 +307,17 @@ fn decide_bootstrap(local: &LocalMember, responses: &HelloResponses) -> Bootstra
         responders(responses).find(|(_, hello)| hello.listed != member_ids)
     {
         return BootstrapStep::Wait(format!(
-            "member {member_id} at {} was given another list of members: cluster.members has to be \
-             the same on every server that founds the cluster",
+            "a configuration fix: member {member_id} at {} has a different member list; \
+             cluster.members must be the same on all initial members",
             listed_address(local, member_id)
         ));
     }
     if !unreachable.is_empty() {
-        return BootstrapStep::Wait(format!("all members that found the cluster; {unreachable}"));
+        return BootstrapStep::Wait(format!("all initial members of the cluster; {unreachable}"));
     }
     match member_ids.first() {
         Some(lowest) if *lowest != local.member => BootstrapStep::Wait(format!(
-            "member {lowest} at {} to found the cluster",
+            "member {lowest} at {} to bootstrap the cluster",
             listed_address(local, *lowest)
         )),
         Some(_) | None => BootstrapStep::Create(collect_initial_members(local, responses)),
@@ -345,10 +347,10 @@ fn describe_unreachable(local: &LocalMember, responses: &HelloResponses) -> Stri
         let why = match responses.get(&member_id) {
             Some(Ok(_)) => return None,
             Some(Err(why)) => why.as_str(),
-            None => "not asked yet",
+            None => "not contacted yet",
         };
         Some(format!(
-            "member {member_id} at {address} does not answer ({why})"
+            "member {member_id} at {address} is not responding ({why})"
         ))
     });
     unreachable.collect::<Vec<_>>().join(", ")

@@ -408,7 +408,7 @@ impl ServerConfig {
         if self.server.role.is_empty() {
             return Err(invalid_setting(
                 "server.role",
-                "name metadata, block, or both",
+                "must include metadata, block, or both",
             ));
         }
         let cluster = self.cluster.check(self.has(Role::Metadata))?;
@@ -416,18 +416,20 @@ impl ServerConfig {
         self.frames.check()?;
         let nodes = &self.metadata.nodes;
         if nodes.heartbeat.is_zero() || nodes.expiry < nodes.heartbeat * 2 {
-            let reason = "it has to be at least twice metadata.nodes.heartbeat, which is not 0";
+            let reason =
+                "must be at least twice metadata.nodes.heartbeat, which must be greater than 0";
             return Err(invalid_setting("metadata.nodes.expiry", reason));
         }
         if self.recovery.interval < Duration::from_millis(10) {
             return Err(invalid_setting(
                 "recovery.interval",
-                "it has to be at least 10ms",
+                "must be at least 10ms",
             ));
         }
         self.recovery.parsed_stores()?;
         let Some(data_dir) = self.server.data_dir.clone() else {
-            let reason = "neither XDG_DATA_HOME nor HOME says where: give --data-dir";
+            let reason = "there is no default because neither XDG_DATA_HOME nor HOME is set; \
+                          pass --data-dir";
             return Err(invalid_setting("server.data_dir", reason));
         };
         let grpc =
@@ -441,8 +443,8 @@ impl ServerConfig {
             None
         };
         if needs_address && self.has(Role::Metadata) && cluster.has_others() {
-            let reason = "the other metadata servers need an address at which they reach this \
-                          one: --advertise HOST:PORT";
+            let reason = "the other metadata servers need an address at which they can reach \
+                          this server; pass --advertise HOST:PORT";
             return Err(invalid_setting("server.advertise", reason));
         }
         let frames = if self.has(Role::Block) {
@@ -478,7 +480,8 @@ impl ServerConfig {
             0 => Some(0),
             port => port.checked_add(FRAMES_PORT_OFFSET),
         };
-        let reason = "there is no port after the one of gRPC: give --frames-listen HOST:PORT";
+        let reason = "the default is the gRPC port plus one, which is out of range; pass \
+                    --frames-listen HOST:PORT";
         let port = port.ok_or_else(|| invalid_setting(setting, reason))?;
         Ok(SocketAddr::new(grpc.ip(), port))
     }
@@ -488,16 +491,16 @@ impl FramesConfig {
     fn check(&self) -> Result<(), ServerError> {
         if self.connections == 0 || self.concurrency_per_connection == 0 {
             let setting = "frames.connections, frames.concurrency_per_connection";
-            return Err(invalid_setting(setting, "they have to be at least 1"));
+            return Err(invalid_setting(setting, "must be at least 1"));
         }
         check_window("frames.window", self.window)?;
         if self.stall_timeout.is_zero() || self.idle_timeout.is_zero() {
             let setting = "frames.stall_timeout, frames.idle_timeout";
-            return Err(invalid_setting(setting, "they have to be longer than 0s"));
+            return Err(invalid_setting(setting, "must be greater than 0s"));
         }
         let is_invalid = |advertised: &&String| !is_address(advertised);
         if let Some(advertised) = self.advertise.as_ref().filter(is_invalid) {
-            let reason = format!("{advertised:?} is no address: expected HOST:PORT");
+            let reason = format!("{advertised:?} is not a valid address: expected HOST:PORT");
             return Err(invalid_setting("frames.advertise", reason));
         }
         Ok(())
@@ -508,7 +511,7 @@ impl GrpcConfig {
     fn check(&self) -> Result<(), ServerError> {
         if self.connections == 0 || self.concurrency_per_connection == 0 {
             let setting = "grpc.connections, grpc.concurrency_per_connection";
-            return Err(invalid_setting(setting, "it has to be at least 1"));
+            return Err(invalid_setting(setting, "must be at least 1"));
         }
         check_window("grpc.window", self.window)
     }
@@ -518,10 +521,7 @@ fn check_window(setting: &'static str, window: ByteSize) -> Result<(), ServerErr
     if (ByteSize::kib(64)..=ByteSize::gib(1)).contains(&window) {
         Ok(())
     } else {
-        Err(invalid_setting(
-            setting,
-            "it has to lie between 64KiB and 1GiB",
-        ))
+        Err(invalid_setting(setting, "must be between 64KiB and 1GiB"))
     }
 }
 
@@ -534,13 +534,13 @@ fn resolve_listen_address(
     use std::net::ToSocketAddrs as _;
     let resolved = text.to_socket_addrs().ok().and_then(|mut all| all.next());
     let Some(address) = resolved else {
-        let reason = format!("{text:?} is no address of this machine: expected HOST:PORT");
+        let reason = format!("{text:?} is not a valid listen address: expected HOST:PORT");
         return Err(invalid_setting(setting, reason));
     };
     if !address.ip().is_loopback() && !insecure {
         let reason = format!(
-            "{address} is reachable from other machines, and TLS is not available in this \
-             release: listen on 127.0.0.1, or say --insecure to send secrets and data in clear"
+            "{address} is reachable from other machines, and this release does not support TLS; \
+             listen on 127.0.0.1, or pass --insecure to send secrets and data unencrypted"
         );
         return Err(invalid_setting(setting, reason));
     }

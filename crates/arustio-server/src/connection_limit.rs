@@ -159,7 +159,7 @@ impl ConnectionLimiter {
                 .last_warning
                 .is_none_or(|last_warning| last_warning.elapsed() >= WARNING_INTERVAL)
         {
-            tracing::warn!(port, "all connections are taken; more are closed at once");
+            tracing::warn!(port, "connection limit reached; rejecting new connections");
             self.last_warning = Some(Instant::now());
         }
         let permit = permit?;
@@ -217,7 +217,7 @@ impl ConnectionLimiter {
 
     async fn back_off(&self, error: &io::Error) {
         let port = self.port;
-        tracing::warn!(port, "cannot take a connection: {error}");
+        tracing::warn!(port, "failed to accept a connection: {error}");
         sleep(ACCEPT_RETRY_DELAY).await;
     }
 }

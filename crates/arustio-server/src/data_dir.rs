@@ -121,7 +121,8 @@ impl DataDir {
     /// release, or on an I/O error.
     pub fn open(path: &Path) -> Result<Self, ServerError> {
         create_private_dir(path)?;
-        let path = fs::canonicalize(path).map_err(ServerError::io("find the data folder", path))?;
+        let path =
+            fs::canonicalize(path).map_err(ServerError::io("resolve the data directory", path))?;
         let lock = lock(&path)?;
         let node = load_node_file(&path)?;
         for part in ["meta", "cache"] {
@@ -148,7 +149,10 @@ impl DataDir {
             let mode = metadata.permissions().mode();
             fs::set_permissions(&self.path, Permissions::from_mode(mode | 0o011))
         });
-        updated.map_err(ServerError::io("let others through", &self.path))
+        updated.map_err(ServerError::io(
+            "grant other users execute permission on",
+            &self.path,
+        ))
     }
 
     /// Returns the directory of the Raft log engine.
@@ -187,7 +191,8 @@ impl DataDir {
         }
         let mut initial_members = BTreeMap::new();
         for entry in &node.founders {
-            let instance = self.parse_hex(&entry.instance, "an instance of the founders")?;
+            let instance =
+                self.parse_hex(&entry.instance, "the instance ID of an initial member")?;
             let address = entry.address.clone();
             let info = MemberInfo { address, instance };
             initial_members.insert(NodeId::new(entry.member), info);
@@ -253,7 +258,7 @@ impl DataDir {
 
     fn parse_hex(&self, text: &str, field: &str) -> Result<u128, ServerError> {
         u128::from_str_radix(text, 16).map_err(|_| {
-            let reason = format!("{field} is not hexadecimal: restore the file from a backup");
+            let reason = format!("{field} is not hexadecimal; restore the file from a backup");
             ServerError::data_file(&self.path.join("node.json"), reason)
         })
     }
@@ -276,7 +281,8 @@ impl RestoreDir {
     /// key and the leftovers of an interrupted restore.
     pub fn open(path: &Path) -> Result<Self, ServerError> {
         create_private_dir(path)?;
-        let path = fs::canonicalize(path).map_err(ServerError::io("find the data folder", path))?;
+        let path =
+            fs::canonicalize(path).map_err(ServerError::io("resolve the data directory", path))?;
         let lock = lock(&path)?;
         let entries = fs::read_dir(&path).map_err(ServerError::io("list", &path))?;
         for entry in entries {
@@ -342,7 +348,7 @@ pub fn create_key_file(path: &Path) -> Result<(), ServerError> {
 fn create_private_dir(path: &Path) -> Result<(), ServerError> {
     let mut builder = DirBuilder::new();
     let created = builder.recursive(true).mode(0o700).create(path);
-    created.map_err(ServerError::io("make the folder", path))
+    created.map_err(ServerError::io("create the directory", path))
 }
 
 /// Removes group and other permissions from a directory, so that metadata and cached data stay
@@ -356,7 +362,7 @@ fn restrict_to_owner(path: &Path) {
         }
     });
     if let Err(error) = restricted {
-        tracing::warn!(path = %path.display(), %error, "other users may read this folder");
+        tracing::warn!(path = %path.display(), %error, "failed to restrict permissions; other users may be able to read this directory");
     }
 }
 
@@ -403,7 +409,7 @@ fn load_node_file(dir: &Path) -> Result<NodeFile, ServerError> {
         return create_node_file(&path);
     };
     let node: NodeFile = serde_json::from_str(&text).map_err(|error| {
-        let reason = format!("not readable ({error}): restore the file from a backup");
+        let reason = format!("cannot parse the file ({error}); restore it from a backup");
         ServerError::data_file(&path, reason)
     })?;
     if node.format > FORMAT_VERSION {
@@ -436,11 +442,11 @@ fn write_node(path: &Path, node: &NodeFile) -> Result<(), ServerError> {
 fn read_key(path: &Path) -> Result<Option<Vec<u8>>, ServerError> {
     let file = ignore_not_found(File::open(path)).map_err(ServerError::io("read", path))?;
     let Some(file) = file else { return Ok(None) };
-    let mode = file.metadata().map_err(ServerError::io("look at", path))?;
+    let mode = file.metadata().map_err(ServerError::io("stat", path))?;
     if mode.permissions().mode() & 0o077 != 0 {
         let reason = format!(
-            "others may read the cluster key: run `chmod 600 {}`, and change the credentials of \
-             the mounts if somebody did",
+            "the cluster key is accessible to other users; run `chmod 600 {}`, and rotate the \
+             mount credentials if the key may have been read",
             path.display()
         );
         return Err(ServerError::data_file(path, reason));
@@ -459,8 +465,8 @@ fn generate_key(path: &Path) -> Result<Vec<u8>, ServerError> {
 }
 
 fn damaged_key(path: &Path) -> ServerError {
-    let reason = "not a cluster key: restore the file from another metadata server, or remove it \
-                  and give the mounts their credentials again with arustio fs update-mount";
+    let reason = "not a valid cluster key; copy the file from another metadata server, or \
+                  delete it and set the mount credentials again with arustio fs update-mount";
     ServerError::data_file(path, reason)
 }
 
@@ -630,7 +636,7 @@ mod tests {
         let error = create_key_file(&path).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::AlreadyExists);
         let error = error.to_string();
-        assert!(error.contains("exists already"), "{error}");
+        assert!(error.contains("already exists"), "{error}");
     }
 
     #[test]

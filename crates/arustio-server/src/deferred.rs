@@ -59,8 +59,8 @@ impl<T> Deferred<T> {
     pub(crate) fn get_or_unavailable(&self) -> Result<&T, Failure> {
         let not_ready = || {
             let message = format!(
-                "this metadata server is not ready; it waits for {}. Ask another one, or repeat \
-                 later",
+                "this metadata server is not ready; it is waiting for {}. Try another server, \
+                 or retry later",
                 self.waiting_for()
             );
             Failure::new(ErrorKind::Unavailable, message).not_leader(None, None)
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn an_early_request_fails_with_what_the_server_is_waiting_for() {
-        let deferred = Deferred::new("its folder");
+        let deferred = Deferred::new("its data directory");
         assert!(deferred.set_waiting_for("member 2") && !deferred.set_waiting_for("member 2"));
         let failure = deferred.get_or_unavailable().unwrap_err();
         assert_eq!(failure.kind, ErrorKind::Unavailable);

@@ -66,7 +66,10 @@ impl Engine {
     /// Opens the log engine and the state engine. Does blocking I/O.
     #[cfg_attr(
         not(feature = "rocksdb"),
-        expect(unused_variables, reason = "memory needs none")
+        expect(
+            unused_variables,
+            reason = "the in-memory engines do not use these parameters"
+        )
     )]
     pub(crate) fn open(
         &self,

@@ -36,8 +36,8 @@ pub enum ServerError {
     },
     /// Another server has locked the data directory.
     #[error(
-        "the data folder {} is in use by another arustio-server{}: stop that one, or give \
-         another --data-dir", .path.display(), .pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
+        "the data directory {} is in use by another arustio-server{}; stop that server, or pass \
+         a different --data-dir", .path.display(), .pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
     )]
     InUse {
         /// Path of the data directory.
@@ -47,8 +47,8 @@ pub enum ServerError {
     },
     /// The data directory was written by a newer release.
     #[error(
-        "the data folder {} has format {found}, this release reads up to {supported}: use the \
-         release that wrote it", .path.display()
+        "the data directory {} has format {found}, but this release only supports formats up to \
+         {supported}; use the release that wrote it", .path.display()
     )]
     NewerData {
         /// Path of the data directory.
@@ -68,8 +68,8 @@ pub enum ServerError {
     },
     /// The file for a new cluster key already exists.
     #[error(
-        "cannot make a cluster key in {}: the file exists already, and a key that is lost makes \
-         the credentials of mounts unreadable. Choose another name", .path.display()
+        "cannot create a cluster key at {}: the file already exists, and overwriting a key \
+         would make the mount credentials unreadable. Choose another path", .path.display()
     )]
     KeyExists {
         /// Path of the existing file.
@@ -77,9 +77,9 @@ pub enum ServerError {
     },
     /// The cluster key file is missing on a server that is part of a multi-server cluster.
     #[error(
-        "cannot read the cluster key {0}: there is no such file. Every metadata server of a \
-         cluster needs the same key: make it once (arustio-server --make-key {0}), or take that \
-         of a server that has it, and copy it to {0} on each", .path.display()
+        "cannot read the cluster key {0}: no such file. All metadata servers in a cluster need \
+         the same key. Generate it once (arustio-server --make-key {0}) or take it from a \
+         server that has it, then copy it to {0} on each server", .path.display()
     )]
     KeyMissing {
         /// The path at which the key was expected.
@@ -97,9 +97,9 @@ pub enum ServerError {
     },
     /// There is no usable directory for the access token that authenticates local clients.
     #[error(
-        "there is no folder for the token that its callers show ({reasons}). XDG_RUNTIME_DIR can \
-         name another one that belongs to this user; with --insecure the server asks for no token \
-         and answers every user of this machine"
+        "there is no usable directory for the access token ({reasons}). Set XDG_RUNTIME_DIR to \
+         a directory owned by this user, or pass --insecure to disable the token and give every \
+         user on this machine access"
     )]
     NoToken {
         /// The directories that were tried, and why each one failed.
@@ -107,7 +107,8 @@ pub enum ServerError {
     },
     /// The server cannot listen on an address.
     #[error(
-        "cannot listen on {address} for {what}: {source}. Does another server run there? Give another address with {flag}"
+        "cannot listen on {address} for {what}: {source}. Check whether another server is using \
+         the port, or choose another address with {flag}"
     )]
     Listen {
         /// The address that could not be bound.
@@ -120,13 +121,13 @@ pub enum ServerError {
         source: io::Error,
     },
     /// The metadata engine cannot be opened.
-    #[error("cannot open the metadata: {0}")]
+    #[error("cannot open the metadata database: {0}")]
     Engine(#[from] EngineError),
     /// The metadata node failed to start or stopped with a fatal error.
     #[error("the metadata node failed: {0}")]
     Metadata(Arc<FatalError>),
     /// A request to the local metadata node failed during startup.
-    #[error("the metadata node does not answer: {0}")]
+    #[error("the metadata node did not respond: {0}")]
     Store(#[from] StoreError),
     /// A backup cannot be written or restored.
     #[error("{}: {source}", .path.display())]
@@ -144,8 +145,8 @@ pub enum ServerError {
     Dump(#[from] DumpError),
     /// The target directory of a restore is not empty.
     #[error(
-        "a backup is restored only into an empty data folder, and {} holds {found}: give another \
-         --data-dir, or empty this one", .path.display()
+        "a backup can only be restored into an empty data directory, but {} contains {found}; \
+         pass a different --data-dir, or empty this directory", .path.display()
     )]
     Occupied {
         /// Path of the data directory.
@@ -158,10 +159,10 @@ pub enum ServerError {
     Block(#[from] BlockError),
     /// The server can never be a member of its cluster with its current settings and data
     /// directory.
-    #[error("this server cannot take part in its cluster: {0}")]
+    #[error("this server cannot join its cluster: {0}")]
     JoinError(#[from] crate::bootstrap::JoinError),
     /// The cluster permanently rejected this block node.
-    #[error("the cluster does not take this block node: {reason}")]
+    #[error("the cluster rejected this block node: {reason}")]
     Rejected {
         /// Why the node was rejected, and what to do.
         reason: String,

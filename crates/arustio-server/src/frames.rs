@@ -114,7 +114,7 @@ pub(crate) async fn serve(listeners: Listeners, endpoint: Arc<Endpoint>, stop: C
                 accept_connection(stream, &mut limiter, &connections, &endpoint, &stop).await
             }
             Err(error) => {
-                tracing::warn!("cannot take a connection for frames: {error}");
+                tracing::warn!("failed to accept a frame connection: {error}");
                 tokio::time::sleep(connection_limit::ACCEPT_RETRY_DELAY).await;
             }
         }
@@ -138,7 +138,7 @@ async fn accept_connection(
         Stream::Unix(_) => None,
     };
     let Some(permit) = limiter.acquire_slot(host).await else {
-        tracing::debug!("no place for another connection of frames");
+        tracing::debug!("rejected a frame connection: connection limit reached");
         send_busy(&stream);
         return;
     };
@@ -200,7 +200,7 @@ impl Peer {
         let can_receive_fds = may_receive_descriptors(config.pass, uid, server_uid);
         let user = uid.map_or_else(|| "unknown".to_owned(), |uid| uid.to_string());
         Self {
-            name: format!("this host, user {user}"),
+            name: format!("localhost, user {user}"),
             is_local: true,
             token: None,
             shared_blocks: can_receive_fds

@@ -39,7 +39,7 @@ pub(crate) async fn collect(
             if let Some(node) = deferred.get().filter(|node| is_leader(node))
                 && let Err(error) = free_all(node).await
             {
-                tracing::debug!(%error, "removed trees are freed later");
+                tracing::debug!(%error, "failed to free the records of deleted trees; will retry later");
             }
         }
     };
@@ -59,7 +59,7 @@ async fn free_all(node: &MetadataNode) -> Result<(), Box<dyn Error + Send + Sync
     };
     let opened = store.propose(context.clone(), open).await?.outcome;
     let Outcome::SessionOpened { session } = opened else {
-        return Err(format!("no session was opened: {opened:?}").into());
+        return Err(format!("failed to open a session: {opened:?}").into());
     };
     context.id.session = session;
     while has_garbage()? {

@@ -120,8 +120,9 @@ impl PeerHandshake {
 
     fn key_mismatch(&self, member: u64) -> Failure {
         let message = format!(
-            "member {member} has another cluster key than this server (member {}): copy the file \
-             (cluster.key in the data folder, or cluster.key_file) from one member to all others",
+            "member {member} has a different cluster key than this server (member {}): copy the \
+             file (cluster.key in the data directory, or cluster.key_file) from one member to \
+             all others",
             self.me.member
         );
         Failure::new(ErrorKind::Unauthenticated, message)
@@ -157,8 +158,8 @@ impl PeerHandshake {
         if response.protocol < PROTOCOL_VERSION {
             let software: String = response.software.chars().take(64).collect();
             let message = format!(
-                "it runs {software:?}, which cannot prove the cluster key: stop all metadata \
-                 servers, install one release on all of them, and start them"
+                "the peer runs {software:?}, which cannot prove the cluster key: stop all \
+                 metadata servers, install the same release on all of them, and start them"
             );
             return Err(Failure::new(ErrorKind::Unavailable, message));
         }
@@ -168,7 +169,8 @@ impl PeerHandshake {
             key.check(Side::Responder, own_challenge, challenge, &response.proof)
         });
         if !proven {
-            let message = "it does not prove the cluster key, so it is no member of this cluster";
+            let message = "the peer failed to prove the cluster key, so it is not a member of \
+                           this cluster";
             return Err(Failure::new(ErrorKind::Unauthenticated, message));
         }
         Ok(())
@@ -214,7 +216,7 @@ async fn with_timeout<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let timed_out = |_| {
-        let message = format!("no answer within {} s", limit.as_secs());
+        let message = format!("no response within {} s", limit.as_secs());
         Failure::new(ErrorKind::Timeout, message)
     };
     timeout(limit, work).await.map_err(timed_out)?
@@ -228,14 +230,14 @@ pub(crate) async fn connect(address: &str) -> Result<Channel, Failure> {
     match connected {
         Ok(Ok(channel)) => Ok(channel),
         Ok(Err(error)) => Err(unreachable(&root_cause(&error))),
-        Err(_) => Err(unreachable("no connection within 2 s")),
+        Err(_) => Err(unreachable("connection timed out after 2 s")),
     }
 }
 
 /// Returns the connection settings for another server, or `InvalidArgument` for a malformed address.
 pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Failure> {
     let invalid_address = |error: tonic::transport::Error| {
-        let message = format!("{address:?} is no address: {error}");
+        let message = format!("{address:?} is not a valid address: {error}");
         Failure::new(ErrorKind::InvalidArgument, message)
     };
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(invalid_address)?;
@@ -273,7 +275,8 @@ pub(crate) fn check_peer(
     own: MemberIdentity,
 ) -> Result<MemberIdentity, Failure> {
     let invalid = |message| Failure::new(ErrorKind::InvalidArgument, message);
-    let peer = peer.ok_or_else(|| invalid("it is not said who sends this".to_owned()))?;
+    let peer =
+        peer.ok_or_else(|| invalid("the request does not identify its sender".to_owned()))?;
     let group = peer.group;
     let identity = MemberIdentity {
         cluster: ClusterId::new(bits(peer.cluster)),
@@ -282,15 +285,16 @@ pub(crate) fn check_peer(
     };
     if (identity.cluster, identity.incarnation) != (own.cluster, own.incarnation) {
         let message = format!(
-            "this server belongs to cluster {} in incarnation {}, the sender to {} in {}: correct \
-             the addresses of one of them",
+            "this server belongs to cluster {} (incarnation {}), but the sender belongs to \
+             cluster {} (incarnation {}): correct the configured addresses of one of them",
             own.cluster, own.incarnation, identity.cluster, identity.incarnation
         );
         return Err(Failure::new(ErrorKind::Stale, message));
     }
     if group != RAFT_GROUP_ID || identity.member.get() == 0 || identity.member == own.member {
         return Err(invalid(format!(
-            "member {} of group {group} cannot be the sender: two servers with one number?",
+            "member {} of group {group} is not a valid sender; check whether two servers have \
+             the same member ID",
             identity.member
         )));
     }
@@ -350,7 +354,7 @@ fn decode_hello(response: wire::HelloResponse) -> Result<PeerHello, String> {
             .map_or(0, |wire_value| wire_value.members.len()),
     ];
     if counts.iter().any(|count| *count > MAX_MEMBERS) {
-        return Err("its answer is absurdly long".to_owned());
+        return Err("the Hello response lists too many members".to_owned());
     }
     let bootstrap = response.founding.map(|wire_value| BootstrapRecord {
         cluster: ClusterId::new(bits(wire_value.cluster)),
@@ -445,7 +449,7 @@ mod tests {
             .unwrap_err();
         assert_eq!(error.kind, ErrorKind::Unavailable);
         assert!(
-            error.message.contains("install one release on all"),
+            error.message.contains("install the same release on all"),
             "{error}"
         );
     }

@@ -30,7 +30,7 @@ pub(crate) fn run(listen_address: SocketAddr, ready: bool) -> Result<ExitCode, S
         }
         Ok(HttpTextResponse { text, .. }) => Ok(report_unhealthy(text.trim_end())),
         Err(error) => Ok(report_unhealthy(&format!(
-            "no answer from http://{address}{path}: {error}"
+            "no response from http://{address}{path}: {error}"
         ))),
     }
 }

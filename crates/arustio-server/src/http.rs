@@ -53,7 +53,7 @@ impl Readiness {
             }
         }
         let serving = self.serving.load(Ordering::Acquire);
-        (!serving).then(|| "its start, or its end".to_owned())
+        (!serving).then(|| "startup or shutdown to complete".to_owned())
     }
 }
 
@@ -72,7 +72,7 @@ pub(crate) async fn serve(listener: TcpListener, state: HttpState, stop: Cancell
     let served =
         axum::serve(limited_listener, routes).with_graceful_shutdown(stop.cancelled_owned());
     if let Err(error) = served.await {
-        tracing::warn!("health and metrics are no longer served: {error}");
+        tracing::warn!("the HTTP server for health and metrics failed: {error}");
     }
 }
 

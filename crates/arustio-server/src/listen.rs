@@ -35,7 +35,7 @@ pub(crate) async fn listen(
 
 pub(crate) fn local_address(listener: &TcpListener) -> Result<SocketAddr, ServerError> {
     let address = listener.local_addr();
-    address.map_err(ServerError::start("find the port that was given"))
+    address.map_err(ServerError::start("determine the listener's address"))
 }
 
 /// Formats the `ready:` line that is printed at startup, with the listen addresses, the data
@@ -51,7 +51,7 @@ pub(crate) fn ready_line(
     let frames = addresses.frames.map(|address| address.to_string());
     let off = || "off".to_owned();
     let warning = if insecure {
-        " INSECURE (no TLS: secrets and data travel in clear)"
+        " INSECURE (no TLS: secrets and data are sent unencrypted)"
     } else {
         ""
     };

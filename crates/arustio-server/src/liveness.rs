@@ -290,7 +290,7 @@ mod tests {
         assert_eq!(
             liveness.states(1),
             all,
-            "they may not have found the leader yet"
+            "nodes count as live during the grace period"
         );
         tokio::time::advance(Duration::from_secs(8)).await;
         liveness.record_heartbeat(1, NodeId::new(3), test_heartbeat(3));
@@ -329,7 +329,7 @@ mod tests {
         assert_eq!(
             ids(&first),
             [2, 3],
-            "one has left, and nobody has had the time"
+            "node 1 has shut down, and the others are in the grace period"
         );
         tokio::time::advance(Duration::from_secs(60)).await;
         assert!(liveness.live_view(1, registered()).nodes.is_empty());
@@ -348,9 +348,17 @@ mod tests {
         let liveness = liveness();
         let conflict =
             |instance, address: &str| liveness.find_conflict(1, instance, address, &entries());
-        assert_eq!(conflict(72, "elsewhere:1"), None, "nobody was heard yet");
+        assert_eq!(
+            conflict(72, "elsewhere:1"),
+            None,
+            "no heartbeat was received yet"
+        );
         liveness.record_heartbeat(1, NodeId::new(2), test_heartbeat(2));
-        assert_eq!(conflict(72, "node2:1"), None, "it is that node itself");
+        assert_eq!(
+            conflict(72, "node2:1"),
+            None,
+            "a node does not conflict with itself"
+        );
         let node = NodeId::new(2);
         let address = "node2:1".to_owned();
         assert_eq!(
@@ -365,18 +373,26 @@ mod tests {
         removed[1].removed = true;
         for (instance, address) in [(72, "elsewhere:1"), (99, "node2:1")] {
             let conflict = liveness.find_conflict(1, instance, address, &removed);
-            assert_eq!(conflict, None, "it was removed for good");
+            assert_eq!(conflict, None, "the node was permanently removed");
         }
-        assert_eq!(conflict(99, "node3:1"), None, "whoever was there is silent");
+        assert_eq!(
+            conflict(99, "node3:1"),
+            None,
+            "the node at that address sent no heartbeat"
+        );
         liveness.record_heartbeat(1, node, None);
-        assert_eq!(conflict(72, "elsewhere:1"), None, "it has left");
+        assert_eq!(conflict(72, "elsewhere:1"), None, "the node has shut down");
         liveness.record_heartbeat(1, node, test_heartbeat(2));
         tokio::time::advance(Duration::from_secs(11)).await;
-        assert_eq!(conflict(72, "elsewhere:1"), None, "it died");
+        assert_eq!(
+            conflict(72, "elsewhere:1"),
+            None,
+            "the node's heartbeat has expired"
+        );
         assert_eq!(
             liveness.last_heartbeats(1).len(),
             1,
-            "and when is still known"
+            "the expired heartbeat is retained"
         );
     }
 }

@@ -102,8 +102,12 @@ impl Caller {
     /// Returns the challenge that the peer's proof must cover. Fails if the operating system could
     /// not provide random bytes.
     pub(crate) fn challenge(&self) -> Result<&Challenge, Failure> {
-        let no_randomness =
-            || Failure::new(ErrorKind::Internal, "this machine gives no random numbers");
+        let no_randomness = || {
+            Failure::new(
+                ErrorKind::Internal,
+                "cannot get random bytes from the operating system",
+            )
+        };
         self.challenge.as_ref().ok_or_else(no_randomness)
     }
 
@@ -117,9 +121,9 @@ impl Caller {
         if self.is_member.load(Ordering::Acquire) {
             return Ok(());
         }
-        let message = "whoever speaks as a metadata server proves the cluster key first. An older \
-                       release does not know how: stop all metadata servers, install one release on \
-                       all of them, and start them";
+        let message = "a metadata server must authenticate with the cluster key first. Older \
+                       releases do not support this: stop all metadata servers, install the \
+                       same release on all of them, and start them again";
         Err(Failure::new(ErrorKind::Unauthenticated, message))
     }
 }

@@ -69,9 +69,9 @@ pub(crate) async fn transfer_leadership(store: &Consensus<Namespace>) {
     )
     .await
     {
-        Ok(Ok(leader)) => tracing::info!(%leader, "handed leadership over"),
-        Ok(Err(error)) => tracing::debug!("leadership is not handed over: {error}"),
-        Err(_) => tracing::debug!("nobody took leadership over in time"),
+        Ok(Ok(leader)) => tracing::info!(%leader, "transferred leadership"),
+        Ok(Err(error)) => tracing::debug!("failed to transfer leadership: {error}"),
+        Err(_) => tracing::debug!("the leadership transfer timed out"),
     }
 }
 
@@ -108,14 +108,15 @@ pub(crate) fn describe_missing_leader(
     let voters = members.voters.len();
     let unreachable = transport.unreachable_voters(&members);
     let mut text = format!(
-        "a leader of the metadata group: {} of its {voters} voters have to run and reach one another",
+        "a leader of the metadata group: {} of its {voters} voters must be running and able to \
+         reach each other",
         voters / 2 + 1
     );
     if voters == 0 {
-        text = "the leader of the metadata group to reach this server".to_owned();
+        text = "the leader of the metadata group to contact this server".to_owned();
     }
     if !unreachable.is_empty() {
-        text.push_str("; no answer from ");
+        text.push_str("; no response from ");
         text.push_str(&unreachable.join(", "));
     }
     text

@@ -60,12 +60,13 @@ impl Metrics {
             Family::new_with_constructor(|| Histogram::new(exponential_buckets(5e-5, 2.0, 20)));
         registry.register(
             "arustio_server_requests",
-            "Requests by method and kind of failure; ok is none",
+            "Requests handled, by method and error kind (kind is ok for a successful request)",
             requests.clone(),
         );
         registry.register_with_unit(
             "arustio_server_request",
-            "Time to the answer, or to the first byte of a stream",
+            "Request latency by method, measured to the response or to the start of a response \
+             stream",
             Unit::Seconds,
             latency.clone(),
         );
@@ -115,7 +116,8 @@ impl Metrics {
         self.register_collector(move || {
             vec![MetricSample {
                 name: "arustio_server_block_lent_bytes",
-                help: "Bytes of blocks whose descriptors clients have",
+                help: "Size of the blocks that local clients currently hold file descriptors \
+                       for, by tier; these blocks cannot be evicted",
                 kind: MetricType::Gauge,
                 values: by_tier(lending.by_tier()),
             }]
@@ -144,7 +146,8 @@ impl Metrics {
             let value = |(state, count)| (Some([("state", state)]), count as u64);
             vec![MetricSample {
                 name: "arustio_server_nodes",
-                help: "Block nodes as the leader sees them; 0 on other members",
+                help: "Block nodes by state (registered, live or draining); reported by the \
+                       leader, and 0 on other metadata servers",
                 kind: MetricType::Gauge,
                 values: counts.map(value).into(),
             }]
@@ -163,7 +166,7 @@ impl Metrics {
                 let value = |tier: &TierMetrics| Some((tier.tier, tier.values().nth(index)?.1));
                 MetricSample {
                     name: name.trim_end_matches("_total"),
-                    help: "Counted by the block cache",
+                    help: "Block cache event counter, by tier",
                     kind: MetricType::Counter,
                     values: by_tier(tier_metrics.iter().filter_map(value)),
                 }
@@ -183,7 +186,8 @@ impl Metrics {
         self.register_collector(move || {
             let counters = fills.metrics().values().map(|(name, value)| MetricSample {
                 name: name.trim_end_matches("_total"),
-                help: "Leases of clients that bring what is missing",
+                help: "Fill lease event counter; a fill lease lets one client fetch missing \
+                       data from the store while others wait",
                 kind: MetricType::Counter,
                 values: vec![(None, value)],
             });
@@ -205,10 +209,14 @@ impl Metrics {
             vec![
                 gauge(
                     "arustio_meta_leading",
-                    "1 while this member leads",
+                    "1 if this metadata server is the Raft leader, otherwise 0",
                     is_leader,
                 ),
-                gauge("arustio_meta_term", "The current term", status.term),
+                gauge(
+                    "arustio_meta_term",
+                    "Current Raft term; increases with each election",
+                    status.term,
+                ),
             ]
         });
     }
@@ -238,25 +246,27 @@ type TierGauge = (&'static str, &'static str, fn(&TierUsage) -> u64);
 const TIER_GAUGES: [TierGauge; 5] = [
     (
         "arustio_block_capacity_bytes",
-        "Bytes that a tier may use",
+        "Capacity of the cache tier in bytes",
         |tier| tier.capacity,
     ),
     (
         "arustio_block_used_bytes",
-        "Bytes that a tier uses",
+        "Bytes currently used in the cache tier",
         |tier| tier.used,
     ),
-    ("arustio_block_blocks", "Blocks in a tier", |tier| {
-        tier.blocks
-    }),
+    (
+        "arustio_block_blocks",
+        "Number of blocks in the cache tier",
+        |tier| tier.blocks,
+    ),
     (
         "arustio_block_pinned_bytes",
-        "Bytes that may not be evicted",
+        "Bytes in the cache tier that are pinned and cannot be evicted",
         |tier| tier.pinned,
     ),
     (
         "arustio_block_directories_off",
-        "Directories that take no writes at the moment or are switched off",
+        "Cache directories that are disabled or temporarily not accepting writes",
         |tier| tier.off,
     ),
 ];
@@ -282,7 +292,7 @@ struct CallbackCollector(Box<dyn Fn() -> Vec<MetricSample> + Send + Sync>);
 
 impl fmt::Debug for CallbackCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Watched")
+        f.write_str("CallbackCollector")
     }
 }
 

@@ -42,8 +42,8 @@ struct OfflineMetadata {
 impl OfflineMetadata {
     fn open(path: &Path) -> Result<Self, ServerError> {
         if !path.join("meta").join("state").is_dir() {
-            let reason = "holds no metadata: name the data folder of a metadata server with \
-                          --data-dir";
+            let reason = "this directory contains no metadata; pass the data directory of a \
+                          metadata server with --data-dir";
             return Err(ServerError::data_file(path, reason));
         }
         let data = DataDir::open(path)?;
@@ -71,7 +71,7 @@ fn open_engine(kind: EngineKind, path: &Path) -> Result<Arc<dyn KvEngine>, Serve
 
 #[cfg(not(feature = "rocksdb"))]
 fn open_engine(_: EngineKind, path: &Path) -> Result<Arc<dyn KvEngine>, ServerError> {
-    let reason = "this build keeps metadata in memory only: use one with the feature rocksdb";
+    let reason = "this build only stores metadata in memory; use a build with the rocksdb feature";
     Err(ServerError::data_file(path, reason))
 }
 
@@ -83,12 +83,12 @@ fn backup_error(path: &Path) -> impl FnOnce(BackupError) -> ServerError {
 fn back_up(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
     if file.exists() {
         let exists = io::Error::from(io::ErrorKind::AlreadyExists);
-        return Err(ServerError::io("write over the file", file)(exists));
+        return Err(ServerError::io("overwrite", file)(exists));
     }
     let metadata = OfflineMetadata::open(data)?;
     if !metadata.is_fully_applied()? {
-        let reason = "committed entries are not applied yet: start the server once, stop it, and \
-                      make the backup then";
+        let reason = "some committed entries have not been applied yet; start the server, stop \
+                      it, and then run the backup again";
         return Err(ServerError::data_file(data, reason));
     }
     let summary = write_file(&*metadata.state, file)?;
@@ -140,7 +140,7 @@ fn restore(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
 
 fn format_restore_report(restored: &Restored, file: &Path, data: &Path) -> String {
     let mut text = format!(
-        "restored {}\ninto {}, as member 1 of a new life of the cluster\nstart it with: \
+        "restored {}\ninto {}, as member 1 of a new incarnation of the cluster\nstart it with: \
          arustio-server --data-dir {}\n",
         format_summary(&restored.summary, file),
         data.display(),
@@ -148,12 +148,15 @@ fn format_restore_report(restored: &Restored, file: &Path, data: &Path) -> Strin
     );
     for path in &restored.without_credential {
         text.push_str(&format!(
-            "credentials are not part of a backup; give them again: arustio fs update-mount \
+            "backups do not include credentials; set them again with: arustio fs update-mount \
              {path} -o KEY=VALUE\n"
         ));
     }
     if !restored.verified.is_consistent() {
-        text.push_str("the restored state is not sound, as it was when the backup was made:\n");
+        text.push_str(
+            "the restored metadata has inconsistencies, which already existed when \
+                       the backup was taken:\n",
+        );
         text.push_str(&format_problems(&restored.verified));
     }
     text
@@ -175,7 +178,8 @@ fn verify(data: &Path) -> Result<ExitCode, ServerError> {
     let metadata = OfflineMetadata::open(data)?;
     let report = inspect::verify(&*metadata.state)?;
     let counts = format!(
-        "{} inodes, {} names, {} mounts, {} intents, {} effects, {} sessions, {} block nodes",
+        "{} inodes, {} directory entries, {} mounts, {} intents, {} effects, {} sessions, {} \
+         block nodes",
         report.inodes,
         report.names,
         report.mounts,
@@ -185,11 +189,11 @@ fn verify(data: &Path) -> Result<ExitCode, ServerError> {
         report.nodes
     );
     if report.is_consistent() {
-        print_stdout(&format!("sound: {counts}\n"))?;
+        print_stdout(&format!("consistent: {counts}\n"))?;
         return Ok(ExitCode::SUCCESS);
     }
     print_stdout(&format!(
-        "{}not sound: {counts}\n",
+        "{}inconsistent: {counts}\n",
         format_problems(&report)
     ))?;
     Ok(ExitCode::from(1))
@@ -203,7 +207,7 @@ fn dump(data: &Path, names: &[String]) -> Result<ExitCode, ServerError> {
         families.push(family.ok_or_else(|| ServerError::Setting {
             setting: "--family".to_owned(),
             reason: format!(
-                "there is no family {name:?}; known are {}",
+                "unknown family {name:?}; expected one of {}",
                 all.iter().map(|item| item.name()).collect::<Vec<_>>().join(", ")
             ),
         })?);

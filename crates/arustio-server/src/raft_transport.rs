@@ -149,7 +149,10 @@ impl GrpcTransport {
 impl RaftTransport for GrpcTransport {
     fn send(&self, envelope: Envelope) {
         let Some(link) = Inner::link(&self.0, envelope.to) else {
-            tracing::debug!(?envelope, "dropped: no address of this member is known");
+            tracing::debug!(
+                ?envelope,
+                "dropped a Raft message: no address is known for the recipient"
+            );
             return;
         };
         link.queue.push(envelope.bytes.into());

@@ -67,7 +67,7 @@ impl Recovery {
                 report.finished
             }
             Err(error) => {
-                tracing::warn!("cannot look for unfinished work: {error}");
+                tracing::warn!("failed to check for pending operations: {error}");
                 self.release().await;
                 0
             }
@@ -93,10 +93,13 @@ impl Recovery {
     async fn handle_report(&mut self, report: &PendingReport) {
         if report.finished > 0 {
             let finished = report.finished;
-            tracing::info!(finished, "finished what clients left");
+            tracing::info!(
+                finished,
+                "completed operations that clients left unfinished"
+            );
         }
         for failure in &report.failed {
-            tracing::warn!("unfinished work stays: {failure}");
+            tracing::warn!("failed to complete a pending operation: {failure}");
         }
         // Close the session, so that other clients can take over failed operations without waiting
         // for it to expire.
@@ -110,7 +113,7 @@ impl Recovery {
         if let Some(client) = self.client.take()
             && let Err(error) = client.close().await
         {
-            tracing::debug!("the client of recovery did not close well: {error}");
+            tracing::debug!("failed to close the recovery client: {error}");
         }
     }
 }

@@ -109,12 +109,15 @@ pub(crate) async fn run_heartbeats(registrar: Registrar, stop: CancellationToken
                 }
             }
             Some((server, failure)) => {
-                tracing::warn!(server, "cannot announce this block node: {failure}");
+                tracing::warn!(
+                    server,
+                    "failed to register this block node or send its heartbeat: {failure}"
+                );
             }
             None => {}
         }
         if let Some(server) = new_leader {
-            tracing::info!(server, "announced to the cluster");
+            tracing::info!(server, "registered with the cluster");
         }
         if let Some(error) = registrar.rejection.borrow().as_ref() {
             tracing::error!("{error}");
@@ -146,7 +149,7 @@ impl Registrar {
                 let Err(failure) = self.send_heartbeat(channel, false).await else {
                     return None;
                 };
-                tracing::debug!(server, "lost the metadata leader: {failure}");
+                tracing::debug!(server, "heartbeat to the metadata leader failed: {failure}");
                 hint = failure.leader;
                 *leader = None;
             }
@@ -168,7 +171,7 @@ impl Registrar {
                 }
                 Err(failure) if failure.leader.is_some() => hint = failure.leader,
                 Err(failure) if failure.not_leader => {
-                    tracing::debug!(server, "not announced yet: {failure}");
+                    tracing::debug!(server, "not registered yet: {failure}");
                 }
                 Err(_) if self.rejection.borrow().is_some() => return None,
                 Err(failure) => return Some((server, failure)),
@@ -219,7 +222,7 @@ impl Registrar {
         request.set_timeout(RPC_TIMEOUT);
         let mut service = NodeServiceClient::new(channel.clone());
         let result = timeout(RPC_TIMEOUT, service.heartbeat(request)).await;
-        let timed_out = |_| Failure::new(ErrorKind::Timeout, "no answer to a sign of life");
+        let timed_out = |_| Failure::new(ErrorKind::Timeout, "the heartbeat timed out");
         let response = result.map_err(timed_out)??.into_inner();
         self.identity.set_epoch(response.epoch);
         if response.unknown {
@@ -238,7 +241,7 @@ impl Registrar {
         };
         let mut service = MetadataServiceClient::new(channel);
         let result = timeout(RPC_TIMEOUT, service.propose(request)).await;
-        let timed_out = |_| Failure::new(ErrorKind::Timeout, "no answer to a registration");
+        let timed_out = |_| Failure::new(ErrorKind::Timeout, "the registration request timed out");
         let response = result.map_err(timed_out)??.into_inner();
         match convert::decode_outcome(&response.outcome).map_err(failure)? {
             Outcome::NodeRegistered(node) => {
@@ -252,7 +255,7 @@ impl Registrar {
                 Err(Failure::new(rejection.kind, rejection.message))
             }
             other => {
-                let message = format!("registering was answered with {other:?}");
+                let message = format!("unexpected outcome of the registration request: {other:?}");
                 Err(Failure::new(ErrorKind::Internal, message))
             }
         }

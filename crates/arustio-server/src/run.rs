@@ -46,7 +46,7 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     if let Some(path) = &args.make_key {
         create_key_file(path)?;
         print_stdout(&format!(
-            "made the cluster key {}; copy it to every metadata server, and let nobody else read it\n",
+            "created the cluster key {}; copy it to every metadata server and keep it secret\n",
             path.display()
         ))?;
         return Ok(ExitCode::SUCCESS);
@@ -70,7 +70,7 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     }
     raise_open_file_limit();
     let runtime = Runtime::new();
-    let runtime = runtime.map_err(ServerError::start("start the threads of the runtime"))?;
+    let runtime = runtime.map_err(ServerError::start("start the runtime threads"))?;
     let code = runtime.block_on(serve(checked));
     // Any remaining task is either finished or safe to retry. But tasks hold the engines, and
     // RocksDB aborts if it is used while the process exits, so drop the tasks first.
@@ -87,7 +87,7 @@ fn raise_open_file_limit() {
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::info!("the limit of descriptors stays as it is: {error}");
+        tracing::info!("failed to raise the open file limit: {error}");
     }
 }
 
@@ -117,7 +117,7 @@ async fn run_until_failure(server: &mut Server) -> Result<ExitCode, ServerError>
     server.ready().await?;
     print_stdout(&format!("{}\n", server.ready_line()))?;
     let error = server.failed().await;
-    tracing::error!("{error}; this server ends, since it can no longer keep its promises");
+    tracing::error!("{error}; shutting down because this error is fatal");
     Ok(ExitCode::from(1))
 }
 

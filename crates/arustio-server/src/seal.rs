@@ -38,7 +38,10 @@ impl fmt::Debug for Sealer {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// The credential was sealed by a newer release, in an unsupported format.
-    #[error("the credential of {path} has format {found}, this release reads up to {FORMAT}")]
+    #[error(
+        "the credential of {path} has format {found}, but this release only supports \
+             formats up to {FORMAT}"
+    )]
     NewerFormat {
         /// Path of the mount.
         path: FsPath,
@@ -47,8 +50,9 @@ pub enum SealError {
     },
     /// The credential was sealed with a different cluster key or is corrupt.
     #[error(
-        "the credential of {path} was sealed with another cluster key: restore cluster.key from \
-         another metadata server, or give the credential again with arustio fs update-mount"
+        "the credential of {path} was encrypted with a different cluster key; copy cluster.key \
+         from another metadata server, or set the credential again with arustio fs \
+         update-mount"
     )]
     OtherKey {
         /// Path of the mount.
@@ -57,16 +61,16 @@ pub enum SealError {
     /// The mount had a credential, but the cluster was restored from a backup, which omits
     /// credentials.
     #[error(
-        "the credential of {path} was left out of the backup that this cluster was restored from: \
-         give it again with arustio fs update-mount {path} -o KEY=VALUE (a secret can be \
-         KEY=@FILE)"
+        "the credential of {path} is missing because this cluster was restored from a backup, \
+         which omits credentials; set it again with arustio fs update-mount {path} -o KEY=VALUE \
+         (use KEY=@FILE to read a secret from a file)"
     )]
     Missing {
         /// Path of the mount.
         path: FsPath,
     },
     /// Serializing or encrypting the credential failed.
-    #[error("cannot seal the credential of {path}")]
+    #[error("cannot encrypt the credential of {path}")]
     Failed {
         /// Path of the mount.
         path: FsPath,

@@ -118,9 +118,9 @@ impl Server {
     /// operation is durable.
     pub async fn stop(self) {
         self.readiness.serving.store(false, Ordering::Release);
-        self.close("the start", &self.startup).await;
-        self.close("jobs", &self.jobs).await;
-        self.close("announcements", &self.registration).await;
+        self.close("startup tasks", &self.startup).await;
+        self.close("background jobs", &self.jobs).await;
+        self.close("heartbeat tasks", &self.registration).await;
         let node = self.metadata.as_ref().and_then(|part| part.deferred.get());
         if let Some(node) = node {
             transfer_leadership(&node.store).await;
@@ -132,23 +132,25 @@ impl Server {
                 .close(self.settings.server.shutdown_grace)
                 .await
             {
-                tracing::warn!("streams to other metadata servers were left behind");
+                tracing::warn!(
+                    "streams to other metadata servers did not close in time and were abandoned"
+                );
             }
             if let Err(error) = node.store.close().await {
-                tracing::error!("the metadata node did not stop well: {error}");
+                tracing::error!("the metadata node did not shut down cleanly: {error}");
             }
         }
         if let Some(blocks) = &self.blocks {
             blocks.store.close().await;
         }
-        self.close("HTTP", &self.http).await;
+        self.close("HTTP requests", &self.http).await;
     }
 
     async fn close(&self, name: &str, tasks: &Tasks) {
         let grace = self.settings.server.shutdown_grace;
         if !tasks.close(grace).await {
             let grace = format_duration(grace);
-            tracing::warn!("{name} had not ended after {grace} and were left behind");
+            tracing::warn!("{name} did not finish within {grace} and were abandoned");
         }
     }
 }

@@ -107,7 +107,7 @@ pub(crate) async fn serve(
         .add_routes(routes.unwrap_or_default())
         .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
     if let Err(error) = served.await {
-        tracing::error!("gRPC is no longer served: {error}");
+        tracing::error!("the gRPC server failed: {error}");
     }
 }
 
@@ -248,7 +248,7 @@ where
 /// address before.
 fn wrong_member_error(own: NodeId, member: u64) -> Failure {
     let message = format!(
-        "this is member {own}, not member {member}: the address belongs to another server now"
+        "this is member {own}, not member {member}: the address now belongs to a different server"
     );
     Failure::new(ErrorKind::InvalidArgument, message)
 }

@@ -30,7 +30,7 @@ impl Tasks {
     ) {
         self.tracker.spawn(async move {
             task.await;
-            tracing::debug!(name, "task ended");
+            tracing::debug!(name, "task finished");
         });
     }
 
@@ -50,5 +50,5 @@ pub(crate) async fn blocking<T: Send + 'static, E: From<ServerError> + Send + 's
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
     let result = tokio::task::spawn_blocking(work).await;
-    result.map_err(ServerError::start("wait for the disk"))?
+    result.map_err(ServerError::start("run a blocking task"))?
 }

@@ -19,7 +19,7 @@ pub fn install(config: &LogConfig, filter: Option<&String>) -> Result<(), Server
     let text = filter.unwrap_or(&config.filter);
     let filter: Targets = text.parse().map_err(|error| ServerError::Setting {
         setting: "log.filter (or ARUSTIO_LOG)".to_owned(),
-        reason: format!("{text:?} is no filter: {error}"),
+        reason: format!("{text:?} is not a valid log filter: {error}"),
     })?;
     let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     let layer = match config.format {
@@ -28,7 +28,7 @@ pub fn install(config: &LogConfig, filter: Option<&String>) -> Result<(), Server
     };
     let subscriber = tracing_subscriber::registry().with(layer.with_filter(filter));
     let installed = subscriber.try_init();
-    installed.map_err(ServerError::start("install the log"))?;
+    installed.map_err(ServerError::start("initialize logging"))?;
     abort_on_panic();
     Ok(())
 }
@@ -38,7 +38,7 @@ pub fn install(config: &LogConfig, filter: Option<&String>) -> Result<(), Server
 fn abort_on_panic() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        tracing::error!("panicked, which is a defect; please report it: {panic}");
+        tracing::error!("the server panicked; this is a bug, please report it: {panic}");
         previous_hook(panic);
         std::process::abort();
     }));

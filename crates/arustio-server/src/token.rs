@@ -198,7 +198,7 @@ impl Token {
         let (dir, mode) = (directory.path.as_path(), directory.file_mode);
         let created = directory.create();
         created.map_err(ServerError::io("create the directory", dir))?;
-        check_token_dir(dir).map_err(ServerError::io("use the folder", dir))?;
+        check_token_dir(dir).map_err(ServerError::io("use the directory", dir))?;
         for path in paths {
             write_atomically(path, 0o600, |file| {
                 // Set the mode explicitly, because the service's umask would deny access to its
@@ -222,18 +222,17 @@ impl Token {
         let _ = self.ensure_files();
         let file = self.files.lock().first().cloned().unwrap_or_default();
         let advice = if file.starts_with(SHARED_TOKEN_DIR) {
-            "do this as root, or have root let you in with `usermod --append --groups arustio NAME`, \
-             from your next login on"
+            "run as root, or have root add you with `usermod --append --groups arustio NAME` \
+             and log in again"
                 .to_owned()
         } else {
             let user = rustix::process::geteuid().as_raw();
-            format!(
-                "do this as the user who started it (uid {user}), or start a server of your own"
-            )
+            format!("run as the user who started it (uid {user}), or start your own server")
         };
         let message = format!(
-            "this server answers those who can read its token, {}: {advice}. Without tokens, with \
-             --insecure, it answers everybody who reaches it",
+            "this server only accepts clients that can read its token, {}: {advice}. A server \
+             started with --insecure requires no token and accepts any client that can reach \
+             it",
             file.display()
         );
         Err(Failure::new(ErrorKind::Unauthenticated, message))

@@ -4,7 +4,7 @@
 #![forbid(unsafe_code)]
 #![expect(
     clippy::unwrap_used,
-    reason = "helpers of tests fail as tests do, and clippy excuses only the tests"
+    reason = "test helpers may panic, but clippy only exempts the test functions"
 )]
 
 use std::collections::BTreeMap;
@@ -65,8 +65,10 @@ fn parse_unit(text: &str) -> Vec<(String, String, String)> {
             name.clone_into(&mut section);
             continue;
         }
-        let (key, value) = line.split_once('=').expect("a line of a unit is KEY=VALUE");
-        assert!(!section.is_empty(), "{line} stands in no section");
+        let (key, value) = line
+            .split_once('=')
+            .expect("a unit line should be KEY=VALUE");
+        assert!(!section.is_empty(), "{line} is outside any section");
         found.push((section.clone(), key.to_owned(), value.to_owned()));
     }
     found
@@ -122,7 +124,10 @@ fn the_cluster_drop_in_replaces_the_command_and_passes_the_key() {
         .filter(|(_, key, _)| key == "ExecStart")
         .map(|(_, _, value)| value.as_str())
         .collect();
-    assert_eq!(starts[0], "", "an empty one first, or there would be two");
+    assert_eq!(
+        starts[0], "",
+        "the first ExecStart must be empty to reset the unit's command"
+    );
     assert!(starts[1].ends_with("--key-file ${CREDENTIALS_DIRECTORY}/cluster.key"));
 }
 
@@ -152,7 +157,10 @@ fn systemd_analyze_accepts_the_unit_and_the_drop_in() {
         .arg(&unit)
         .output();
     let Ok(verify) = verify else {
-        println!("systemd-analyze is not installed; the other tests read the files");
+        println!(
+            "skipped because systemd-analyze is not installed; other tests still parse the \
+                  unit files"
+        );
         return;
     };
     let stderr = String::from_utf8_lossy(&verify.stderr);
@@ -164,12 +172,12 @@ fn systemd_analyze_accepts_the_unit_and_the_drop_in() {
 }
 
 /// A fake `docker` that recognizes the container command at the end of its arguments. Its store
-/// accepts only the user `somebody` with the password `right`.
+/// accepts only the user `test-user` with the password `right`.
 const FAKE_DOCKER: &str = r#"#!/bin/sh
 echo "$*" >>"$CALLS"
 case "$*" in
 *"health --ready") exit 0 ;;
-*'$MINIO_ROOT_USER"') printf somebody; exit 0 ;;
+*'$MINIO_ROOT_USER"') printf test-user; exit 0 ;;
 *'$MINIO_ROOT_PASSWORD"') printf right; exit 0 ;;
 *"fs mount"*) ;;
 *) echo "not played: $*" >&2; exit 2 ;;
@@ -184,7 +192,7 @@ if [ -z "$checks" ] && [ -n "$STANDS" ]; then
     exit 0
 fi
 [ -z "$SILENT" ] || refuse Unavailable nothing 7
-[ "$ACCESS_KEY_ID" = somebody ] || refuse Unauthenticated InvalidAccessKeyId 5
+[ "$ACCESS_KEY_ID" = test-user ] || refuse Unauthenticated InvalidAccessKeyId 5
 [ "$SECRET_ACCESS_KEY" = right ] || refuse Unauthenticated SignatureDoesNotMatch 5
 [ -n "$checks" ] || echo "mounted s3://arustio on /data (rw)"
 "#;
@@ -240,7 +248,10 @@ fn mount_sh_mounts_the_bucket_and_prints_the_mount() {
     assert_eq!(code, Some(0), "{text}");
     assert_eq!(text, "is mounted: s3://arustio on /data (rw)\n");
     let calls = std::fs::read_to_string(script.calls()).unwrap();
-    assert!(!calls.contains("right"), "a secret on a command line");
+    assert!(
+        !calls.contains("right"),
+        "a secret was passed on a command line"
+    );
 }
 
 #[test]
@@ -248,7 +259,7 @@ fn mount_sh_names_the_wrong_credential_even_if_already_mounted() {
     let script = MountScript::new();
     for already_mounted in ["", "yes"] {
         for (name, value) in [
-            ("MINIO_ROOT_USER", "nobody-of-that-name"),
+            ("MINIO_ROOT_USER", "no-such-user"),
             ("MINIO_ROOT_PASSWORD", "not-the-password"),
         ] {
             let (code, text) = script.run(&[("STANDS", already_mounted), (name, value)]);

@@ -1,6 +1,6 @@
 //! Tests for the `arustio-server` binary: its `ready:` line, signal handling and exit codes.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -48,7 +48,7 @@ impl Daemon {
         self.out.read_to_string(&mut rest).unwrap();
         assert!(
             rest.is_empty(),
-            "only the first line goes to stdout: {rest}"
+            "only the first line should go to stdout: {rest}"
         );
         (code, text)
     }
@@ -193,7 +193,7 @@ fn n9_an_offline_backup_can_only_be_restored_into_an_empty_data_dir() {
     assert_eq!(code, Some(0), "{text}");
     let (code, text) = code_and_output(&output(old.path(), &["metadata", "verify"]));
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.starts_with("sound: 1 inodes"), "{text}");
+    assert!(text.starts_with("consistent: 1 inodes"), "{text}");
     let dumped = output(old.path(), &["metadata", "dump", "--family", "nodes,meta"]);
     let (code, text) = code_and_output(&dumped);
     assert_eq!(code, Some(0), "{text}");
@@ -201,7 +201,7 @@ fn n9_an_offline_backup_can_only_be_restored_into_an_empty_data_dir() {
 
     let (code, text) = code_and_output(&output(old.path(), &["metadata", "restore", file]));
     assert_eq!(code, Some(4), "{text}");
-    assert!(text.contains("empty data folder"), "{text}");
+    assert!(text.contains("empty data directory"), "{text}");
 
     let data = new.path().join("data");
     let (code, text) = code_and_output(&output(&data, &["metadata", "restore", file]));
@@ -220,7 +220,7 @@ fn n9_an_offline_backup_can_only_be_restored_into_an_empty_data_dir() {
     let third = new.path().join("third");
     let (code, text) = code_and_output(&output(&third, &["metadata", "restore", file]));
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains("cut short"), "{text}");
+    assert!(text.contains("truncated"), "{text}");
     assert!(!third.exists());
 }
 
@@ -234,12 +234,15 @@ fn make_key_creates_a_private_file_and_never_overwrites_it() {
     let key_bytes = std::fs::read(&key).unwrap();
     let mode = std::fs::metadata(&key).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert!(!dir.path().join("node.json").exists(), "it does not start");
+    assert!(
+        !dir.path().join("node.json").exists(),
+        "--make-key should not start the server"
+    );
     let again = make();
     let text = String::from_utf8(again.stderr).unwrap();
     assert_eq!(again.status.code(), Some(4), "{text}");
     assert!(text.contains("error[AlreadyExists]"), "{text}");
-    assert!(text.contains("exists already"), "{text}");
+    assert!(text.contains("already exists"), "{text}");
     assert_eq!(std::fs::read(&key).unwrap(), key_bytes);
 }
 
@@ -257,7 +260,7 @@ fn a_server_waiting_for_peers_logs_why_and_exits_with_0_on_sigterm() {
     let mut child = waiting.arg("--key-file").arg(&key).spawn().unwrap();
     let mut err = BufReader::new(child.stderr.take().unwrap());
     let mut text = String::new();
-    while !text.contains("member 2 at 127.0.0.1:2 does not answer") {
+    while !text.contains("member 2 at 127.0.0.1:2 is not responding") {
         assert_ne!(err.read_line(&mut text).unwrap(), 0, "{text}");
     }
     assert!(text.contains("even number"), "{text}");

@@ -1,6 +1,6 @@
 //! gRPC and HTTP tests against an in-process server that listens on free ports.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
+#![expect(clippy::unwrap_used, clippy::panic, reason = "test helpers may panic")]
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use arustio_types::{Classify as _, ErrorKind, FsPath, SessionId, WriteId};
 use bytes::Bytes;
 use tonic::transport::Endpoint;
 
-const SECRET: &str = "a-secret-that-nobody-may-see";
+const SECRET: &str = "a-secret-that-must-not-leak";
 
 fn small_config(dir: &tempfile::TempDir) -> ServerConfig {
     let mut config = ServerConfig::ephemeral(dir.path());
@@ -64,7 +64,7 @@ impl Client {
         };
         match client.propose(&open).await {
             Outcome::SessionOpened { session } => client.session = session,
-            other => panic!("no session: {other:?}"),
+            other => panic!("failed to open a session: {other:?}"),
         }
         client
     }
@@ -161,7 +161,7 @@ async fn mkdir_and_stat_work_over_grpc() {
         })
         .await
     else {
-        panic!("not found");
+        panic!("expected a file status");
     };
     assert!(status.is_dir());
     let again = client.propose(&mkdir("/a/b")).await;
@@ -205,12 +205,12 @@ async fn an_older_client_receives_listings_in_the_unpacked_format() {
         let is_packed = matches!(response.kind, Some(meta::answer::Kind::PackedPage(_)));
         assert_eq!(is_packed, packed > 0, "{response:?}");
         let QueryResponse::Page(page) = QueryResponse::try_from(response).unwrap() else {
-            panic!("no page");
+            panic!("expected a listing page");
         };
         pages.push(page);
     }
     let [plain, packed] = pages.as_slice() else {
-        panic!("two were asked for");
+        panic!("expected two pages");
     };
     assert_eq!(plain.entries.len(), 2);
     assert!(plain.entries.statuses().eq(packed.entries.statuses()));
@@ -240,7 +240,7 @@ async fn batched_stat_queries_return_responses_in_order() {
         |response| match QueryResponse::try_from(response).unwrap() {
             QueryResponse::Status(status) => status.path.to_string(),
             QueryResponse::Absent(absent) => format!("no {}", absent.name),
-            other => panic!("neither: {other:?}"),
+            other => panic!("unexpected response: {other:?}"),
         },
     );
     assert_eq!(names.collect::<Vec<_>>(), ["/a", "/a/b", "no none", "/"]);
@@ -260,7 +260,7 @@ async fn the_cluster_view_includes_the_block_node_of_this_process() {
     let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     let QueryResponse::ClusterView(view) = client.query(&Query::ClusterView).await else {
-        panic!("no view");
+        panic!("expected a cluster view");
     };
     assert_eq!(view.nodes.len(), 1);
     assert_eq!(view.nodes[0].address, server.addresses().grpc.to_string());
@@ -299,7 +299,10 @@ async fn a_standalone_block_node_joins_and_leaves_the_cluster_view() {
     assert_eq!(view.nodes[0].address, blocks.addresses().grpc.to_string());
     let frames = blocks.addresses().frames.map(|frames| frames.to_string());
     assert_eq!(view.nodes[0].data.frames, frames);
-    assert!(metadata.addresses().frames.is_none(), "it has no bytes");
+    assert!(
+        metadata.addresses().frames.is_none(),
+        "a metadata-only server should not serve block data"
+    );
     blocks.stop().await;
     let after = wait_for_view(0).await;
     assert!(after.epoch > view.epoch);
@@ -321,7 +324,7 @@ async fn c1_a_secret_is_returned_by_open_mount_but_never_listed() {
     };
     assert_eq!(secrets.reveal()["secret_access_key"], SECRET);
     let QueryResponse::Mounts(mounts) = client.query(&Query::Mounts).await else {
-        panic!("no mounts");
+        panic!("expected a list of mounts");
     };
     assert_eq!(mounts[0].spec.credential, Credential::Sealed(Vec::new()));
     server.stop().await;
@@ -333,7 +336,7 @@ async fn c2_a_mount_that_selects_an_identity_or_redirects_requests_is_rejected()
     let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     let Command::Mount(valid) = mount("/data") else {
-        panic!("it mounts");
+        panic!("expected a mount command");
     };
     let file = |path: &str| ("web_identity_token_file".to_owned(), path.to_owned());
     let option = |name: &str, value: &str| (name.to_owned(), value.to_owned());
@@ -348,7 +351,7 @@ async fn c2_a_mount_that_selects_an_identity_or_redirects_requests_is_rejected()
         let mut spec = valid.clone();
         spec.options.insert(forbidden.0.clone(), forbidden.1);
         let Err(error) = client.try_propose(&Command::Mount(spec)).await else {
-            panic!("{} is taken", forbidden.0);
+            panic!("option {} was accepted", forbidden.0);
         };
         assert_eq!(
             error.kind,
@@ -553,7 +556,7 @@ async fn metadata_survives_a_restart_and_no_file_contains_a_secret() {
     let mut client = Client::connect(&server).await;
     client.propose(&mkdir("/kept")).await;
     let Outcome::Mounted { entry, .. } = client.propose(&mount("/data")).await else {
-        panic!("not mounted");
+        panic!("expected the mount to succeed");
     };
     server.stop().await;
     assert_no_file_has(dir.path(), SECRET.as_bytes());
@@ -576,9 +579,9 @@ async fn metadata_survives_a_restart_and_no_file_contains_a_secret() {
     };
     assert_eq!(secrets.reveal()["secret_access_key"], SECRET);
     let QueryResponse::ClusterView(view) = client.query(&Query::ClusterView).await else {
-        panic!("no view");
+        panic!("expected a cluster view");
     };
-    assert_eq!(view.nodes.len(), 1, "the node kept its number");
+    assert_eq!(view.nodes.len(), 1, "the node should keep its ID");
     assert_eq!(view.nodes[0].address, server.addresses().grpc.to_string());
     server.stop().await;
 }
@@ -593,6 +596,6 @@ fn assert_no_file_has(dir: &std::path::Path, secret: &[u8]) {
         }
         let bytes = std::fs::read(&path).unwrap();
         let found = bytes.windows(secret.len()).any(|part| part == secret);
-        assert!(!found, "{} holds the secret", path.display());
+        assert!(!found, "{} contains the secret", path.display());
     }
 }

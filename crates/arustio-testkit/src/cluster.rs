@@ -79,8 +79,8 @@ impl LocalCluster {
             let running = plan.nodes.iter().find(|node| node.is_running());
             if let Some(node) = running {
                 bail!(
-                    "a cluster runs in {} ({} as process {}); end it with: cargo xtask cluster \
-                     down --dir {}",
+                    "a cluster is already running in {} ({} has PID {}); stop it with: cargo \
+                     xtask cluster down --dir {}",
                     dir.display(),
                     node.name,
                     node.process.map_or(0, |process| process.pid),
@@ -104,7 +104,7 @@ impl LocalCluster {
                 Err(error) => return Err(error),
             }
         }
-        bail!("no ports are free")
+        bail!("cannot find free ports")
     }
 
     /// Creates a new cluster in `dir` without starting it, so that the caller can populate its data
@@ -209,7 +209,7 @@ impl LocalCluster {
             self.plan.enter_network()?;
         }
         let node = self.node_mut(name)?;
-        ensure!(!node.is_running(), "{name} runs already");
+        ensure!(!node.is_running(), "{name} is already running");
         let log = File::options().create(true).append(true).open(&node.log);
         let mut command = network::command_in(node.namespace.as_deref(), &program);
         command
@@ -217,8 +217,8 @@ impl LocalCluster {
             .arg(&node.config)
             .env_remove("ARUSTIO_CONFIG")
             .stdin(Stdio::null())
-            .stdout(File::create(&node.out).context("the file of its output")?)
-            .stderr(log.context("its log")?)
+            .stdout(File::create(&node.out).context("cannot create the stdout file")?)
+            .stderr(log.context("cannot open the log file")?)
             // Use a separate process group, so that Ctrl-C reaches only the parent, which then
             // stops the node gracefully.
             .process_group(0);
@@ -247,10 +247,7 @@ impl LocalCluster {
                 return Ok(());
             }
             if !node.is_running() {
-                bail!(
-                    "{name} ended instead of becoming ready:\n{}",
-                    tail(&node.log)
-                );
+                bail!("{name} exited before becoming ready:\n{}", tail(&node.log));
             }
             if Instant::now() >= deadline {
                 let timeout_secs = START_TIMEOUT.as_secs();
@@ -272,9 +269,9 @@ impl LocalCluster {
         self.reload()?;
         let process = self.plan.find(name)?.process;
         let process = process.with_context(|| format!("{name} was never started"))?;
-        ensure!(process.signal(signal)?, "{name} does not run");
+        ensure!(process.signal(signal)?, "{name} is not running");
         if signal == Signal::KILL || signal == Signal::TERM && !process.is_stopped() {
-            ensure!(self.wait_for_exit(process).await, "{name} did not end");
+            ensure!(self.wait_for_exit(process).await, "{name} did not exit");
         }
         Ok(())
     }
@@ -298,11 +295,11 @@ impl LocalCluster {
                 continue;
             };
             if !self.wait_for_exit(process).await {
-                eprintln!("{} did not stop in time and is killed", node.name);
+                eprintln!("{} did not stop in time; killing it", node.name);
                 process.signal(Signal::KILL)?;
                 ensure!(
                     self.wait_for_exit(process).await,
-                    "{} cannot be ended",
+                    "cannot kill {}",
                     node.name
                 );
             }
@@ -366,7 +363,7 @@ impl LocalCluster {
     /// Fails if the node is running.
     pub fn wipe(&mut self, name: &str) -> Result<()> {
         let node = self.plan.find(name)?;
-        ensure!(!node.is_running(), "{name} runs");
+        ensure!(!node.is_running(), "{name} is still running; stop it first");
         fs::remove_dir_all(&node.data).with_context(|| node.data.display().to_string())
     }
 
@@ -435,7 +432,7 @@ impl LocalCluster {
     fn node_mut(&mut self, name: &str) -> Result<&mut Node> {
         self.plan.find(name)?;
         let mut nodes = self.plan.nodes.iter_mut();
-        nodes.find(|node| node.name == name).context("a node")
+        nodes.find(|node| node.name == name).context("unknown node")
     }
 }
 

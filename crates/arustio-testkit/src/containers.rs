@@ -74,7 +74,7 @@ pub async fn run(options: ContainerTestOptions) -> Result<ContainerTestOutcome> 
         return run_and_clean_up(&options, &images, dir.path(), None).await;
     }
     if options.image_only || options.source {
-        bail!("no Docker daemon answers: start one for --image and --source, and repeat");
+        bail!("--image and --source need a running Docker daemon; start one and try again");
     }
     if let Some(reason) = daemon::missing_start_requirement() {
         return Ok(ContainerTestOutcome::Skipped(reason));
@@ -93,7 +93,7 @@ pub async fn run(options: ContainerTestOptions) -> Result<ContainerTestOutcome> 
 fn create_temp_dir() -> Result<tempfile::TempDir> {
     let mut name = tempfile::Builder::new();
     let dir = name.prefix("arustio-containers-").tempdir();
-    dir.context("cannot make a private folder")
+    dir.context("cannot create a temporary directory")
 }
 
 /// Runs the test inside the private namespaces: starts a Docker daemon, runs the checks, and stops
@@ -104,7 +104,7 @@ async fn run_isolated(options: &ContainerTestOptions, dir: &Path) -> Result<Cont
     let result = run_and_clean_up(options, &images, dir, Some(&daemon)).await;
     daemon.stop().await?;
     // Delete the directory here, because the parent process that created it may have exited.
-    std::fs::remove_dir_all(dir).context("cannot remove the folder of the daemon")?;
+    std::fs::remove_dir_all(dir).context("cannot remove the Docker daemon's directory")?;
     result
 }
 
@@ -232,7 +232,7 @@ impl Progress {
     }
 
     fn finish(&self) {
-        println!("everything held");
+        println!("all checks passed");
     }
 }
 
@@ -252,12 +252,10 @@ fn check_startup_time(ready: Duration) -> Result<String> {
         .unwrap_or(0.0);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let busy = u32::try_from(cores).is_ok_and(|cores| load > 2.0 * f64::from(cores));
-    let took = format!("ready after {:.1} s, at most 10", ready.as_secs_f64());
+    let took = format!("ready after {:.1} s, limit 10 s", ready.as_secs_f64());
     match ready <= READY_TARGET {
         true => Ok(took),
-        false if busy => Ok(format!(
-            "{took}, NOT JUDGED: the load of this machine is {load}"
-        )),
+        false if busy => Ok(format!("{took}, NOT ENFORCED: the load average is {load}")),
         false => bail!("{took}"),
     }
 }
@@ -272,7 +270,7 @@ async fn eventually(
     let started = Instant::now();
     while !condition().await? {
         if started.elapsed() > timeout {
-            bail!("{description}: not within {timeout:?}");
+            bail!("timed out after {timeout:?} waiting until {description}");
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -64,13 +64,16 @@ impl Fixture {
         let dir = tempfile::Builder::new()
             .prefix("arustio-demo-")
             .tempdir()
-            .context("cannot make a private folder")?;
+            .context("cannot create a temporary directory")?;
         let s3_data = dir.path().join("s3");
         let (s3, endpoint) =
             processes::start_s3(options.s3, &options.bin_dir, &s3_data, BUCKET).await?;
         let (server, address) =
             processes::start_server(&options.bin_dir, &dir.path().join("server")).await?;
-        eprintln!("S3 server {endpoint}, metadata and block node {address}");
+        eprintln!(
+            "started an S3 server at {endpoint} and an Arustio server (metadata and \
+                   cache) at {address}"
+        );
         let cli = ArustioCommand::new(&options.bin_dir, &address, dir.path());
         Ok(Self {
             dir,
@@ -94,11 +97,11 @@ impl Fixture {
             server,
         } = self;
         let pids = [s3.detach(), server.detach()];
-        println!("left running; talk to it with");
+        println!("The servers are still running. To connect:");
         println!("  export ARUSTIO_SERVER={}", cli.server());
         println!("  {} fs list", cli.program().display());
-        println!("S3 endpoint {endpoint}, access key {ACCESS_KEY}, bucket {BUCKET}");
-        println!("end it with");
+        println!("The S3 endpoint is {endpoint} (access key {ACCESS_KEY}, bucket {BUCKET}).");
+        println!("To stop the servers and delete their data:");
         println!(
             "  kill {} {} && rm -r {}",
             pids[0],
@@ -114,7 +117,9 @@ impl Fixture {
             .await
             .context("arustio-server did not stop cleanly")?;
         self.s3.stop().await.context("the S3 server did not stop")?;
-        self.dir.close().context("cannot remove the folder")
+        self.dir
+            .close()
+            .context("cannot remove the temporary directory")
     }
 }
 
@@ -126,7 +131,7 @@ async fn run_steps(fixture: &Fixture, options: &DemoOptions, table: &mut Table) 
         (1 << 30, 3_000)
     };
     eprintln!(
-        "making {} of data and a tree of {files} files",
+        "generating test data: one large file ({}) and {files} small files",
         format_bytes(big_bytes)
     );
     let big = fixture.path("big.bin");
@@ -149,12 +154,12 @@ async fn mount(fixture: &Fixture, table: &mut Table) -> Result<()> {
     let secret = format!("secret_access_key={SECRET_KEY}");
     let options = ["-o", &access, "-o", &secret, "-o", &endpoint];
     let command = [&["fs", "mount"], &options[..], &["/data", &uri]].concat();
-    step(fixture, table, "mount bucket at /data", &command).await?;
+    step(fixture, table, "mount S3 bucket at /data", &command).await?;
     let local = fixture.path("local-ufs");
     std::fs::create_dir_all(&local)?;
     let uri = format!("file://{}", local.display());
     let command = ["fs", "mount", "/local", &uri];
-    step(fixture, table, "mount directory at /local", &command).await?;
+    step(fixture, table, "mount local directory at /local", &command).await?;
     // Write to the bucket without caching, so that the first read is a cache miss.
     let command = ["fs", "set-conf", "/data", "write.type=THROUGH"];
     fixture.cli.run(&command).await.map(drop)
@@ -163,28 +168,38 @@ async fn mount(fixture: &Fixture, table: &mut Table) -> Result<()> {
 async fn write(fixture: &Fixture, table: &mut Table, big: &Path, tree: &Path) -> Result<()> {
     let (big, tree) = (path_str(big), path_str(tree));
     let command = ["fs", "copy-from-local", big, "/data/big.bin"];
-    step(fixture, table, "write 1 file to S3", &command).await?;
+    step(fixture, table, "write large file to S3", &command).await?;
     let command = ["fs", "copy-from-local", "-r", tree, "/data/tree"];
-    step(fixture, table, "write the tree to S3", &command).await?;
-    step(fixture, table, "list it all", &["fs", "ls", "-R", "/data"]).await
+    step(fixture, table, "write small files to S3", &command).await?;
+    step(
+        fixture,
+        table,
+        "list all files",
+        &["fs", "ls", "-R", "/data"],
+    )
+    .await
 }
 
 /// Writes an object directly to the bucket, and checks that Arustio can read it after a sync.
 async fn read_external_object(fixture: &Fixture, table: &mut Table) -> Result<()> {
     let store = processes::bucket(&fixture.endpoint, BUCKET)?;
     let key = ObjectPath::from("from-outside/hello.txt");
-    let content = b"put into the bucket by somebody else\n".to_vec();
+    let content = b"written to the bucket by another client\n".to_vec();
     store.put(&key, content.clone().into()).await?;
     // A cached listing can be up to a minute old, so refresh it explicitly.
     let command = ["fs", "sync", "/data"];
-    step(fixture, table, "look at the bucket now", &command).await?;
+    step(fixture, table, "refresh metadata from S3", &command).await?;
     let started = Instant::now();
     let output = fixture
         .cli
         .output(&["fs", "cat", "/data/from-outside/hello.txt"])
         .await?;
-    ensure!(output == content, "the foreign object reads differently");
-    let row = Row::timed("read an object put by others", started.elapsed());
+    ensure!(
+        output == content,
+        "the object that was written directly to S3 has different \
+                               contents when read through Arustio"
+    );
+    let row = Row::timed("read file added directly to S3", started.elapsed());
     table.add(row.bytes(content.len() as u64));
     Ok(())
 }
@@ -196,8 +211,16 @@ async fn read(
     tree_checksum: &str,
 ) -> Result<()> {
     for (label, tree_label, round) in [
-        ("read 1 file, cold", "read the tree, cold", "cold"),
-        ("read 1 file, warm", "read the tree, warm", "warm"),
+        (
+            "read large file (cold cache)",
+            "read small files (cold cache)",
+            "cold",
+        ),
+        (
+            "read large file (warm cache)",
+            "read small files (warm cache)",
+            "warm",
+        ),
     ] {
         let target = fixture.path(&format!("big-{round}.bin"));
         let command = ["fs", "copy-to-local", "/data/big.bin", path_str(&target)];
@@ -219,21 +242,21 @@ async fn copy_to_local_mount(
     tree_checksum: &str,
 ) -> Result<()> {
     let command = ["fs", "cp", "-r", "/data/tree", "/local/tree"];
-    step(fixture, table, "copy the tree, S3 to directory", &command).await?;
+    step(fixture, table, "copy small files, S3 to /local", &command).await?;
     let checksum = data::tree_checksum(&fixture.path("local-ufs").join("tree"))?;
-    verify_checksum(&checksum, tree_checksum, "the tree in the local directory")
+    verify_checksum(&checksum, tree_checksum, "small files copied to /local")
 }
 
 async fn rename_and_remove(fixture: &Fixture, table: &mut Table) -> Result<()> {
     let command = ["fs", "mv", "/data/big.bin", "/data/moved.bin"];
-    step(fixture, table, "rename 1 file", &command).await?;
+    step(fixture, table, "rename large file", &command).await?;
     let command = ["fs", "rm", "-r", "/data/tree"];
-    step(fixture, table, "remove the tree", &command).await?;
+    step(fixture, table, "delete small files", &command).await?;
     let listing = fixture.cli.output(&["fs", "ls", "-R", "/data"]).await?;
     let listing = String::from_utf8_lossy(&listing).into_owned();
     ensure!(
         listing.contains("moved.bin") && !listing.contains("tree"),
-        "unexpected names are left:\n{listing}"
+        "unexpected listing after the rename and delete:\n{listing}"
     );
     Ok(())
 }
@@ -243,14 +266,14 @@ async fn step(fixture: &Fixture, table: &mut Table, label: &str, command: &[&str
     let started = Instant::now();
     let result = fixture.cli.run(command).await;
     let elapsed = started.elapsed();
-    let summary = result.with_context(|| format!("step {label:?}"))?;
+    let summary = result.with_context(|| format!("step {label:?} failed"))?;
     table.add(Row::timed(label, elapsed).summary(summary.as_ref().unwrap_or(&Value::Null)));
     Ok(())
 }
 
 fn verify_checksum(actual: &str, expected: &str, what: &str) -> Result<()> {
     if actual != expected {
-        bail!("{what}: checksum {actual}, expected {expected}");
+        bail!("{what}: checksum is {actual}, expected {expected}");
     }
     Ok(())
 }

@@ -30,7 +30,7 @@ pub fn bucket(
         .with_region("us-east-1")
         .with_http_connector(Connector(client()?))
         .build()
-        .context("cannot talk to the S3 server")
+        .context("cannot create the S3 client")
 }
 
 /// Builds an HTTP client with the same timeouts as the default client of `object_store`.

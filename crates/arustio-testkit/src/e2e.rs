@@ -67,7 +67,10 @@ pub async fn run(options: E2eOptions) -> Result<()> {
         return Err(error);
     }
     fixture.finish().await?;
-    println!("everything in {:.0} s", started.elapsed().as_secs_f64());
+    println!(
+        "all steps passed in {:.0} s",
+        started.elapsed().as_secs_f64()
+    );
     Ok(())
 }
 
@@ -80,7 +83,7 @@ async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     faults::run_steps(fixture).await?;
     backup::run_steps(fixture).await?;
     fixture
-        .step("compare everything", compare::verify_all)
+        .step("verify the namespace and the bucket", compare::verify_all)
         .await?;
     fixture.step(fixture::STOP_STEP, Fixture::stop).await
 }

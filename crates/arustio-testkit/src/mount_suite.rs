@@ -66,7 +66,10 @@ fn select_programs(only: &[String]) -> Result<Vec<&'static Program>> {
         .find(|name| PROGRAMS.iter().all(|program| program.name != **name));
     if let Some(unknown) = unknown {
         let names: Vec<_> = PROGRAMS.iter().map(|program| program.name).collect();
-        bail!("there is no {unknown}; there are {}", names.join(", "));
+        bail!(
+            "unknown program {unknown}; choose from {}",
+            names.join(", ")
+        );
     }
     let selected = PROGRAMS
         .iter()

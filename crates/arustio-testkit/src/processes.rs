@@ -65,11 +65,15 @@ impl Process {
 
     /// Waits for the first line of the process's stdout and returns it. Can be called only once.
     pub async fn first_line(&mut self) -> Result<String> {
-        let stdout = self.child.stdout.take().context("its output is taken")?;
+        let stdout = self
+            .child
+            .stdout
+            .take()
+            .context("stdout has already been read")?;
         let mut lines = BufReader::new(stdout).lines();
         let line = timeout(START_TIMEOUT, lines.next_line())
             .await
-            .with_context(|| format!("{} said nothing for {START_TIMEOUT:?}", self.name))??;
+            .with_context(|| format!("{} printed nothing within {START_TIMEOUT:?}", self.name))??;
         // Drain the remaining output, so that the process never blocks on a full pipe.
         tokio::spawn(async move {
             let mut rest = lines.into_inner();
@@ -78,7 +82,7 @@ impl Process {
                 sink.clear();
             }
         });
-        line.with_context(|| format!("{} ended without a word", self.name))
+        line.with_context(|| format!("{} exited without printing anything", self.name))
     }
 
     /// Returns the process ID, or `None` if the process has been reaped.
@@ -89,24 +93,24 @@ impl Process {
     /// Sends SIGKILL and waits for the process to exit.
     pub async fn kill(mut self) -> Result<()> {
         let killed = self.child.kill().await;
-        killed.with_context(|| format!("cannot end {}", self.name))
+        killed.with_context(|| format!("cannot kill {}", self.name))
     }
 
     /// Sends SIGTERM and waits for the process to exit. Fails if it times out or exits with an
     /// error.
     pub async fn stop(mut self) -> Result<()> {
         let Some(id) = self.child.id() else {
-            bail!("{} had ended before", self.name);
+            bail!("{} has already exited", self.name);
         };
-        let id = i32::try_from(id).context("a process id")?;
-        let pid = rustix::process::Pid::from_raw(id).context("a process id")?;
+        let id = i32::try_from(id).context("invalid process ID")?;
+        let pid = rustix::process::Pid::from_raw(id).context("invalid process ID")?;
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
         let status = timeout(STOP_TIMEOUT, self.child.wait())
             .await
             .with_context(|| format!("{} ignored SIGTERM", self.name))??;
         ensure!(
             status.success() || self.name == "minio",
-            "{} ended with {status}",
+            "{} exited with {status}",
             self.name
         );
         Ok(())
@@ -251,7 +255,8 @@ async fn start_builtin(
     command.args(["--access-key", ACCESS_KEY, "--secret-key", SECRET_KEY]);
     let mut process = Process::spawn("arustio-s3", &mut command)?;
     let line = process.first_line().await?;
-    let ready: Value = serde_json::from_str(&line).context("its first line")?;
+    let ready: Value = serde_json::from_str(&line)
+        .context("cannot parse the first line of arustio-s3's output")?;
     let address = |name| ready[name].as_str().map(str::to_owned).context(name);
     let endpoints = BuiltinS3Endpoints {
         endpoint: address("endpoint")?,
@@ -331,7 +336,7 @@ pub async fn find_minio() -> Result<PathBuf> {
         return Ok(packaged);
     }
     std::fs::create_dir_all(&cache)?;
-    eprintln!("building MinIO with Go, once; about four minutes");
+    eprintln!("building MinIO with Go (first run only, about four minutes)");
     let status = Command::new("go")
         .args(["install", "github.com/minio/minio@latest"])
         .env("GOBIN", &cache)
@@ -372,7 +377,7 @@ pub async fn wait_for_http(endpoint: &str) -> Result<()> {
     };
     timeout(START_TIMEOUT, connected)
         .await
-        .with_context(|| format!("nothing answers at {endpoint}"))
+        .with_context(|| format!("timed out connecting to {endpoint}"))
 }
 
 /// Starts `arustio-server` and returns its process and gRPC address.
@@ -413,7 +418,7 @@ pub async fn start_daemon(command: &mut Command) -> Result<(Process, [String; 2]
     let address = |name| {
         let mut tokens = line.split_whitespace().skip_while(|word| *word != name);
         let address = tokens.nth(1).map(str::to_owned);
-        address.with_context(|| format!("cannot read its first line: {line}"))
+        address.with_context(|| format!("cannot parse the server's first line of output: {line}"))
     };
     let addresses = [address("grpc")?, address("http")?];
     Ok((process, addresses))
@@ -485,7 +490,7 @@ impl ArustioCommand {
 /// Always returns an error, which reports the interruption.
 pub async fn fail_on_shutdown_signal() -> Result<()> {
     shutdown_signal().await?;
-    bail!("interrupted; what it had started was ended")
+    bail!("interrupted; all child processes were stopped")
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP. The handlers are installed on the first poll.

@@ -24,12 +24,12 @@ impl ScratchDir {
         let dir = tempfile::Builder::new()
             .prefix(prefix)
             .tempdir()
-            .with_context(|| format!("cannot make a folder in {}", temp_root().display()))?;
+            .with_context(|| format!("cannot create a directory in {}", temp_root().display()))?;
         let free = free_bytes(dir.path())?;
         ensure!(
             free >= needed_bytes,
-            "{} has {} left, and a run needs {}; make room, or name another folder with \
-             TMPDIR=...",
+            "{} has {} free, but a run needs {}; free some space, or choose another directory \
+             with TMPDIR=...",
             temp_root().display(),
             ByteSize(free).human(),
             ByteSize(needed_bytes).human(),
@@ -46,7 +46,7 @@ impl ScratchDir {
     pub fn remove(self) -> Result<()> {
         self.0
             .close()
-            .context("cannot remove the folder of the run")
+            .context("cannot remove the run's temporary directory")
     }
 
     /// Deletes everything except the logs and returns the directory's path. All processes that
@@ -64,7 +64,7 @@ fn temp_root() -> PathBuf {
 }
 
 fn free_bytes(path: &Path) -> Result<u64> {
-    let stats = rustix::fs::statvfs(path).context("cannot ask how full the disk is")?;
+    let stats = rustix::fs::statvfs(path).context("cannot determine the free disk space")?;
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 

@@ -11,7 +11,7 @@
 #![expect(
     clippy::panic,
     clippy::unwrap_used,
-    reason = "helpers of tests fail as tests do"
+    reason = "test helpers panic on failure, like tests"
 )]
 
 mod group;
@@ -35,7 +35,7 @@ use crate::s3::{Backdoor, FaultRule, Profile, RuleId, S3Server};
 /// The name of the bucket in every test cluster.
 pub const BUCKET: &str = "test-bucket";
 /// The secret access key of the test cluster's S3 server.
-pub const SECRET: &str = "a-secret-that-nobody-may-see";
+pub const SECRET: &str = "a-secret-that-must-not-leak";
 /// Timeout for anything that a test waits for. It is reached only if the operation hangs.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -196,7 +196,7 @@ impl TestCluster {
     /// Waits until a fault injection rule has affected at least one request.
     pub async fn wait_for_fault(&self, rule: RuleId) {
         eventually(async || match self.s3.faults().hits(rule) {
-            0 => Err("no request was struck"),
+            0 => Err("the fault rule has not affected any request"),
             _ => Ok(()),
         })
         .await;
@@ -233,7 +233,7 @@ pub fn p(text: &str) -> FsPath {
 /// Awaits `future`, and panics if it takes longer than [`HANG_TIMEOUT`].
 pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     let result = timeout(HANG_TIMEOUT, future).await;
-    result.expect("it never ended")
+    result.expect("the operation timed out")
 }
 
 /// Polls `check` until it succeeds and returns its value. Panics with the last error after
@@ -255,6 +255,6 @@ where
     };
     match timeout(HANG_TIMEOUT, polling).await {
         Ok(value) => value,
-        Err(_) => panic!("never came true; last seen: {last_error}"),
+        Err(_) => panic!("timed out waiting for a condition; last error: {last_error}"),
     }
 }

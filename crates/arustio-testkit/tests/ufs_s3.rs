@@ -1,7 +1,7 @@
 //! Tests of the S3 backend of `arustio-ufs` against every profile of this crate's S3 server: the
 //! conformance suite that all backends must pass, and S3-specific failure modes.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,7 +109,10 @@ async fn w2_own_write_is_recognized_after_a_lost_response() {
         .write(&UfsKey::new("k"), "mine".into(), options)
         .await
         .unwrap();
-    assert!(written.in_doubt, "an earlier try is still unanswered");
+    assert!(
+        written.in_doubt,
+        "the first attempt should still be in doubt"
+    );
     assert_eq!(
         server.backdoor().get("bucket", "k"),
         Some(Bytes::from_static(b"mine"))
@@ -250,7 +253,7 @@ async fn u6_amplification_stays_below_three() {
     let sent = server.stats().snapshot().requests(S3Operation::HeadObject);
     assert!(
         sent >= wanted && sent < 3 * wanted,
-        "{sent} requests for {wanted} wanted"
+        "{sent} requests were sent for {wanted} operations"
     );
     server.stop().await;
 }
@@ -342,11 +345,11 @@ async fn u7_probe_detects_which_preconditions_a_store_enforces() {
         assert_eq!(found.delete_if, others, "{profile:?}");
         assert!(
             server.backdoor().list("bucket", "").is_empty(),
-            "nothing is left"
+            "the probe should leave no objects"
         );
         assert!(
             server.backdoor().uploads("bucket").is_empty(),
-            "nothing is left"
+            "the probe should leave no multipart uploads"
         );
 
         // A store that is opened with the measured capabilities must also pass the conformance
@@ -450,13 +453,13 @@ async fn u7_unsupported_precondition_is_omitted_and_checked_by_the_client() {
     assert_eq!(
         stats.requests(S3Operation::PutObject),
         1,
-        "it is not stated"
+        "the unsupported precondition should not be sent again"
     );
     let already_exists = put(&*ufs, "k", WriteMode::CreateOnly).await.unwrap_err();
     assert_eq!(
         already_exists.kind(),
         ErrorKind::AlreadyExists,
-        "it is kept"
+        "the precondition should still be enforced"
     );
     server.stop().await;
 }
@@ -496,7 +499,10 @@ async fn p5_request_after_a_head_check_gets_only_the_remaining_deadline() {
     for error in errors {
         let error = error.unwrap();
         assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
-        assert!(!error.in_doubt(), "it was never sent: {error}");
+        assert!(
+            !error.in_doubt(),
+            "the request was never sent, so it should not be in doubt: {error}"
+        );
     }
     let stats = server.stats().snapshot();
     for operation in [
@@ -533,7 +539,7 @@ async fn u6_open_store_keeps_working_after_its_keys_are_rotated() {
     upload.put_part(1, "part".into(), DEADLINE).await.unwrap();
     let complete = CompleteOptions::new(WriteMode::CreateOnly, DEADLINE);
     upload.complete(complete).await.unwrap();
-    server.rotate_credentials("a third", "that nobody was told");
+    server.rotate_credentials("a third", "unknown to the client");
     let rejected = put(&*ufs, "k", WriteMode::Replace).await.unwrap_err();
     assert_eq!(rejected.kind(), ErrorKind::Unauthenticated, "{rejected}");
     server.stop().await;
@@ -602,7 +608,10 @@ async fn p3_batch_delete_fails_if_the_response_has_a_key_that_was_not_requested(
     });
     let error = ufs.delete_batch(&requests, DEADLINE).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(error.to_string().contains("was not named"), "{error}");
+    assert!(
+        error.to_string().contains("was not in the request"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -636,7 +645,7 @@ async fn u7_delete_keeps_a_newer_version_even_if_the_store_ignores_preconditions
     let server = start(Profile::Minio).await;
     let ufs = open(&server, "s3://bucket");
     let old = put(&*ufs, "k", WriteMode::CreateOnly).await.unwrap();
-    server.backdoor().put("bucket", "k", "somebody's");
+    server.backdoor().put("bucket", "k", "external write");
     let options = UfsDeleteOptions::new(Some(old.clone()), DEADLINE);
     let error = ufs.delete(&UfsKey::new("k"), options).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
@@ -646,7 +655,7 @@ async fn u7_delete_keeps_a_newer_version_even_if_the_store_ignores_preconditions
     ufs.delete(&UfsKey::new("k"), raw).await.unwrap();
     assert!(
         server.backdoor().get("bucket", "k").is_none(),
-        "the store alone does not care"
+        "the store itself should ignore the precondition"
     );
     server.stop().await;
 }

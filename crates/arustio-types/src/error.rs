@@ -119,7 +119,7 @@ impl FromStr for ErrorKind {
 
 /// The error returned when a string is not the name of an [`ErrorKind`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not the name of an error kind")]
+#[error("unknown error kind")]
 pub struct UnknownKind;
 
 /// An error that can be classified as an [`ErrorKind`].

@@ -274,13 +274,15 @@ impl fmt::Display for PathFault {
             Self::Relative => "it must start with '/'",
             Self::TooLong => "it is longer than 4096 bytes",
             Self::Empty => "it has an empty component ('//')",
-            Self::Dot => "a component '.' is not allowed",
-            Self::DotDot => "a component '..' is not allowed",
+            Self::Dot => "'.' is not allowed as a component",
+            Self::DotDot => "'..' is not allowed as a component",
             Self::NameTooLong => "a component is longer than 255 bytes",
             Self::Nul => "a component contains a NUL character",
             Self::Slash => "a name cannot contain '/'",
             Self::NotUtf8 => "it is not valid UTF-8",
-            Self::Target => "the target of a link has 1 to 4095 bytes and no NUL character",
+            Self::Target => {
+                "a link target must be 1 to 4095 bytes long and contain no NUL character"
+            }
         })
     }
 }

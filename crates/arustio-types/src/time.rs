@@ -74,7 +74,7 @@ pub struct SystemClock;
 impl WallClock for SystemClock {
     #[expect(
         clippy::disallowed_methods,
-        reason = "the one place that asks the machine"
+        reason = "this is the only place that reads the system clock"
     )]
     fn now(&self) -> Timestamp {
         SystemTime::now().into()

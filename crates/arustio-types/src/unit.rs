@@ -154,7 +154,7 @@ pub fn format_duration(duration: Duration) -> String {
 /// The error returned when a string is not a valid size or duration. Its message describes the
 /// expected format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("cannot read {text:?}: expected {expected}")]
+#[error("cannot parse {text:?}: expected {expected}")]
 pub struct InvalidUnit {
     text: String,
     expected: &'static str,

@@ -170,41 +170,47 @@ impl Capabilities {
         let mut caveats = Vec::new();
         if checked(self.create_only) || checked(self.complete_if) {
             caveats.push(
-                "exclusive create is checked immediately before the write: another writer of \
-                 the same name can be overwritten until the write is answered or has expired",
+                "exclusive create is checked immediately before the write: a concurrent write \
+                 to the same path can be overwritten until the request completes or expires",
             );
         }
         if checked(self.replace_if) {
             caveats.push(
-                "replace compares the version immediately before the write: an update in \
-                 between can be lost until the write is answered or has expired",
+                "replace checks the version immediately before the write: a concurrent update \
+                 can be lost until the request completes or expires",
             );
         }
         if checked(self.read_if) {
-            caveats.push("the version of a read is compared with its answer, not by the store");
+            caveats.push(
+                "the version of a read is checked by the client against the response, \
+                        not by the store",
+            );
         }
         if checked(self.delete_if) {
             caveats.push(
-                "delete compares the version immediately before: an object that is put there \
-                 in between is deleted; the window lasts until the delete is answered or has \
-                 expired",
+                "delete checks the version immediately before the request: a concurrently \
+                 written object can be deleted until the request completes or expires",
             );
         }
         if !self.write_id {
             caveats.push(
-                "objects cannot say who wrote them: what a writer or a move that died has done is \
-                 found by the next sync",
+                "objects do not store a write ID: the result of an interrupted write or move is \
+                 only detected by the next sync",
             );
         }
         match self.identity {
             IdentityKind::Unique => {}
             IdentityKind::Content => {
-                caveats
-                    .push("versions are told apart by content: equal bytes look like one version");
+                caveats.push(
+                    "versions are identified by content: writes of identical bytes \
+                            appear as one version",
+                );
             }
             IdentityKind::Weak => {
-                caveats
-                    .push("versions cannot be told apart: a read may mix an old and a new version");
+                caveats.push(
+                    "versions cannot be distinguished: a read may mix an old and a new \
+                           version",
+                );
             }
         }
         caveats
@@ -255,7 +261,7 @@ mod tests {
         assert!(caps.to_string().contains("delete-if checked"));
         assert!(
             caps.to_string()
-                .contains("until the delete is answered or has expired")
+                .contains("deleted until the request completes or expires")
         );
     }
 }

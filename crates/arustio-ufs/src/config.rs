@@ -246,9 +246,9 @@ impl UfsOptions {
 }
 
 fn identity_option_error(key: &'static str) -> ConfigError {
-    let reason = "it says who asks, which each client says for himself: in his configuration, \
-                  [ufs.environment.\"s3://BUCKET\"], with AWS_PROFILE, or with AWS_ROLE_ARN and \
-                  AWS_WEB_IDENTITY_TOKEN_FILE";
+    let reason = "a mount cannot select the client's identity; set it in each client's \
+                  configuration under [ufs.environment.\"s3://BUCKET\"], with AWS_PROFILE, or \
+                  with AWS_ROLE_ARN and AWS_WEB_IDENTITY_TOKEN_FILE";
     ConfigError::InvalidOption {
         key,
         reason: reason.to_owned(),

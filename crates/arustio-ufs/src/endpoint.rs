@@ -14,7 +14,9 @@ pub(crate) fn checked_region(region: &str) -> Result<String, ConfigError> {
     } else {
         Err(ConfigError::InvalidOption {
             key: "region",
-            reason: "it has letters, digits and hyphens, such as eu-central-1".to_owned(),
+            reason: "it may only contain letters, digits, hyphens and underscores, as in \
+                     eu-central-1"
+                .to_owned(),
         })
     }
 }
@@ -61,15 +63,15 @@ pub(crate) fn checked_endpoint(endpoint: &str) -> Result<String, ConfigError> {
     }
     match uri.authority() {
         Some(authority) if authority.as_str().contains('@') => {
-            reject("credentials do not belong into a URL; give them as options")
+            reject("the URL must not contain credentials; pass them as options")
         }
         Some(authority) if is_link_local(authority.host()) => {
-            reject("no store is at a link-local address")
+            reject("link-local addresses are not allowed")
         }
         Some(_) if uri.path() == "/" && uri.query().is_none() => {
             Ok(with_scheme.trim_end_matches('/').to_owned())
         }
-        Some(_) => reject("give scheme, host and port only; the bucket stands in the URI"),
+        Some(_) => reject("specify the scheme, host and port only; the bucket belongs in the URI"),
         None => reject("the host is missing"),
     }
 }

@@ -61,25 +61,25 @@ pub enum UfsError {
         what: String,
     },
     /// A create-only write failed because the key already exists.
-    #[error("{at}: something is there already")]
+    #[error("{at}: already exists")]
     AlreadyExists {
         /// The object that already exists.
         at: KeyLocation,
     },
     /// A conditional request failed because the object does not have the required version.
-    #[error("{at}: somebody else changed it meanwhile")]
+    #[error("{at}: modified concurrently by another writer")]
     Conflict {
         /// The object whose version differs.
         at: KeyLocation,
     },
     /// The version to be read or copied no longer exists.
-    #[error("{at}: this version is gone, it was replaced or deleted")]
+    #[error("{at}: the requested version no longer exists; the object was replaced or deleted")]
     Stale {
         /// The object that was replaced or deleted.
         at: KeyLocation,
     },
     /// The requested byte range is empty or starts at or beyond the end of the object.
-    #[error("{at}: the range {start}..{end} lies outside its {size} bytes")]
+    #[error("{at}: the range {start}..{end} is invalid for an object of {size} bytes")]
     InvalidRange {
         /// The object that was read.
         at: KeyLocation,
@@ -102,7 +102,7 @@ pub enum UfsError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The store does not support the operation.
-    #[error("{at}: {what} is not supported here; {instead}")]
+    #[error("{at}: {what} is not supported by this store; {instead}")]
     Unsupported {
         /// The target of the unsupported request.
         at: KeyLocation,
@@ -112,7 +112,7 @@ pub enum UfsError {
         instead: &'static str,
     },
     /// The credentials do not permit the request.
-    #[error("{at}: access denied{}{}; see what the credentials may do there", Needs(.right), Detail(.detail))]
+    #[error("{at}: access denied{}{}; check the permissions of the credentials", Needs(.right), Detail(.detail))]
     PermissionDenied {
         /// The target of the denied request.
         at: KeyLocation,
@@ -135,7 +135,7 @@ pub enum UfsError {
         instead: &'static str,
     },
     /// The credentials are missing, or the store does not accept them.
-    #[error("{at}: the credentials were refused{}; check them, or where they come from", Detail(.detail))]
+    #[error("{at}: authentication failed{}; check the credentials and their source", Detail(.detail))]
     Unauthenticated {
         /// The target of the failed request.
         at: KeyLocation,
@@ -161,10 +161,7 @@ pub enum UfsError {
         what: String,
     },
     /// No connection could be established through the configured HTTP proxy.
-    #[error(
-        "the endpoint {endpoint} is asked by way of the proxy {proxy}, which {variable} names and \
-         which {what}"
-    )]
+    #[error("cannot reach the endpoint {endpoint}: the proxy {proxy} (set by {variable}) {what}")]
     ProxyUnreachable {
         /// The target of the failed request.
         at: KeyLocation,
@@ -189,8 +186,8 @@ pub enum UfsError {
     },
     /// The multipart upload no longer exists. The whole object has to be written again.
     #[error(
-        "{at}: the upload is gone: another client or a lifecycle rule of the store aborted it; \
-         write the file again"
+        "{at}: the upload no longer exists: another client or a lifecycle rule of the store \
+         aborted it; write the file again"
     )]
     UploadGone {
         /// The object that was being uploaded.
@@ -205,7 +202,7 @@ pub enum UfsError {
         detail: String,
     },
     /// The request timed out.
-    #[error("{at}: no answer within {}", arustio_types::unit::format_duration(*.after))]
+    #[error("{at}: no response within {}", arustio_types::unit::format_duration(*.after))]
     Timeout {
         /// The target of the request that timed out.
         at: KeyLocation,
@@ -227,7 +224,7 @@ pub enum UfsError {
         in_doubt: bool,
     },
     /// The store's response violates the protocol or is inconsistent.
-    #[error("{at}: the store's answer cannot be used: {what}")]
+    #[error("{at}: invalid response from the store: {what}")]
     InvalidResponse {
         /// The target of the request.
         at: KeyLocation,
@@ -266,7 +263,7 @@ impl fmt::Display for Needs<'_> {
         if self.0.is_empty() {
             return Ok(());
         }
-        write!(f, " (it needs {})", self.0)
+        write!(f, " (requires {})", self.0)
     }
 }
 
@@ -281,7 +278,7 @@ impl fmt::Display for Hint<'_> {
             }
             UfsError::ProxyUnreachable { variable, .. } => write!(
                 f,
-                ". Correct {variable}, or name the host of the endpoint in NO_PROXY"
+                ". Correct {variable}, or add the endpoint's host to NO_PROXY"
             ),
             _ => Ok(()),
         }
@@ -389,7 +386,7 @@ impl Classify for UfsError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// The text is not a valid store URI.
-    #[error("{uri:?} is not a URI of an under file system: {reason}")]
+    #[error("{uri:?} is not a valid store URI: {reason}")]
     InvalidUri {
         /// The text that failed to parse.
         uri: String,
@@ -397,7 +394,7 @@ pub enum ConfigError {
         reason: &'static str,
     },
     /// The URI's scheme is not recognized.
-    #[error("unknown scheme {scheme:?}; known are {known}{}", DidYouMean(.nearest))]
+    #[error("unknown scheme {scheme:?}; known schemes are {known}{}", DidYouMean(.nearest))]
     UnknownScheme {
         /// The unrecognized scheme.
         scheme: String,
@@ -407,7 +404,7 @@ pub enum ConfigError {
         known: String,
     },
     /// The scheme is recognized, but this build has no provider for it.
-    #[error("{scheme}:// is not supported by this build; it has {known}")]
+    #[error("{scheme}:// is not supported by this build; supported schemes are {known}")]
     NotInBuild {
         /// The canonical name of the requested scheme.
         scheme: &'static str,
@@ -417,8 +414,8 @@ pub enum ConfigError {
     /// A service acting for other clients would have to use its own credentials or local files to
     /// access the store, which is not allowed.
     #[error(
-        "{uri} is reached with the rights of whoever uses it, and this process lends its own to \
-         nobody"
+        "{uri} is accessed with each client's own credentials, and this process may not use its \
+         own on behalf of other clients"
     )]
     OwnCredentialsNotAllowed {
         /// The store's URI.

@@ -114,13 +114,13 @@ impl fmt::Display for KeyFault {
             Self::Path(PathFault::Empty) => {
                 f.write_str("the key has an empty component ('//' or a leading '/')")
             }
-            Self::Path(PathFault::Dot) => f.write_str("the key has a component '.'"),
-            Self::Path(PathFault::DotDot) => f.write_str("the key has a component '..'"),
+            Self::Path(PathFault::Dot) => f.write_str("the key has a '.' component"),
+            Self::Path(PathFault::DotDot) => f.write_str("the key has a '..' component"),
             Self::Path(fault) => write!(f, "{fault}"),
-            Self::NonEmptyMarker => f.write_str("the key ends in '/' but the object has bytes"),
+            Self::NonEmptyMarker => f.write_str("the key ends in '/' but the object is not empty"),
             Self::Shadowed => f.write_str("a directory of the same name hides this object"),
             Self::OutsidePrefix => {
-                f.write_str("the store listed a key outside the prefix asked for")
+                f.write_str("the store listed a key outside the requested prefix")
             }
         }
     }
@@ -140,7 +140,7 @@ mod tests {
     fn u3_keys_that_are_not_valid_paths_report_the_reason() {
         assert!(fault("a//b", 1).contains("empty component"));
         assert!(fault("/a", 1).contains("empty component"));
-        assert!(fault("a/", 5).contains("has bytes"));
+        assert!(fault("a/", 5).contains("is not empty"));
         assert!(fault("a/../b", 1).contains("'..'"));
         assert!(fault("./b", 1).contains("'.'"));
         assert!(fault(&"x".repeat(256), 1).contains("255"));
@@ -168,10 +168,10 @@ mod tests {
             let key = UfsKey::new(key);
             format!("{:?}", classify_child(&prefix, &key, size))
         };
-        assert_eq!(child_of("d/", 0), "Ok(Itself)");
+        assert_eq!(child_of("d/", 0), "Ok(OwnMarker)");
         assert_eq!(child_of("d/f", 9), "Ok(File(\"f\"))");
         assert_eq!(child_of("d/s/", 0), "Ok(Directory(\"s\"))");
         assert!(child_of("d//", 0).starts_with("Err"));
-        assert!(child_of("e/f", 0).contains("Elsewhere"));
+        assert!(child_of("e/f", 0).contains("OutsidePrefix"));
     }
 }

@@ -112,7 +112,7 @@ impl LocalUfs {
     pub fn without_xattrs(self) -> Self {
         let tree = Arc::into_inner(self.tree).map(Tree::without_xattrs);
         Self {
-            tree: Arc::new(tree.expect("a store that was just opened is nobody else's")),
+            tree: Arc::new(tree.expect("a newly opened store is not shared")),
             ..self
         }
     }
@@ -321,7 +321,7 @@ fn copy(
     let (file, entry) = open_version(tree, source, Some(version.clone()))?;
     let (Some(file), LocalPath::File(_)) = (file, tree.resolve_key(target)?) else {
         let LocalPath::Directory(path) = tree.resolve_key(target)? else {
-            let what = "a directory can be copied onto a directory only".to_owned();
+            let what = "a directory can only be copied to a directory".to_owned();
             let at = tree.location(target);
             return Err(UfsError::InvalidArgument { at, what });
         };

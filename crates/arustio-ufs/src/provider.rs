@@ -96,7 +96,7 @@ impl OpenRequest {
         if matches!(uri.scheme(), Scheme::File | Scheme::Mem) && spec.bound_to.is_none() {
             return Err(ConfigError::InvalidUri {
                 uri: spec.uri.clone(),
-                reason: "the mount does not say on which host; mount it again",
+                reason: "the mount is not bound to a host; mount it again",
             });
         }
         let overrides = overrides(&uri);

@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(fetch_count.load(Ordering::Relaxed), 1);
         assert_eq!(shared.current(), secrets("new"));
         for _ in 0..5 {
-            assert!(!shared.refresh_since(1).await, "they are refused, too");
+            assert!(!shared.refresh_since(1).await, "there are no newer secrets");
         }
         assert_eq!(fetch_count.load(Ordering::Relaxed), 2);
         assert!(!Secrets::fixed(secrets("old")).refresh_since(0).await);

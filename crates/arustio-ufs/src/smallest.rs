@@ -81,11 +81,14 @@ mod tests {
                     break;
                 }
             }
-            assert!(seen.iter().copied().eq(0..count), "{count} by {capacity}");
+            assert!(
+                seen.iter().copied().eq(0..count),
+                "{count} items, capacity {capacity}"
+            );
             assert_eq!(
                 rounds,
                 count.div_ceil(capacity).max(1),
-                "{count} by {capacity}"
+                "{count} items, capacity {capacity}"
             );
         }
     }

@@ -366,8 +366,8 @@ pub(crate) fn batch_delete_unsupported<T>(
 ) -> Result<T> {
     Err(UfsError::Unsupported {
         at: description.location(&first_key(requests)),
-        what: "deleting these objects at once",
-        instead: "delete them one by one",
+        what: "deleting these objects in one batch",
+        instead: "delete them individually",
     })
 }
 

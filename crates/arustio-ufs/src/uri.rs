@@ -101,7 +101,7 @@ impl UfsUri {
             })
         };
         let Some((scheme, rest)) = text.split_once("://") else {
-            return reject("it has no scheme; write for example s3://bucket/prefix");
+            return reject("it has no scheme; use a form such as s3://bucket/prefix");
         };
         let scheme = Scheme::parse(scheme)?;
         if rest.chars().any(char::is_control) {
@@ -112,7 +112,7 @@ impl UfsUri {
             None => (rest, ""),
         };
         if authority.contains('@') && scheme != Scheme::Azure {
-            return reject("credentials do not belong into a URI; give them as options");
+            return reject("it must not contain credentials; pass them as options");
         }
         let uri = Self {
             scheme,
@@ -123,14 +123,14 @@ impl UfsUri {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
         let remote = matches!(scheme, Scheme::S3 | Scheme::Gcs | Scheme::Azure);
         if remote && !authority.chars().all(is_allowed) {
-            return reject("the name of a bucket has letters, digits, '.', '-' and '_'");
+            return reject("a bucket name may only contain letters, digits, '.', '-' and '_'");
         }
         match scheme {
             Scheme::File if !authority.is_empty() && authority != "localhost" => {
-                reject("a local directory has three slashes: file:///srv/data")
+                reject("a local directory needs three slashes, as in file:///srv/data")
             }
             Scheme::File if has_dot_components(&uri.path) => {
-                reject("write the directory without '..'")
+                reject("the path must not contain '.' or '..' components")
             }
             Scheme::S3 | Scheme::Gcs | Scheme::Azure | Scheme::Mem if authority.is_empty() => {
                 reject("the name of the bucket is missing")

@@ -14,19 +14,24 @@ use arustio_client::{
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
-    let (Some(servers), Some(folder)) = (arguments.next(), arguments.next()) else {
-        return Err("usage: outside SERVERS FOLDER".into());
+    let (Some(servers), Some(dir)) = (arguments.next(), arguments.next()) else {
+        return Err("usage: outside SERVERS DIR".into());
     };
     let fs = arustio_client::connect(&servers).await?;
     let mount = FsPath::new("/outside")?;
-    fs.mount(MountRequest::new(mount.clone(), format!("file://{folder}"))).await?;
+    fs.mount(MountRequest::new(mount.clone(), format!("file://{dir}")))
+        .await?;
 
     let path = mount.join("greeting")?;
     let mut writer = fs.create(&path, CreateOptions::default()).await?;
     writer.write("hello, ".into()).await?;
     writer.write("world".into()).await?;
     let committed = writer.commit().await?;
-    println!("wrote {} as {}", ByteSize(committed.status.size), committed.content);
+    println!(
+        "wrote {} as {}",
+        ByteSize(committed.status.size),
+        committed.content
+    );
 
     let reader = fs.open(&path, OpenOptions::default()).await?;
     let read = reader.read_at(7, 100).await?;
@@ -37,10 +42,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     fs.delete(&path, DeleteOptions::default()).await?;
     match fs.stat(&path, StatOptions::default()).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
-        other => return Err(format!("it is still there: {other:?}").into()),
+        other => return Err(format!("the file still exists after deletion: {other:?}").into()),
     }
     fs.unmount(&mount, false).await?;
     fs.close().await?;
-    println!("all is well; block nodes have {:?} to answer", ClientConfig::default().read.node_timeout);
+    println!(
+        "all is well; the timeout for block nodes is {:?}",
+        ClientConfig::default().read.node_timeout
+    );
     Ok(())
 }

@@ -30,7 +30,10 @@ async fn main() -> Result<()> {
     fs.rename(&old_path, &new_path, RenameOptions::default())
         .await?;
     let reader = fs.open(&new_path, OpenOptions::default()).await?;
-    ensure!(reader.read_at(0, 100).await? == "content", "other bytes");
+    ensure!(
+        reader.read_at(0, 100).await? == "content",
+        "the file has unexpected content"
+    );
     fs.delete(&new_path, DeleteOptions::default()).await?;
 
     // Close the client first, so that it can end its session while the server is still running.

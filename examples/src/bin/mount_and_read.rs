@@ -15,7 +15,9 @@ async fn main() -> Result<()> {
 
     // Files that are already in the store appear in the namespace without an import step.
     let uri = env.directory("store")?;
-    let dir = uri.strip_prefix("file://").context("a directory")?;
+    let dir = uri
+        .strip_prefix("file://")
+        .context("expected a file:// URI")?;
     std::fs::create_dir(format!("{dir}/reports"))?;
     std::fs::write(format!("{dir}/reports/may.csv"), "day,sold\n1,7\n2,9\n")?;
 

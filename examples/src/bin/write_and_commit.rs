@@ -22,8 +22,10 @@ async fn main() -> Result<()> {
     let mut writer = fs.create(&path, CreateOptions::default()).await?;
     writer.write(Bytes::from_static(b"hello, ")).await?;
     match fs.stat(&path, StatOptions::default()).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => println!("not there yet"),
-        other => bail!("it was seen too early: {other:?}"),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            println!("not visible before the commit")
+        }
+        other => bail!("the file was visible before the commit: {other:?}"),
     }
     writer.write(Bytes::from_static(b"world\n")).await?;
     let committed = writer.commit().await?;
@@ -34,7 +36,7 @@ async fn main() -> Result<()> {
     // since.
     match fs.create(&path, CreateOptions::default()).await {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => println!("{error}"),
-        other => bail!("it was created twice: {other:?}"),
+        other => bail!("creating an existing file should have failed: {other:?}"),
     }
     let replace = CreateOptions {
         overwrite: true,

@@ -45,7 +45,10 @@ fn format_1_encoding_matches_the_golden_samples() {
         }
     }
     let update = std::env::var_os("ARUSTIO_UPDATE_GOLDEN").is_some();
-    assert!(update || missing.is_empty(), "no sample yet: {missing:?}");
+    assert!(
+        update || missing.is_empty(),
+        "no golden sample for {missing:?}; run with ARUSTIO_UPDATE_GOLDEN=1"
+    );
     if !missing.is_empty() {
         text.extend(missing);
         std::fs::write(GOLDEN, text).unwrap();
@@ -70,12 +73,12 @@ fn golden_samples_round_trip() {
                 let page = Page::try_from(page).unwrap();
                 wire::PackedPage::from(&page).encode_to_vec()
             }
-            other => panic!("no such kind of sample: {other}"),
+            other => panic!("unknown kind of sample: {other}"),
         };
         assert_eq!(hex(&reencoded), golden, "{name}");
         assert!(
             known.iter().any(|(known, _)| known == name),
-            "{name} was dropped"
+            "the sample {name} is no longer generated"
         );
     }
 }

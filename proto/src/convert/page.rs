@@ -122,7 +122,7 @@ impl From<&Page> for wire::PackedPage {
 impl TryFrom<wire::PackedPage> for Page {
     type Error = ConvertError;
     fn try_from(page: wire::PackedPage) -> Result<Self, ConvertError> {
-        check_format(PACKED_FORMAT, page.format, "a page of a directory")?;
+        check_format(PACKED_FORMAT, page.format, "a directory page")?;
         let dir = message(page.dir, "page.dir")?;
         let derivation = page.derivation.map(|derivation| Derivation {
             incarnation: Incarnation::new(derivation.incarnation),
@@ -393,7 +393,7 @@ fn unpack(
         Err(ConvertError::Packed {
             field: FIELD,
             entry: count,
-            reason: "bytes follow the last entry".to_owned(),
+            reason: "unexpected bytes after the last entry".to_owned(),
         })
     }
 }
@@ -408,7 +408,7 @@ fn unpack_entry<'a>(
 ) -> DecodeResult<Entry<'a>> {
     let flags = take_varint(input)?;
     if flags >= flag::FIRST_UNUSED {
-        return Err("it has a flag that this release does not know");
+        return Err("the entry has a flag that this release does not support");
     }
     let has = |flag| flags & flag != 0;
     let kind = if has(flag::DIRECTORY) {
@@ -438,7 +438,7 @@ fn unpack_entry<'a>(
             take_text(input, MAX_TEXT_LEN)
         })?,
         mode: take_if(has(flag::MODE), default_mode(kind), || {
-            u32::try_from(take_varint(input)?).map_err(|_| "its mode is too large")
+            u32::try_from(take_varint(input)?).map_err(|_| "the mode is out of range")
         })?,
         loaded: has(flag::LOADED),
         mount_point: has(flag::MOUNT_POINT),
@@ -458,27 +458,30 @@ fn unpack_entry<'a>(
 fn unpack_rare<'a>(input: &mut &'a [u8], entry: &mut Entry<'a>, flags: u64) -> DecodeResult<()> {
     let has = |flag| flags & flag != 0;
     if has(flag::KEY) || has(flag::VERSION_ID) {
-        let source = entry.source.as_mut().ok_or("it has a key and no version")?;
+        let source = entry
+            .source
+            .as_mut()
+            .ok_or("the entry has a key or version ID but no source")?;
         source.key = take_some(has(flag::KEY), || take_text(input, MAX_KEY))?;
         source.version_id = take_some(has(flag::VERSION_ID), || take_text(input, MAX_IDENTITY))?;
     }
     if has(flag::NAMED) {
         let (bits, rest) = input
             .split_first_chunk()
-            .ok_or("its content is cut short")?;
+            .ok_or("the content ID is truncated")?;
         entry.content = Content::Explicit(ContentId::new(u128::from_be_bytes(*bits)));
         *input = rest;
     }
     if has(flag::BLOCK_SIZE) {
         let log2 = u8::try_from(take_varint(input)?).ok();
         let size = log2.and_then(BlockSize::from_log2);
-        entry.block_size = size.ok_or("its block size is none")?;
+        entry.block_size = size.ok_or("the block size is invalid")?;
     }
     entry.persistence = match (has(flag::TO_BE_PERSISTED), has(flag::NOT_PERSISTED)) {
         (false, false) => Persistence::Persisted,
         (true, false) => Persistence::ToBePersisted,
         (false, true) => Persistence::NotPersisted,
-        (true, true) => return Err("its persistence contradicts itself"),
+        (true, true) => return Err("the persistence flags conflict"),
     };
     if has(flag::OTHER_MOUNT) {
         let mount = take_some(has(flag::IN_MOUNT), || take_varint(input))?;
@@ -490,7 +493,7 @@ fn unpack_rare<'a>(input: &mut &'a [u8], entry: &mut Entry<'a>, flags: u64) -> D
     }
     if has(flag::TARGET) {
         let target = take_text(input, MAX_TARGET)?;
-        check_target(target).map_err(|_| "it is a link without a target")?;
+        check_target(target).map_err(|_| "the symbolic link target is invalid")?;
         entry.target = Some(target);
     }
     if has(flag::CHANGED) {
@@ -528,7 +531,8 @@ fn take_source<'a>(input: &mut &'a [u8], present: bool) -> DecodeResult<Option<E
 fn take_derived(derived: bool, shared: &SharedEntryFields) -> DecodeResult<Content> {
     take_if(derived, Content::None, || {
         let derivation = shared.derivation();
-        let derived_from = derivation.ok_or("its content is derived, and not said from what")?;
+        let derived_from = derivation
+            .ok_or("the content ID is derived, but the page has no derivation parameters")?;
         Ok(Content::Derived(derived_from))
     })
 }
@@ -542,9 +546,9 @@ fn take_varint(input: &mut &[u8]) -> DecodeResult<u64> {
         return Ok(u64::from(*first));
     }
     if !input.has_remaining() {
-        return Err("it is cut short");
+        return Err("the entry is truncated");
     }
-    decode_varint(input).map_err(|_| "a number is none")
+    decode_varint(input).map_err(|_| "a varint is invalid")
 }
 
 fn take_signed(input: &mut &[u8]) -> DecodeResult<i64> {
@@ -555,10 +559,10 @@ fn take_signed(input: &mut &[u8]) -> DecodeResult<i64> {
 fn take_text<'a>(input: &mut &'a [u8], limit: usize) -> DecodeResult<&'a str> {
     let length = usize::try_from(take_varint(input)?).unwrap_or(usize::MAX);
     if length > limit {
-        return Err("a text is too long");
+        return Err("a string is too long");
     }
     let split = input.split_at_checked(length);
-    let (text, rest) = split.ok_or("a text is cut short")?;
+    let (text, rest) = split.ok_or("a string is truncated")?;
     *input = rest;
-    std::str::from_utf8(text).map_err(|_| "a text is not UTF-8")
+    std::str::from_utf8(text).map_err(|_| "a string is not valid UTF-8")
 }

@@ -229,7 +229,7 @@ fn list_query_is_compatible_with_servers_without_packed_pages() {
         kind: Some(wire::query::Kind::List(list)),
     } = wire::Query::from(&query)
     else {
-        panic!("another question");
+        panic!("expected a List query");
     };
     assert_eq!(list.packed, PACKED_FORMAT);
     let earlier = wire::QueryList { packed: 0, ..list };

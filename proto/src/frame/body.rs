@@ -114,7 +114,7 @@ impl Hello {
 
     /// Decodes a `Hello` payload. Fails if it is truncated or too long.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        let invalid = FrameError::InvalidBody("hello");
+        let invalid = FrameError::InvalidBody("Hello");
         if bytes.len() > MAX_HELLO_LEN {
             return Err(invalid);
         }
@@ -152,7 +152,7 @@ pub fn encode_extents(extents: &[BlockExtent]) -> Vec<u8> {
 
 /// Decodes the payload of a `Stat` request. Fails if its length or a block size is invalid.
 pub fn decode_extents(bytes: &[u8]) -> Result<Vec<BlockExtent>, FrameError> {
-    let invalid = FrameError::InvalidBody("list of contents");
+    let invalid = FrameError::InvalidBody("list of extents");
     if !bytes.len().is_multiple_of(EXTENT_LEN) || bytes.len() > MAX_EXTENTS * EXTENT_LEN {
         return Err(invalid);
     }
@@ -181,7 +181,7 @@ pub fn encode_counts(counts: &[u64]) -> Vec<u8> {
 
 /// Decodes the payload of a `Stat` response. Fails if its length is invalid.
 pub fn decode_counts(bytes: &[u8]) -> Result<Vec<u64>, FrameError> {
-    let invalid = FrameError::InvalidBody("list of figures");
+    let invalid = FrameError::InvalidBody("list of counts");
     if !bytes.len().is_multiple_of(COUNT_LEN) || bytes.len() > MAX_EXTENTS * COUNT_LEN {
         return Err(invalid);
     }
@@ -245,7 +245,7 @@ pub fn encode_pass_checksum(checksum: Checksum) -> Vec<u8> {
 /// Decodes the block checksum in a `Pass` response. Fails if the length is wrong.
 pub fn decode_pass_checksum(bytes: &[u8]) -> Result<Checksum, FrameError> {
     let checksum = <[u8; PASS_RESPONSE_LEN]>::try_from(bytes);
-    let checksum = checksum.map_err(|_| FrameError::InvalidBody("checksum of a block"))?;
+    let checksum = checksum.map_err(|_| FrameError::InvalidBody("block checksum"))?;
     Ok(Checksum(u32::from_le_bytes(checksum)))
 }
 

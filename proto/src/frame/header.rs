@@ -295,16 +295,16 @@ pub struct Header {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The header does not start with the magic bytes.
-    #[error("it does not speak the framed protocol")]
+    #[error("the peer does not use the frame protocol")]
     NotAFrame,
     /// The frame's protocol version is not supported.
-    #[error("its version is not known here")]
+    #[error("the frame protocol version is not supported")]
     Version {
         /// The version in the header.
         found: u8,
     },
     /// The header does not match its checksum.
-    #[error("a header does not match its checksum")]
+    #[error("the frame header does not match its checksum")]
     ChecksumMismatch,
     /// The operation code is unknown.
     #[error("operation {code} is not known here")]
@@ -315,7 +315,7 @@ pub enum FrameError {
         request_id: u64,
     },
     /// The status code is unknown.
-    #[error("status {code} is not known here")]
+    #[error("unknown status code {code}")]
     Status {
         /// The status code in the header.
         code: u16,
@@ -323,7 +323,7 @@ pub enum FrameError {
         request_id: u64,
     },
     /// The payload length exceeds the limit for the frame's operation and status.
-    #[error("a payload of {length} bytes, where at most {limit} can be")]
+    #[error("a payload of {length} bytes exceeds the limit of {limit}")]
     TooLong {
         /// The payload length in the header, in bytes.
         length: u32,
@@ -333,7 +333,7 @@ pub enum FrameError {
         request_id: u64,
     },
     /// The payload is malformed. The string describes what was expected.
-    #[error("the payload is no {0}")]
+    #[error("the payload is not a valid {0}")]
     InvalidBody(&'static str),
 }
 

@@ -259,7 +259,10 @@ fn version_1_encoding_matches_the_golden_samples() {
         }
     }
     let update = std::env::var_os("ARUSTIO_UPDATE_GOLDEN").is_some();
-    assert!(update || missing.is_empty(), "no sample yet: {missing:?}");
+    assert!(
+        update || missing.is_empty(),
+        "no golden sample for {missing:?}; run with ARUSTIO_UPDATE_GOLDEN=1"
+    );
     if !missing.is_empty() {
         text.extend(missing);
         std::fs::write(GOLDEN, text).unwrap();
@@ -453,7 +456,7 @@ fn leases_must_be_ascending_and_disjoint() {
     let payload = body::encode_grants(&max_grants);
     assert!(
         payload.len() <= MAX_TEXT_LEN,
-        "an answer that is no part has so much room"
+        "the largest lease list must fit the payload limit for non-Ok responses"
     );
     assert_eq!(body::decode_grants(&payload), Ok(max_grants));
 }

@@ -81,7 +81,7 @@ pub fn page() -> impl Strategy<Value = Page> {
             let shared = SharedEntryFields::new(&dir, prefix.clone(), derivation);
             Page {
                 entries: Entries::from_statuses(shared, &statuses)
-                    .expect("the names break no rule"),
+                    .expect("the generated names are valid"),
                 dir,
                 next,
                 position,
@@ -98,7 +98,7 @@ fn page_entry(
     name: String,
     use_defaults: bool,
 ) -> FileStatus {
-    entry.path = dir.path.join(&name).expect("the name breaks no rule");
+    entry.path = dir.path.join(&name).expect("the generated name is valid");
     if !use_defaults {
         return entry;
     }

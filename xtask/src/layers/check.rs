@@ -25,7 +25,7 @@ pub(super) fn all(table: &Table, facts: &Facts) -> Vec<String> {
 
 fn package(table: &Table, member: &Member) -> Vec<String> {
     if !table.packages.contains_key(&member.name) {
-        return vec![format!("{} has no line in the table", member.name)];
+        return vec![format!("{} has no entry in the table", member.name)];
     }
     let Some(rule) = table.layered(&member.name) else {
         return Vec::new();
@@ -40,7 +40,11 @@ fn package(table: &Table, member: &Member) -> Vec<String> {
     }
     let found = rule.never.intersection(&member.tree);
     findings.extend(found.map(|never| {
-        format!("{0} has {never} in its tree (see: cargo tree -p {0} --all-features -e normal -i {never})", member.name)
+        format!(
+            "{0} must not have {never} in its dependency tree (see: cargo tree -p {0} \
+                 --all-features -e normal -i {never})",
+            member.name
+        )
     }));
     findings
 }
@@ -58,7 +62,7 @@ fn internal(table: &Table, member: &str, rule: &Rule, dependency: &Dependency) -
         .is_some_and(|other| other.layer < rule.layer);
     if !lower {
         return Some(format!(
-            "{member} (layer {}) and {name}: dependencies point to a lower layer",
+            "{member} (layer {}) must not depend on {name}, which is not in a lower layer",
             rule.layer
         ));
     }
@@ -68,7 +72,7 @@ fn internal(table: &Table, member: &str, rule: &Rule, dependency: &Dependency) -
         .iter()
         .find(|feature| !allowed.contains(*feature))?;
     Some(format!(
-        "{member} must not switch on the feature {extra} of {name}"
+        "{member} must not enable the feature {extra} of {name}"
     ))
 }
 
@@ -83,13 +87,13 @@ fn external(table: &Table, member: &str, rule: &Rule, dependency: &Dependency) -
         .is_some_and(|names| !names.contains(name))
     {
         return Some(format!(
-            "{member} must stay small: {name} is not among what it may name"
+            "{member} must stay small: {name} is not among its allowed external dependencies"
         ));
     }
     let owners = table.owners.get(name)?;
     (!owners.contains(member)).then(|| {
         format!(
-            "{member} must not name {name}: that is for {}",
+            "{member} must not depend on {name}, which is reserved for {}",
             comma_separated(owners)
         )
     })
@@ -118,7 +122,7 @@ fn only_through(table: &Table, facts: &Facts) -> Vec<String> {
         let others = dependents.difference(allowed);
         findings.extend(others.map(|other| {
             format!(
-                "{other} brings {name}, which is borne only from {}",
+                "{other} depends on {name}, which is allowed only through {}",
                 comma_separated(allowed)
             )
         }));
@@ -142,7 +146,7 @@ fn misplaced(table: &Table, mention: &Mention) -> Option<String> {
     }
     let allowed_path = rule.only.first()?;
     Some(format!(
-        "{}:{}: {} is named only in {allowed_path}",
+        "{}:{}: {} may be used only in {allowed_path}",
         mention.path, mention.line, mention.outside
     ))
 }

@@ -104,7 +104,7 @@ fn tree(args: &str) -> Result<Names> {
     let command = Cmd::cargo("tree --quiet --all-features --prefix none --format {p}").words(args);
     let lines = command
         .read()
-        .context("cargo cannot show a tree of dependencies")?;
+        .context("cannot get the dependency tree from cargo")?;
     Ok(lines
         .lines()
         .filter_map(|line| line.split_whitespace().next())

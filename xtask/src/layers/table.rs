@@ -65,9 +65,9 @@ pub(super) fn read() -> Result<Table> {
     let path = workspace::root()?.join("xtask/layers.toml");
     let text =
         fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    parse(&text).context("xtask/layers.toml")
+    parse(&text).context("cannot parse xtask/layers.toml")
 }
 
 pub(super) fn parse(text: &str) -> Result<Table> {
-    toml::from_str(text).context("is not a table of layers")
+    toml::from_str(text).context("invalid layer table")
 }

@@ -39,13 +39,7 @@ fn rust_sources(sources: &[Source]) -> impl Iterator<Item = &Source> {
 pub(super) fn headers(sources: &[Source]) -> Vec<Finding> {
     let missing = rust_sources(sources).filter(|source| !has_header(source));
     missing
-        .map(|source| {
-            Finding::new(
-                source,
-                1,
-                "the file has no `//!` header that says what it is",
-            )
-        })
+        .map(|source| Finding::new(source, 1, "the file has no `//!` header that describes it"))
         .collect()
 }
 
@@ -73,7 +67,7 @@ pub(super) fn file_lengths(sources: &[Source]) -> Vec<Finding> {
             findings.push(Finding::new(
                 source,
                 1,
-                format!("{lines} code lines; the budget is {MAX_FILE_LINES}"),
+                format!("the file has {lines} code lines; the maximum is {MAX_FILE_LINES}"),
             ));
         }
     }
@@ -96,7 +90,7 @@ pub(super) fn untracked_todos(sources: &[Source]) -> Vec<Finding> {
             Finding::new(
                 source,
                 line.number,
-                "an open end without the issue, as in (#12)",
+                "this marker must reference an issue, as in (#12)",
             )
         }));
     }
@@ -161,7 +155,7 @@ pub(super) fn machine_paths(sources: &[Source]) -> Vec<Finding> {
     for source in sources {
         for line in source.lines() {
             if let Some(home) = HOMES.iter().find(|home| has_path_under(line.text, home)) {
-                let message = format!("the path {home} belongs to one machine");
+                let message = format!("the path {home} is machine-specific");
                 findings.push(Finding::new(source, line.number, message));
             }
         }
@@ -191,7 +185,7 @@ pub(super) fn unsafe_forbidden(sources: &[Source]) -> Vec<Finding> {
             findings.push(Finding::new(
                 source,
                 1,
-                "the crate does not say `#![forbid(unsafe_code)]`",
+                "the crate is missing `#![forbid(unsafe_code)]`",
             ));
         }
     }
@@ -217,7 +211,7 @@ pub(super) fn types_crate_size(sources: &[Source]) -> Vec<Finding> {
         .find(|source| source.path == "crates/arustio-types/src/lib.rs");
     let too_many = root.filter(|_| lines > MAX_TYPES_CRATE_LINES);
     let message =
-        format!("arustio-types has {lines} code lines; the budget is {MAX_TYPES_CRATE_LINES}");
+        format!("arustio-types has {lines} code lines; the maximum is {MAX_TYPES_CRATE_LINES}");
     too_many
         .map(|root| Finding::new(root, 1, message))
         .into_iter()

@@ -33,7 +33,7 @@ pub(super) fn tested_and_cited(sources: &[Source]) -> Vec<Finding> {
     let mut findings: Vec<_> = untested
         .map(|(number, line)| {
             let message = format!(
-                "no test carries the number of promise {}",
+                "guarantee {} has no test with its number in the name",
                 number.to_uppercase()
             );
             Finding::new(semantics, *line, message)
@@ -47,7 +47,7 @@ pub(super) fn tested_and_cited(sources: &[Source]) -> Vec<Finding> {
         for line in comments {
             let cited = citations(line.text).filter(|number| !guarantees.contains_key(number));
             findings.extend(cited.map(|number| {
-                let message = format!("{SEMANTICS_DOC} has no promise {}", number.to_uppercase());
+                let message = format!("{SEMANTICS_DOC} has no guarantee {}", number.to_uppercase());
                 Finding::new(source, line.number, message)
             }));
         }

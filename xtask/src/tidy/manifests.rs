@@ -23,7 +23,7 @@ const OWN_LINTS: [&str; 5] = [
 const FUZZ_MANIFEST: &str = "proto/fuzz/Cargo.toml";
 
 /// The cargo configuration that optimizes the workspace packages in the development profile.
-const OPTIMIZED_CONFIG: &str = "xtask/optimised.toml";
+const OPTIMIZED_CONFIG: &str = "xtask/optimized.toml";
 
 pub(super) fn workspace_tables(sources: &[Source]) -> Vec<Finding> {
     let manifests = sources
@@ -47,13 +47,19 @@ pub(super) fn all_are_optimized(sources: &[Source]) -> Vec<Finding> {
     });
     packages
         .filter(|package| !levels.text.contains(&format!("\n{package}.opt-level")))
-        .map(|package| Finding::new(levels, 1, format!("{package} has no `opt-level` here")))
+        .map(|package| {
+            Finding::new(
+                levels,
+                1,
+                format!("{package} has no `opt-level` in this file"),
+            )
+        })
         .collect()
 }
 
 fn manifest(source: &Source) -> Vec<Finding> {
     let Ok(table) = source.text.parse::<Table>() else {
-        return vec![Finding::new(source, 1, "the manifest is not TOML")];
+        return vec![Finding::new(source, 1, "the manifest is not valid TOML")];
     };
     let package = table.get("package").and_then(|package| package.as_table());
     let missing = INHERITED

@@ -65,7 +65,8 @@ fn find_cycles(library: &str, sources: &[Source]) -> Vec<Finding> {
         .map(|(module, referenced, source, line)| ((module, referenced), (source, line)))
         .collect();
     let finding = |((module, referenced), (source, line)): ((&str, &str), (&Source, usize))| {
-        let message = format!("`{module}` names `{referenced}`, which leads back to it");
+        let message =
+            format!("`{module}` depends on `{referenced}`, which creates a dependency cycle");
         Finding::new(source, line, message)
     };
     first.into_iter().map(finding).collect()
@@ -83,7 +84,10 @@ pub(super) fn unique_public_type_names(sources: &[Source]) -> Vec<Finding> {
                 continue;
             };
             if let Some(first) = known.insert(name, source) {
-                let message = format!("`{name}` is a public type of {} already", first.path);
+                let message = format!(
+                    "a public type named `{name}` already exists in {}",
+                    first.path
+                );
                 findings.push(Finding::new(source, line.number, message));
             }
         }

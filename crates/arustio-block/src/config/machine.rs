@@ -38,8 +38,8 @@ impl MachineResources {
     pub fn probe(dir: &Path) -> Result<MachineResources, BlockError> {
         let failed = |what| move |source| BlockError::Probe { what, source };
         Ok(MachineResources {
-            memory: available_memory().map_err(failed("the memory of this machine"))?,
-            disk_free: free_space(dir).map_err(failed("the free space for the cache"))?,
+            memory: available_memory().map_err(failed("the available memory"))?,
+            disk_free: free_space(dir).map_err(failed("the free disk space for the cache"))?,
             previous_disk_capacity: load_capacity(dir),
             // `None` means unlimited.
             descriptors: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
@@ -75,7 +75,7 @@ pub fn free_space(dir: &Path) -> io::Result<ByteSize> {
 /// effort: losing the record only results in a smaller default.
 pub(crate) fn save_capacity(dir: &Path, bytes: u64) {
     if let Err(error) = fs::write(dir.join(CAPACITY_FILE), bytes.to_string()) {
-        tracing::debug!(%error, "could not note the cache capacity");
+        tracing::debug!(%error, "failed to record the cache capacity");
     }
 }
 

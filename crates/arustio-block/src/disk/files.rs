@@ -147,11 +147,11 @@ impl BlockFiles {
             BlockFileError::Missing if self.has_disk_failed() => return,
             BlockFileError::Missing => {
                 self.counters.io_errors.add(1);
-                tracing::warn!(block = %key, "the file of a cached block has disappeared");
+                tracing::warn!(block = %key, "the file of a cached block is missing");
             }
             BlockFileError::Unusable(Unusable::Corrupt) => {
                 self.counters.corruptions.add(1);
-                tracing::warn!(block = %key, "a cached block is corrupt on disk and is dropped");
+                tracing::warn!(block = %key, "dropped a cached block that is corrupt on disk");
             }
             BlockFileError::Unusable(Unusable::Foreign | Unusable::Newer) => {
                 self.counters.foreign.add(1)
@@ -378,7 +378,7 @@ impl BlockFiles {
         }
         self.suspend_writes(
             SuspendReason::LowSpace,
-            &format_args!("{required} bytes are wanted free"),
+            &format_args!("{required} bytes of free space are required"),
         );
         Err(WriteRejection::WritesOff)
     }

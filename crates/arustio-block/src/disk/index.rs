@@ -454,10 +454,7 @@ mod tests {
             put(&catalog, index);
         }
         let bytes_per_entry = catalog.memory() / 100_000;
-        assert!(
-            bytes_per_entry <= 200,
-            "{bytes_per_entry} bytes for each block"
-        );
+        assert!(bytes_per_entry <= 200, "{bytes_per_entry} bytes per block");
     }
 
     #[test]

@@ -19,7 +19,7 @@ impl BlockingPool {
     pub(crate) fn new(size: usize) -> Self {
         Self {
             permits: Arc::new(Semaphore::new(size)),
-            size: u32::try_from(size).expect("pool sizes are checked to be at most 1024"),
+            size: u32::try_from(size).expect("pool sizes are validated to be at most 1024"),
         }
     }
 

@@ -20,7 +20,7 @@ impl BlockFiles {
                 if self.has_disk_failed() {
                     return;
                 }
-                tracing::warn!(%error, dir, "cannot list a folder of the cache");
+                tracing::warn!(%error, dir, "failed to list a subdirectory of the disk cache");
                 return;
             }
         };

@@ -87,7 +87,7 @@ impl Directory {
         {
             return Err(BlockError::Directory {
                 dir: self.path.clone(),
-                operation: "finding it",
+                operation: "locating it",
                 source: std::io::ErrorKind::NotFound.into(),
             });
         }
@@ -116,7 +116,7 @@ impl Disks {
                 Err(error) => {
                     tracing::warn!(
                         %error, retry_after_s = config.settings.retry_after.as_secs(),
-                        "a cache directory is left out; the others serve",
+                        "skipped an unusable cache directory; continuing with the others",
                     );
                     None
                 }
@@ -362,7 +362,7 @@ impl Inner {
         tracing::warn!(
             directory = %member.directory.path.display(), reason = %tier.failure_reason(),
             retry_after_s = retry_interval.as_secs(),
-            "a cache directory is switched off; its blocks are read from elsewhere",
+            "took a failed cache directory offline; its blocks are cache misses until it returns",
         );
         tier.close().await;
         let mut offline_metrics = self.offline_metrics.lock();
@@ -373,10 +373,10 @@ impl Inner {
         let Member { directory, .. } = member;
         match directory.open(Arc::clone(&self.clock)).await {
             Ok(tier) => {
-                tracing::info!(directory = %directory.path.display(), "a cache directory is back");
+                tracing::info!(directory = %directory.path.display(), "a cache directory is back online");
                 *member.tier.write() = Some(Arc::new(tier));
             }
-            Err(error) => tracing::debug!(%error, "a cache directory stays off"),
+            Err(error) => tracing::debug!(%error, "failed to reopen a cache directory"),
         }
     }
 }

@@ -26,7 +26,7 @@ impl fmt::Display for SuspendReason {
         f.write_str(match self {
             Self::LowSpace => "its file system has too little free space",
             Self::Full => "its file system is full",
-            Self::Failed => "it failed",
+            Self::Failed => "an I/O operation failed",
         })
     }
 }
@@ -60,7 +60,7 @@ impl WriteGate {
         if previous.is_none() {
             tracing::warn!(
                 directory = %self.name, reason = %reason, %detail, pause_s = self.retry_after.as_secs(),
-                "nothing is written to the cache disk for a while; reads go on",
+                "temporarily suspended writes to the cache disk; reads continue",
             );
         }
     }
@@ -72,7 +72,7 @@ impl WriteGate {
 
     pub(crate) fn resume(&self) {
         if self.suspended_since.lock().take().is_some() {
-            tracing::info!(directory = %self.name, "the cache disk takes writes again");
+            tracing::info!(directory = %self.name, "resumed writes to the cache disk");
         }
     }
 }
@@ -101,7 +101,7 @@ mod tests {
         assert!(gate.is_open(at(15)));
         assert!(
             gate.is_open(at(1)),
-            "a clock that jumped back does not prolong the pause"
+            "a backward clock jump should not extend the suspension"
         );
         gate.resume();
         assert!(gate.is_open(at(6)));

@@ -224,7 +224,10 @@ async fn damaged_foreign_and_newer_files_are_dropped_and_counted() {
     let after = tier(disk.clone(), 4 << 20).await;
     for index in [0, 1, 2, 9] {
         assert!(!is_cached(&after, small_key(1, index)).await);
-        assert!(disk.bytes(&name(index)).is_none(), "the file is gone");
+        assert!(
+            disk.bytes(&name(index)).is_none(),
+            "the file should be removed"
+        );
     }
     assert_eq!(metrics(&after).foreign, 3);
     assert_eq!(metrics(&after).corruptions, 2);
@@ -234,7 +237,10 @@ async fn damaged_foreign_and_newer_files_are_dropped_and_counted() {
     assert_eq!(after.contains(small_key(1, 3)).await.unwrap(), None);
     assert_eq!(metrics(&after).corruptions, 3);
     assert!(is_cached(&after, small_key(1, 4)).await);
-    assert!(disk.bytes("00/holiday.jpg").is_some(), "left alone");
+    assert!(
+        disk.bytes("00/holiday.jpg").is_some(),
+        "a foreign file should be left in place"
+    );
     assert_eq!(disk.names().len(), 2);
 }
 
@@ -257,7 +263,10 @@ async fn a_shared_block_is_verified_first_and_is_not_evicted() {
     let tier = open().await.unwrap();
     tier.recovered().await;
     let damaged = tier.share(small_key(1, 1), 0..10).await.unwrap();
-    assert!(damaged.is_none(), "any part of a damaged block");
+    assert!(
+        damaged.is_none(),
+        "no part of a corrupt block may be shared"
+    );
     let held = tier.share(small_key(1, 0), 0..LEN).await.unwrap().unwrap();
     assert!(matches!(held, SharedRange::File(_)));
     for index in 2..8 {
@@ -265,12 +274,15 @@ async fn a_shared_block_is_verified_first_and_is_not_evicted() {
     }
     assert!(
         is_cached(&tier, small_key(1, 0)).await,
-        "not evicted while held"
+        "a shared block must not be evicted"
     );
     tier.remove(BlockSelector::Block(small_key(1, 0)))
         .await
         .unwrap();
-    assert!(tier.usage()[0].used > 2 * LEN, "its space is still in use");
+    assert!(
+        tier.usage()[0].used > 2 * LEN,
+        "its space should still count as used"
+    );
     drop(held);
     assert!(tier.usage()[0].used < 2 * LEN);
 }
@@ -293,9 +305,12 @@ async fn writes_to_a_full_or_failing_disk_are_suspended() {
     assert_eq!(
         put(&tier, small_key(1, 1)).await,
         writes_off,
-        "not tried again yet"
+        "writes should still be suspended"
     );
-    assert!(is_cached(&tier, small_key(1, 0)).await, "reads go on");
+    assert!(
+        is_cached(&tier, small_key(1, 0)).await,
+        "reads should continue"
+    );
     clock.advance(Duration::from_secs(31));
     assert_eq!(put(&tier, small_key(1, 1)).await, WriteOutcome::Stored);
     assert!(tier.usage()[0].writable);
@@ -305,7 +320,7 @@ async fn writes_to_a_full_or_failing_disk_are_suspended() {
     assert_eq!(
         tier.usage()[0].used,
         2 * (LEN + format::PAGE_SIZE),
-        "nothing leaked"
+        "failed writes must not leak space"
     );
 }
 
@@ -323,7 +338,7 @@ async fn the_cache_keeps_min_free_space_on_the_disk() {
     }
     assert!(
         is_cached(&tier, small_key(1, 39)).await,
-        "the cache goes on within the rest"
+        "the cache should keep working in the remaining space"
     );
     disk.insert_file("elsewhere", vec![0; 900 << 10]);
     let rejected = put(&tier, small_key(1, 50)).await;
@@ -400,7 +415,11 @@ async fn scrub_detects_corruption_at_the_configured_rate() {
     assert_eq!(late.corruptions, 2);
     assert_eq!(late.scrubbed_blocks, 7);
     assert_eq!(late.scrubbed_bytes, 6 * LEN + CHUNK);
-    assert_eq!((late.hits, late.misses), (0, 0), "it is no reader");
+    assert_eq!(
+        (late.hits, late.misses),
+        (0, 0),
+        "scrubbing should not count as a read"
+    );
     assert_eq!(disk.names().len(), 7);
     // The next pass starts a day after this one started.
     tokio::time::sleep(Duration::from_secs(24 * 60 * 60)).await;
@@ -470,7 +489,10 @@ async fn run_with_faults(seed: u64, ops: Vec<Op>) {
                 let range = a.min(b)..a.max(b);
                 let parts = store.read(key, range).await.unwrap();
                 for part in parts.parts {
-                    assert!(written.contains_key(&index), "bytes from nowhere");
+                    assert!(
+                        written.contains_key(&index),
+                        "read a block that was never written"
+                    );
                     let start = key.start() + part.range.start;
                     let expected = content_bytes(key.content, start, part.bytes.len() as u64);
                     assert_eq!(part.bytes, expected);

@@ -160,7 +160,11 @@ fn use_count_saturates_and_each_pass_decrements_it() {
         cache.touch(1);
     }
     assert_eq!(cache.policy.dump(), "small | main 1*** | ghost 2");
-    assert_eq!(cache.pop(), Some(1), "alone, it goes after three turns");
+    assert_eq!(
+        cache.pop(),
+        Some(1),
+        "the only key should be evicted after three passes"
+    );
 }
 
 #[test]
@@ -178,7 +182,7 @@ fn a_pinned_key_keeps_its_position_until_eviction_reaches_it() {
     assert_eq!(
         cache.policy.dump(),
         "small 3 | main | ghost 2",
-        "it is parked"
+        "the pinned key should be parked"
     );
     cache.policy.unpin(first);
     assert_eq!(cache.policy.dump(), "small 3 1 | main | ghost 2");
@@ -207,11 +211,11 @@ fn ghost_count_follows_key_count_with_bounded_memory() {
         cache.read(rng.next() as u32, 5000);
     }
     let bytes_per_key = cache.policy.memory() / 5000;
-    assert!(bytes_per_key <= 48, "{bytes_per_key} bytes for each key");
+    assert!(bytes_per_key <= 48, "{bytes_per_key} bytes per key");
     let empty_dump_len = "small | main | ghost".len();
     assert!(
         cache.policy.dump().len() > empty_dump_len + 4000,
-        "it remembers many"
+        "many ghosts should be retained"
     );
 }
 
@@ -297,7 +301,9 @@ impl ReferenceModel {
         self.main.retain(|other| *other != key_id);
         self.demoted.retain(|other| *other != key_id);
         self.parked.retain(|(other, _)| *other != key_id);
-        self.entries.remove(&key_id).expect("it is there")
+        self.entries
+            .remove(&key_id)
+            .expect("the key is in the model")
     }
 
     fn weight_of(&self, queue: &[u32]) -> u64 {
@@ -338,7 +344,10 @@ impl ReferenceModel {
     }
 
     fn touch(&mut self, key_id: u32) {
-        let entry = self.entries.get_mut(&key_id).expect("it is there");
+        let entry = self
+            .entries
+            .get_mut(&key_id)
+            .expect("the key is in the model");
         entry.uses = (entry.uses + 1).min(3);
         let parked = self.parked.contains(&(key_id, Queue::Demoted));
         if parked || self.demoted.contains(&key_id) {
@@ -347,7 +356,10 @@ impl ReferenceModel {
     }
 
     fn unpin(&mut self, key_id: u32) {
-        let entry = self.entries.get_mut(&key_id).expect("it is there");
+        let entry = self
+            .entries
+            .get_mut(&key_id)
+            .expect("the key is in the model");
         entry.pins -= 1;
         if entry.pins > 0 {
             return;
@@ -371,7 +383,10 @@ impl ReferenceModel {
                 .into_iter()
                 .find_map(|queue| Some((queue, self.first(queue)?)));
             let (queue, key_id) = found?;
-            let entry = self.entries.get_mut(&key_id).expect("it is there");
+            let entry = self
+                .entries
+                .get_mut(&key_id)
+                .expect("the key is in the model");
             if entry.uses > 0 {
                 entry.uses = if queue == Queue::Main {
                     entry.uses - 1
@@ -438,7 +453,10 @@ fn apply(cache: &mut TestCache, model: &mut ReferenceModel, op: &Op) {
         }
         return;
     };
-    let entry = model.entries.get_mut(&key_id).expect("both have it");
+    let entry = model
+        .entries
+        .get_mut(&key_id)
+        .expect("the policy and the model have the same keys");
     match *op {
         Op::Touch(_) => {
             cache.policy.touch(slot);

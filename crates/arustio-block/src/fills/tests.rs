@@ -57,14 +57,14 @@ fn write(key: BlockKey, range: Range<u64>) -> BlockWrite {
 async fn offer(fills: &Arc<FillCoordinator>, query: &FillQuery) -> FillOffer {
     match fills.lookup(query).await.unwrap() {
         FillLookup::Offer(offer) => offer,
-        FillLookup::Wait(_) => panic!("nothing is offered"),
+        FillLookup::Wait(_) => panic!("expected an offer, got a waiter"),
     }
 }
 
 async fn waiter(fills: &Arc<FillCoordinator>, query: &FillQuery) -> FillWaiter {
     match fills.lookup(query).await.unwrap() {
         FillLookup::Wait(waiter) => waiter,
-        FillLookup::Offer(offer) => panic!("not left to wait: {offer:?}"),
+        FillLookup::Offer(offer) => panic!("expected a waiter, got {offer:?}"),
     }
 }
 
@@ -111,7 +111,11 @@ async fn r5_one_reader_fetches_and_the_others_are_served_as_bytes_arrive() {
         distant_deadline(),
     ));
     tokio::task::yield_now().await;
-    assert_eq!(fills.table_counts(), (1, 0, 1), "it waits");
+    assert_eq!(
+        fills.table_counts(),
+        (1, 0, 1),
+        "the second reader should be waiting"
+    );
     let stored = fills.fill(id, write(key, 0..HALF)).await.unwrap();
     assert_eq!(stored, FillOutcome::Stored);
     let response = reader.await.unwrap().unwrap();
@@ -144,7 +148,7 @@ async fn r5_an_unleased_range_next_to_a_leased_one_is_granted_immediately() {
     assert_eq!(ranges, std::slice::from_ref(&(HALF..LEN)));
     assert!(
         fills.lookup(&query(key, 1..HALF, 1)).await.is_err(),
-        "no whole chunk"
+        "an unaligned range should be rejected"
     );
 }
 
@@ -348,7 +352,8 @@ async fn client(
                 distant_deadline(),
             )
             .await;
-            let offer = offer.expect("somebody brings it, or nobody holds it up for so long");
+            let offer =
+                offer.expect("the range is filled or its lease expires before the deadline");
             assert!(offer.rejection.is_none());
             for part in offer.parts.parts {
                 let expected =
@@ -504,7 +509,10 @@ impl Model {
             for (id, block, range, expires) in &self.leases {
                 let disjoint = range.end <= grant.range.start || grant.range.end <= range.start;
                 let live = *expires > now && table.holds(*id, block, range);
-                assert!(*block != key || disjoint || !live, "{grant:?} is {id}'s");
+                assert!(
+                    *block != key || disjoint || !live,
+                    "{grant:?} overlaps live lease {id}"
+                );
             }
             self.leases
                 .push((grant.lease, key, grant.range.clone(), now + grant.duration));
@@ -573,7 +581,7 @@ proptest! {
         let last = small_key(9, 9);
         let decision = table.request(last, std::slice::from_ref(&(0..1)), 0, FillHolder(9), now);
         let FillDecision::Granted(grants) = decision else {
-            panic!("there is room: {decision:?}");
+            panic!("expected a grant, got {decision:?}");
         };
         prop_assert_eq!(table.counts(), (1, 0, 0));
         table.end(grants[0].lease, LeaseEndReason::Released, now);

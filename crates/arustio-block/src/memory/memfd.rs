@@ -136,11 +136,11 @@ impl MemfdPool {
         let permanent_errors = [Errno::NOSYS, Errno::PERM, Errno::ACCESS, Errno::NOENT];
         let code = Errno::from_io_error(error);
         if !code.is_some_and(|code| permanent_errors.contains(&code)) {
-            tracing::debug!("no memory file for a block, which stays on the heap: {error}");
+            tracing::debug!("failed to create a memfd; the block stays on the heap: {error}");
         } else if !self.unsupported.swap(true, Ordering::Relaxed) {
             tracing::info!(
-                "no memory files on this system: blocks stay on the heap, and clients on \
-                 this host read them through sockets ({error})"
+                "memfds are unavailable on this system; blocks stay on the heap, and local \
+                 clients read them through sockets ({error})"
             );
         }
     }

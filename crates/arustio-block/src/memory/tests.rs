@@ -84,7 +84,7 @@ async fn evicted_dirty_blocks_are_passed_to_the_callback() {
     store(0, WriteBack::NotNeeded);
     store(1, WriteBack::BestEffort);
     store(2, WriteBack::BestEffort);
-    assert!(evicted.lock().is_empty(), "the first was clean");
+    assert!(evicted.lock().is_empty(), "the first victim was clean");
     store(3, WriteBack::BestEffort);
     assert_eq!(*evicted.lock(), [1]);
     tier.mark_clean(&image_of(&whole(2)));
@@ -197,13 +197,16 @@ async fn shared_blocks_count_against_the_limit_even_after_removal() {
         let usage = tier.usage()[0];
         assert!(usage.used <= usage.capacity);
     }
-    assert!(tier.presence(small_key(1, 3)).is_some(), "lent and evicted");
+    assert!(
+        tier.presence(small_key(1, 3)).is_some(),
+        "a shared block was evicted"
+    );
     tier.remove(BlockSelector::Mount(MountId::new(1)))
         .await
         .unwrap();
     assert!(
         tier.usage()[0].used >= 8 * CHUNK,
-        "they still take up space"
+        "shared blocks should still count as used"
     );
     for (index, shared) in shared.iter().enumerate() {
         assert_eq!(bytes_in(&shared.file), whole(index as u64).payload);

@@ -50,7 +50,10 @@ fn a_passed_memfd_cannot_be_modified_after_sealing() {
     assert!(fallocate(&client_file, punch, 0, LENGTH).is_err());
     assert!(fallocate(&client_file, FallocateFlags::KEEP_SIZE, LENGTH, LENGTH).is_err());
     assert!(WritableMapping::new(&client_file, LENGTH).is_err());
-    assert!(sealed.file().set_len(1).is_err(), "ours is for reading");
+    assert!(
+        sealed.file().set_len(1).is_err(),
+        "the reopened file should be read-only"
+    );
     assert!(sealed.has_exact_size());
     // The bytes outlive the passed file.
     let bytes = sealed.bytes();

@@ -74,22 +74,26 @@ fn write(key: BlockKey, range: Range<u64>) -> BlockWrite {
 }
 
 async fn put(store: &dyn BlockStore, write: BlockWrite) -> WriteOutcome {
-    store.write(write).await.expect("the write makes sense")
+    store.write(write).await.expect("the write is valid")
 }
 
 async fn store_block(store: &dyn BlockStore, key: BlockKey) {
     let outcome = put(store, write(key, 0..LEN)).await;
-    assert_eq!(outcome, WriteOutcome::Stored, "a block that fits is stored");
+    assert_eq!(
+        outcome,
+        WriteOutcome::Stored,
+        "a block that fits should be stored"
+    );
 }
 
 async fn read(store: &dyn BlockStore, key: BlockKey, range: Range<u64>) -> Parts {
     let parts = store.read(key, range).await.expect("reads do not fail");
     for part in &parts.parts {
-        assert!(part.verify(), "a part matches its checksum");
+        assert!(part.verify(), "a part should match its checksum");
         assert_eq!(
             part.bytes,
             bytes(key, part.range.clone()),
-            "bytes are right"
+            "a read should return the written bytes"
         );
     }
     parts
@@ -102,13 +106,16 @@ async fn rejects_invalid_writes(store: &dyn BlockStore) {
     };
     assert!(
         store.write(too_long).await.is_err(),
-        "longer than the block size"
+        "a block longer than the block size should be an error"
     );
     let outside = BlockWrite {
         offset: u64::MAX - 3,
         ..write(key(0), 0..LEN)
     };
-    assert!(store.write(outside).await.is_err(), "outside of the block");
+    assert!(
+        store.write(outside).await.is_err(),
+        "a write outside the block should be an error"
+    );
     let corrupt = BlockWrite {
         checksum: Checksum(checksum(&bytes(key(0), 0..LEN)).0 ^ 1),
         ..write(key(0), 0..LEN)
@@ -117,17 +124,17 @@ async fn rejects_invalid_writes(store: &dyn BlockStore) {
     assert_eq!(
         put(store, corrupt).await,
         rejected,
-        "a payload that was torn on the way"
+        "a payload with a wrong checksum should be rejected"
     );
     let unaligned = put(store, write(key(0), 1..CHUNK)).await;
     assert_eq!(
         unaligned,
         WriteOutcome::Rejected(WriteRejection::Unaligned),
-        "no whole chunk"
+        "a write without a whole chunk should be rejected"
     );
     assert!(
         read(store, key(0), 0..LEN).await.is_empty(),
-        "nothing was kept"
+        "invalid writes should store nothing"
     );
 }
 
@@ -135,9 +142,12 @@ async fn misses_unwritten_blocks(store: &dyn BlockStore) {
     assert!(read(store, key(0), 0..LEN).await.is_empty());
     assert!(store.try_read_memory(key(0), 0..LEN).is_none());
     let shared = store.share(key(0), 0..LEN).await;
-    assert!(shared.expect("borrowing does not fail").is_none());
+    assert!(shared.expect("sharing does not fail").is_none());
     assert_eq!(
-        store.contains(key(0)).await.expect("asking does not fail"),
+        store
+            .contains(key(0))
+            .await
+            .expect("`contains` does not fail"),
         None
     );
 }
@@ -155,22 +165,25 @@ async fn returns_written_bytes(store: &dyn BlockStore) {
         let requested = range.start..range.end.min(LEN);
         let parts = read(store, key(0), range.clone()).await;
         assert_eq!(parts.block_len, Some(LEN));
-        assert!(parts.covers(&range), "all of {range:?} is there");
-        let got = parts.contiguous().expect("without a gap");
+        assert!(parts.covers(&range), "all of {range:?} should be cached");
+        let got = parts.contiguous().expect("the parts are contiguous");
         assert_eq!(got, bytes(key(0), requested), "{range:?}");
     }
     assert!(read(store, key(0), 7..7).await.is_empty());
     assert!(read(store, key(0), LEN..LEN + 9).await.is_empty());
-    let presence = store.contains(key(0)).await.expect("asking does not fail");
-    assert!(presence.expect("it is there").is_complete());
+    let presence = store
+        .contains(key(0))
+        .await
+        .expect("`contains` does not fail");
+    assert!(presence.expect("the block is cached").is_complete());
     let shared = store.share(key(0), 3..LEN - 3).await;
     check_shared(
         shared
-            .expect("borrowing does not fail")
-            .expect("it is there"),
+            .expect("sharing does not fail")
+            .expect("the block is cached"),
     );
     let outside = store.share(key(0), 3..LEN + 3).await;
-    drop(outside.expect("a borrow beyond the end does not fail"));
+    drop(outside.expect("sharing past the end of the block does not fail"));
 }
 
 fn check_shared(shared: SharedRange) {
@@ -182,7 +195,7 @@ fn check_shared(shared: SharedRange) {
             let mut got = vec![0; expected.len()];
             file.file
                 .read_exact_at(&mut got, file.offset)
-                .expect("the borrowed file is readable");
+                .expect("the shared file is readable");
             assert_eq!(got, expected);
         }
     }
@@ -198,10 +211,13 @@ async fn stores_partial_blocks(store: &dyn BlockStore) {
     assert!(store.try_read_memory(key(0), 0..LEN).is_none());
     let shared = store.share(key(0), 0..LEN).await;
     assert!(
-        shared.expect("borrowing does not fail").is_none(),
-        "not all is there"
+        shared.expect("sharing does not fail").is_none(),
+        "a partly cached range should not be shared"
     );
-    let presence = store.contains(key(0)).await.expect("asking does not fail");
+    let presence = store
+        .contains(key(0))
+        .await
+        .expect("`contains` does not fail");
     assert_eq!(presence.map(|p| p.present), Some(CHUNK));
     assert_eq!(
         put(store, write(key(0), 0..CHUNK)).await,
@@ -224,7 +240,7 @@ async fn rejects_conflicting_writes(store: &dyn BlockStore) {
     assert_eq!(
         put(store, conflicting).await,
         rejected,
-        "other bytes under the same key"
+        "different bytes for the same key should be rejected"
     );
     let shorter = BlockWrite {
         block_len: CHUNK,
@@ -233,7 +249,7 @@ async fn rejects_conflicting_writes(store: &dyn BlockStore) {
     assert_eq!(
         put(store, shorter).await,
         rejected,
-        "another length under the same key"
+        "a different length for the same key should be rejected"
     );
     assert!(read(store, key(0), 0..LEN).await.covers(&(0..LEN)));
 }
@@ -314,14 +330,18 @@ async fn follows_eviction_hints(store: &dyn BlockStore) {
         store.hint(key(index), EvictionHint::Unwanted);
         let presence = store.contains(key(index)).await;
         assert!(
-            presence.expect("asking does not fail").is_some(),
-            "until there is need"
+            presence.expect("`contains` does not fail").is_some(),
+            "an unwanted block should stay until its space is needed"
         );
     }
     let mut index = 100;
     while count(store, 4..8).await > 0 {
-        assert!(index < 400, "what is unwanted never goes");
-        assert_eq!(count(store, 0..4).await, 4, "what is unwanted goes first");
+        assert!(index < 400, "unwanted blocks were never evicted");
+        assert_eq!(
+            count(store, 0..4).await,
+            4,
+            "unwanted blocks should be evicted first"
+        );
         put(store, write(key(index), 0..LEN)).await;
         index += 1;
     }
@@ -332,7 +352,7 @@ async fn count(store: &dyn BlockStore, indexes: Range<u64>) -> usize {
     let mut count = 0;
     for index in indexes {
         let presence = store.contains(key(index)).await;
-        count += usize::from(presence.expect("asking does not fail").is_some());
+        count += usize::from(presence.expect("`contains` does not fail").is_some());
     }
     count
 }
@@ -341,15 +361,19 @@ async fn pins_shared_blocks(store: &dyn BlockStore) {
     store_block(store, key(0)).await;
     let share = |range| async {
         let shared = store.share(key(0), range).await;
-        shared.expect("borrowing does not fail")
+        shared.expect("sharing does not fail")
     };
-    let first = share(3..LEN - 3).await.expect("it is there");
-    let second = share(0..LEN).await.expect("it is there");
+    let first = share(3..LEN - 3).await.expect("the block is cached");
+    let second = share(0..LEN).await.expect("the block is cached");
     if let SharedRange::File(file) = &second {
         let expected_checksum = checksum(&bytes(key(0), 0..LEN));
-        assert_eq!(file.checksum, Some(expected_checksum), "of what arrived");
+        assert_eq!(
+            file.checksum,
+            Some(expected_checksum),
+            "the checksum should be that of the written bytes"
+        );
         let truncated = file.file.set_len(0);
-        assert!(truncated.is_err(), "what is borrowed can only be read");
+        assert!(truncated.is_err(), "a shared file should be read-only");
     }
     drop(second);
     for index in 1..400 {
@@ -361,13 +385,13 @@ async fn pins_shared_blocks(store: &dyn BlockStore) {
     if let SharedRange::File(_) = &first {
         assert!(read(store, key(0), 0..LEN).await.covers(&(0..LEN)));
         let again = share(3..LEN - 3).await;
-        check_shared(again.expect("what is borrowed is not evicted"));
+        check_shared(again.expect("a shared block is not evicted"));
     }
     let removed = store.remove(BlockSelector::Block(key(0))).await;
     removed.expect("removing does not fail");
     check_shared(first);
     let pinned: u64 = store.usage().iter().map(|usage| usage.pinned).sum();
-    assert_eq!(pinned, 0, "what was returned is not kept");
+    assert_eq!(pinned, 0, "released blocks should not stay pinned");
 }
 
 async fn closes(store: &dyn BlockStore) {
@@ -377,10 +401,10 @@ async fn closes(store: &dyn BlockStore) {
     let outcome = put(store, write(key(1), 0..LEN)).await;
     assert!(
         matches!(outcome, WriteOutcome::Rejected(_)),
-        "closed means closed"
+        "a closed store should reject writes"
     );
     assert!(
         read(store, key(0), 0..LEN).await.is_empty(),
-        "closed means a miss"
+        "reads from a closed store should miss"
     );
 }

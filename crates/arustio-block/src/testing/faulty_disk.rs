@@ -86,7 +86,7 @@ impl FaultyDisk {
     }
 
     /// Blocks all file operations until the returned guard is dropped.
-    #[must_use = "the disk goes on when this is dropped"]
+    #[must_use = "the disk resumes when this is dropped"]
     pub fn stall(&self) -> Stall {
         self.faults.plan.lock().stalls += 1;
         Stall(Arc::clone(&self.faults))

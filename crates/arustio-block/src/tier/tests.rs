@@ -108,7 +108,7 @@ async fn complete_blocks_are_written_to_disk_and_read_back_into_memory() {
     assert_eq!(cached_bytes(&after, small_key(1, 0), 0..LEN).await, LEN);
     assert!(after.try_read_memory(small_key(1, 0), 0..LEN).is_some());
     let [memory, disk] = after.metrics()[..] else {
-        unreachable!("two tiers");
+        unreachable!("the store has two tiers");
     };
     assert_eq!((memory.hits, memory.misses, disk.hits), (1, 1, 1));
 }
@@ -126,7 +126,7 @@ async fn evicted_partial_blocks_are_written_to_disk_and_merged() {
     assert_eq!(
         cached_bytes(&store, small_key(1, 0), 0..LEN).await,
         LEN,
-        "half here, half there"
+        "the block should be read half from memory and half from disk"
     );
     for index in 4..8 {
         put(&store, small_key(1, index), 0..LEN).await;
@@ -165,7 +165,10 @@ async fn a_slow_disk_does_not_block_writes_and_removed_blocks_stay_removed() {
     }
     let removing = store.remove(BlockSelector::Mount(MountId::new(1)));
     let removing = timeout(Duration::from_millis(1), removing);
-    assert!(removing.await.is_err(), "the disk part waits for the disk");
+    assert!(
+        removing.await.is_err(),
+        "the removal should wait for the stalled disk"
+    );
     drop(stall);
     store.wait_for_write_back().await;
     assert!(disk.names().is_empty(), "{:?}", disk.names());
@@ -285,10 +288,16 @@ async fn half_of_the_spill_limit_is_reserved_for_reused_blocks() {
         disk.names()
             .contains(&crate::disk::file_name(small_key(1, index)))
     };
-    assert!((0..4).all(on_disk), "there was room");
+    assert!(
+        (0..4).all(on_disk),
+        "the first four blocks fit within the spill limit"
+    );
     assert!(on_disk(4) && on_disk(6), "{:?}", disk.names());
     let late = (20..40).filter(|index| on_disk(*index));
-    assert!(late.eq(still_cached), "what memory still has gets there");
+    assert!(
+        late.eq(still_cached),
+        "the blocks still in memory should reach the disk"
+    );
 }
 
 /// Writes a block in `parts` equal parts with the wanted hint, as `fs load` does.
@@ -405,7 +414,7 @@ async fn the_disk_index_counts_against_the_memory_tier() {
         .await
         .unwrap();
     let [memory, _] = store.usage()[..] else {
-        unreachable!("two tiers");
+        unreachable!("the store has two tiers");
     };
     assert!(memory.used > 0 && memory.used <= store.inner.disk.index_memory());
 }

@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(
             queue.next_write(start, MAX_QUEUED_BYTES),
             NextWrite::At(start + IDLE_THRESHOLD),
-            "it came after"
+            "a flush should not affect a block queued after it"
         );
         queue.start_flush();
         queue.push(key(1), 10, start, MEMORY_CAPACITY);
@@ -262,7 +262,7 @@ mod tests {
         );
         assert!(
             !queue.push(key(1), 10, start, MEMORY_CAPACITY),
-            "it is on its way"
+            "the task is still writing the previous block"
         );
         queue.clear();
         assert!(!queue.push(key(2), 10, start, MEMORY_CAPACITY));

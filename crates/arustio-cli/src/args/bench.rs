@@ -188,7 +188,7 @@ fn rate(text: &str) -> Result<u64, String> {
     match number.trim().parse() {
         Ok(number) if (1..=MAX_REQUESTS_PER_SECOND).contains(&number) => Ok(number),
         _ => Err(format!(
-            "{text:?} is no rate: say how many requests a second, as in 20000/s"
+            "invalid rate {text:?}: expected requests per second, such as 20000/s"
         )),
     }
 }
@@ -202,7 +202,10 @@ mod tests {
         assert_eq!(rate("20000/s"), Ok(20_000));
         assert_eq!(rate("7"), Ok(7));
         for invalid in ["0", "-1", "1.5/s", "20000/m", "", "99999999999"] {
-            assert!(rate(invalid).unwrap_err().contains("no rate"), "{invalid}");
+            assert!(
+                rate(invalid).unwrap_err().contains("invalid rate"),
+                "{invalid}"
+            );
         }
     }
 }

@@ -49,7 +49,7 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
         RaftCommand::Add { id, address } => {
             let id = GroupChange::parse_member_id(id)?;
             let message = format!(
-                "member {id} follows at {address}; once it is close to the others give it a vote \
+                "added member {id} at {address} as a learner; once it has caught up, promote it \
                  with: arustio admin raft promote {id}"
             );
             change(admin, out, GroupChange::Add { id, address }, &message).await
@@ -59,15 +59,17 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
             let replacing = replace.map(GroupChange::parse_member_id).transpose()?;
             let message = match replacing {
                 Some(old) => format!(
-                    "member {id} votes in place of {old}, whose server may be stopped for good"
+                    "member {id} replaced member {old} as a voter; the old server can be shut \
+                     down permanently"
                 ),
-                None => format!("member {id} votes"),
+                None => format!("member {id} is now a voter"),
             };
             change(admin, out, GroupChange::Promote { id, replacing }, &message).await
         }
         RaftCommand::Remove { id } => {
             let id = GroupChange::parse_member_id(id)?;
-            let message = format!("member {id} was removed; its server may be stopped for good");
+            let message =
+                format!("member {id} was removed; its server can be shut down permanently");
             change(admin, out, GroupChange::Remove { id }, &message).await
         }
         RaftCommand::Transfer { id } => {
@@ -76,7 +78,7 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
             if out.is_json() {
                 out.object(&json!({"leader": leader.get()}))
             } else {
-                out.line(&format!("member {leader} leads"))
+                out.line(&format!("member {leader} is the leader"))
             }
         }
         RaftCommand::Snapshot => {
@@ -87,7 +89,8 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
                 )
             } else {
                 out.line(&format!(
-                    "member {} made a snapshot up to entry {} and dropped its log below it",
+                    "member {} took a snapshot at log index {} and discarded the earlier log \
+                     entries",
                     snapshot.created_by, snapshot.index
                 ))
             }
@@ -117,11 +120,12 @@ fn print_group(out: &mut Output, group: &MetadataGroup) -> Result<(), FsError> {
         out.line(&line)?;
     }
     let leader = match group.leader {
-        Some(leader) => format!("member {leader} leads in term {}", group.term),
-        None => "no leader: more than half of the voters have to run and reach one another".into(),
+        Some(leader) => format!("member {leader} is the leader in term {}", group.term),
+        None => "no leader: a majority of the voters must be running and able to reach each other"
+            .into(),
     };
     out.line(&format!(
-        "\n{leader}. Answered by member {} at {}: log {} to {} ({}), {} decided.",
+        "\n{leader}. Reported by member {} at {}: log entries {} to {} ({}), commit index {}.",
         group.responder_id,
         group.server,
         group.log_first,
@@ -131,7 +135,10 @@ fn print_group(out: &mut Output, group: &MetadataGroup) -> Result<(), FsError> {
     ))?;
     if !group.removed.is_empty() {
         let ids: Vec<String> = group.removed.iter().map(NodeId::to_string).collect();
-        out.line(&format!("Removed, never to come back: {}", ids.join(", ")))?;
+        out.line(&format!(
+            "Removed member IDs (cannot be reused): {}",
+            ids.join(", ")
+        ))?;
     }
     Ok(())
 }

@@ -32,7 +32,7 @@ fn octal(mode: &str) -> Result<u32, FsError> {
     let bits = u32::from_str_radix(mode, 8).ok();
     bits.filter(|bits| *bits <= 0o7777).ok_or_else(|| {
         invalid(format!(
-            "cannot read the mode {mode:?}: give it in octal, such as 640 or 0755"
+            "invalid mode {mode:?}: expected octal, such as 640 or 0755"
         ))
     })
 }
@@ -52,7 +52,7 @@ fn owner_and_group(text: &str) -> Result<AttributeChange, FsError> {
     let named = |name: &str| (!name.is_empty()).then(|| name.to_owned());
     match (named(owner), named(group)) {
         (None, None) => Err(invalid(
-            "nothing to change: give OWNER, OWNER:GROUP or :GROUP",
+            "nothing to change: specify OWNER, OWNER:GROUP or :GROUP",
         )),
         (owner, group) => Ok(AttributeChange {
             owner,

@@ -116,7 +116,7 @@ impl Measurement {
         };
         let cpu_per_op = self.cpu_micros();
         let cpu_per_op = cpu_per_op.map_or_else(String::new, |cpu_per_op| {
-            format!(" ({cpu_per_op:.0} us each)")
+            format!(" ({cpu_per_op:.0} us per operation)")
         });
         format!(
             "{} {}: {rate}{latency}; {:.2} s, CPU {:.2} s{cpu_per_op}, peak memory {}",
@@ -180,7 +180,8 @@ impl TryFrom<BenchRead> for data::ReadPlan {
     fn try_from(args: BenchRead) -> Result<Self, FsError> {
         if args.transport.is_some() {
             eprintln!(
-                "--transport does nothing any more: bytes of block nodes always travel in frames"
+                "warning: --transport is deprecated and ignored; block data always uses the \
+                 frame protocol"
             );
         }
         Ok(Self {

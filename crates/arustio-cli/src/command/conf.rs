@@ -21,7 +21,7 @@ fn unknown_key(key: &str) -> FsError {
         .max_by(|a, b| strsim::jaro(key, a).total_cmp(&strsim::jaro(key, b)))
         .unwrap_or("write.type");
     invalid(format!(
-        "unknown setting {key:?}; did you mean {nearest}? Known are {}",
+        "unknown setting {key:?}; did you mean {nearest}? Valid settings are {}",
         PathConf::KEYS.join(", ")
     ))
 }
@@ -37,14 +37,14 @@ pub(crate) async fn set(
     let path = fs_path(path)?;
     if values.is_empty() && unset.is_empty() {
         return Err(invalid(
-            "nothing to set: give key=value, for example write.type=THROUGH",
+            "nothing to set: specify key=value, for example write.type=THROUGH",
         ));
     }
     let mut conf = PathConf::default();
     for pair in values {
         let (key, value) = pair
             .split_once('=')
-            .ok_or_else(|| invalid(format!("cannot read {pair:?}: expected key=value")))?;
+            .ok_or_else(|| invalid(format!("invalid setting {pair:?}: expected key=value")))?;
         let canonical = PathConf::canonical(key).ok_or_else(|| unknown_key(key))?;
         conf.set(canonical, value)
             .map_err(|error| invalid(error.to_string()))?;

@@ -21,7 +21,7 @@ const LINE_SCAN_BYTES: usize = 64 << 10;
 pub(crate) fn format_read_sources(bytes: u64, stats: &ReadStats) -> String {
     let requests = stats.ufs_requests;
     format!(
-        "{}: {} cache, {} UFS, {requests} request{}",
+        "{}: {} from cache, {} from store, {requests} request{}",
         ByteSize(bytes).human(),
         ByteSize(stats.cache_bytes).human(),
         ByteSize(stats.ufs_bytes).human(),
@@ -191,7 +191,7 @@ mod tests {
         };
         assert_eq!(
             format_read_sources(100 << 20, &stats),
-            "100 MiB: 96 MiB cache, 4 MiB UFS, 1 request"
+            "100 MiB: 96 MiB from cache, 4 MiB from store, 1 request"
         );
     }
 }

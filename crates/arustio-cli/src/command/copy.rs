@@ -186,7 +186,10 @@ pub(crate) async fn mv(
         .rename(sources, &target, options, &mut summary)
         .await?;
     if summary.objects_pending && !global.quiet {
-        eprintln!("moved; the store follows (see `arustio fs pending`, or use --wait)");
+        eprintln!(
+            "moved; the objects are being moved in the store in the background (see \
+                   `arustio fs pending`, or use --wait)"
+        );
     }
     exit_code(summary)
 }

@@ -260,7 +260,7 @@ pub(crate) async fn free(
         let freed = fs.free(&path).await?;
         if freed.unreachable > 0 {
             eprintln!(
-                "warning: {} block nodes did not answer and may keep blocks of {}",
+                "warning: {} block nodes did not respond and may still cache blocks of {}",
                 freed.unreachable,
                 printable(path.as_str())
             );
@@ -275,7 +275,7 @@ pub(crate) async fn free(
         } else {
             let name = printable(path.as_str());
             out.line(&format!(
-                "{name}: {} of {} freed",
+                "{name}: freed {} from {}",
                 output::size(freed.bytes, true),
                 output::counted(freed.files, "file")
             ))

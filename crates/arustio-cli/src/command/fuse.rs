@@ -89,7 +89,9 @@ pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, Fs
             let result = unmount(&dir, lazy).map_err(|error| {
                 let busy = error.kind() == std::io::ErrorKind::ResourceBusy;
                 let message = if busy {
-                    "it is in use; close its files, or detach it now with --lazy".into()
+                    "the mount is in use; close its open files, or detach it now with \
+                             --lazy"
+                        .into()
                 } else {
                     error.to_string()
                 };
@@ -108,7 +110,7 @@ fn status(dir: &Path) -> Result<(), FsError> {
     if has_died(dir) {
         return reject(
             ErrorKind::Unavailable,
-            "the process of this mount has died; mount it again",
+            "the process that served this mount has died; mount it again",
         );
     }
     println!("{} is mounted", dir.display());
@@ -163,7 +165,7 @@ fn raise_open_file_limit() {
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::info!("the limit of descriptors stays as it is: {error}");
+        tracing::info!("failed to raise the open file limit: {error}");
     }
 }
 
@@ -214,8 +216,8 @@ async fn serve(
     let mut served = tokio::task::spawn_blocking(move || mount.wait());
     let reason = tokio::select! {
         served = &mut served => return serve_result(served, dir),
-        _ = sigterm.recv() => "a signal",
-        _ = tokio::signal::ctrl_c() => "ctrl-C",
+        _ = sigterm.recv() => "received SIGTERM",
+        _ = tokio::signal::ctrl_c() => "received Ctrl-C",
     };
     if !owns_mount_point {
         // The process that mounted the descriptor is responsible for unmounting it.
@@ -247,16 +249,17 @@ fn kernel_mount_error(error: &std::io::Error, dir: &Path) -> FsError {
     let text = error.to_string();
     let text = text.trim_end();
     let hint = if !Path::new("/dev/fuse").exists() {
-        ". There is no /dev/fuse: load the kernel's module with `modprobe fuse`; a container needs \
-         --device /dev/fuse --cap-add SYS_ADMIN"
+        ". /dev/fuse does not exist: load the kernel module with `modprobe fuse`; a container \
+         needs --device /dev/fuse --cap-add SYS_ADMIN"
     } else if text.contains("Permission denied")
         && std::fs::File::open("/dev/fuse").is_err_and(|error| error.raw_os_error() == Some(13))
     {
-        ". You may not open /dev/fuse; most systems let everybody do so: `chmod 666 /dev/fuse` as root"
+        ". You do not have permission to open /dev/fuse; to allow all users, as most systems \
+         do, run `chmod 666 /dev/fuse` as root"
     } else if text.contains("user_allow_other") {
-        ". Others may use it only if /etc/fuse.conf has a line `user_allow_other`"
+        ". Access by other users requires the line `user_allow_other` in /etc/fuse.conf"
     } else if error.kind() == std::io::ErrorKind::NotFound || text.contains("spawning fusermount") {
-        ". Ordinary users need the program fusermount3, of the package fuse3"
+        ". Non-root users need the fusermount3 binary; install the fuse3 package"
     } else {
         ""
     };
@@ -290,7 +293,8 @@ fn mount_point(
     let dir = std::path::absolute(given_dir).map_err(failed)?;
     if let Some(number) = args.fd {
         if config.read_only {
-            let message = "with --fd it is read-only if whoever mounts the descriptor says so";
+            let message = "read-only cannot be combined with --fd; set it in the process that \
+                           mounts the descriptor";
             return Err(reject(Io::InvalidInput, message));
         }
         // Do not access the directory: the request would wait for this same process and deadlock.
@@ -311,11 +315,14 @@ fn mount_point(
         std::fs::create_dir_all(&dir).map_err(failed)?;
     }
     let mut entries = std::fs::read_dir(&dir).map_err(|error| match error.kind() {
-        Io::NotFound => reject(Io::NotFound, "there is no such directory; make it first"),
+        Io::NotFound => reject(
+            Io::NotFound,
+            "the directory does not exist; create it first",
+        ),
         kind => reject(kind, &error.to_string()),
     })?;
     if entries.next().is_some() {
-        let message = "the directory is not empty, and what is in it could not be seen any more";
+        let message = "the directory is not empty, and mounting would hide its contents";
         return Err(reject(Io::DirectoryNotEmpty, message));
     }
     Ok((dir.clone(), MountPoint::Directory(dir)))
@@ -374,7 +381,8 @@ fn apply_option(
 /// error does not echo it.
 fn token_file(value: &str) -> Result<PathBuf, FsError> {
     let Some(file) = value.strip_prefix('@').map(Path::new) else {
-        let message = "-o token: expected token=@FILE, since every user can read a command line";
+        let message =
+            "-o token: expected token=@FILE, because command lines are visible to all users";
         return Err(FsError::new(ErrorKind::InvalidArgument, message));
     };
     let found = std::fs::File::open(file).and_then(|_| std::path::absolute(file));

@@ -41,7 +41,7 @@ pub(crate) async fn load(
     let paths = paths.collect::<Result<Vec<_>, _>>()?;
     let total = usage(fs, &paths).await?;
     if total.files == 0 {
-        eprintln!("nothing to load: there are no files at or below what was named");
+        eprintln!("nothing to load: the given paths contain no files");
     }
     let mut run = LoadRun::new(global, total);
     let mut events = fs.load(paths.clone(), options);
@@ -59,7 +59,7 @@ fn bandwidth(text: &str) -> Result<NonZeroU64, FsError> {
         .parse()
         .map_err(|error| reject(format!("--bandwidth {text}: {error}")))?;
     let zero_error =
-        || reject("--bandwidth 0 would never end; leave it out for no limit".to_owned());
+        || reject("--bandwidth must be greater than 0; omit it for no limit".to_owned());
     NonZeroU64::new(rate.get()).ok_or_else(zero_error)
 }
 
@@ -129,8 +129,8 @@ impl LoadRun {
             LoadEvent::Started { replicas } => {
                 if let Some(wanted) = options.replicas.filter(|wanted| *wanted > replicas) {
                     self.progress.print_line(&format!(
-                        "warning: {replicas} of {wanted} replicas are made: no more block nodes \
-                         take blocks"
+                        "warning: creating only {replicas} of {wanted} replicas, because no \
+                         other block nodes are accepting blocks"
                     ));
                 }
                 Ok(())
@@ -176,7 +176,7 @@ impl LoadRun {
         self.summary(out, cache_usage)?;
         if let Some(first) = self.failures.first() {
             let message = format!(
-                "{} of {} files were not loaded, for the reasons above",
+                "{} of {} files failed to load; see the errors above",
                 self.failed, self.files
             );
             if self.failed < self.files {
@@ -188,14 +188,15 @@ impl LoadRun {
         match cache_usage.bytes {
             Some(bytes) if wait && bytes < cache_usage.size => {
                 let message = format!(
-                    "everything was loaded, and {bytes} of {} bytes are cached now: the cache is \
-                     too small for it, or something else fills it",
+                    "all files were loaded, but only {bytes} of {} bytes are still cached: the \
+                     cache is too small, or other data is evicting them",
                     cache_usage.size
                 );
                 Err(FsError::new(ErrorKind::NoSpace, message))
             }
             None if wait => {
-                let message = "everything was loaded, and a block node does not say what it has";
+                let message =
+                    "all files were loaded, but a block node did not report what it has cached";
                 Err(FsError::new(ErrorKind::Unavailable, message))
             }
             _ => Ok(0),
@@ -216,7 +217,7 @@ impl LoadRun {
             }));
         }
         out.line(&format!(
-            "{}, {}: {} from cache, {} from UFS in {}, {} failed",
+            "{}, {}: {} from cache, {} from store in {}, {} failed",
             counted(self.files, "file"),
             size(self.bytes, true),
             size(self.cache_bytes, true),

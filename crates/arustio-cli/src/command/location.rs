@@ -41,7 +41,7 @@ fn by_node(out: &mut Output, location: &FileLocation) -> Result<(), FsError> {
         let mut nodes = location.nodes.iter();
         return nodes.try_for_each(|share| out.object(&share_object(location, share)));
     }
-    let header = ["NODE", "ADDRESS", "OWNS", "CACHED"];
+    let header = ["NODE", "ADDRESS", "OWNED", "CACHED"];
     let mut rows = vec![header.map(str::to_owned)];
     for share in &location.nodes {
         let draining_suffix = if share.node.draining {

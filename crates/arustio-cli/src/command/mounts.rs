@@ -36,7 +36,7 @@ fn options(args: &[String]) -> Result<BTreeMap<String, String>, FsError> {
         }
         let value = resolved.unwrap_or_else(|| value.to_owned());
         if parsed.insert(key.to_owned(), value).is_some() {
-            return Err(invalid(format!("option {key} is given twice")));
+            return Err(invalid(format!("option {key} is specified more than once")));
         }
     }
     if let Some(key) = plaintext_secrets.last() {
@@ -55,8 +55,8 @@ fn resolve(key: &str, value: &str) -> Result<Option<String>, FsError> {
         let text = std::fs::read_to_string(path).map_err(|error| {
             let error = local_error("read", path, &error);
             let message = format!(
-                "{} (a value that begins with @ names a file; give one that is meant so by -o \
-                 {key}=env:NAME)",
+                "{} (a value that starts with @ is read from that file; to pass a literal @, \
+                 use -o {key}=env:NAME)",
                 error.message()
             );
             FsError::new(error.kind(), message)
@@ -149,7 +149,7 @@ pub(crate) async fn update(
     let path = fs_path(&args.path)?;
     let mounts = fs.mounts().await?;
     let Some(current) = mounts.iter().find(|entry| entry.spec.path == path) else {
-        let message = "nothing is mounted there; see the mounts with: arustio fs list";
+        let message = "nothing is mounted there; list the mounts with: arustio fs list";
         return Err(FsError::on(ErrorKind::NotFound, &path, message).during("update the mount"));
     };
     let mut merged = current.spec.options.clone();
@@ -212,7 +212,7 @@ pub(crate) async fn list(
 ) -> Result<u8, FsError> {
     let mounts = fs.mounts().await?;
     if mounts.is_empty() && !out.is_json() {
-        eprintln!("nothing is mounted; mount something with: arustio fs mount PATH URI");
+        eprintln!("nothing is mounted; mount a store with: arustio fs mount PATH URI");
     }
     for entry in &mounts {
         if out.is_json() {
@@ -222,7 +222,10 @@ pub(crate) async fn list(
         out.line(&summary(entry))?;
         if verbose {
             details(out, entry)?;
-            out.line(&format!("    looked at: {}", last_synced(fs, entry).await))?;
+            out.line(&format!(
+                "    last synced: {}",
+                last_synced(fs, entry).await
+            ))?;
         }
     }
     Ok(0)
@@ -243,9 +246,9 @@ async fn last_synced(fs: &dyn FileSystem, entry: &MountEntry) -> String {
 
 fn details(out: &mut Output, entry: &MountEntry) -> Result<(), FsError> {
     let spec = &entry.spec;
-    out.line(&format!("    can: {}", spec.capabilities.line))?;
+    out.line(&format!("    capabilities: {}", spec.capabilities.line))?;
     let credential = match spec.credential {
-        Credential::Provider => "of each client (environment, profile, instance)",
+        Credential::Provider => "provided by each client (environment, profile or instance)",
         Credential::Clear(_) | Credential::Sealed(_) => "set",
     };
     out.line(&format!("    credential: {credential}"))?;
@@ -255,7 +258,8 @@ fn details(out: &mut Output, entry: &MountEntry) -> Result<(), FsError> {
     if spec.uri.starts_with("s3") && !spec.options.contains_key("endpoint") {
         let path = &spec.path;
         out.line(&format!(
-            "    endpoint: as the environment of each client says; fix it: arustio fs update-mount {path}"
+            "    endpoint: taken from each client's environment; pin it with: arustio fs \
+             update-mount {path}"
         ))?;
     }
     if let Some(bound) = &spec.bound_to {
@@ -263,8 +267,8 @@ fn details(out: &mut Output, entry: &MountEntry) -> Result<(), FsError> {
     }
     if matches!(spec.credential, Credential::Provider) {
         out.line(
-            "    what a client leaves undone: other clients finish it, and servers that have the \
-             store in recovery.stores",
+            "    recovery: abandoned operations are completed by other clients, and by servers \
+             that list this store in recovery.stores",
         )?;
     }
     Ok(())

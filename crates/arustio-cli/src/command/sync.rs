@@ -51,7 +51,8 @@ pub(crate) async fn sync(
     ))?;
     if result.unusable > 0 {
         eprintln!(
-            "{} keys cannot be paths and are not shown; list them with: arustio fs sync --report {path}",
+            "{} object keys cannot be shown as paths; list them with: arustio fs sync --report \
+             {path}",
             result.unusable
         );
     }
@@ -61,8 +62,9 @@ pub(crate) async fn sync(
 /// Returns the error for `sync SOURCE TARGET`, which copies in other tools. The error suggests `fs
 /// mirror`.
 pub(crate) fn use_mirror_error() -> FsError {
-    let message = "it looks at one path of a store; to make one tree like another: \
-                   arustio fs mirror SOURCE TARGET";
+    let message = "this command takes one path and refreshes its metadata from the store; to \
+                   update one directory tree to match another, use: arustio fs mirror SOURCE \
+                   TARGET";
     FsError::new(ErrorKind::InvalidArgument, message).during("sync")
 }
 
@@ -89,7 +91,7 @@ pub(crate) async fn settle(fs: &dyn FileSystem, out: &mut Output) -> Result<u8, 
         }))?;
     } else {
         out.line(&format!(
-            "{} finished, {} failed, {in_progress} under way",
+            "{} finished, {} failed, {in_progress} in progress",
             report.finished,
             failed.len()
         ))?;

@@ -164,7 +164,7 @@ fn node_from_wire(state: wire::NodeState) -> Result<BlockNode> {
     let entry = state.entry.ok_or_else(|| {
         FsError::new(
             ErrorKind::Internal,
-            "a block node was answered without its record",
+            "the metadata server listed a block node without its record",
         )
     })?;
     let entry = NodeEntry::try_from(entry)

@@ -211,14 +211,15 @@ pub(super) async fn next_message<T, K>(
     let received = tokio::time::timeout(STREAM_IDLE_TIMEOUT, stream.message()).await;
     let received = received.map_err(|_| {
         let message = format!(
-            "{server} has said nothing for {} s",
+            "{server} has sent no message for {} s",
             STREAM_IDLE_TIMEOUT.as_secs()
         );
         FsError::new(ErrorKind::Timeout, message)
     })?;
     let received = received.map_err(|status| stream_error(server, Failure::from(&status)))?;
     received.and_then(kind).ok_or_else(|| {
-        let message = format!("{server} ended it before it was complete; repeat the command");
+        let message =
+            format!("{server} closed the stream before it was complete; retry the command");
         FsError::new(ErrorKind::Unavailable, message)
     })
 }
@@ -228,7 +229,7 @@ fn stream_error(server: &str, failure: Failure) -> FsError {
         return error_from_failure(failure);
     }
     let reason = failure.message;
-    let message = format!("the connection to {server} broke ({reason}); repeat the command");
+    let message = format!("the connection to {server} was lost ({reason}); retry the command");
     FsError::new(ErrorKind::Unavailable, message)
 }
 
@@ -285,7 +286,7 @@ impl ChunkVerifier {
 
     fn corruption_error(&self) -> FsError {
         let message = format!(
-            "what arrived is not what was sent, near byte {}; repeat the command",
+            "the data was corrupted in transit near byte {}; retry the command",
             self.next_offset
         );
         FsError::new(ErrorKind::Corrupt, message)
@@ -321,7 +322,7 @@ mod tests {
         assert!(verifier.complete(&summary(4)).is_err());
         assert!(
             verifier.accept(chunk(3, b"d", None)).is_err(),
-            "it has ended"
+            "a chunk after the last one must be rejected"
         );
     }
 

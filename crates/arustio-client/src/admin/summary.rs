@@ -41,7 +41,7 @@ impl Admin {
             let rpc = request(wire::GetSummaryRequest {}, time_left);
             AdminClient::new(channel).get_summary(rpc).await
         });
-        let operation = "sum up what the cluster does";
+        let operation = "get the cluster summary";
         let response = response.await;
         let response = response
             .map_err(|failed| failed.into_query_error().during(operation))?

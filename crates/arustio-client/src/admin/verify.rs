@@ -114,9 +114,9 @@ impl StateHashes {
             format!("{noun} {}", numbers.join(", "))
         });
         format!(
-            "the states differ at entry {}: {}",
+            "the states differ at log entry {}: {}",
             self.index,
-            groups.collect::<Vec<_>>().join(" against ")
+            groups.collect::<Vec<_>>().join(" versus ")
         )
     }
 }
@@ -143,9 +143,10 @@ impl Verification {
         let problems = self.describe_problems();
         if !problems.is_empty() {
             let message = format!(
-                "{}. Replace a member that differs from the others or is not sound (arustio \
-                 admin raft remove, then add under a number that was never used, with an empty \
-                 data folder), keep its log and a dump of it, and report this",
+                "{}. Replace any member that is inconsistent or differs from the others (run \
+                 arustio admin raft remove, then add it with an unused member ID and an empty \
+                 data directory), keep its log and a dump of its state, and report this as a \
+                 bug",
                 problems.join("; ")
             );
             return Err(FsError::new(ErrorKind::Corrupt, message).during(VERIFY_OPERATION));
@@ -401,7 +402,7 @@ mod tests {
         let error = verdict(all(), Some(Ok(differs))).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Corrupt);
         let text = error.to_string();
-        let message = "entry 7: members 1, 3 against member 2";
+        let message = "entry 7: members 1, 3 versus member 2";
         assert!(text.contains(message), "{text}");
         let error = verdict(vec![check(4, &["a", "b"])], None).unwrap_err();
         let text = error.to_string();

@@ -128,7 +128,7 @@ impl FramedBlocks {
         let Some(address) = node.data.frames.clone() else {
             return Err(unreachable(
                 node,
-                "it says no address for the bytes of blocks",
+                "it has not registered an address for block data",
             ));
         };
         let endpoint = NodeEndpoint::Tcp(address);
@@ -205,7 +205,7 @@ fn rejected(node: &NodeInfo, cause: impl Into<String>) -> NodeError {
 }
 
 fn unsupported_request(node: &NodeInfo) -> NodeError {
-    rejected(node, "it does not know what is asked")
+    rejected(node, "the node does not support this request")
 }
 
 /// Builds the wire request for a block read.
@@ -270,7 +270,7 @@ fn parse_write_response(
             &response.payload,
         ))),
         Status::Busy => Ok(BlockWriteResult::Rejected(
-            "too much is under way".to_owned(),
+            "the node has too many requests in flight".to_owned(),
         )),
         _ => Err(response_error(node, response)),
     }
@@ -329,7 +329,10 @@ fn parse_lease_response(
     if result.has_valid_leases(&request.range) {
         Ok(result)
     } else {
-        Err(rejected(node, "it gave leases that were not asked for"))
+        Err(rejected(
+            node,
+            "the node granted leases that do not match the requested range",
+        ))
     }
 }
 
@@ -349,13 +352,13 @@ fn parse_leases(node: &NodeInfo, response: &FrameResponse) -> Result<Vec<BlockLe
 fn response_error(node: &NodeInfo, response: &FrameResponse) -> NodeError {
     let message = body::decode_text(&response.payload);
     let cause = match response.header.status {
-        Status::Busy => format!("it is busy for {} ms", response.header.millis),
-        Status::Failed(ErrorKind::Timeout) => "it was too slow".to_owned(),
+        Status::Busy => format!("the node is busy for {} ms", response.header.millis),
+        Status::Failed(ErrorKind::Timeout) => "the request timed out on the node".to_owned(),
         Status::Failed(kind) => format!("{kind}: {message}"),
-        Status::Stale => "the content is gone".to_owned(),
+        Status::Stale => "the content no longer exists".to_owned(),
         Status::Unsupported | Status::UnknownVersion | Status::UnknownOperation => message,
         Status::Ok | Status::Miss | Status::YouFill | Status::Rejected | Status::AlreadyPresent => {
-            format!("its answer {:?} cannot be used", response.header.status)
+            format!("unexpected response status {:?}", response.header.status)
         }
     };
     rejected(node, cause)
@@ -397,7 +400,9 @@ impl BlockClient for FramedBlocks {
         timeout: Duration,
     ) -> Result<BlockWriteResult, NodeError> {
         let Some(request) = write_request(FrameOperation::Write, &write) else {
-            return Ok(BlockWriteResult::Rejected("larger than a block".to_owned()));
+            return Ok(BlockWriteResult::Rejected(
+                "the data exceeds the maximum block size".to_owned(),
+            ));
         };
         let response = self.send_write(node, &write, request, timeout).await?;
         parse_write_response(node, &response.ok_or_else(|| unsupported_request(node))?)
@@ -426,7 +431,8 @@ impl BlockClient for FramedBlocks {
         timeout: Duration,
     ) -> Result<BlockFillResult, NodeError> {
         let Some(mut request) = write_request(FrameOperation::Fill, &write) else {
-            let stored = BlockWriteResult::Rejected("larger than a block".to_owned());
+            let stored =
+                BlockWriteResult::Rejected("the data exceeds the maximum block size".to_owned());
             return Ok(without_waiters(stored));
         };
         request.header.epoch = lease;
@@ -522,7 +528,7 @@ impl BlockClient for FramedBlocks {
         timeout: Duration,
     ) -> Result<Option<SharedBlockFile>, NodeError> {
         let Some(path) = node.data.socket.clone() else {
-            return Err(rejected(node, "it has no UNIX socket"));
+            return Err(rejected(node, "the node has no UNIX socket"));
         };
         let endpoint = NodeEndpoint::Unix(path);
         let request = FrameRequest::new(Header::request(FrameOperation::Pass, 0).with_key(&key));
@@ -549,7 +555,7 @@ fn parse_shared_file(
         received_file: received,
         ..
     } = response;
-    let received = received.ok_or_else(|| rejected(node, "it passed no descriptor"))?;
+    let received = received.ok_or_else(|| rejected(node, "the response has no file descriptor"))?;
     let checksum = body::decode_pass_checksum(&payload);
     let checksum = checksum.map_err(|error| rejected(node, error.to_string()))?;
     let end = header.offset.checked_add(header.length);
@@ -558,7 +564,10 @@ fn parse_shared_file(
     });
     let matches_key = header.key() == Some(*key) && header.length <= key.size.bytes();
     if !(fits_in_file && matches_key) {
-        return Err(rejected(node, "it passed what is not the block"));
+        return Err(rejected(
+            node,
+            "the shared file does not match the requested block",
+        ));
     }
     Ok(SharedBlockFile {
         file: received.file,
@@ -612,7 +621,7 @@ impl FramedBlocks {
         let counts = body::decode_counts(&response.payload);
         let counts = counts.map_err(|error| rejected(node, error.to_string()))?;
         if counts.len() != extents.len() {
-            let cause = "it answered for other contents than asked for";
+            let cause = "the response has a different number of extents than the request";
             return Err(rejected(node, cause));
         }
         Ok(counts)

@@ -183,7 +183,7 @@ impl Shared {
         match cached.read(request.range.clone(), &self.buffers).await {
             Ok(parts) => Some(parts),
             Err(error) => {
-                tracing::debug!(%error, block = %request.key, "a passed block cannot be read");
+                tracing::debug!(%error, block = %request.key, "failed to read a block from its shared descriptor");
                 let evicted = self
                     .fd_cache
                     .lock()
@@ -247,7 +247,7 @@ impl FdRequestGuard {
                     .fd_cache
                     .lock()
                     .record_node_error(node.id, Instant::now());
-                tracing::debug!(%error, "no descriptor from the block node on this host");
+                tracing::debug!(%error, "failed to get a descriptor from the block node on this host");
             }
         }
         None

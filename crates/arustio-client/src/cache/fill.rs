@@ -100,7 +100,9 @@ impl Lease {
             {
                 Ok(true) => {}
                 Ok(false) => drop(lease.mark_ended()),
-                Err(error) => tracing::debug!(%error, "a lease ends by itself"),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to update a fill lease; it will expire")
+                }
             }
         });
     }
@@ -222,7 +224,7 @@ impl Filler {
         let mut unreachable = 0;
         for node in &view.nodes {
             if let Err(error) = self.blocks.remove(node, selector, timeout).await {
-                tracing::debug!(%error, "blocks stay until they are evicted");
+                tracing::debug!(%error, "failed to remove blocks from a node; they stay cached until evicted");
                 unreachable += 1;
             }
         }
@@ -291,7 +293,8 @@ impl Filler {
                     .cached_bytes(node, &files, unwanted, self.timeout)
             });
             for error in join_all(requests).await.into_iter().filter_map(Result::err) {
-                tracing::debug!(%error, "blocks that nobody will read go in their turn");
+                tracing::debug!(%error, "failed to send an eviction hint; the blocks will be \
+                    evicted in the normal order");
             }
         }
         true
@@ -330,7 +333,7 @@ impl Filler {
                 Some(stored)
             }
             Err(error) => {
-                tracing::debug!(%error, "a block was not cached");
+                tracing::debug!(%error, "failed to cache a block");
                 self.selector.record_failure(node.id, Instant::now());
                 None
             }

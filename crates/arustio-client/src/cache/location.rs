@@ -12,7 +12,7 @@ use crate::fs::{FileLocation, NodeShare};
 impl BlockCache {
     pub(crate) async fn location(&self, status: FileStatus) -> Result<FileLocation> {
         let Some(content) = status.content_id() else {
-            let message = "it is a directory; name a file in it";
+            let message = "it is a directory; specify a file";
             return Err(FsError::on(ErrorKind::IsADirectory, &status.path, message));
         };
         let view = self.view().await?;

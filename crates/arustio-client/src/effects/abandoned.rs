@@ -149,7 +149,7 @@ impl EffectRunner {
     /// [`sweep_orphans`] or the expiry of the session releases the work later.
     pub(super) async fn release(&self, work: &Abandoned) {
         if let Err(error) = self.try_release(work).await {
-            tracing::debug!(owed = ?work.pending_op, %error, "cannot release abandoned work yet");
+            tracing::debug!(pending_op = ?work.pending_op, %error, "cannot release abandoned work yet");
         }
     }
 

@@ -97,7 +97,7 @@ impl EffectRunner {
         self.tasks.required(async move {
             let executed = runner.execute_in_order(EffectOrigin::ACKNOWLEDGED, started, session);
             if let Err(error) = executed.await {
-                tracing::warn!(%error, "objects that follow a move");
+                tracing::warn!(%error, "failed to move the objects of a rename in the background");
             }
         });
     }
@@ -449,7 +449,7 @@ impl RejectedDeletes {
             Some(error) if self.count == 1 => Err(error),
             Some(error) => {
                 let message = format!(
-                    "{} objects stay; the first: {}",
+                    "{} objects could not be deleted; first error: {}",
                     self.count,
                     error.message()
                 );
@@ -595,7 +595,7 @@ impl EffectExecutor {
             }
         }
         Err(self
-            .retries_exhausted(key, "the store did not answer")
+            .retries_exhausted(key, "the store did not respond")
             .into())
     }
 
@@ -683,7 +683,7 @@ impl EffectExecutor {
                 incarnation,
             } = response
             else {
-                return Err(unexpected("reading a removed tree", &response));
+                return Err(unexpected("listing a deleted tree", &response));
             };
             all_files.extend(files);
             after = next;
@@ -776,7 +776,7 @@ impl EffectExecutor {
             }
         }
         Err(self
-            .retries_exhausted(key, "the store did not answer")
+            .retries_exhausted(key, "the store did not respond")
             .into())
     }
 
@@ -861,7 +861,8 @@ impl EffectExecutor {
         FsError::new(
             ErrorKind::Unavailable,
             format!(
-                "{}: {reason}; it stays recorded and will be tried again (see `arustio fs pending`)",
+                "{}: {reason}; the operation stays pending and will be retried (see `arustio fs \
+                 pending`)",
                 self.mounted.ufs.describe().location(key)
             ),
         )

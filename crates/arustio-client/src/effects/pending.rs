@@ -218,8 +218,8 @@ impl PendingWait {
 
 fn busy_error(blocker: &PendingOn, waited: Duration) -> FsError {
     FsError::busy(format!(
-        "{} is still under way after {} s; repeat the command when it has ended (see \
-             `arustio fs pending`)",
+        "{} is still in progress after {} s; retry when it has finished (see `arustio fs \
+         pending`)",
         blocker.what,
         waited.as_secs()
     ))
@@ -253,7 +253,7 @@ impl EffectRunner {
             Outcome::Superseded | Outcome::Done => Ok(ClaimResult::Completed),
             Outcome::Pending(blocker) => Ok(ClaimResult::RetryAfter(blocker.claimable_in)),
             Outcome::Rejected(_) => Ok(ClaimResult::Rejected),
-            other => Err(unexpected("taking over", &other)),
+            other => Err(unexpected("claiming a pending operation", &other)),
         }
     }
 
@@ -351,7 +351,7 @@ impl EffectRunner {
             }
             Ok(ClaimResult::Rejected) => {
                 let message = format!(
-                    "{}: its store cannot be opened from here",
+                    "{}: this client cannot open the store",
                     work.item.description
                 );
                 report.failed.push(message);
@@ -426,7 +426,7 @@ impl EffectRunner {
         let releases = effects.into_iter().map(|effect| async move {
             let release = Command::EffectFailed {
                 effect: effect.id,
-                error: "a server goes on with it".to_owned(),
+                error: "handed over to a server".to_owned(),
             };
             match self.sessions.propose_in(session, release).await {
                 Ok(Outcome::Done) => None,
@@ -445,7 +445,7 @@ impl EffectRunner {
         work: &PendingOpEntry,
     ) -> Result<ClaimResult> {
         if let Err(error) = self.mounts.mounted(work.mount).await {
-            tracing::debug!(what = work.item.description, %error, "left to others");
+            tracing::debug!(what = work.item.description, %error, "skipped a pending operation because its store cannot be opened");
             return Ok(ClaimResult::Rejected);
         }
         let (runner, pending_op) = (Arc::clone(self), work.pending_op);
@@ -495,7 +495,7 @@ impl EffectRunner {
             next,
         } = response
         else {
-            return Err(unexpected("listing what is pending", &response));
+            return Err(unexpected("listing pending operations", &response));
         };
         let mut items = Vec::new();
         let age = |since: u64| Duration::from_millis(now.saturating_sub(since));
@@ -506,7 +506,7 @@ impl EffectRunner {
                 id: intent.id.get(),
                 subject: intent.path.to_string(),
                 description: if intent.published {
-                    "a published write that may still be repeated".to_owned()
+                    "a published write with a request still in doubt".to_owned()
                 } else {
                     format!("a write of {}", intent.path)
                 },
@@ -566,7 +566,7 @@ pub(crate) async fn recover_abandoned_work(runner: Weak<EffectRunner>) {
         let is_open = |mount| open.contains(&mount);
         let scan = runner.run_pending_on(is_open, &mut scan_state, MAX_RECOVERIES_PER_SCAN);
         if let Err(error) = scan.await {
-            tracing::debug!(%error, "what others left is not looked for");
+            tracing::debug!(%error, "failed to scan for operations that other clients left behind");
         }
     }
 }
@@ -574,32 +574,33 @@ pub(crate) async fn recover_abandoned_work(runner: Weak<EffectRunner>) {
 /// Returns the key or path that an effect applies to, and a one-line description for users.
 fn describe(kind: &EffectKind) -> (String, String) {
     match kind {
-        EffectKind::Delete { key, .. } => (key.to_string(), format!("removal of {key}")),
+        EffectKind::Delete { key, .. } => (key.to_string(), format!("deletion of {key}")),
         EffectKind::DeleteTree { prefix, .. } => (
             prefix.to_string(),
-            format!("removal of everything below {prefix}"),
+            format!("deletion of everything under {prefix}"),
         ),
         EffectKind::Rename {
             from, to, new_path, ..
         } => (new_path.to_string(), format!("move of {from} to {to}")),
         EffectKind::RenameTree(tree) => (
             tree.new_path.to_string(),
-            format!("move of everything below {} to {}", tree.from, tree.to),
+            format!("move of everything under {} to {}", tree.from, tree.to),
         ),
         EffectKind::LostFile {
             old_path,
             new_path,
             others,
         } => {
-            let mut what = format!("{old_path} dropped out of its move to {new_path}");
+            let mut what = format!("{old_path} was lost during its move to {new_path}");
             if *others > 0 {
                 what = format!("{what} (and {others} more files in this mount)");
             }
             (new_path.to_string(), what)
         }
-        EffectKind::PutMarker { key, .. } => {
-            (key.to_string(), format!("marker of the directory {key}"))
-        }
+        EffectKind::PutMarker { key, .. } => (
+            key.to_string(),
+            format!("creation of the directory marker {key}"),
+        ),
     }
 }
 

@@ -143,7 +143,7 @@ impl EffectRunner {
             .await?
         {
             QueryResponse::Pending { now, .. } => now,
-            other => return Err(unexpected("asking for the time", &other)),
+            other => return Err(unexpected("querying the replicated time", &other)),
         };
         Ok(Duration::from_millis(now.saturating_sub(recorded_at)) + UPLOAD_AGE_MARGIN)
     }

@@ -156,8 +156,8 @@ impl FailedAttempt {
             return ServerError::Unreachable(clean_message(&failure.message));
         }
         if failure.message.contains(NOT_GRPC_MARKER) {
-            let message = "what answers there is not the gRPC port of an arustio-server, whose \
-                         first line says where that is (`ready: grpc ...`)";
+            let message = "this is not the gRPC port of an arustio-server; the server prints that \
+                         address in its first line of output (`ready: grpc ...`)";
             return ServerError::NoResponse(message.to_owned());
         }
         if !failure.from_service {
@@ -640,7 +640,7 @@ impl LeaderRouter {
             cluster,
             incarnation,
         }) {
-            let message = format!("belongs to another cluster, {cluster}");
+            let message = format!("belongs to a different cluster ({cluster})");
             let failure = Failure::new(ErrorKind::Conflict, message);
             let unsent = false;
             return Err(FailedAttempt { failure, unsent });
@@ -676,7 +676,7 @@ impl LeaderRouter {
                     failure: Failure::from(&status),
                 }),
                 Err(_) => {
-                    let message = format!("no answer within {:.1} s", time_limit.as_secs_f64());
+                    let message = format!("no response within {:.1} s", time_limit.as_secs_f64());
                     let mut failure = Failure::new(ErrorKind::Timeout, message);
                     failure.from_service = false;
                     let unsent = false;

@@ -56,7 +56,7 @@ impl dyn MetadataClient {
                 effective,
                 origins,
             }),
-            other => Err(unexpected("asking for settings", &other)),
+            other => Err(unexpected("querying path settings", &other)),
         }
     }
 
@@ -122,7 +122,7 @@ impl dyn MetadataClient {
             .await?
         {
             QueryResponse::Identity { applied, .. } => Ok(applied),
-            other => Err(unexpected("asking for the position", &other)),
+            other => Err(unexpected("querying the log index", &other)),
         }
     }
 }

@@ -225,7 +225,7 @@ impl RemoteMetadata {
         });
         let proposed = proposed
             .await
-            .map_err(|failed| failed.into_mutation_error("look"))?;
+            .map_err(|failed| failed.into_mutation_error("check its result"))?;
         let reply = |response: &wire::ProposeResponse| -> Result<Option<CommandReply>> {
             if response.refused {
                 return Ok(None);
@@ -282,7 +282,9 @@ fn batch_sender<Q, A>(
     let owner = Weak::clone(owner);
     move |requests| match owner.upgrade() {
         Some(owner) => send(owner, requests),
-        None => Box::pin(async { Err(FsError::new(ErrorKind::Internal, "the client has gone")) }),
+        None => {
+            Box::pin(async { Err(FsError::new(ErrorKind::Internal, "the client was dropped")) })
+        }
     }
 }
 
@@ -302,7 +304,7 @@ fn service(channel: Channel) -> MetadataServiceClient<Channel> {
 fn invalid_response(error: impl std::fmt::Display) -> FsError {
     FsError::new(
         ErrorKind::Internal,
-        format!("the metadata service's answer cannot be read: {error}"),
+        format!("cannot decode the metadata service's response: {error}"),
     )
 }
 
@@ -334,9 +336,9 @@ impl MetadataClient for RemoteMetadata {
                 ..RequestFailure::default()
             };
             let result = timeout_at(proposal.deadline + RESPONSE_GRACE_PERIOD, rpc).await;
-            if let Some(reply) =
-                result.unwrap_or_else(|_| Err(timeout_failure().into_mutation_error("look")))?
-            {
+            if let Some(reply) = result.unwrap_or_else(|_| {
+                Err(timeout_failure().into_mutation_error("check its result"))
+            })? {
                 return Ok(reply);
             }
             // The server did not accept the command, so that attempt had no effect. Resend it by
@@ -344,7 +346,7 @@ impl MetadataClient for RemoteMetadata {
             proposal.attempts.fetch_sub(1, Ordering::Relaxed);
         }
         let (reply, _) = self.propose_batch(vec![proposal]).await?;
-        reply.ok_or_else(|| invalid_response("it gives no reason"))
+        reply.ok_or_else(|| invalid_response("it rejects the command without a reason"))
     }
 
     async fn query(&self, query: Query, consistency: Consistency) -> Result<QueryResponse> {
@@ -469,7 +471,7 @@ impl RemoteMetadata {
         }
         tokio::spawn(async move {
             if let Err(error) = this.fetch_view().await {
-                tracing::debug!(%error, "the view of the block nodes stays as old as it is");
+                tracing::debug!(%error, "failed to refresh the cluster view");
             }
             this.refreshing_view.store(false, Ordering::Release);
         });
@@ -485,7 +487,7 @@ impl RemoteMetadata {
                 Arc::new(view)
             }
             (Ok(other), _) => {
-                let operation = "asking for the block nodes";
+                let operation = "querying the cluster view";
                 return Err(super::unexpected(operation, &other));
             }
             (Err(_), Some(cached)) => cached,
@@ -505,7 +507,7 @@ mod tests {
         let entropy = Arc::new(Entropy::from_seed(1));
         let config = ClientConfig::default();
         let remote = RemoteMetadata::new(&config, Principal::default(), entropy).unwrap();
-        assert!(remote.fresh_view().is_none(), "there is none yet");
+        assert!(remote.fresh_view().is_none(), "no view is cached yet");
         let view = ClusterView {
             epoch: 3,
             nodes: Vec::new(),
@@ -514,7 +516,7 @@ mod tests {
         let epoch = remote.epoch();
         epoch.observe(4);
         tokio::time::advance(Duration::from_millis(400)).await;
-        assert!(remote.fresh_view().is_some(), "it has just been asked for");
+        assert!(remote.fresh_view().is_some(), "the view was just fetched");
         tokio::time::advance(Duration::from_millis(200)).await;
         assert!(remote.fresh_view().is_none());
         // The leader has no newer view.

@@ -74,7 +74,7 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
             }
             // If the runtime has shut down, another task would not run either.
             if let Some(Err(error)) = task.and_then(|task| task.now_or_never()) {
-                let message = format!("the metadata service cannot be asked: {error}");
+                let message = format!("cannot send a request to the metadata service: {error}");
                 return Err(FsError::new(ErrorKind::Internal, message));
             }
         }
@@ -199,7 +199,7 @@ mod tests {
             self.seen.lock().push(requests.clone());
             self.permits.acquire().await.unwrap().forget();
             if requests[0] == FAILING_REQUEST {
-                return Err(FsError::new(ErrorKind::Timeout, "no answer"));
+                return Err(FsError::new(ErrorKind::Timeout, "no response"));
             }
             let mut responses = requests.iter().map(|request| request * 10);
             let first = responses.next().unwrap();

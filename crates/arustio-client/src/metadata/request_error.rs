@@ -34,8 +34,8 @@ impl ServerError {
             Self::Unreachable(reason) | Self::NoResponse(reason) | Self::Unavailable(reason) => {
                 reason.clone()
             }
-            Self::NotLeader(Some(leader)) => format!("says that {leader} leads"),
-            Self::NotLeader(None) => "knows of no leader".to_owned(),
+            Self::NotLeader(Some(leader)) => format!("reports that {leader} is the leader"),
+            Self::NotLeader(None) => "has no leader".to_owned(),
         }
     }
 }
@@ -118,8 +118,8 @@ impl RequestFailure {
         FsError::new(
             ErrorKind::Unknown,
             format!(
-                "the metadata service did not answer, and the change may have been made: {check_advice} \
-                 before repeating it ({list})"
+                "the metadata service did not respond, and the change may have been applied; \
+                 {check_advice} before retrying ({list})"
             ),
         )
     }
@@ -141,14 +141,15 @@ impl RequestFailure {
             .any(|error| matches!(error, ServerError::NotLeader(_)))
         {
             return format!(
-                "the metadata service had no leader for {waited} ({list}). More than half of its \
-                 servers have to run and reach one another; see: arustio admin raft list"
+                "the metadata service had no leader for {waited} ({list}). A majority of its \
+                 servers must be running and able to reach each other; see: arustio admin raft \
+                 list"
             );
         }
         if list.is_empty() {
             return format!("the metadata service did not respond within {waited}; try again");
         }
-        format!("the metadata service did not answer within {waited} ({list})")
+        format!("the metadata service did not respond within {waited} ({list})")
     }
 }
 
@@ -159,8 +160,8 @@ fn unreachable_message(server_errors: &ServerErrors) -> String {
             error.description()
         ),
         _ => format!(
-            "cannot reach any metadata server ({}). Are the arustio-servers running? Start one \
-             with: arustio-server",
+            "cannot reach any metadata server ({}). Are the servers running? Start one with: \
+             arustio-server",
             server_errors.list()
         ),
     }
@@ -182,7 +183,7 @@ pub(super) fn clean_message(message: &str) -> String {
     let mut chars = text.chars();
     match chars.next() {
         Some(first) => first.to_lowercase().chain(chars).collect(),
-        None => "no reason is known".to_owned(),
+        None => "unknown reason".to_owned(),
     }
 }
 
@@ -243,7 +244,7 @@ mod tests {
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(text.contains("had no leader for 30s"), "{text}");
         assert!(
-            text.contains("h:1: knows of no leader; h:2: says that h:9 leads"),
+            text.contains("h:1: has no leader; h:2: reports that h:9 is the leader"),
             "{text}"
         );
         assert!(text.contains("h:9: connection refused"), "{text}");
@@ -253,15 +254,17 @@ mod tests {
     fn a_mutation_in_doubt_is_unknown_regardless_of_the_last_error() {
         let mut in_doubt = failed(&[("h:1", ServerError::NotLeader(None))]);
         in_doubt.in_doubt = true;
-        let error = in_doubt.into_mutation_error("look");
+        let error = in_doubt.into_mutation_error("check its result");
         assert_eq!(error.kind(), ErrorKind::Unknown);
         assert!(
-            error.to_string().contains("look before repeating it"),
+            error
+                .to_string()
+                .contains("check its result before retrying"),
             "{error}"
         );
         let not_in_doubt = failed(&[("h:1", ServerError::NotLeader(None))]);
         assert_eq!(
-            not_in_doubt.into_mutation_error("look").kind(),
+            not_in_doubt.into_mutation_error("check its result").kind(),
             ErrorKind::Unavailable
         );
     }
@@ -271,6 +274,6 @@ mod tests {
         let mut server_errors = ServerErrors::default();
         server_errors.record("h:1", connection_refused());
         server_errors.record("h:1", ServerError::NotLeader(None));
-        assert_eq!(server_errors.list(), "h:1: knows of no leader");
+        assert_eq!(server_errors.list(), "h:1: has no leader");
     }
 }

@@ -63,7 +63,7 @@ impl ServerDirectory {
             }
         }
         if configured.is_empty() {
-            let message = "no address of a metadata server is configured";
+            let message = "no metadata server address is configured";
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
         Ok(Self {
@@ -207,7 +207,7 @@ impl ServerDirectory {
 fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint> {
     let invalid_address = || {
         let message =
-            format!("{address:?} is not an address; write host:port, such as 127.0.0.1:7411");
+            format!("{address:?} is not a valid address; use host:port, such as 127.0.0.1:7411");
         FsError::new(ErrorKind::InvalidArgument, message)
     };
     let port = address
@@ -310,7 +310,7 @@ mod tests {
         assert!(!directory.check_cluster(identity(8, 1)));
         assert!(
             directory.check_cluster(identity(7, 2)),
-            "it was restored meanwhile"
+            "a restored cluster is still the same cluster"
         );
         assert_eq!(directory.identity(), Some(identity(7, 1)));
     }

@@ -398,7 +398,7 @@ async fn keep_alive(sessions: Weak<Inner>, session: SessionId, interval: Duratio
             return;
         }
         if let Err(error) = sessions.renew(session).await {
-            tracing::debug!(%session, %error, "the session could not be renewed");
+            tracing::debug!(%session, %error, "failed to renew the session");
         }
     }
 }
@@ -406,16 +406,16 @@ async fn keep_alive(sessions: Weak<Inner>, session: SessionId, interval: Duratio
 fn session_expired() -> FsError {
     FsError::new(
         ErrorKind::Unknown,
-        "the session of this client expired while the answer was awaited, and the change may \
-         have been made: look before repeating it",
+        "this client's session expired while it waited for a response, and the change may have \
+         been applied; check its result before retrying",
     )
 }
 
 fn lease_expired() -> FsError {
     FsError::new(
         ErrorKind::Unknown,
-        "this client lost contact with the metadata service for longer than its lease, and \
-         somebody else decides now: look before repeating it",
+        "this client lost contact with the metadata service until its lease expired, and \
+         recovery now determines the outcome; check the result before retrying",
     )
 }
 

@@ -517,7 +517,7 @@ impl<'a> Lister<'a> {
         self.paused.store(true, Ordering::Relaxed);
         let sent = self.sender.send(Ok(batch)).await;
         self.paused.store(false, Ordering::Relaxed);
-        sent.map_err(|_| FsError::new(ErrorKind::Internal, "nobody takes the entries"))
+        sent.map_err(|_| FsError::new(ErrorKind::Internal, "the listing's consumer was dropped"))
     }
 }
 
@@ -525,6 +525,6 @@ impl<'a> Lister<'a> {
 fn join_error(error: &JoinError) -> FsError {
     FsError::new(
         ErrorKind::Internal,
-        format!("asking for a page ended: {error}"),
+        format!("the task that requested a directory page failed: {error}"),
     )
 }

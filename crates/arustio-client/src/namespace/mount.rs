@@ -185,7 +185,7 @@ impl NamespaceOps {
             Ok(status) if !status.is_dir() => Err(FsError::on(
                 ErrorKind::NotADirectory,
                 path,
-                "a file stands there; mount on a directory or a path that does not exist",
+                "the path is a file; mount on a directory or a path that does not exist",
             )),
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -251,15 +251,15 @@ impl NamespaceOps {
             .map_err(FsError::caused_by)?
             == Some(false);
         let capabilities = if readonly || probe_disabled {
-            tried.push("write: not tried".to_owned());
+            tried.push("write: not tested".to_owned());
             ufs.capabilities().to_mount()
         } else {
             let probed = probe(&*ufs, self.entropy.bits(), SMALL_REQUEST_DEADLINE).await;
             let probed = probed.map_err(FsError::caused_by)?;
             tried.push(if probed.capabilities.measured {
-                "write, read, copy and delete of an object of its own: yes".to_owned()
+                "write, read, copy and delete of a test object: yes".to_owned()
             } else {
-                "delete: no, and so nothing was written".to_owned()
+                "delete: no, so no test object was written".to_owned()
             });
             probed.to_mount()
         };
@@ -313,9 +313,9 @@ fn overlap_error(spec: &MountSpec, other: &MountSpec) -> FsError {
 
 fn possible_overlap_error(spec: &MountSpec, other: &MountSpec) -> FsError {
     let message = format!(
-        "{} may be what is mounted writable at {} by another endpoint: both are empty, and the \
-         credentials may not delete what would tell. Put an object into one of them, or mount one \
-         with --readonly",
+        "{} may be the store that is mounted writable at {} through another endpoint: both are \
+         empty, and the credentials cannot delete a test object. Put an object into one of \
+         them, or mount one with --readonly",
         spec.uri, other.path
     );
     FsError::from_rejection(Rejection::on(ErrorKind::Conflict, &spec.path, message))

@@ -39,8 +39,8 @@ impl NamespaceOps {
         Err(FsError::on(
             ErrorKind::Conflict,
             path,
-            "directories appeared below it as fast as they were loaded; repeat when its writers \
-             are done",
+            "new directories appeared under it faster than they could be loaded; retry when \
+             other clients have finished writing to it",
         ))
     }
 
@@ -82,7 +82,7 @@ impl NamespaceOps {
         match self.metadata.checked_query(query, consistency).await? {
             QueryResponse::Usage(part) => Ok(part),
             QueryResponse::Absent(_) => Err(not_found(path)),
-            other => Err(unexpected("counting", &other)),
+            other => Err(unexpected("computing usage", &other)),
         }
     }
 

@@ -313,7 +313,7 @@ impl Fetcher {
         key: BlockKey,
         error: &NodeError,
     ) {
-        tracing::debug!(%error, "a block node could not help");
+        tracing::debug!(%error, "a request to a block node failed");
         let node_selector = &self.read_path.cache.selection;
         if matches!(error, NodeError::Corrupt { .. }) {
             Counters::add(&self.counters.corrupt_blocks, 1);
@@ -424,7 +424,7 @@ impl Fetcher {
         let ufs_sync = &self.read_path.namespace.ufs_sync;
         if let Err(error) = ufs_sync.prove_name(&dir, name).await {
             // The next reader retries.
-            tracing::debug!(%path, %error, "a symbolic link could not be made known");
+            tracing::debug!(%path, %error, "failed to record a symbolic link in the namespace");
         }
     }
 
@@ -486,7 +486,8 @@ impl Fetcher {
             ErrorKind::Unavailable,
             &self.content.status.path,
             format!(
-                "{location} answered a read of bytes {}..{} with bytes up to {received_end}",
+                "{location} responded to a read of bytes {}..{} with data that ends at byte \
+                 {received_end}",
                 range.start, range.end
             ),
         )

@@ -109,7 +109,11 @@ mod tests {
     fn fast_data_is_coalesced_until_the_end_of_its_block() {
         let (mut coalescer, now) = (FillCoalescer::new(32 << 20, COALESCE_DELAY), Instant::now());
         assert!(coalescer.push(block_piece(100, 0), 1000, now).is_none());
-        assert_eq!(coalescer.flush_deadline(), None, "nothing waits");
+        assert_eq!(
+            coalescer.flush_deadline(),
+            None,
+            "an empty piece is not buffered"
+        );
         assert!(coalescer.push(block_piece(100, 200), 1000, now).is_none());
         assert!(coalescer.push(block_piece(300, 200), 1000, now).is_none());
         let last = coalescer.push(block_piece(500, 500), 1000, now);

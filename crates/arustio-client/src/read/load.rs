@@ -106,7 +106,7 @@ async fn run(
 fn task_panicked_error() -> FsError {
     FsError::new(
         ErrorKind::Internal,
-        "a task of the load panicked; please report this",
+        "a load task panicked; please report this",
     )
 }
 
@@ -136,7 +136,10 @@ impl LoadJob {
         let read = &read_path.config;
         let reject = |message: &str| Err(FsError::new(ErrorKind::InvalidArgument, message));
         if !read.cache {
-            return reject("this client has no cache to load to (read.cache = false)");
+            return reject(
+                "cannot load files because the cache is disabled for this client \
+                           (read.cache = false)",
+            );
         }
         let requested_replicas = options.replicas.unwrap_or(read.replicas);
         if !(1..=MAX_REPLICAS).contains(&requested_replicas) {
@@ -144,7 +147,7 @@ impl LoadJob {
         }
         let replicas = requested_replicas.min(count_writable_nodes(read_path).await?);
         if replicas == 0 {
-            let message = "there is nothing to load to: no block node runs that takes blocks. See: \
+            let message = "cannot load files because no running block node accepts blocks; see: \
                            arustio admin node list";
             return Err(FsError::new(ErrorKind::Unavailable, message));
         }

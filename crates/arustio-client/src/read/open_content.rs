@@ -43,13 +43,14 @@ impl OpenContent {
     pub(crate) async fn new(read_path: &ReadPath, status: FileStatus) -> Result<Self> {
         let reject = |kind, message: &str| FsError::on(kind, &status.path, message);
         if status.is_dir() {
-            let message = "it is a directory; name a file in it";
+            let message = "it is a directory; specify a file";
             return Err(reject(ErrorKind::IsADirectory, message));
         }
         let (Some(content_id), Some(source), Some(mount)) =
             (status.content_id(), status.source.clone(), status.mount)
         else {
-            let message = "its bytes are only on block nodes, which this client cannot read yet";
+            let message = "its data exists only on block nodes, and this client cannot read \
+                           such files yet";
             return Err(reject(ErrorKind::Unsupported, message));
         };
         Ok(Self {

@@ -242,7 +242,7 @@ impl Handle {
         }
         pieces.sort_by_key(|piece| piece.offset);
         let is_complete = plan::gaps(&range, pieces.iter().map(Piece::range)).is_empty();
-        debug_assert!(is_complete, "gaps were fetched");
+        debug_assert!(is_complete, "all gaps should have been fetched");
         Ok(concat(
             pieces.into_iter().map(|piece| piece.bytes).collect(),
         ))

@@ -81,7 +81,7 @@ impl AsyncRead for SequentialReader {
                 Some(Ok(bytes)) => this.buffered = bytes,
                 Some(Err(error)) => return Poll::Ready(Err(error.into())),
                 None => {
-                    let message = "the stream ended before the file did; read again";
+                    let message = "the stream ended before the end of the file; retry the read";
                     return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, message)));
                 }
             }
@@ -101,8 +101,12 @@ impl AsyncSeek for SequentialReader {
             SeekFrom::End(offset) => size.checked_add_signed(offset),
             SeekFrom::Current(offset) => self.position.checked_add_signed(offset),
         };
-        let negative_seek =
-            || io::Error::new(io::ErrorKind::InvalidInput, "a seek before the first byte");
+        let negative_seek = || {
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "cannot seek before the start of the file",
+            )
+        };
         let position = position.ok_or_else(negative_seek)?;
         self.seek_to(position);
         Ok(())

@@ -103,11 +103,12 @@ impl TreeRunner<'_> {
             async move {
                 let (TreePath::Namespace(from), TreePath::Namespace(to)) = (&item.from, &item.to)
                 else {
-                    let message = "names move within the namespace; copy the file, then remove it";
+                    let message = "only paths within the namespace can be moved; copy the file \
+                                   and then remove it";
                     return Err(copy_error(ErrorKind::Unsupported, &item.from, message));
                 };
                 let mut unusable = TreeSummary::default();
-                self.report_unusable_keys(from, "it stays where it was", &mut unusable)
+                self.report_unusable_keys(from, "it was not moved", &mut unusable)
                     .await;
                 let moved = self.fs.rename(from, to, options.clone()).await?;
                 leftover_keys.lock().add_failures(unusable);
@@ -302,8 +303,9 @@ impl TreeRunner<'_> {
                 create_link(path, target, overwrite)?;
             }
             TreePath::Local(_) => {
-                let message =
-                    format!("it is a symbolic link to {target:?}; use --links to keep it");
+                let message = format!(
+                    "it is a symbolic link to {target:?}; use --links to copy it as a link"
+                );
                 return Err(copy_error(ErrorKind::Unsupported, from, message));
             }
         }
@@ -330,10 +332,10 @@ impl TreeRunner<'_> {
         let mut below_top = directory.ancestors().take(depth);
         if let Some(link) = below_top.find(|path| path.is_symlink()) {
             let message =
-                "it is a symbolic link, and nothing is written through it; remove it first";
+                "it is a symbolic link, and writing through links is not allowed; remove it first";
             let link = TreePath::Local(link.to_owned());
             return Err(
-                copy_error(ErrorKind::NotADirectory, &link, message).as_part_of("write below")
+                copy_error(ErrorKind::NotADirectory, &link, message).as_part_of("write into")
             );
         }
         create_directory(directory)

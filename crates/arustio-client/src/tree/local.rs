@@ -54,11 +54,11 @@ pub fn local_error(operation: &'static str, path: &Path, error: &io::Error) -> F
     let message = match kind {
         ErrorKind::NotFound => "no such local file or directory".to_owned(),
         ErrorKind::NoSpace => {
-            "the local disk is full; free some space and repeat the command".to_owned()
+            "the local disk is full; free some space and retry the command".to_owned()
         }
         ErrorKind::PermissionDenied => "permission denied on the local disk".to_owned(),
-        ErrorKind::NotADirectory => "a local file stands where a directory is needed".to_owned(),
-        _ => format!("local {error}"),
+        ErrorKind::NotADirectory => "a component of the local path is not a directory".to_owned(),
+        _ => format!("local I/O error: {error}"),
     };
     FsError::new(kind, message)
         .during(operation)
@@ -66,7 +66,7 @@ pub fn local_error(operation: &'static str, path: &Path, error: &io::Error) -> F
 }
 
 pub(super) fn not_utf8(path: &Path) -> FsError {
-    let message = "its name is not valid UTF-8, which names here must be; rename it first";
+    let message = "its name is not valid UTF-8; rename it first";
     FsError::new(ErrorKind::InvalidPath, message)
         .during("copy")
         .at_text(&path.to_string_lossy())
@@ -77,7 +77,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     spawn_blocking(work).await.unwrap_or_else(|error| {
-        let message = format!("a worker ended early: {error}");
+        let message = format!("a blocking I/O task panicked or was canceled: {error}");
         Err(FsError::new(ErrorKind::Internal, message))
     })
 }
@@ -100,7 +100,7 @@ fn link_target(path: &Path) -> Result<String> {
     let target = std::fs::read_link(path).map_err(|error| local_error("copy", path, &error))?;
     let target = target.into_os_string().into_string();
     target.map_err(|_| {
-        let message = "its target is not valid UTF-8, which targets here must be";
+        let message = "the link's target is not valid UTF-8, which is not supported";
         FsError::new(ErrorKind::InvalidPath, message)
             .during("copy")
             .at_text(&path.to_string_lossy())

@@ -313,7 +313,8 @@ impl<'a> Comparison<'a> {
             } else {
                 (
                     ErrorKind::NotADirectory,
-                    "it is a symbolic link, and nothing is written through it; remove it first",
+                    "it is a symbolic link, and writing through links is not allowed; remove it \
+                     first",
                 )
             };
             let error = self.target_error(kind, &target.path, message);
@@ -446,7 +447,7 @@ impl TreeRunner<'_> {
         let top = match from.stat(self.fs).await? {
             Some(entry) if entry.kind == TreeKind::Directory => entry,
             Some(_) => {
-                let message = "it is no directory; a single file is copied";
+                let message = "it is not a directory; use cp to copy a single file";
                 return Err(copy_error(ErrorKind::NotADirectory, from, message));
             }
             None => return Err(copy_error(ErrorKind::NotFound, from, "no such directory")),
@@ -457,7 +458,7 @@ impl TreeRunner<'_> {
         let has_mounts = !target_mounts.is_empty();
         let (target, root) = match (to.stat(self.fs).await?, to) {
             (Some(entry), _) if entry.kind != TreeKind::Directory => {
-                let message = "it is no directory";
+                let message = "it is not a directory";
                 return Err(copy_error(ErrorKind::NotADirectory, to, message));
             }
             (Some(_), _) => {
@@ -663,16 +664,16 @@ impl TreeRunner<'_> {
         let to = side.place;
         let is_emptied = |mount: &SourceMount| mount.has_extra && !mount.has_files;
         let skip_reason = match (summary.failed, state.files) {
-            (0, 0) if !options.force => "the source is empty; use --force if it shall be",
+            (0, 0) if !options.force => "the source is empty; use --force if that is intended",
             (0, _) if state.mounts.iter().any(is_emptied) && !options.force => {
                 "a mount in the source is empty; use --force if that is intended"
             }
             (0, _) => "",
-            _ => "a part of the source was not read or not copied",
+            _ => "part of the source could not be read or copied",
         };
         if !skip_reason.is_empty() {
             let count = state.extra.count();
-            let message = format!("{count} names that only it has were kept, since {skip_reason}");
+            let message = format!("{count} extra entries were not deleted because {skip_reason}");
             summary.record_failure(
                 copy_error(ErrorKind::NotEmpty, to, message).as_part_of("remove from"),
             );
@@ -709,8 +710,8 @@ impl TreeRunner<'_> {
         let omitted = state.extra.omitted();
         if omitted > 0 {
             let message = format!(
-                "{omitted} more names that only it has were kept, since they are too many for once; \
-                 repeat the command"
+                "{omitted} more extra entries were not deleted because there are too many for \
+                 one run; run the command again"
             );
             removed.record_failure(
                 copy_error(ErrorKind::NotEmpty, to, message).as_part_of("remove from"),

@@ -185,7 +185,7 @@ fn to_path_glob(pattern: &str) -> String {
 
 fn compile(pattern: &str, input: &str) -> Result<Pattern> {
     Pattern::new(pattern).map_err(|error| {
-        let message = format!("cannot read the pattern {input:?}: {}", error.msg);
+        let message = format!("invalid pattern {input:?}: {}", error.msg);
         FsError::new(ErrorKind::InvalidArgument, message)
     })
 }
@@ -266,7 +266,7 @@ pub async fn expand(fs: &dyn FileSystem, input: &str) -> Result<Vec<FsPath>> {
     }
     match fs.stat(&literal, StatOptions::default()).await {
         Ok(status) if only_directories && !status.is_dir() => {
-            let message = "it is a file, and a slash at its end means a directory";
+            let message = "it is a file, but the trailing slash requires a directory";
             return Err(FsError::on(ErrorKind::NotADirectory, &literal, message));
         }
         Ok(_) => return Ok(vec![literal]),
@@ -302,7 +302,7 @@ pub async fn expand(fs: &dyn FileSystem, input: &str) -> Result<Vec<FsPath>> {
 
 fn require_matches(matches: Vec<FsPath>, input: &str) -> Result<Vec<FsPath>> {
     if matches.is_empty() {
-        let error = FsError::new(ErrorKind::NotFound, "no name matches this pattern");
+        let error = FsError::new(ErrorKind::NotFound, "no path matches this pattern");
         return Err(error.at_text(input));
     }
     Ok(matches)

@@ -158,7 +158,7 @@ impl TreePath {
             Self::Local(path) => match std::fs::metadata(path) {
                 Ok(metadata) => Ok(Some(TreeEntry::from_metadata(String::new(), &metadata))),
                 Err(error) if is_missing(&error) => Ok(None),
-                Err(error) => Err(local::local_error("look at", path, &error)),
+                Err(error) => Err(local::local_error("stat", path, &error)),
             },
             Self::Namespace(path) => match fs.stat(path, StatOptions::default()).await {
                 Ok(status) => Ok(Some(TreeEntry::from_status(String::new(), &status))),
@@ -391,7 +391,10 @@ pub(super) fn is_below(path: &str, ancestor: &str) -> bool {
 
 /// Returns the error for a target that is the source itself or is inside it.
 pub(super) fn copy_into_itself_error(from: &TreePath, to: &TreePath) -> FsError {
-    let message = format!("{to} lies in it, or is the same; choose a target beside it");
+    let message = format!(
+        "the target {to} is the same as the source or overlaps it; choose a \
+                           target outside the source"
+    );
     FsError::new(ErrorKind::InvalidArgument, message)
         .during("copy")
         .at_text(&from.to_string())

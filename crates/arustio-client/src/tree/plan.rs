@@ -70,12 +70,13 @@ impl TreeRunner<'_> {
             Some(TreeKind::Directory) => true,
             None if target.is_directory => true,
             Some(_) if target.is_directory || sources.len() > 1 => {
-                let message = "it is no directory, and several files cannot become one";
+                let message =
+                    "it is not a directory, but several sources or a trailing slash require one";
                 return Err(copy_error(ErrorKind::NotADirectory, place, message));
             }
             None if sources.len() > 1 => {
-                let message = "several files need a directory, and there is none; put a slash at \
-                               its end to make it";
+                let message = "several sources require a target directory, and it does not \
+                               exist; add a trailing slash to create it";
                 return Err(copy_error(ErrorKind::NotADirectory, place, message));
             }
             Some(_) | None => false,
@@ -97,7 +98,7 @@ impl TreeRunner<'_> {
             let planned = planned?;
             if !used_targets.insert(fingerprint(&planned.to)) {
                 let to = &planned.to;
-                let message = format!("another one that this command copies is called {to}, too");
+                let message = format!("another source of this command has the same target, {to}");
                 return Err(copy_error(ErrorKind::AlreadyExists, &planned.from, message));
             }
             Ok(planned)
@@ -133,7 +134,7 @@ impl Plan<'_> {
         // an earlier copy may have created it.
         if is_tree && to != *self.target && self.runner.preserved_link(&to)?.is_some() {
             let message =
-                "it is a symbolic link, and nothing is written through it; remove it first";
+                "it is a symbolic link, and writing through links is not allowed; remove it first";
             return Err(copy_error(ErrorKind::NotADirectory, &to, message));
         }
         let is_in = |inner, outer| self.stores.contains(outer, inner);

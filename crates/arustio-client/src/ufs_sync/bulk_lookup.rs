@@ -77,7 +77,7 @@ impl UfsSync {
         lock.release(complete).await;
         if let Err(error) = walked {
             // If the error matters, the caller's own probe reports it.
-            tracing::debug!(%error, %dir, "a directory could not be listed");
+            tracing::debug!(%error, %dir, "failed to list a directory; probing one entry instead");
         }
         Ok(complete.then_some(SyncOutcome::Updated))
     }

@@ -314,7 +314,11 @@ mod tests {
         );
         assert_eq!(cache.count_probe(mount, "e/", max_age), None);
         let next = PROBES_BEFORE_LISTING * THRESHOLD_GROWTH_FACTOR;
-        assert_eq!(until_listed(), (next, next), "it was too large");
+        assert_eq!(
+            until_listed(),
+            (next, next),
+            "the directory was too large to list"
+        );
         cache.record_listing(mount, "d/", Instant::now());
         assert_eq!(
             until_listed(),

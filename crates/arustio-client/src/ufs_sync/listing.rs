@@ -284,8 +284,8 @@ impl<'a> DirWalk<'a> {
         Err(FsError::on(
             ErrorKind::Conflict,
             &self.path(),
-            "the store answers more slowly than the directory changes; repeat the command when \
-             its other writers are done",
+            "the directory changes faster than the store can list it; retry when other clients \
+             have finished writing to it",
         ))
     }
 

@@ -118,7 +118,7 @@ impl SyncLockGuard {
     async fn release(&self, coverage: SyncCompletion) {
         let target = self.target.clone();
         if let Err(error) = self.metadata.end_sync(target, self.ticket, coverage).await {
-            tracing::debug!(%error, "a turn to look could not be given back");
+            tracing::debug!(%error, "failed to release the sync lock");
         }
     }
 }
@@ -141,7 +141,7 @@ async fn renew_periodically(
                 .is_some_and(|flag| flag.load(Ordering::Relaxed)),
         };
         if let Err(error) = metadata.begin_sync(request).await {
-            tracing::debug!(%error, "a turn to look could not be kept");
+            tracing::debug!(%error, "failed to renew the sync lock");
         }
     }
 }

@@ -272,7 +272,7 @@ fn exclusive_end(prefix: &UfsKey, next: &UfsKey) -> Result<String> {
         Some(rest) => Ok(format!("{rest}\0")),
         None => Err(FsError::new(
             ErrorKind::Unavailable,
-            format!("the store listed {next:?} outside the prefix {prefix:?} that was asked for"),
+            format!("the store listed {next:?}, which is outside the requested prefix {prefix:?}"),
         )),
     }
 }

@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(merge_summary(Some(&dir), &object("v")), key("a/", 0));
         // The namespace may have a symbolic link as a regular file, without its target.
         let ProbeResult::File(object, _) = object("v") else {
-            unreachable!("it is a file");
+            unreachable!("`object` returns a file");
         };
         let target = Some("../b".to_owned());
         let link = FileStatus {

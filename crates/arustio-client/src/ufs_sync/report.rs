@@ -26,7 +26,7 @@ impl UfsSync {
             let mount = match self.metadata.query_stat(&path).await? {
                 QueryResponse::Status(status) => status.mount,
                 QueryResponse::Absent(absent) => absent.mount,
-                other => return Err(unexpected("looking at a name", &other)),
+                other => return Err(unexpected("querying a path", &other)),
             };
             let mounted = self
                 .mounts

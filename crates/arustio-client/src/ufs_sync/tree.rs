@@ -208,7 +208,8 @@ impl UfsSync {
                 return Err(FsError::on(
                     ErrorKind::Conflict,
                     dir,
-                    "the store no longer has it, and names are added to it all the time",
+                    "the directory no longer exists in the store, but entries keep being added \
+                     to it",
                 ));
             }
             let path = dir.join(name)?;
@@ -246,7 +247,7 @@ impl UfsSync {
         let lock = self.acquire_lock(target, Duration::ZERO).await?;
         // Fail instead of retrying forever if the service never grants the lock.
         lock.ok_or_else(|| {
-            let message = "the metadata service refused a look that it had asked for";
+            let message = "the metadata service required a sync but did not grant the sync lock";
             FsError::on(ErrorKind::Internal, &target_dir.path, message)
         })
     }

@@ -227,7 +227,7 @@ impl PendingWrite {
             };
             if let Err(error) = cleanup.await {
                 let path = &write.path;
-                tracing::debug!(%path, %error, "a published write is left to recovery");
+                tracing::debug!(%path, %error, "failed to clear the intent of a published write; leaving it to recovery");
             }
         });
     }
@@ -253,12 +253,12 @@ impl PendingWrite {
     pub(super) fn precondition_failed(&self) -> FsError {
         let place = self.location();
         if self.grant.expected.is_none() {
-            let message = format!("the store has {place} already; nothing was written");
+            let message = format!("{place} already exists in the store; nothing was written");
             return FsError::on(ErrorKind::AlreadyExists, &self.path, message);
         }
         let message = format!(
-            "somebody else replaced {place} since it was opened for writing; nothing was written: \
-             look, then write again"
+            "another writer has replaced {place} since it was opened for writing; nothing was \
+             written, so check the file and retry"
         );
         FsError::on(ErrorKind::Conflict, &self.path, message)
     }
@@ -285,7 +285,7 @@ pub(super) fn maybe_committed(error: FsError) -> FsError {
         return error;
     }
     let message = format!(
-        "the write may have been stored; check whether the file is there before writing it again \
+        "the write may have been stored; check whether the file exists before writing it again \
          ({})",
         error.message()
     );

@@ -114,14 +114,14 @@ async fn write(mut writer: Box<dyn FileWriter>, chunk: Bytes) -> (Box<dyn FileWr
 fn earlier_failure() -> FsError {
     FsError::new(
         arustio_types::ErrorKind::InvalidArgument,
-        "an earlier write failed; begin the file anew",
+        "an earlier write failed; write the file again from the start",
     )
 }
 
 impl fmt::Debug for SequentialWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SequentialWriter")
-            .field("gathered", &self.buffer.len())
+            .field("buffered", &self.buffer.len())
             .finish_non_exhaustive()
     }
 }
@@ -181,7 +181,7 @@ mod tests {
             tokio::task::yield_now().await;
             let mut recorded = self.bytes.lock();
             if recorded.len() + bytes.len() > self.capacity {
-                return Err(FsError::new(ErrorKind::NoSpace, "no more"));
+                return Err(FsError::new(ErrorKind::NoSpace, "capacity exceeded"));
             }
             recorded.extend_from_slice(&bytes);
             Ok(())

@@ -301,7 +301,7 @@ mod tests {
                     offered(64 * MIB, 70 * MIB, known_length, write_size);
                 assert_eq!(
                     wrong_length, [0; 0],
-                    "the last one is small enough to wait for"
+                    "the last block is small enough to buffer"
                 );
                 assert!(max_buffered <= MAX_BUFFERED_BYTES, "{max_buffered}");
                 let mut end = 0;
@@ -323,13 +323,17 @@ mod tests {
         assert_eq!(
             discarded(100 * MIB, None),
             [1],
-            "it was taken for a full one"
+            "the block was assumed to be full"
         );
         assert_eq!(
             discarded(100 * MIB, Some(110 * MIB)),
             [1],
-            "it came out shorter"
+            "the file is shorter than declared"
         );
-        assert_eq!(discarded(110 * MIB, Some(100 * MIB)), [1], "and longer");
+        assert_eq!(
+            discarded(110 * MIB, Some(100 * MIB)),
+            [1],
+            "the file is longer than declared"
+        );
     }
 }

@@ -51,7 +51,7 @@ impl UploadStart {
     /// Returns the result for a start task that was dropped before it reported. Its request may
     /// still be in flight.
     pub(crate) fn interrupted() -> Self {
-        let message = "the client was closed while an upload was begun";
+        let message = "the client was closed while an upload was being started";
         Self {
             multipart: Err(FsError::new(ErrorKind::Unknown, message)),
             orphan_request: Some(SentRequest::now(SMALL_REQUEST_DEADLINE)),
@@ -212,8 +212,8 @@ impl PendingWrite {
         FsError::on(
             ErrorKind::Unknown,
             &self.path,
-            "the lease of this write is over and recovery has taken it on: look whether the file \
-             is there before writing it again",
+            "the lease of this write has expired and recovery has taken it over; check whether \
+             the file exists before writing it again",
         )
     }
 }
@@ -295,7 +295,7 @@ impl MultipartUpload {
         match self.parts.join_next().await {
             Some(Ok(sent)) => self.bytes_in_flight -= sent?,
             Some(Err(error)) => {
-                let message = format!("sending a part broke off: {error}");
+                let message = format!("the task that uploaded a part failed: {error}");
                 return Err(FsError::new(ErrorKind::Internal, message));
             }
             None => {}

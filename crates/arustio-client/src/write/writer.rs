@@ -137,7 +137,7 @@ impl Writer {
     fn state_mut(&mut self) -> Result<&mut WriteState> {
         self.state
             .as_mut()
-            .ok_or_else(|| FsError::new(ErrorKind::Internal, "the writer has ended"))
+            .ok_or_else(|| FsError::new(ErrorKind::Internal, "the writer is already closed"))
     }
 }
 
@@ -148,7 +148,7 @@ impl Drop for Writer {
             tasks.required(async move {
                 let path = state.write.path.clone();
                 if let Err(error) = state.abort().await {
-                    tracing::debug!(%path, %error, "an abandoned write is left to recovery");
+                    tracing::debug!(%path, %error, "failed to abort a dropped write; leaving it to recovery");
                 }
             });
         }
@@ -179,7 +179,10 @@ impl FileWriter for Writer {
         // If the caller is canceled before the final request, dropping the writer aborts the write.
         let sent = self.state_mut()?.send_rest().await;
         let Some(state) = self.state.take() else {
-            return Err(FsError::new(ErrorKind::Internal, "the writer has ended"));
+            return Err(FsError::new(
+                ErrorKind::Internal,
+                "the writer is already closed",
+            ));
         };
         let path = state.write.path.clone();
         let write_path = Arc::clone(&state.write.write_path);
@@ -208,7 +211,7 @@ impl FileWriter for Writer {
 impl WriteState {
     async fn write(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
         if self.failed {
-            let message = "an earlier write failed; abort this file and begin anew";
+            let message = "an earlier write failed; abort this file and write it again";
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
         // The flag also stays set if this future is dropped halfway, which may lose a part.

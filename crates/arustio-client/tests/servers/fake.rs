@@ -276,7 +276,7 @@ impl MetadataService for FakeService {
         let context = context.unwrap();
         let rejected_sequences = self.log.lock().rejected_sequences.clone();
         if more.is_empty() && rejected_sequences.contains(&context.sequence) {
-            return Err(Failure::new(ErrorKind::NoSpace, "no room").into());
+            return Err(Failure::new(ErrorKind::NoSpace, "no space left").into());
         }
         self.log.lock().proposals_received += 1;
         self.count_request();
@@ -344,21 +344,21 @@ impl MetadataService for FakeService {
         &self,
         _: Request<wire::BeginSyncRequest>,
     ) -> Result<Response<wire::BeginSyncResponse>, Status> {
-        Err(Status::unimplemented("nobody asks a fake for it"))
+        Err(Status::unimplemented("not implemented by the fake server"))
     }
 
     async fn end_sync(
         &self,
         _: Request<wire::EndSyncRequest>,
     ) -> Result<Response<wire::EndSyncResponse>, Status> {
-        Err(Status::unimplemented("nobody asks a fake for it"))
+        Err(Status::unimplemented("not implemented by the fake server"))
     }
 
     async fn tell_used(
         &self,
         _: Request<wire::TellUsedRequest>,
     ) -> Result<Response<wire::TellUsedResponse>, Status> {
-        Err(Status::unimplemented("nobody tells a fake"))
+        Err(Status::unimplemented("not implemented by the fake server"))
     }
 }
 

@@ -2,7 +2,7 @@
 //! its callers.
 
 #![forbid(unsafe_code)]
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod fake;
 
@@ -61,9 +61,9 @@ async fn leader_is_found_at_any_position_in_the_address_list() {
         assert_eq!(
             cluster.log.lock().proposals_received,
             1,
-            "only the leader was asked"
+            "only the leader should receive the command"
         );
-        assert_eq!(remote.retry_count(), 0, "and nobody was waited for");
+        assert_eq!(remote.retry_count(), 0, "no retry should be needed");
     }
 }
 
@@ -91,13 +91,13 @@ async fn circular_leader_hints_fail_without_a_retry_storm() {
     assert_eq!(
         error.kind(),
         ErrorKind::Unavailable,
-        "nothing was done: {error}"
+        "the command was not applied, so it should not be in doubt: {error}"
     );
     assert!(error.message().contains("no leader"), "{error}");
     let arrived = cluster.log.lock().proposals_received;
     assert!(
         arrived < 60,
-        "{arrived} requests in {SHORT_TIMEOUT:?} are a storm"
+        "retry storm: {arrived} requests in {SHORT_TIMEOUT:?}"
     );
     cluster.elect(1);
     propose(&remote, 3).await.unwrap();
@@ -121,7 +121,7 @@ async fn unreachable_leader_hint_falls_back_to_configured_addresses() {
     let before = remote.retry_count();
     propose(&remote, 6).await.unwrap();
     let repeats = remote.retry_count() - before;
-    assert!(repeats <= 3, "{repeats} tries");
+    assert!(repeats <= 3, "{repeats} retries");
     assert_eq!(cluster.applied(), [1, 2, 3, 4, 5, 6]);
 }
 
@@ -283,7 +283,10 @@ async fn in_doubt_command_fails_with_unknown_even_if_no_leader_follows() {
     cluster.behavior(0, Behavior::LosesLeadership);
     let error = propose_within(&remote, 2, SHORT_TIMEOUT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
-    assert!(error.message().contains("look before repeating"), "{error}");
+    assert!(
+        error.message().contains("check its result before retrying"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -330,7 +333,7 @@ async fn no_leader_error_lists_the_state_of_each_server() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.message().contains("no leader"), "{error}");
     let dead = format!("{}: connection refused", cluster.address(2));
-    let alive = format!("{}: knows of no leader", cluster.address(0));
+    let alive = format!("{}: has no leader", cluster.address(0));
     assert!(error.message().contains(&dead), "{error}");
     assert!(error.message().contains(&alive), "{error}");
 }
@@ -374,7 +377,10 @@ async fn stale_reads_stick_to_one_server_that_varies_by_client() {
     }
     seen.sort();
     seen.dedup();
-    assert!(seen.len() > 1, "every client asks the same one: {seen:?}");
+    assert!(
+        seen.len() > 1,
+        "all clients chose the same server: {seen:?}"
+    );
 }
 
 #[tokio::test]
@@ -386,6 +392,6 @@ async fn server_of_another_cluster_receives_no_commands() {
     cluster.clear_leader();
     foreign.fake.set_behavior(Behavior::Leader);
     let error = propose_within(&remote, 2, SHORT_TIMEOUT).await.unwrap_err();
-    assert!(error.message().contains("another cluster"), "{error}");
+    assert!(error.message().contains("a different cluster"), "{error}");
     assert!(foreign.fake.applied().is_empty());
 }

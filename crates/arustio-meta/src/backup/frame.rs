@@ -43,7 +43,7 @@ pub(crate) struct Trailer {
 }
 
 impl Record for Trailer {
-    const WHAT: &'static str = "the end of a backup";
+    const WHAT: &'static str = "the backup trailer";
 
     fn write(&self, to: &mut Writer) {
         to.varint(self.records);
@@ -96,8 +96,10 @@ impl<'w> FrameWriter<'w> {
         let length = u32::try_from(payload.len()).ok();
         let length = length.filter(|length| *length <= MAX_FRAME_BYTES);
         let length = length.ok_or_else(|| BackupError::Io {
-            action: "write a record into",
-            source: io::Error::other("it is larger than a frame may be; report this"),
+            action: "write a record to",
+            source: io::Error::other(
+                "the record exceeds the maximum frame size; please report this as a bug",
+            ),
         })?;
         self.write_bytes(&[kind as u8])?;
         self.write_bytes(&length.to_be_bytes())?;
@@ -146,7 +148,7 @@ impl<'r> FrameReader<'r> {
         let found = u32::from_be_bytes(format);
         match found {
             1..=FORMAT => Ok(frames),
-            0 => Err(frames.corruption_error("its format is 0")),
+            0 => Err(frames.corruption_error("the format version is 0")),
             _ => Err(BackupError::NewerFormat {
                 found,
                 supported: FORMAT,
@@ -178,17 +180,17 @@ impl<'r> FrameReader<'r> {
         let [code, length @ .., _, _, _, _] = head;
         let length = u32::from_be_bytes(length);
         if length > MAX_FRAME_BYTES {
-            return Err(self.corruption_error(format!("a frame says that it has {length} bytes")));
+            return Err(self.corruption_error(format!("a frame has the invalid length {length}")));
         }
         let mut payload = vec![0; length as usize];
         self.read_bytes(&mut payload)?;
         let [.., a, b, c, d] = head;
         if checksum(code, &payload) != u32::from_be_bytes([a, b, c, d]) {
-            return Err(self.corruption_error("a checksum does not match"));
+            return Err(self.corruption_error("frame checksum mismatch"));
         }
         match FrameKind::from_code(code) {
             Some(kind) => Ok((kind, payload)),
-            None => Err(self.corruption_error(format!("a frame is of the unknown kind {code}"))),
+            None => Err(self.corruption_error(format!("unknown frame kind {code}"))),
         }
     }
 
@@ -207,7 +209,7 @@ impl<'r> FrameReader<'r> {
         let mut more = [0; 1];
         match self.from.read(&mut more) {
             Ok(0) => Ok(()),
-            Ok(_) => Err(self.corruption_error("something follows its end")),
+            Ok(_) => Err(self.corruption_error("unexpected data follows the end frame")),
             Err(source) => Err(BackupError::Io {
                 action: "read",
                 source,

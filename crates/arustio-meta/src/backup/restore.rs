@@ -72,7 +72,7 @@ fn read(
 ) -> Result<BackupSummary, BackupError> {
     let mut frames = FrameReader::begin(from)?;
     let (FrameKind::BackupHeader, payload) = frames.next()? else {
-        return Err(frames.corruption_error("its header is missing"));
+        return Err(frames.corruption_error("the header is missing"));
     };
     let header = BackupHeader::decode(&payload).map_err(|error| decode_error(&frames, error))?;
     if let Some(writer) = &mut into {
@@ -83,14 +83,16 @@ fn read(
         found.hash = frames.hash();
         let (kind, payload) = frames.next()?;
         match kind {
-            FrameKind::BackupHeader => return Err(frames.corruption_error("it has two headers")),
+            FrameKind::BackupHeader => {
+                return Err(frames.corruption_error("the file has two headers"));
+            }
             FrameKind::Records => read_records(&frames, &payload, &mut found, into.as_deref_mut())?,
             FrameKind::End => {
                 let end =
                     Trailer::decode(&payload).map_err(|error| decode_error(&frames, error))?;
                 if end != found {
                     return Err(
-                        frames.corruption_error("its end does not fit to what is before it")
+                        frames.corruption_error("the end frame does not match the data before it")
                     );
                 }
                 frames.finish()?;
@@ -134,9 +136,9 @@ fn read_records(
             next().map_err(|error| decode_error(frames, error))?;
         let known = FAMILIES.iter().find(|(own, _)| *own == family_id);
         let Some((_, family)) = known else {
-            return Err(
-                frames.corruption_error(format!("a record is of the unknown family {family_id}"))
-            );
+            return Err(frames.corruption_error(format!(
+                "a record belongs to the unknown column family {family_id}"
+            )));
         };
         found.add_record(*family, record_key, value);
         if let Some(writer) = &mut into {

@@ -118,7 +118,7 @@ impl SteppedGroup {
         self.sequence += 1;
         let path = format!("/entry-{:012}", self.sequence);
         let command = Command::Mkdir {
-            path: FsPath::new(&path).expect("it is a path"),
+            path: FsPath::new(&path).expect("the generated path is valid"),
             parents: false,
             exist_ok: false,
             write_id: WriteId::new(u128::from(self.sequence)),

@@ -109,13 +109,13 @@ pub(crate) fn decode_payload(bytes: &[u8]) -> Result<Payload<'_>, FatalError> {
         BIND => Ok(Payload::Bind(decode_change(rest)?)),
         LEGACY_CHECKPOINT => Ok(Payload::Checkpoint(LogIndex::default(), 0)),
         CHECKPOINT => {
-            let mut reader = FieldReader::unversioned("a check of the state", rest);
+            let mut reader = FieldReader::unversioned("a state checkpoint", rest);
             let checkpoint =
                 Payload::Checkpoint(LogIndex::new(reader.read_u64()?), reader.read_u128()?);
             reader.end()?;
             Ok(checkpoint)
         }
-        0 => Err(corrupt("a log entry", "its kind is 0")),
+        0 => Err(corrupt("a log entry", "the entry kind is 0")),
         newer => Err(FatalError::NewerLog {
             what: "a log entry",
             found: newer.into(),
@@ -162,7 +162,7 @@ pub(crate) fn encode_change(change: &MembershipChange) -> Vec<u8> {
 }
 
 pub(crate) fn decode_change(bytes: &[u8]) -> Result<MembershipChange, FatalError> {
-    let (has_levels, mut reader) = FieldReader::with_optional_levels("a change of members", bytes)?;
+    let (has_levels, mut reader) = FieldReader::with_optional_levels("a membership change", bytes)?;
     let kind = reader.byte()?;
     let id = reader.id()?;
     let other = reader.id()?;
@@ -187,13 +187,13 @@ pub(crate) fn decode_change(bytes: &[u8]) -> Result<MembershipChange, FatalError
             address,
             level,
         },
-        _ => return Err(reader.corrupt("its kind is unknown")),
+        _ => return Err(reader.corrupt("unknown change kind")),
     })
 }
 
 /// Decodes the raft-rs representation of a membership change.
 pub(crate) fn decode_conf_change(bytes: &[u8]) -> Result<ConfChangeV2, FatalError> {
-    ConfChangeV2::decode(bytes).map_err(|error| corrupt("a change of members", &error.to_string()))
+    ConfChangeV2::decode(bytes).map_err(|error| corrupt("a membership change", &error.to_string()))
 }
 
 pub(crate) fn encode_membership(group: &Membership) -> Vec<u8> {
@@ -267,7 +267,7 @@ pub(crate) fn encode_installation(position: LogPosition, group: &Membership) -> 
 }
 
 pub(crate) fn decode_installation(bytes: &[u8]) -> Result<(LogPosition, Membership), FatalError> {
-    let mut reader = FieldReader::new("the mark of an installation", bytes)?;
+    let mut reader = FieldReader::new("the snapshot installation marker", bytes)?;
     Ok((reader.position()?, decode_membership(reader.rest)?))
 }
 
@@ -275,7 +275,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 + entry.encoded_len());
     bytes.push(FORMAT);
     let encoded = entry.encode(&mut bytes);
-    encoded.expect("a vector grows as long as it must");
+    encoded.expect("encoding into a Vec cannot fail");
     bytes
 }
 
@@ -304,7 +304,7 @@ pub(crate) fn encode_position(position: LogPosition) -> Vec<u8> {
 }
 
 pub(crate) fn decode_position(bytes: &[u8]) -> Result<LogPosition, FatalError> {
-    let mut reader = FieldReader::new("the start of the log", bytes)?;
+    let mut reader = FieldReader::new("the log's start position", bytes)?;
     let position = reader.position()?;
     reader.end()?;
     Ok(position)
@@ -319,7 +319,7 @@ pub(crate) fn encode_identity(identity: &MemberIdentity) -> Vec<u8> {
 }
 
 pub(crate) fn decode_identity(bytes: &[u8]) -> Result<MemberIdentity, FatalError> {
-    let mut reader = FieldReader::new("the member's identity", bytes)?;
+    let mut reader = FieldReader::new("the member identity", bytes)?;
     let identity = MemberIdentity {
         cluster: ClusterId::new(reader.read_u128()?),
         incarnation: Incarnation::new(reader.read_u64()?),
@@ -338,7 +338,7 @@ pub(crate) fn encode_message(message: &Message) -> Vec<u8> {
 pub(crate) fn decode_message(bytes: &[u8], local_id: NodeId) -> Result<Message, &'static str> {
     let message = decode_and_validate(bytes, local_id)?;
     if message.msg_type == MessageType::MsgSnapshot as i32 {
-        return Err("a snapshot is never one message");
+        return Err("a snapshot message arrived without its data");
     }
     Ok(message)
 }
@@ -350,45 +350,47 @@ pub(crate) fn decode_snapshot_message(
 ) -> Result<Message, &'static str> {
     let message = decode_and_validate(bytes, local_id)?;
     if message.msg_type != MessageType::MsgSnapshot as i32 {
-        return Err("it is no message of a snapshot");
+        return Err("not a snapshot message");
     }
     let metadata = message.get_snapshot().get_metadata();
     if metadata.index == 0 || metadata.term == 0 || metadata.term > message.term {
-        return Err("its snapshot has no position that can be");
+        return Err("the snapshot's position is invalid");
     }
     Ok(message)
 }
 
 fn decode_and_validate(bytes: &[u8], local_id: NodeId) -> Result<Message, &'static str> {
-    let message = Message::decode(bytes).map_err(|_| "it is no Raft message")?;
+    let message = Message::decode(bytes).map_err(|_| "not a valid Raft message")?;
     if message.to != local_id.get() {
-        return Err("it is meant for another member");
+        return Err("the message is addressed to another member");
     }
     if message.from == 0 || message.from == local_id.get() {
-        return Err("its sender cannot be");
+        return Err("the sender ID is invalid");
     }
     let Some(kind) = MessageType::from_i32(message.msg_type) else {
-        return Err("its kind is unknown");
+        return Err("unknown message type");
     };
     // raft-rs treats a message without a term as local. Only `MsgReadIndex` is sent without a term,
     // because followers forward it.
     if (message.term == 0) != (kind == MessageType::MsgReadIndex) {
-        return Err("its kind and its term do not go together");
+        return Err("the term is invalid for this message type");
     }
     match kind {
         MessageType::MsgAppend => validate_append(&message)?,
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
             if message.entries.len() != 1 {
-                return Err("a read must carry one context");
+                return Err("a ReadIndex message must carry exactly one context");
             }
         }
         MessageType::MsgHup
         | MessageType::MsgBeat
         | MessageType::MsgUnreachable
         | MessageType::MsgSnapStatus
-        | MessageType::MsgCheckQuorum => return Err("it is a local kind"),
-        MessageType::MsgPropose => return Err("proposals are not forwarded"),
-        MessageType::MsgTransferLeader => return Err("leadership is handed over by its holder"),
+        | MessageType::MsgCheckQuorum => return Err("the message type is for local use only"),
+        MessageType::MsgPropose => return Err("forwarded proposals are not accepted"),
+        MessageType::MsgTransferLeader => {
+            return Err("only the leader can start a leadership transfer");
+        }
         MessageType::MsgSnapshot
         | MessageType::MsgAppendResponse
         | MessageType::MsgRequestVote
@@ -408,12 +410,12 @@ fn validate_append(append: &Message) -> Result<(), &'static str> {
     let (mut index, mut term) = (append.index, append.log_term.max(1));
     for entry in &append.entries {
         if index.checked_add(1) != Some(entry.index) || entry.term < term {
-            return Err("its entries do not follow one another");
+            return Err("the entries are not consecutive");
         }
         (index, term) = (entry.index, entry.term);
     }
     if term > append.term {
-        return Err("its entries are newer than its sender");
+        return Err("an entry has a higher term than the sender");
     }
     Ok(())
 }
@@ -456,8 +458,8 @@ impl<'a> FieldReader<'a> {
                 found: found.into(),
                 supported: FORMAT.into(),
             }),
-            Some(_) => Err(corrupt(what, "its format number is 0")),
-            None => Err(corrupt(what, "it is empty")),
+            Some(_) => Err(corrupt(what, "the format version is 0")),
+            None => Err(corrupt(what, "the record is empty")),
         }
     }
 
@@ -475,7 +477,7 @@ impl<'a> FieldReader<'a> {
 
     fn take<const N: usize>(&mut self) -> Result<[u8; N], FatalError> {
         let taken = self.rest.split_first_chunk::<N>();
-        let (taken, rest) = taken.ok_or_else(|| self.corrupt("it is cut short"))?;
+        let (taken, rest) = taken.ok_or_else(|| self.corrupt("the record is truncated"))?;
         self.rest = rest;
         Ok(*taken)
     }
@@ -506,25 +508,25 @@ impl<'a> FieldReader<'a> {
 
     fn level(&mut self) -> Result<FeatureLevel, FatalError> {
         let number = u32::try_from(self.read_u64()?);
-        let number = number.map_err(|_| self.corrupt("its level is no level"))?;
+        let number = number.map_err(|_| self.corrupt("the feature level is out of range"))?;
         Ok(FeatureLevel::new(number))
     }
 
     fn text(&mut self) -> Result<String, FatalError> {
         let length = usize::try_from(self.read_u64()?).unwrap_or(usize::MAX);
         let text = self.rest.split_at_checked(length);
-        let (text, rest) = text.ok_or_else(|| self.corrupt("it is cut short"))?;
+        let (text, rest) = text.ok_or_else(|| self.corrupt("the record is truncated"))?;
         self.rest = rest;
         let text = std::str::from_utf8(text);
         text.map(str::to_owned)
-            .map_err(|_| self.corrupt("its text is not UTF-8"))
+            .map_err(|_| self.corrupt("a string is not valid UTF-8"))
     }
 
     /// Checks that the whole record has been consumed.
     fn end(&self) -> Result<(), FatalError> {
         match self.rest {
             [] => Ok(()),
-            _ => Err(self.corrupt("there are bytes behind it")),
+            _ => Err(self.corrupt("the record has trailing bytes")),
         }
     }
 

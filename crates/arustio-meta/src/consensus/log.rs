@@ -100,11 +100,11 @@ impl RaftLog {
         }
         let read = |what, key: &[u8]| {
             let value = engine.get(Family::Meta, key)?;
-            value.ok_or_else(|| codec::corrupt(what, "it is missing"))
+            value.ok_or_else(|| codec::corrupt(what, "the record is missing"))
         };
         let hard_state = codec::decode_hard_state(&read("the hard state", HARD_STATE)?)?;
         let members = Membership::decode(&read("the membership", MEMBERS)?)?;
-        let truncated = codec::decode_position(&read("the start of the log", TRUNCATED)?)?;
+        let truncated = codec::decode_position(&read("the log's start position", TRUNCATED)?)?;
         let mut log = Self {
             engine,
             hard_state,
@@ -590,7 +590,7 @@ fn entry_at(key: &[u8], value: &[u8]) -> Result<Entry, FatalError> {
     if key == entry.index.to_be_bytes() {
         return Ok(entry);
     }
-    let detail = format!("entry {} lies under another index", entry.index);
+    let detail = format!("entry {} is stored under the wrong index", entry.index);
     Err(codec::corrupt("a log entry", &detail))
 }
 

@@ -188,7 +188,7 @@ impl<S: StateMachine> Member<S> {
             Input::ReadAt(index, reply) => self.reads.wait_for(index, reply),
             Input::Step(bytes) => {
                 if let Err(reason) = self.peer.step(&bytes) {
-                    tracing::warn!(reason, "dropped a message from another member");
+                    tracing::warn!(reason, "dropped a Raft message from another member");
                 }
             }
             Input::MembershipChange(change, reply) => self.propose_change(&change, reply),

@@ -257,22 +257,22 @@ impl Membership {
 
     fn check_add(&self, id: NodeId, address: &str) -> Result<(), Rejection> {
         if id.get() == 0 {
-            return Err(invalid("0 is no number of a member; choose another"));
+            return Err(invalid("0 is not a valid member ID; choose another"));
         }
         if self.removed.contains(&id) {
             return Err(invalid(format!(
-                "member {id} was removed, and its number never comes back; choose another"
+                "member {id} was removed, and its ID cannot be reused; choose another"
             )));
         }
         if self.contains(id) {
             return Err(Rejection::new(
                 ErrorKind::AlreadyExists,
-                format!("member {id} belongs to the group already"),
+                format!("member {id} is already in the Raft group"),
             ));
         }
         if address.is_empty() {
             return Err(invalid(
-                "the new member's address is missing; give host:port",
+                "the new member's address is missing; specify it as host:port",
             ));
         }
         match self
@@ -281,7 +281,7 @@ impl Membership {
             .find(|(_, info)| info.address == address)
         {
             Some((other, _)) => Err(invalid(format!(
-                "{address} is the address of member {other}; remove that one first"
+                "{address} is already the address of member {other}; remove that member first"
             ))),
             None => Ok(()),
         }
@@ -292,12 +292,12 @@ impl Membership {
         if self.is_voter(id) {
             return Err(Rejection::new(
                 ErrorKind::AlreadyExists,
-                format!("member {id} is a voter already"),
+                format!("member {id} is already a voter"),
             ));
         }
         match replacing {
             Some(old) if !self.voters.contains(&old) => Err(invalid(format!(
-                "member {old}, which is to be replaced, is no voter"
+                "cannot replace member {old} because it is not a voter"
             ))),
             _ => Ok(()),
         }
@@ -308,7 +308,7 @@ impl Membership {
         if self.voters.len() == 1 && self.voters.contains(&id) {
             return Err(Rejection::new(
                 ErrorKind::Conflict,
-                format!("member {id} is the only voter; promote another one first"),
+                format!("member {id} is the only voter; promote another member first"),
             ));
         }
         Ok(())
@@ -320,8 +320,9 @@ impl Membership {
             return Err(Rejection::new(
                 ErrorKind::Conflict,
                 format!(
-                    "the group follows rules {} of a newer release, and the release of member {id} \
-                     knows them up to {}: install on it what the other members run",
+                    "the Raft group is at feature level {}, but the release on member {id} \
+                     supports only up to level {}: upgrade it to the release that the other \
+                     members run",
                     self.level.get(),
                     level.get()
                 ),
@@ -334,10 +335,10 @@ impl Membership {
         Err(Rejection::new(
             ErrorKind::Conflict,
             format!(
-                "member {id} came with another data folder before. A member that lost its folder \
-                 has forgotten its votes and must not come back under its number: remove it \
-                 (arustio admin raft remove {id}), add it under a new number (arustio admin raft \
-                 add NEW ADDRESS), and start it with that number and an empty folder"
+                "member {id} is bound to a different data directory. A member that lost its \
+                 directory has also lost its votes and must not rejoin with the same ID: remove \
+                 it (arustio admin raft remove {id}), add it with a new ID (arustio admin raft \
+                 add NEW ADDRESS), and start it with that ID and an empty directory"
             ),
         ))
     }
@@ -346,7 +347,7 @@ impl Membership {
         if self.removed.contains(&id) {
             return Err(Rejection::new(
                 ErrorKind::NotFound,
-                format!("member {id} was removed from the group; add it under a new number"),
+                format!("member {id} was removed from the Raft group; add it with a new ID"),
             ));
         }
         if self.contains(id) {
@@ -354,7 +355,7 @@ impl Membership {
         }
         Err(Rejection::new(
             ErrorKind::NotFound,
-            format!("no member {id} belongs to the group; see: arustio admin raft list"),
+            format!("the Raft group has no member {id}; see: arustio admin raft list"),
         ))
     }
 }
@@ -399,7 +400,7 @@ mod tests {
         let again = MembershipChange::AddLearner { id: id(3), address };
         let rejection = group.check(&again).unwrap_err();
         assert!(
-            rejection.reason.contains("never comes back"),
+            rejection.reason.contains("ID cannot be reused"),
             "{rejection:?}"
         );
     }

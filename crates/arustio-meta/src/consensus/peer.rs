@@ -270,7 +270,7 @@ impl Peer {
     pub(crate) fn campaign(&mut self) -> Result<(), FatalError> {
         let result = self.node.campaign();
         self.randomize_election_timeout();
-        result.map_err(|error| raft_error("campaign", &error))
+        result.map_err(|error| raft_error("start an election", &error))
     }
 
     /// Processes a Raft message from another member. An invalid message is dropped without
@@ -283,7 +283,7 @@ impl Peer {
         let result = self.node.step(message);
         self.keep_next_above_matched(from);
         self.randomize_election_timeout();
-        result.map_err(|_| "the library refused it")
+        result.map_err(|_| "the Raft library rejected the message")
     }
 
     /// Processes the Raft message of a snapshot whose data has been received, and returns the
@@ -294,12 +294,13 @@ impl Peer {
         self.attribute_to_current_leader(&mut message);
         self.validate(&message)?;
         let snapshot = message.get_snapshot();
-        Membership::decode(&snapshot.data).map_err(|_| "its membership cannot be read")?;
+        Membership::decode(&snapshot.data)
+            .map_err(|_| "the snapshot's membership cannot be decoded")?;
         let metadata = snapshot.get_metadata();
         let position = LogPosition::new(metadata.index, metadata.term);
         let result = self.node.step(message);
         self.randomize_election_timeout();
-        result.map_err(|_| "the library refused it")?;
+        result.map_err(|_| "the Raft library rejected the message")?;
         Ok(position)
     }
 
@@ -363,15 +364,15 @@ impl Peer {
     fn validate(&self, message: &Message) -> Result<(), &'static str> {
         let last = self.node.raft.raft_log.last_index();
         if message.term.saturating_sub(self.node.raft.term) > MAX_TERM_JUMP {
-            return Err("its term is further ahead than elections can have brought it");
+            return Err("the message's term is implausibly far ahead");
         }
         if message.msg_type == MessageType::MsgAppendResponse as i32 && message.index > last {
-            return Err("it acknowledges entries that were never sent");
+            return Err("the message acknowledges entries that were never sent");
         }
         if message.msg_type == MessageType::MsgHeartbeat as i32 && message.commit > last {
             return Err(
-                "its sender believes that this member holds entries that it lacks: \
-                        was its folder wiped?",
+                "the sender expects this member to have entries that it lacks: was this \
+                 member's data directory wiped?",
             );
         }
         if message.msg_type == MessageType::MsgAppend as i32 {
@@ -383,7 +384,7 @@ impl Peer {
     fn validate_append(&self, message: &Message) -> Result<(), &'static str> {
         // raft-rs reports term 0 for a missing entry, so an invalid position could appear to match.
         if (message.index == 0) != (message.log_term == 0) {
-            return Err("its entries follow on one that cannot be");
+            return Err("the position of the preceding entry is invalid");
         }
         let log = &self.node.raft.raft_log;
         if !log.match_term(message.index, message.log_term) {
@@ -393,8 +394,8 @@ impl Peer {
         let mut committed = entries.take_while(|entry| entry.index <= log.committed);
         if committed.any(|entry| !log.match_term(entry.index, entry.term)) {
             return Err(
-                "its sender has other entries than those that were committed here: was one of \
-                        them restored from a copy?",
+                "the sender's entries conflict with entries committed on this member: was \
+                 either member restored from a copy?",
             );
         }
         Ok(())

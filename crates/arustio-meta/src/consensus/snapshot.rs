@@ -54,7 +54,7 @@ impl Drop for SnapshotDir {
             && error.kind() != std::io::ErrorKind::NotFound
         {
             let path = self.0.display();
-            tracing::warn!(%path, "cannot remove a snapshot that nobody needs: {error}");
+            tracing::warn!(%path, "failed to remove an unused snapshot: {error}");
         }
     }
 }

@@ -84,7 +84,7 @@ fn membership_of(ids: &[u64]) -> Membership {
 
 #[expect(
     clippy::too_many_arguments,
-    reason = "everything that a member is made of"
+    reason = "a member needs all of these parts"
 )]
 fn open(
     id: u64,

@@ -57,11 +57,17 @@ pub struct NullTransport;
 
 impl RaftTransport for NullTransport {
     fn send(&self, envelope: Envelope) {
-        tracing::debug!(?envelope, "dropped: this group has no other member");
+        tracing::debug!(
+            ?envelope,
+            "dropped a Raft message because the group has no other members"
+        );
     }
 
     fn send_snapshot(&self, snapshot: OutgoingSnapshot) {
-        tracing::debug!(?snapshot, "dropped: this group has no other member");
+        tracing::debug!(
+            ?snapshot,
+            "dropped a snapshot because the group has no other members"
+        );
     }
 
     fn members(&self, _: &Membership) {}

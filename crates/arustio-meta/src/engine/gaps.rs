@@ -307,7 +307,7 @@ mod tests {
                 }
                 for ((family, start), end) in &gaps.empty_ranges.lock().ranges {
                     let held = plain.scan_to_vec(*family, Scan::range(start, Some(end))).unwrap();
-                    prop_assert!(held.is_empty(), "{start:?} to {end:?} holds {held:?}");
+                    prop_assert!(held.is_empty(), "the cached range {start:?} to {end:?} contains {held:?}");
                 }
             }
         }

@@ -288,7 +288,7 @@ impl KvEngine for MemEngine {
                 source,
             }
         };
-        fs::create_dir(into).map_err(failed("create the folder of a checkpoint"))?;
+        fs::create_dir(into).map_err(failed("create the checkpoint directory"))?;
         let mut file = fs::File::create_new(into.join(CHECKPOINT_FILE))
             .map_err(failed("create a checkpoint"))?;
         file.write_all(&bytes)
@@ -376,11 +376,15 @@ fn encode(maps: &Maps) -> Vec<u8> {
 }
 
 fn decode(kind: EngineKind, bytes: &[u8]) -> Result<Maps, &'static str> {
-    let (body, checksum) = bytes.split_last_chunk::<4>().ok_or("it is too short")?;
+    let (body, checksum) = bytes
+        .split_last_chunk::<4>()
+        .ok_or("the checkpoint is too short")?;
     if crc32c::crc32c(body) != u32::from_be_bytes(*checksum) {
-        return Err("its checksum is wrong");
+        return Err("checkpoint checksum mismatch");
     }
-    let mut rest = body.strip_prefix(MAGIC).ok_or("it is no such checkpoint")?;
+    let mut rest = body
+        .strip_prefix(MAGIC)
+        .ok_or("the file is not a checkpoint of the in-memory engine")?;
     let mut maps = empty(kind);
     while !rest.is_empty() {
         let name = part(&mut rest)?;
@@ -388,16 +392,21 @@ fn decode(kind: EngineKind, bytes: &[u8]) -> Result<Maps, &'static str> {
         let value = part(&mut rest)?;
         let family = std::str::from_utf8(name).ok().and_then(Family::from_name);
         let map = family.and_then(|family| maps.get_mut(&family));
-        let map = map.ok_or("it names a family that this engine lacks")?;
+        let map = map.ok_or("the checkpoint has a column family that this engine lacks")?;
         map.insert(key.to_vec(), value.to_vec());
     }
     Ok(maps)
 }
 
 fn part<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], &'static str> {
-    let (length, tail) = rest.split_first_chunk::<8>().ok_or("it is cut short")?;
-    let length = usize::try_from(u64::from_be_bytes(*length)).map_err(|_| "it is cut short")?;
-    let (part, tail) = tail.split_at_checked(length).ok_or("it is cut short")?;
+    let (length, tail) = rest
+        .split_first_chunk::<8>()
+        .ok_or("the checkpoint is truncated")?;
+    let length =
+        usize::try_from(u64::from_be_bytes(*length)).map_err(|_| "the checkpoint is truncated")?;
+    let (part, tail) = tail
+        .split_at_checked(length)
+        .ok_or("the checkpoint is truncated")?;
     *rest = tail;
     Ok(part)
 }

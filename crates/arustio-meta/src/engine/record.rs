@@ -23,19 +23,19 @@ pub use session::{Counters, IdentityRecord, SessionRecord};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The input ended before the last field.
-    #[error("it is cut short")]
+    #[error("the record is truncated")]
     Truncated,
     /// This many bytes remain after the last field.
-    #[error("{0} bytes follow its last field")]
+    #[error("the record has {0} trailing bytes")]
     Trailing(usize),
     /// The named field has a value outside its valid range.
     #[error("{0} is out of range")]
     Range(&'static str),
     /// The named string field is not valid UTF-8.
-    #[error("{0} is not UTF-8")]
+    #[error("{0} is not valid UTF-8")]
     NotUtf8(&'static str),
     /// The record has this format version, which only a newer release can read.
-    #[error("it has format {0}")]
+    #[error("the record has the unsupported format {0}")]
     Newer(u8),
 }
 
@@ -225,19 +225,19 @@ impl<'a> Reader<'a> {
             let byte = self.byte()?;
             let part = u64::from(byte & 0x7f);
             if shift == 63 && part > 1 {
-                return Err(RecordError::Range("a number"));
+                return Err(RecordError::Range("an integer"));
             }
             value |= part << shift;
             if byte & 0x80 == 0 {
                 return Ok(value);
             }
         }
-        Err(RecordError::Range("a number"))
+        Err(RecordError::Range("an integer"))
     }
 
     /// Reads an unsigned LEB128 varint. Fails if it is truncated or exceeds 32 bits.
     pub fn varint32(&mut self) -> Result<u32, RecordError> {
-        u32::try_from(self.varint()?).map_err(|_| RecordError::Range("a 32-bit number"))
+        u32::try_from(self.varint()?).map_err(|_| RecordError::Range("a 32-bit integer"))
     }
 
     /// Reads a zigzag-encoded signed varint.

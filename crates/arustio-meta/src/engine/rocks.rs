@@ -184,7 +184,7 @@ impl RocksEngine {
         }
         tracing::info!(
             engine = self.kind.name(),
-            "rewriting the tables of an earlier release"
+            "rewriting SST files written by an earlier release"
         );
         self.compact()
     }
@@ -376,7 +376,7 @@ impl KvEngine for RocksEngine {
     fn checkpoint(&self, into: &Path) -> Result<(), EngineError> {
         let _guard = self.exclusive.lock();
         let db = self.db()?;
-        let failed = |error| self.failed("make a checkpoint", &error);
+        let failed = |error| self.failed("create a checkpoint", &error);
         let checkpoint = Checkpoint::new(db.as_ref()).map_err(failed)?;
         checkpoint.create_checkpoint(into).map_err(failed)
     }
@@ -390,7 +390,7 @@ impl KvEngine for RocksEngine {
             detail: detail.to_owned(),
         };
         if self.lock.is_none() {
-            return Err(rejected("it is a copy, which is only read"));
+            return Err(rejected("the engine is a read-only checkpoint"));
         }
         self.dir().stage(from)?;
         let _sync_guard = self.syncing.lock();
@@ -400,7 +400,7 @@ impl KvEngine for RocksEngine {
                 Ok(db) => drop(db),
                 Err(db) => {
                     *slot = Some(db);
-                    return Err(rejected("it is being read or written"));
+                    return Err(rejected("the database is still in use"));
                 }
             }
         }
@@ -432,8 +432,9 @@ impl KvEngine for RocksEngine {
     }
 
     fn free_space(&self) -> Result<u64, EngineError> {
-        let failed =
-            |error: rustix::io::Errno| io_error("measure the disk", &self.path)(error.into());
+        let failed = |error: rustix::io::Errno| {
+            io_error("get the free disk space", &self.path)(error.into())
+        };
         let disk = rustix::fs::statvfs(&self.path).map_err(failed)?;
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
@@ -445,7 +446,7 @@ impl KvEngine for RocksEngine {
         for property in [CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE] {
             let size = db
                 .property_int_value_cf(handle, property)
-                .map_err(|error| self.failed("measure", &error))?;
+                .map_err(|error| self.failed("get the size of a column family", &error))?;
             bytes += size.unwrap_or(0);
         }
         Ok(bytes)
@@ -474,7 +475,9 @@ fn open_db(
             return Err(EngineError::NotAnEngine {
                 expected: kind,
                 path: path.to_owned(),
-                found: format!("it has the family {foreign}, which this release does not know"),
+                found: format!(
+                    "it has the column family {foreign}, which this release does not support"
+                ),
             });
         }
     }
@@ -560,15 +563,15 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
 fn newest_table_format(db: &Path) -> Result<i32, EngineError> {
     let entries = match fs::read_dir(db) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-        entries => entries.map_err(io_error("list the tables", db))?,
+        entries => entries.map_err(io_error("list the SST files", db))?,
     };
     let mut newest = 0;
     for entry in entries {
-        let path = entry.map_err(io_error("list the tables", db))?.path();
+        let path = entry.map_err(io_error("list the SST files", db))?.path();
         if path.extension().is_none_or(|ext| ext != "sst") {
             continue;
         }
-        let failed = || io_error("read the end of a table", &path);
+        let failed = || io_error("read the footer of an SST file", &path);
         let mut file = File::open(&path).map_err(failed())?;
         let mut end = [0; 12];
         if file.metadata().map_err(failed())?.len() < 12 {
@@ -651,7 +654,7 @@ impl EngineDir<'_> {
             return Ok(());
         }
         let created = fs::create_dir_all(self.path);
-        created.map_err(io_error("create the folder", self.path))?;
+        created.map_err(io_error("create the directory", self.path))?;
         self.path.parent().map_or(Ok(()), sync_dir)
     }
 
@@ -662,14 +665,14 @@ impl EngineDir<'_> {
             .truncate(false)
             .write(true)
             .open(&path)
-            .map_err(io_error("open the lock", &path))?;
+            .map_err(io_error("open the lock file", &path))?;
         match file.try_lock() {
             Ok(()) => Ok(file),
             Err(TryLockError::WouldBlock) => Err(EngineError::Locked {
                 kind: self.kind,
                 path: self.path.to_owned(),
             }),
-            Err(TryLockError::Error(source)) => Err(io_error("take the lock", &path)(source)),
+            Err(TryLockError::Error(source)) => Err(io_error("acquire the lock", &path)(source)),
         }
     }
 
@@ -680,7 +683,7 @@ impl EngineDir<'_> {
         let text = match fs::read(&path) {
             Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(error) => return Err(io_error("read the mark", &path)(error)),
+            Err(error) => return Err(io_error("read the ENGINE file", &path)(error)),
         };
         let fields: Vec<&str> = text.split_whitespace().collect();
         let wrong_engine = |found: String| EngineError::NotAnEngine {
@@ -689,14 +692,14 @@ impl EngineDir<'_> {
             found,
         };
         let [ENGINE_FILE_MAGIC, kind, "format", format] = fields.as_slice() else {
-            return Err(wrong_engine("its file ENGINE cannot be read".to_owned()));
+            return Err(wrong_engine("its ENGINE file is malformed".to_owned()));
         };
         if *kind != self.kind.name() {
             return Err(wrong_engine(format!("it is a {kind} engine")));
         }
-        let format: u32 = format
-            .parse()
-            .map_err(|_| wrong_engine("its format is no number".to_owned()))?;
+        let format: u32 = format.parse().map_err(|_| {
+            wrong_engine("the format version in its ENGINE file is not a number".to_owned())
+        })?;
         if format > FORMAT {
             return Err(EngineError::NewerFormat {
                 kind: self.kind,
@@ -713,7 +716,7 @@ impl EngineDir<'_> {
         let text = format!("{ENGINE_FILE_MAGIC} {} format {FORMAT}\n", self.kind.name());
         fs::write(&staging, text)
             .and_then(|()| File::open(&staging)?.sync_all())
-            .map_err(io_error("write the mark", &staging))?;
+            .map_err(io_error("write the ENGINE file", &staging))?;
         rename(&staging, &path)?;
         sync_dir(self.path)
     }
@@ -739,11 +742,11 @@ impl EngineDir<'_> {
             return Err(EngineError::NotAnEngine {
                 expected: self.kind,
                 path: from.to_owned(),
-                found: "it is no checkpoint".to_owned(),
+                found: "it is not a checkpoint".to_owned(),
             });
         }
         remove(&new)?;
-        fs::create_dir(&new).map_err(io_error("create the folder", &new))?;
+        fs::create_dir(&new).map_err(io_error("create the directory", &new))?;
         for entry in fs::read_dir(from).map_err(failed("list a checkpoint"))? {
             let entry = entry.map_err(failed("list a checkpoint"))?;
             let (source, target) = (entry.path(), new.join(entry.file_name()));
@@ -777,7 +780,7 @@ fn remove(path: &Path) -> Result<(), EngineError> {
 fn sync_dir(path: &Path) -> Result<(), EngineError> {
     File::open(path)
         .and_then(|dir| dir.sync_all())
-        .map_err(io_error("sync the folder", path))
+        .map_err(io_error("sync the directory", path))
 }
 
 fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> EngineError + use<> {

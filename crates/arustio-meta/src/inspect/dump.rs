@@ -30,7 +30,7 @@ pub enum DumpError {
     #[error("cannot write the dump: {0}")]
     Output(#[source] io::Error),
     /// The path to dump does not exist.
-    #[error("there is no {path}")]
+    #[error("{path} does not exist")]
     Missing {
         /// The requested path.
         path: FsPath,
@@ -110,7 +110,7 @@ fn hex(bytes: &[u8]) -> String {
 fn malformed_key() -> StateMachineError {
     StateMachineError::Corrupt {
         what: "a key",
-        detail: "it has another form".to_owned(),
+        detail: "it has an unexpected format".to_owned(),
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn store(txn: &mut Txn<'_>, mount: MountId, credential: &Credential) 
             txn.put_raw(Family::Credentials, key::mount(mount), bytes.clone());
         }
         Credential::Clear(_) => {
-            let message = "a credential reached the log unsealed; this is a defect of the server";
+            let message = "a credential reached the log unsealed; this is a bug in the server";
             return Err(Rejection::new(ErrorKind::Internal, message).into());
         }
     }

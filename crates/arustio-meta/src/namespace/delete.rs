@@ -37,7 +37,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs<'_>)
             return Err(reject_not_found(txn, ctx, request.path, &missing, request.proofs)?.into());
         }
     };
-    reject_root_or_mount(txn, &resolved, "removed")?;
+    reject_root_or_mount(txn, &resolved, "deleted")?;
     if let Some(mount_ctx) = &resolved.mount_ctx {
         if !request.arustio_only {
             permission::check_writable(mount_ctx, request.path)?;
@@ -90,12 +90,16 @@ pub(crate) fn reject_root_or_mount(txn: &Txn<'_>, resolved: &ResolvedPath, verb:
     if resolved.is_mount_point() {
         let path = &resolved.path;
         let message = format!(
-            "it is a mount point and cannot be {verb}; to take the mount away: arustio fs unmount {path}"
+            "it is a mount point and cannot be {verb}; to unmount it, run: arustio fs unmount \
+             {path}"
         );
         return Err(reject(message).into());
     }
     if resolved.path.is_root() {
-        return Err(reject(format!("the root cannot be {verb}; name something in it")).into());
+        return Err(reject(format!(
+            "the root cannot be {verb}; specify a path under it"
+        ))
+        .into());
     }
     if resolved.dir().is_none() {
         return Ok(());
@@ -104,7 +108,8 @@ pub(crate) fn reject_root_or_mount(txn: &Txn<'_>, resolved: &ResolvedPath, verb:
         let path = &mount.spec.path;
         if path.starts_with(&resolved.path) {
             let message = format!(
-                "the mount point {path} lies below it, so it cannot be {verb}; first: arustio fs unmount {path}"
+                "it contains the mount point {path}, so it cannot be {verb}; first run: arustio \
+                 fs unmount {path}"
             );
             return Err(reject(message).into());
         }
@@ -161,7 +166,7 @@ fn delete_empty(
         return Ok(Outcome::Done);
     };
     if dir.children > 0 {
-        let message = "the directory has entries; pass --recursive to remove them too";
+        let message = "the directory is not empty; pass --recursive to delete its contents too";
         return Err(Rejection::on(ErrorKind::NotEmpty, request.path, message).into());
     }
     let mut marker = None;
@@ -251,11 +256,12 @@ pub(crate) fn free_detached(
 ) -> Step<Outcome> {
     let effect = pending_ops::held_effect(txn, ctx, effect)?;
     let EffectKind::DeleteTree { root, prefix } = effect.kind else {
-        let message = "this effect removes no tree; this is a defect of the client";
+        let message = "this effect does not delete a tree; this is a bug in the client";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     };
     if inodes.len() > MAX_PAGE {
-        let message = format!("at most {MAX_PAGE} files are freed at once; send fewer");
+        let message =
+            format!("one command can free at most {MAX_PAGE} files; send smaller batches");
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
     let mut to_free: BTreeSet<InodeId> = inodes.iter().copied().collect();

@@ -27,7 +27,7 @@ pub(crate) fn dir_record(txn: &Txn<'_>, id: InodeId) -> Read<DirRecord> {
         InodeRecord::Dir(dir) => Ok(dir),
         InodeRecord::File(_) => Err(StateMachineError::Corrupt {
             what: "an inode",
-            detail: format!("inode {id} has names in it and is a file"),
+            detail: format!("inode {id} is used as a directory but is a file"),
         }),
     }
 }

@@ -33,7 +33,7 @@ impl DetachedTree {
             text.and_then(|text| text.split_once('\0')).ok_or_else(|| {
                 StateMachineError::Corrupt {
                     what: "a detached tree",
-                    detail: format!("what is noted of inode {root} cannot be read"),
+                    detail: format!("the progress record of inode {root} is malformed"),
                 }
             })?;
         Ok(Self {

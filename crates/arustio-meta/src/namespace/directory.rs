@@ -45,12 +45,15 @@ fn mkdir_existing(
     let already_exists =
         |message: &str| Rejection::on(ErrorKind::AlreadyExists, request.path, message);
     if resolved.dir().is_none() {
-        return Err(
-            already_exists("a file of this name exists; choose another name or remove it").into(),
-        );
+        return Err(already_exists(
+            "a file with this name already exists; choose another name or delete the file",
+        )
+        .into());
     }
     if !request.exist_ok {
-        return Err(already_exists("the directory exists; pass --parents if that is fine").into());
+        return Err(
+            already_exists("the directory already exists; pass --parents to ignore this").into(),
+        );
     }
     mkdir_outcome(txn, ctx, resolved, Vec::new())
 }
@@ -152,7 +155,8 @@ pub(crate) fn require_parent(path: &FsPath, missing: &MissingPath) -> Step<()> {
         return Ok(());
     }
     let first = first_missing(missing)?;
-    let message = format!("the directory {first} does not exist; make it first (mkdir --parents)");
+    let message =
+        format!("the directory {first} does not exist; create it first (mkdir --parents)");
     Err(Rejection::on(ErrorKind::NotFound, path, message).into())
 }
 

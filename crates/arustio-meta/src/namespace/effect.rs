@@ -59,7 +59,7 @@ fn rename_parts(effect: &Effect) -> Step<RenameParts> {
         }),
         other => {
             let message = format!(
-                "this effect is a {} and not, or no longer, a rename; look at it again",
+                "this effect is a {} and not, or no longer, a rename; fetch it again",
                 other.name()
             );
             Err(Rejection::new(ErrorKind::InvalidArgument, message).into())
@@ -149,7 +149,8 @@ pub(crate) fn finish(
             dentry::touch(txn, ctx, &mount_ctx, key)?;
         }
         EffectKind::Rename { .. } | EffectKind::RenameTree(_) => {
-            let message = "a rename ends with its copy settled, undone or dropped, never so";
+            let message = "a rename cannot be finished with this command; complete its copy, \
+                           undo it or drop it";
             return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
         }
     }

@@ -299,7 +299,7 @@ pub(crate) fn change_attributes(
     ] {
         let Some(name) = name else { continue };
         if name.len() > MAX_PRINCIPAL_LEN {
-            let message = "an owner or group has at most 255 bytes";
+            let message = "an owner or group name must not exceed 255 bytes";
             return Err(Rejection::on(ErrorKind::InvalidArgument, path, message));
         }
         slot.clone_from(name);

@@ -124,7 +124,7 @@ fn id_of_new_version(
 }
 
 fn outside_mounts(path: &FsPath) -> Rejection {
-    let message = "outside mounts only directories exist; mount a UFS first (arustio fs mount)";
+    let message = "files can only be created under a mount; mount a store first (arustio fs mount)";
     Rejection::on(ErrorKind::Unsupported, path, message)
 }
 
@@ -138,7 +138,7 @@ fn prepare_replace(
 ) -> Step<(MountContext, Option<ObjectVersion>)> {
     let path = &request.path;
     if resolved.dir().is_some() {
-        let message = "it is a directory; name a file in it";
+        let message = "it is a directory; specify a file inside it";
         return Err(Rejection::on(ErrorKind::IsADirectory, path, message).into());
     }
     let (Some(mount_ctx), Some(file)) = (&resolved.mount_ctx, resolved.file()) else {
@@ -147,7 +147,8 @@ fn prepare_replace(
     permission::check_writable(mount_ctx, path)?;
     if request.mode == CreateMode::Exclusive {
         move_conflicts::await_name(txn, ctx, mount_ctx, path)?;
-        let message = "a file of this name exists; choose another name, or replace it (-f)";
+        let message =
+            "a file with this name already exists; choose another name, or overwrite it (-f)";
         return Err(Rejection::on(ErrorKind::AlreadyExists, path, message).into());
     }
     move_conflicts::await_key_free(txn, ctx, mount_ctx, path)?;
@@ -197,7 +198,9 @@ pub(crate) fn record_upload(
         return Ok(Outcome::Done);
     }
     if intent.upload_ids.len() == MAX_UPLOADS {
-        return Err(reject("one write began more than 64 uploads; abort it and start anew").into());
+        return Err(
+            reject("the write started more than 64 uploads; abort it and start again").into(),
+        );
     }
     intent.upload_ids.push(upload_id.to_owned());
     pending_ops::put_intent(txn, &intent);
@@ -219,7 +222,8 @@ pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, request: &CommitWrite) ->
         publish(txn, ctx, request, &intent, current)?;
     } else {
         clear_intent(txn, ctx, &intent)?;
-        let message = "another version took this name meanwhile; look, then write again";
+        let message = "another version of the file was written concurrently; check the file, \
+                       then retry the write";
         return Ok(Outcome::Rejected(Rejection::on(
             ErrorKind::Conflict,
             &intent.path,

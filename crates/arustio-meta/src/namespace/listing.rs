@@ -282,7 +282,7 @@ impl<'v> ListedDir<'v> {
 
 fn invalid_name(error: InvalidPath) -> StateMachineError {
     StateMachineError::Corrupt {
-        what: "a name of a directory",
+        what: "the name of a directory entry",
         detail: error.to_string(),
     }
 }

@@ -162,12 +162,18 @@ fn record_links(txn: &mut Txn<'_>, dir: &ResolvedPath, entries: &[MergeEntry]) -
 fn validate(request: &Merge, links_only: bool) -> Step<()> {
     let reject = |message: String| Rejection::on(ErrorKind::InvalidArgument, &request.dir, message);
     if request.entries.len() > MAX_MERGE_ENTRIES {
-        let message = format!("a merge has at most {MAX_MERGE_ENTRIES} names; send pages");
+        let message = format!(
+            "a merge can contain at most {MAX_MERGE_ENTRIES} entries; split \
+                               the listing into pages"
+        );
         return Err(reject(message).into());
     }
     for entry in &request.entries {
         if !links_only && !request.range.contains(&entry_key(entry)) {
-            let message = format!("{:?} lies outside the range of its merge", entry.name);
+            let message = format!(
+                "entry {:?} is outside the key range of the merge",
+                entry.name
+            );
             return Err(reject(message).into());
         }
     }

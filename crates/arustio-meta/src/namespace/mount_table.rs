@@ -32,7 +32,8 @@ pub(crate) fn mount(txn: &mut Txn<'_>, ctx: &Context, spec: &MountSpec) -> Step<
         return already_mounted(existing, spec);
     }
     if mounts.len() >= MAX_MOUNTS {
-        let message = format!("there are {MAX_MOUNTS} mounts already; unmount one first");
+        let message =
+            format!("the limit of {MAX_MOUNTS} mounts has been reached; unmount one first");
         return Err(reject(ErrorKind::NoSpace, &spec.path, message));
     }
     reject_overlap(&mounts, spec)?;
@@ -81,12 +82,12 @@ fn already_mounted(existing: &MountEntry, spec: &MountSpec) -> Step<Outcome> {
         });
     }
     let message = if current.uri == spec.uri {
-        "it is mounted with other options; change them with arustio fs update-mount, or unmount \
-         it first"
+        "it is already mounted with different options; change them with arustio fs \
+         update-mount, or unmount it first"
             .to_owned()
     } else {
         format!(
-            "{} is mounted here; choose another path, or first: arustio fs unmount {}",
+            "{} is already mounted here; choose another path, or first run: arustio fs unmount {}",
             current.uri, current.path
         )
     };
@@ -113,12 +114,12 @@ fn mount_point(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Resolved
     }
     match resolved.dir() {
         None => {
-            let message = "a file stands there; mount on a directory or a path that does not exist";
+            let message = "it is a file; mount on a directory or on a path that does not exist";
             Err(reject(ErrorKind::NotADirectory, path, message))
         }
         Some(dir) if dir.children > 0 => {
-            let message = "the directory is not empty, and a mount would hide what is in it; \
-                           choose an empty one or a path that does not exist";
+            let message = "the directory is not empty, and a mount would hide its contents; \
+                           choose an empty directory or a path that does not exist";
             Err(reject(ErrorKind::Conflict, path, message))
         }
         Some(_) => Ok(resolved),
@@ -191,7 +192,7 @@ fn find_mount(txn: &Txn<'_>, path: &FsPath) -> Step<MountEntry> {
     let mounts = txn.mounts()?;
     let found = mounts.into_iter().find(|mount| mount.spec.path == *path);
     found.ok_or_else(|| {
-        let message = "nothing is mounted there; arustio fs list shows the mounts";
+        let message = "it is not a mount point; run arustio fs list to see the mounts";
         reject(ErrorKind::NotFound, path, message)
     })
 }
@@ -201,7 +202,7 @@ pub(crate) fn update(txn: &mut Txn<'_>, spec: &MountSpec) -> Step<Outcome> {
     let mut entry = find_mount(txn, &spec.path)?;
     if entry.spec.uri != spec.uri {
         let message = format!(
-            "it is a mount of {}; to put {} there, unmount it first",
+            "{} is mounted here; to mount {} instead, unmount it first",
             entry.spec.uri, spec.uri
         );
         return Err(reject(ErrorKind::Unsupported, &spec.path, message));
@@ -236,7 +237,8 @@ pub(crate) fn unmount(
         .find(|mount| mount.spec.path != *path && mount.spec.path.starts_with(path))
     {
         let inner = inner.spec.path;
-        let message = format!("the mount {inner} lies below it; first: arustio fs unmount {inner}");
+        let message =
+            format!("it contains the mount {inner}; first run: arustio fs unmount {inner}");
         return Err(reject(ErrorKind::Conflict, path, message));
     }
     let abandoned = abandon(txn, path, &entry, force)?;
@@ -255,19 +257,20 @@ fn abandon(txn: &mut Txn<'_>, path: &FsPath, entry: &MountEntry, force: bool) ->
     let pending_count = intents.len() + effects.len();
     let is_lost = |effect: &Effect| matches!(effect.kind, EffectKind::LostFile { .. });
     if effects.iter().any(is_lost) && !force {
-        let message = "files in it dropped out of a move; print and dismiss the reports with \
-                       `arustio fs pending --settle`, or use --force";
+        let message = "some files in the mount were lost from a move; print and dismiss the \
+                       reports with `arustio fs pending --settle`, or use --force";
         return Err(reject(ErrorKind::Conflict, path, message));
     }
     if pending_count > 0 && !force {
         let message = format!(
-            "{pending_count} writes and removals in it are not finished; wait for them (arustio fs \
-             pending), or abandon them with --force"
+            "the mount has {pending_count} unfinished writes and store operations; wait for \
+             them (arustio fs pending), or abandon them with --force"
         );
         return Err(reject(ErrorKind::Conflict, path, message));
     }
     if pending_count > MAX_ABANDONED {
-        let message = "more is pending than can be abandoned at once; wait for some of it";
+        let message = "the mount has too many pending operations to abandon in one command; \
+                       wait for some of them to complete";
         return Err(reject(ErrorKind::Conflict, path, message));
     }
     let mut lines = Vec::new();

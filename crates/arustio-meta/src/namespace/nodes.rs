@@ -36,7 +36,7 @@ pub(crate) fn register(
             .flatten()
             .any(|endpoint| is_invalid(endpoint))
     {
-        let message = "each address of a block node has at most 512 bytes, and is not empty";
+        let message = "each address of a block node must be between 1 and 512 bytes long";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
     let known = txn.get_u64(Family::Nodes, &key::node_instance(instance))?;
@@ -70,9 +70,9 @@ pub(crate) fn register(
 /// permanently, so that its contents are never mistaken for those of a new node.
 fn node_removed(id: NodeId) -> Rejection {
     let message = format!(
-        "block node {id} was removed, and its number never comes back: give this one an \
-         empty data folder, and it becomes a new node; a server that holds metadata as well goes \
-         on without blocks (--role metadata)"
+        "block node {id} was removed, and its ID cannot be reused; start it with an empty data \
+         directory to register it as a new node, or, if the server also holds metadata, run it \
+         without the block cache (--role metadata)"
     );
     Rejection::new(ErrorKind::Conflict, message)
 }
@@ -81,7 +81,7 @@ fn node_removed(id: NodeId) -> Rejection {
 pub(crate) fn change(txn: &mut Txn<'_>, id: NodeId, change: NodeChange) -> Step<Outcome> {
     let before: Option<NodeRecord> = txn.get(Family::Nodes, &key::node(id))?;
     let Some(before) = before else {
-        let message = format!("there is no block node {id}; see: arustio admin node list");
+        let message = format!("block node {id} does not exist; see: arustio admin node list");
         return Err(Rejection::new(ErrorKind::NotFound, message).into());
     };
     let mut record = before.clone();
@@ -89,14 +89,13 @@ pub(crate) fn change(txn: &mut Txn<'_>, id: NodeId, change: NodeChange) -> Step<
         NodeChange::Remove => record.overrides.removed = true,
         NodeChange::Weight(_) | NodeChange::Draining(_) if before.overrides.removed => {
             let message = format!(
-                "block node {id} was removed, and its number never comes back; see: arustio \
-                 admin node list"
+                "block node {id} was removed, and its ID cannot be reused; see: arustio admin \
+                 node list"
             );
             return Err(Rejection::new(ErrorKind::Conflict, message).into());
         }
         NodeChange::Weight(weight) if weight > MAX_WEIGHT => {
-            let message =
-                format!("a weight is at most {MAX_WEIGHT}; 100 is what a node begins with");
+            let message = format!("the weight must not exceed {MAX_WEIGHT}; the default is 100");
             return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
         }
         NodeChange::Weight(weight) => record.overrides.weight = Some(weight),

@@ -27,7 +27,7 @@ pub(crate) fn path_of(txn: &Txn<'_>, directory: InodeId) -> Read<Result<FsPath, 
     let (mut current, mut names, mut path_bytes) = (directory, Vec::new(), 0);
     while current != root && path_bytes <= MAX_PATH {
         let Some(parent) = linked_parent(txn, current)? else {
-            let message = format!("there is no directory with inode {directory}");
+            let message = format!("no directory with inode {directory} exists");
             return Ok(Err(Rejection::new(ErrorKind::NotFound, message)));
         };
         path_bytes += 1 + parent.name.len();

@@ -270,19 +270,19 @@ pub(crate) fn pending_outcome(
 ) -> Read<Outcome> {
     let missing = || StateMachineError::Corrupt {
         what: "the index of intents and effects",
-        detail: format!("{pending_op:?} lies on a key and has no record"),
+        detail: format!("{pending_op:?} is in the index but has no record"),
     };
     let (target, description, holder, until) = match pending_op {
         PendingOp::Intent(id) => {
             let intent = txn.intent(id)?.ok_or_else(missing)?;
             let until = intent.in_doubt_until;
-            let description = "a write that is not finished".to_owned();
+            let description = "an unfinished write".to_owned();
             (intent.path.to_string(), description, intent.holder, until)
         }
         PendingOp::Effect(id) => {
             let effect = txn.effect(id)?.ok_or_else(missing)?;
             let target = describe_target(txn, &effect)?;
-            let description = format!("a {} that the store has not finished", effect.kind.name());
+            let description = format!("a pending {} in the store", effect.kind.name());
             (target, description, effect.executor, effect.in_doubt_until)
         }
     };
@@ -395,7 +395,7 @@ pub(crate) fn await_in_doubt_expiry(
     let remaining_millis = in_doubt_until.saturating_sub(ctx.time);
     let pending = PendingOn {
         on: target,
-        what: "a request that got no answer and may still be carried out".to_owned(),
+        what: "a request that got no response and may still be executed".to_owned(),
         pending_op,
         claimable_in: Duration::from_millis(remaining_millis),
     };

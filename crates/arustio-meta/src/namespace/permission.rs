@@ -46,7 +46,7 @@ pub(crate) fn check_writable(mount_ctx: &MountContext, path: &FsPath) -> Result<
         return Ok(());
     }
     let message = format!(
-        "{} is mounted read-only; mount it again without --readonly to change it",
+        "{} is mounted read-only; remount it without --readonly to modify it",
         mount_ctx.entry.spec.path
     );
     Err(Rejection::on(ErrorKind::ReadOnly, path, message))
@@ -59,7 +59,7 @@ pub(crate) fn check_mode(mode: u32, path: &FsPath) -> Result<(), Rejection> {
         _ => Err(Rejection::on(
             ErrorKind::InvalidArgument,
             path,
-            format!("mode {mode:o} is out of range; give at most 7777"),
+            format!("mode {mode:o} is out of range; the maximum is 7777"),
         )),
     }
 }

@@ -123,7 +123,7 @@ fn open_mount(view: &QueryView<'_>, mount: MountId) -> Read<QueryResponse> {
         },
         None => QueryResponse::Rejected(Rejection::new(
             ErrorKind::Stale,
-            format!("mount {mount} is gone; look the path up again"),
+            format!("mount {mount} no longer exists; look up the path again"),
         )),
     })
 }
@@ -188,7 +188,7 @@ fn list_detached(
 ) -> Read<QueryResponse> {
     let txn = &view.txn;
     let Some(prefix) = prefix_of(view, root)? else {
-        let message = "this tree is gone; the removal has ended";
+        let message = "the tree no longer exists; its deletion has completed";
         return Ok(QueryResponse::Rejected(Rejection::new(
             ErrorKind::NotFound,
             message,

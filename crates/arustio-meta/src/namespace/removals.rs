@@ -83,8 +83,8 @@ fn decode_u64(stored: &[u8]) -> Read<u64> {
     let raw = stored
         .first_chunk()
         .ok_or_else(|| StateMachineError::Corrupt {
-            what: "a removal",
-            detail: "it is cut short".to_owned(),
+            what: "a tombstone",
+            detail: "it is truncated".to_owned(),
         })?;
     Ok(u64::from_be_bytes(*raw))
 }

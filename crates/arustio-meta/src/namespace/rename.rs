@@ -123,7 +123,7 @@ fn require_same_mount(
         return Ok(());
     }
     let message = format!(
-        "{} lies in another mount, and a move stays inside one; copy it and remove the \
+        "{} is in a different mount, and a move cannot cross mounts; copy it and delete the \
          original (arustio fs cp -r, then arustio fs rm -r)",
         request.to
     );
@@ -142,7 +142,8 @@ fn existing_target(
         move_conflicts::await_name(txn, ctx, mount_ctx, request.to)?;
     }
     if resolved.dir().is_some() {
-        let message = "a directory of this name exists; name a path inside it, or remove it first";
+        let message = "a directory with this name already exists; specify a path inside it, or \
+                       delete it first";
         let kind = match source.dir() {
             Some(_) => ErrorKind::AlreadyExists,
             None => ErrorKind::IsADirectory,
@@ -150,11 +151,12 @@ fn existing_target(
         return Err(reject(kind, message).into());
     }
     if source.dir().is_some() {
-        let message = "a file of this name exists, and a directory cannot replace it";
+        let message = "a file with this name already exists, and a directory cannot replace it";
         return Err(reject(ErrorKind::NotADirectory, message).into());
     }
     if !request.replace {
-        let message = "a file of this name exists; choose another name or replace it (--force)";
+        let message = "a file with this name already exists; choose another name, or overwrite \
+                       it (--force)";
         return Err(reject(ErrorKind::AlreadyExists, message).into());
     }
     if let Some(mount_ctx) = &resolved.mount_ctx {
@@ -378,7 +380,7 @@ fn resolve_node(
 
 fn join(path: &FsPath, relative: &str) -> Step<FsPath> {
     path.join_relative(relative).map_err(|error| {
-        let message = format!("a name below it would become too long there: {error}");
+        let message = format!("a path under the destination would be too long: {error}");
         Rejection::on(ErrorKind::InvalidPath, path, message).into()
     })
 }

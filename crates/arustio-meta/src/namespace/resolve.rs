@@ -315,7 +315,7 @@ pub(crate) fn has_path(dir: &FsPath, name: &str) -> bool {
 /// valid path.
 pub(crate) fn path_in(dir: &FsPath, name: &str) -> Read<FsPath> {
     dir.join(name).map_err(|error| StateMachineError::Corrupt {
-        what: "a name of a directory",
+        what: "the name of a directory entry",
         detail: error.to_string(),
     })
 }

@@ -80,7 +80,7 @@ pub(crate) fn admit(
             Command::KeepSession | Command::CloseSession => Ok(Admission::Apply { record: false }),
             _ => respond(Outcome::Rejected(Rejection::new(
                 ErrorKind::InvalidArgument,
-                "a command that changes something needs a sequence number; this is a defect of \
+                "a command that changes the namespace needs a sequence number; this is a bug in \
                  the client",
             ))),
         };
@@ -89,8 +89,8 @@ pub(crate) fn admit(
         // Reject the request instead of failing. Otherwise every member would fail on this log
         // entry, and again after each restart.
         let unreadable = |_| {
-            let message = "this request was answered before, and its answer cannot be read any \
-                           more; look at the path";
+            let message = "this request was already processed, but its recorded outcome cannot \
+                           be read; check the path to see whether it took effect";
             Outcome::Rejected(Rejection::new(ErrorKind::Unknown, message))
         };
         return respond(decode_outcome(&bytes).unwrap_or_else(unreadable));
@@ -98,7 +98,8 @@ pub(crate) fn admit(
     if id.sequence < session.first_unacked {
         return respond(Outcome::Rejected(Rejection::new(
             ErrorKind::Unknown,
-            "this request was answered before, and its answer was acknowledged; look at the path",
+            "this request was already processed and its response was acknowledged; check the \
+             path to see whether it took effect",
         )));
     }
     // A request cannot acknowledge itself or a later request.
@@ -111,7 +112,7 @@ pub(crate) fn admit(
     if id.sequence - session.first_unacked >= MAX_UNACKED {
         return respond(Outcome::Rejected(Rejection::new(
             ErrorKind::Unavailable,
-            format!("{MAX_UNACKED} requests of this session wait for their answers; repeat later"),
+            format!("this session has {MAX_UNACKED} unacknowledged requests; retry later"),
         )));
     }
     Ok(Admission::Apply { record: true })
@@ -176,7 +177,7 @@ pub(crate) fn open(txn: &mut Txn<'_>, now: u64, nonce: u128, ttl: Duration) -> S
     sweep(txn, now)?;
     let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     if !TTL_MILLIS.contains(&ttl) {
-        let message = "a session lives between a millisecond and a day without renewal";
+        let message = "the session TTL must be between one millisecond and one day";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
     let known = txn.get_u64(Family::Sessions, &key::session_nonce(nonce))?;

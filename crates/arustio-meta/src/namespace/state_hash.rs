@@ -50,8 +50,8 @@ impl StateHash {
         match raw.and_then(|raw| raw.try_into().ok()) {
             Some(raw) if format == Some(&FORMAT_VERSION) => Ok(Self(u128::from_be_bytes(raw))),
             _ => Err(StateMachineError::Corrupt {
-                what: "the sum over the state",
-                detail: "it has another length or format".to_owned(),
+                what: "the state hash",
+                detail: "it has an unexpected length or format".to_owned(),
             }),
         }
     }

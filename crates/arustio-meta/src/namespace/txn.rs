@@ -407,15 +407,15 @@ impl<'e> Txn<'e> {
 
 fn unreadable_name(dir: InodeId) -> StateMachineError {
     StateMachineError::Corrupt {
-        what: "a name of a directory",
-        detail: format!("inode {dir} has a name that is not UTF-8"),
+        what: "the name of a directory entry",
+        detail: format!("directory inode {dir} has an entry whose name is not valid UTF-8"),
     }
 }
 
 fn missing_inode(id: InodeId) -> StateMachineError {
     StateMachineError::Corrupt {
         what: "an inode",
-        detail: format!("inode {id} has a name and no record"),
+        detail: format!("inode {id} has a directory entry but no record"),
     }
 }
 

@@ -195,7 +195,7 @@ fn each(engine: &dyn KvEngine, family: Family, prefix: &[u8], visit: &mut Visit<
 fn malformed_key(family: Family) -> StateMachineError {
     StateMachineError::Corrupt {
         what: "a key",
-        detail: format!("the family {family} has a key of another form"),
+        detail: format!("the {family} family has a key with an unexpected format"),
     }
 }
 
@@ -205,9 +205,7 @@ impl Verifier<'_> {
         each(self.engine, Family::Meta, &[], &mut |record_key, _| {
             if !key::ALL_META.contains(&record_key) {
                 let record_key = String::from_utf8_lossy(record_key);
-                report.add_problem(format!(
-                    "the family meta has an entry {record_key:?} of no meaning"
-                ));
+                report.add_problem(format!("the meta family has an unknown key {record_key:?}"));
             }
             Ok(())
         })
@@ -218,7 +216,7 @@ impl Verifier<'_> {
     fn check_id_issued(&mut self, kind: &str, id: u64, next: u64) {
         if id >= next {
             self.report.add_problem(format!(
-                "{kind} {id} exists, and the next one will be numbered {next}"
+                "{kind} {id} exists, but the next ID to be issued is {next}"
             ));
         }
     }
@@ -237,7 +235,7 @@ impl Verifier<'_> {
         let stored = StateHash::load(self.engine)?;
         if state_hash != stored {
             self.report.add_problem(format!(
-                "the sum over the state is {state_hash} and was kept as {stored}"
+                "the computed state hash is {state_hash}, but the stored hash is {stored}"
             ));
         }
         Ok(())
@@ -291,7 +289,7 @@ impl Verifier<'_> {
             }
         }
         for inode in misplaced {
-            let description = "its object lies elsewhere, and no rename says so";
+            let description = "its object key does not match its path, and no rename is pending";
             self.report.add_inode_problem(inode, description);
         }
         for problem in &mut self.report.problems {
@@ -300,7 +298,8 @@ impl Verifier<'_> {
         if reached != self.report.names {
             let unreachable = self.report.names.abs_diff(reached);
             self.report.add_problem(format!(
-                "{unreachable} names are reached neither from the root nor from a tree that is being freed"
+                "{unreachable} entries are not reachable from the root or from a tree that is \
+                 being freed"
             ));
         }
         Ok(())

@@ -42,12 +42,12 @@ pub fn run<B: EngineFactory>(factory: &B, scratch: &Path) {
         ("reopening", reopening),
         ("checkpoints", checkpoints),
         ("copies", checkpoint_copies),
-        ("refusals", unknown_families),
+        ("unknown_families", unknown_families),
     ];
     for (name, case) in cases {
         tracing::info!(case = name, "engine conformance");
         let dir = scratch.join(name);
-        std::fs::create_dir(&dir).expect("the scratch folder is writable");
+        std::fs::create_dir(&dir).expect("the scratch directory is writable");
         case(factory, &dir);
     }
 }
@@ -97,7 +97,7 @@ fn values<B: EngineFactory>(factory: &B, dir: &Path) {
     batch.delete(Family::Inodes, "a");
     batch.delete(Family::Inodes, "never there");
     let written = engine.write(batch, Durability::Synced);
-    written.expect("deleting what is absent is fine");
+    written.expect("deleting a missing key succeeds");
     assert_eq!(get(&engine, Family::Inodes, "a"), None);
 }
 
@@ -111,7 +111,7 @@ fn families<B: EngineFactory>(factory: &B, dir: &Path) {
             let value = get(&engine, *family, "key");
             assert_eq!(value.as_deref(), Some(family.name()));
             let size = engine.approximate_size(*family);
-            size.expect("the size of a known family is known");
+            size.expect("the size of an existing family is available");
         }
     }
 }
@@ -138,7 +138,7 @@ fn scans<B: EngineFactory>(factory: &B, dir: &Path) {
         seen += 1;
         ControlFlow::Break(())
     });
-    visited.expect("a scan may be broken off");
+    visited.expect("a scan can be stopped early");
     assert_eq!(seen, 1);
 }
 
@@ -179,13 +179,15 @@ fn durable_index<B: EngineFactory>(factory: &B, dir: &Path) {
     let write = |durability| {
         let mut batch = Batch::new();
         batch.put(Family::Meta, "a", "1");
-        engine.write(batch, durability).expect("it is written")
+        engine
+            .write(batch, durability)
+            .expect("the batch is written")
     };
     assert_eq!(write(Durability::Buffered), 1);
     assert_eq!(write(Durability::Synced), 2);
     assert_eq!(engine.durable_index(), 2);
     assert_eq!(write(Durability::Buffered), 3);
-    engine.make_durable().expect("it can be synced");
+    engine.make_durable().expect("the engine syncs");
     assert_eq!(engine.durable_index(), 3);
 }
 
@@ -208,8 +210,11 @@ fn checkpoints<B: EngineFactory>(factory: &B, dir: &Path) {
     put(&engine, Family::Inodes, &[("a", "1")]);
     put(&engine, Family::Meta, &[("applied", "1")]);
     let copy = dir.join("copy");
-    engine.checkpoint(&copy).expect("a checkpoint is made");
-    assert!(engine.checkpoint(&copy).is_err(), "the folder exists");
+    engine.checkpoint(&copy).expect("a checkpoint is created");
+    assert!(
+        engine.checkpoint(&copy).is_err(),
+        "the target directory already exists"
+    );
     put(&engine, Family::Inodes, &[("a", "2"), ("b", "2")]);
 
     let other_path = dir.join("other");
@@ -225,7 +230,9 @@ fn checkpoints<B: EngineFactory>(factory: &B, dir: &Path) {
         assert_eq!(keys(&other, Family::Inodes, Scan::all()), "a c");
     }
 
-    engine.restore(&copy).expect("the copy is still there");
+    engine
+        .restore(&copy)
+        .expect("the checkpoint can be restored twice");
     assert_eq!(keys(&engine, Family::Inodes, Scan::all()), "a");
     assert!(engine.restore(&dir.join("nowhere")).is_err());
     assert_eq!(keys(&engine, Family::Inodes, Scan::all()), "a");
@@ -234,10 +241,10 @@ fn checkpoints<B: EngineFactory>(factory: &B, dir: &Path) {
 fn checkpoint_copies<B: EngineFactory>(factory: &B, dir: &Path) {
     let engine = factory.fresh(EngineKind::State, &dir.join("e"));
     put(&engine, Family::Inodes, &[("a", "1"), ("b", "1")]);
-    engine.flush().expect("it settles");
+    engine.flush().expect("the engine flushes");
     put(&engine, Family::Meta, &[("applied", "1")]);
     let path = dir.join("copy");
-    engine.checkpoint(&path).expect("a checkpoint is made");
+    engine.checkpoint(&path).expect("a checkpoint is created");
     put(&engine, Family::Inodes, &[("a", "2"), ("c", "2")]);
     let copy = engine.open_copy(&path).expect("a copy is opened");
     assert_eq!(copy.kind(), EngineKind::State);
@@ -251,7 +258,9 @@ fn checkpoint_copies<B: EngineFactory>(factory: &B, dir: &Path) {
     drop(copy);
     assert!(engine.open_copy(&dir.join("nowhere")).is_err());
     // Opening the checkpoint must leave it usable for a restore.
-    engine.restore(&path).expect("the copy is as it was");
+    engine
+        .restore(&path)
+        .expect("the checkpoint is still restorable");
     assert_eq!(keys(&engine, Family::Inodes, Scan::all()), "a b");
 }
 

@@ -222,6 +222,6 @@ fn decode_list(bytes: &[u8]) -> Result<Vec<u64>, StateMachineError> {
 fn corruption_error() -> StateMachineError {
     StateMachineError::Corrupt {
         what: "a register",
-        detail: "its length is wrong".to_owned(),
+        detail: "invalid length".to_owned(),
     }
 }

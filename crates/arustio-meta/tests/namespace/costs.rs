@@ -36,7 +36,7 @@ fn assert_linear_cost(cost: impl Fn(usize) -> u64) {
     let (small, large) = (cost(2_000), cost(8_000));
     assert!(
         large <= 5 * small,
-        "{small} for 2,000 names, {large} for 8,000"
+        "{small} keys read for 2,000 files, {large} for 8,000"
     );
 }
 
@@ -57,7 +57,7 @@ fn n8_unmount_cost_is_linear_in_the_number_of_files() {
         }
         assert!(
             max_cost < 10 * Limits::SERVER.max_freed_entries as u64,
-            "one command read {max_cost}"
+            "a single command read {max_cost} keys"
         );
         assert_eq!(world.namespace.verify().unwrap().inodes, 2);
         sum

@@ -481,7 +481,7 @@ fn n5_listed_entries_match_their_stat_results() {
             guards: Vec::new(),
         };
         let QueryResponse::Page(page) = world.namespace.query(query).unwrap() else {
-            panic!("no page");
+            panic!("expected a listing page");
         };
         names.extend(page.entries.iter().map(|entry| entry.name.to_owned()));
         after = page.next;
@@ -490,7 +490,10 @@ fn n5_listed_entries_match_their_stat_results() {
         }
     }
     assert_eq!(names.len(), 40);
-    assert!(names.is_sorted_by(|a, b| a < b), "each once, in order");
+    assert!(
+        names.is_sorted_by(|a, b| a < b),
+        "each name is listed once, in order"
+    );
 }
 
 /// Runs a paginated usage query and returns the totals as `(files, directories, bytes, pages)`.
@@ -503,7 +506,7 @@ fn total_usage(namespace: &Namespace, dir: &str) -> (u64, u64, u64, usize) {
             after,
         };
         let QueryResponse::Usage(part) = namespace.query(request).unwrap() else {
-            panic!("no usage of {dir}");
+            panic!("expected a usage response for {dir}");
         };
         files += part.files;
         directories += part.directories;
@@ -562,49 +565,49 @@ fn verify_detects_corruption_and_reports_its_location() {
     let d = 4;
     let corruptions: [(&str, Batch, &str); 9] = [
         (
-            "a name",
+            "a directory entry",
             delete_batch(Family::Dentries, named(d, "x")),
-            "/data/d (inode 4): it counts 1 names",
+            "/data/d (inode 4): its stored entry count is 1,",
         ),
         (
             "an inode",
             delete_batch(Family::Inodes, number(5)),
-            "its name \"x\" leads nowhere",
+            "its entry \"x\" refers to a missing inode",
         ),
         (
             "a directory",
             delete_batch(Family::Inodes, number(d)),
-            "it holds names and is no directory",
+            "it has entries but is not a directory",
         ),
         (
             "an intent's index",
             delete_batch(Family::Intents, tagged(0, 1)),
-            "intents has 1 entries",
+            "intents has 1 keys",
         ),
         (
             "an effect's index",
             delete_batch(Family::Effects, tagged(0, 1)),
-            "effects has 1 entries",
+            "effects has 1 keys",
         ),
         (
             "a mount",
             delete_batch(Family::Mounts, number(1)),
-            "it is the mount point of 1, which is gone",
+            "it is the mount point of 1, which does not exist",
         ),
         (
             "a session",
             delete_batch(Family::Sessions, tagged(0, 1)),
-            "which is gone",
+            "which does not exist",
         ),
         (
             "the counters",
             delete_batch(Family::Meta, b"counters".to_vec()),
-            "the next one will be numbered",
+            "the next ID to be issued is",
         ),
         (
             "a node",
             delete_batch(Family::Nodes, tagged(0, 1)),
-            "1 data folders lead to 0 block nodes",
+            "the index has 1 data directories for 0 block nodes",
         ),
     ];
     for (case, batch, expected) in corruptions {
@@ -618,7 +621,7 @@ fn verify_detects_corruption_and_reports_its_location() {
         );
         let has_hash_mismatch = problems
             .iter()
-            .any(|problem| problem.contains("the sum over the state"));
+            .any(|problem| problem.contains("the computed state hash"));
         assert!(has_hash_mismatch, "{case}: {problems:#?}");
     }
     assert!(world.namespace.verify().unwrap().is_consistent());

@@ -40,7 +40,11 @@ fn populated(limits: Limits) -> World {
 
 /// Writes a file with extra arguments for `begin` and `commit`, and returns its status.
 fn write(world: &mut World, at: &str, begin: &str, commit: &str) -> FileStatus {
-    let response = expect(world, &format!("c1 begin {at} proof={at} {begin}"), "begun");
+    let response = expect(
+        world,
+        &format!("c1 begin {at} proof={at} {begin}"),
+        "started",
+    );
     let intent = response.split(' ').nth(1).unwrap();
     let version = world.position();
     expect(

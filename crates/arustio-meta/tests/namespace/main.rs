@@ -4,7 +4,7 @@
 #![expect(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "helpers of tests: what they cannot read is a mistake in a test"
+    reason = "test helpers panic on malformed input, which is a bug in the test"
 )]
 
 mod costs;

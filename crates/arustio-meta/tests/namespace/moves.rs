@@ -253,7 +253,7 @@ impl Harness {
                 guards: Vec::new(),
             };
             let QueryResponse::Page(page) = self.world.namespace.query(query).unwrap() else {
-                panic!("no page");
+                panic!("expected a listing page");
             };
             for status in page.entries.statuses() {
                 dirs.extend(status.is_dir().then(|| status.path.clone()));

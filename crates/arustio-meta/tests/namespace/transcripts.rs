@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use crate::world::World;
 use arustio_meta::namespace::limits::Limits;
 
-fn folder() -> PathBuf {
+fn transcript_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/namespace")
 }
 
@@ -49,7 +49,7 @@ fn replay(text: &str) -> String {
 }
 
 fn check(name: &str) {
-    let file = folder().join(format!("{name}.txt"));
+    let file = transcript_dir().join(format!("{name}.txt"));
     let expected = fs::read_to_string(&file).unwrap();
     let actual = replay(&expected);
     if std::env::var_os("UPDATE_TRANSCRIPTS").is_some() {
@@ -72,7 +72,7 @@ macro_rules! transcripts {
         #[test]
         fn every_transcript_is_run() {
             let known = [$(stringify!($name)),*];
-            for file in fs::read_dir(folder()).unwrap() {
+            for file in fs::read_dir(transcript_dir()).unwrap() {
                 let path = file.unwrap().path();
                 let stem = path.file_stem().unwrap().to_str().unwrap().to_owned();
                 assert!(known.contains(&stem.as_str()), "{stem}.txt is not run");
@@ -100,7 +100,7 @@ transcripts! {
     p4_takeover
     u2_links
     u3_hostile_keys
-    u4_settling
+    u4_completion
     usage
     settings_and_nodes
 }

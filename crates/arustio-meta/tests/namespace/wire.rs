@@ -50,7 +50,7 @@ fn apply_twice(world: &mut World, sequence: u64, command: &Command) -> Outcome {
     let decoded = convert::decode_outcome(&bytes);
     assert!(
         decoded.is_ok(),
-        "{command:?} is answered by what cannot be read: {decoded:?}"
+        "the outcome of {command:?} cannot be decoded: {decoded:?}"
     );
     let retried = world.apply(&context, command);
     let is_session_command = matches!(
@@ -160,7 +160,7 @@ proptest! {
             in_doubt: None,
         });
         let Outcome::Committed(status) = apply_twice(&mut world, 100, &publish) else {
-            panic!("{attributes:?} keeps a file from its name");
+            panic!("{attributes:?} prevented the file from being published");
         };
         let names = [&attributes.owner, &attributes.group];
         let is_valid = attributes.mode.is_none_or(|mode| mode <= 0o7777)
@@ -224,7 +224,7 @@ fn u3_merge_skips_an_entry_whose_path_would_be_too_long() {
             .to_vec(),
     });
     let Outcome::Merged(report) = apply_twice(&mut world, 100, &merge) else {
-        unreachable!("a merge is answered by a report");
+        unreachable!("a merge returns a report");
     };
     assert_eq!((report.added, report.moved_on), (1, false));
 }

@@ -7,7 +7,7 @@
 #![expect(
     clippy::unwrap_used,
     clippy::panic,
-    reason = "a helper of tests: what it cannot read is a mistake in a test"
+    reason = "test helpers panic on malformed input, which is a bug in the test"
 )]
 
 #[path = "world/render.rs"]
@@ -251,7 +251,7 @@ impl World {
                 guards: Vec::new(),
             };
             let QueryResponse::Page(page) = self.namespace.query(query).unwrap() else {
-                panic!("after {line:?}: no page of a directory");
+                panic!("after {line:?}: listing a directory returned no page");
             };
             for listed in page.entries.statuses() {
                 let status = self.status(&listed.path);
@@ -707,7 +707,7 @@ fn pending_op_command(args: &ScriptLine<'_>) -> Command {
             effect: effect(args.at(2)),
             error: args.rest(3),
         },
-        other => panic!("no command {other:?}"),
+        other => panic!("unknown command {other:?}"),
     }
 }
 

@@ -117,7 +117,7 @@ fn the_lowest_id_bootstraps_once_all_peers_report_empty_dirs() {
             &local_member(2),
             &responses_from([empty_peer(1), empty_peer(3)]),
         ),
-        "member 1 at host1:1 to found",
+        "member 1 at host1:1 to bootstrap",
     );
 }
 
@@ -173,7 +173,7 @@ fn an_unlisted_server_joins_once_it_has_been_added() {
     let mut joiner = local_member(4);
     assert_waits_for(
         decide(&joiner, &responses_from([empty_peer(1)])),
-        "does not answer",
+        "is not responding",
     );
     assert_waits_for(
         decide(
@@ -209,7 +209,7 @@ fn a_removed_member_id_cannot_rejoin() {
     assert_fails_with(
         decide(&local_member(3), &responses_from([after_removal])),
         ErrorKind::NotFound,
-        "never comes back",
+        "IDs cannot be reused",
     );
 }
 
@@ -218,19 +218,19 @@ fn a_key_that_differs_from_the_cluster_or_the_majority_is_fatal() {
     let mut mismatched = local_member(2);
     mismatched.key = [9; 4];
     let step = decide(&mismatched, &responses_from([bootstrapped_peer(1)]));
-    assert_fails_with(step, ErrorKind::Unauthenticated, "another cluster key");
+    assert_fails_with(step, ErrorKind::Unauthenticated, "a different cluster key");
     let step = decide(&mismatched, &responses_from([empty_peer(1), empty_peer(3)]));
-    assert_fails_with(step, ErrorKind::Unauthenticated, "another cluster key");
+    assert_fails_with(step, ErrorKind::Unauthenticated, "a different cluster key");
     // With only two conflicting keys, it is unclear which one is wrong.
     assert_waits_for(
         decide(&mismatched, &responses_from([empty_peer(1)])),
-        "another cluster key",
+        "a different cluster key",
     );
     let mut other = empty_peer(2);
     other.key = vec![9; 4];
     assert_waits_for(
         decide(&local_member(1), &responses_from([other, empty_peer(3)])),
-        "member 2 at host2:1 has another cluster key",
+        "member 2 at host2:1 has a different cluster key",
     );
 }
 
@@ -243,16 +243,19 @@ fn mismatched_member_lists_data_dirs_and_clusters_are_reported() {
             &local_member(1),
             &responses_from([other_list, empty_peer(3)]),
         ),
-        "another list",
+        "a different member list",
     );
     let wrong_id = [(id(2), Ok(empty_peer(3)))].into();
-    assert_waits_for(decide(&local_member(1), &wrong_id), "answers as member 3");
+    assert_waits_for(
+        decide(&local_member(1), &wrong_id),
+        "identifies as member 3",
+    );
     let mut copy = empty_peer(2);
     copy.instance = 1;
     assert_fails_with(
         decide(&local_member(1), &responses_from([copy])),
         ErrorKind::Conflict,
-        "copy of this data folder",
+        "copy of this data directory",
     );
     let mut foreign = bootstrapped_peer(2);
     foreign.bootstrap.as_mut().unwrap().cluster = ClusterId::new(99);

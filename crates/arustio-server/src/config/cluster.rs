@@ -57,12 +57,12 @@ impl ClusterConfig {
         if self.member == Some(0) {
             return Err(invalid_setting(
                 "cluster.member",
-                "0 is no number of a server; use 1, 2, ...",
+                "0 is not a valid member ID; use 1, 2, ...",
             ));
         }
         if is_metadata && self.member.is_none() && !listed.is_empty() {
-            let reason = "say which of cluster.members this server is, or which new number it \
-                          joins with: --member N";
+            let reason = "required when cluster.members is set; pass --member N with this \
+                          server's ID from that list, or with a new ID to join the cluster";
             return Err(invalid_setting("cluster.member", reason));
         }
         let mut metadata = self.metadata.clone();
@@ -70,7 +70,7 @@ impl ClusterConfig {
             metadata = listed.values().cloned().collect();
         }
         if !is_metadata && metadata.is_empty() {
-            let reason = "a block node needs the addresses of the metadata servers: \
+            let reason = "a block node needs the addresses of the metadata servers; pass \
                           --metadata HOST:PORT";
             return Err(invalid_setting("cluster.metadata", reason));
         }
@@ -86,25 +86,26 @@ impl ClusterConfig {
         let mut listed = BTreeMap::new();
         for text in &self.members {
             let (member_id, address) = parse_member(text).map_err(|why| {
-                let reason = format!("{text:?} {why}; write NUMBER=HOST:PORT, as in 1=node1:7411");
+                let reason = format!("{text:?} {why}; use ID=HOST:PORT, as in 1=node1:7411");
                 invalid_setting("cluster.members", reason)
             })?;
             if listed.values().any(|known| known == address) {
-                let reason = format!("{address} stands there twice; each server has its own");
+                let reason =
+                    format!("{address} is listed twice; each server needs its own address");
                 return Err(invalid_setting("cluster.members", reason));
             }
             if listed.insert(member_id, address.to_owned()).is_some() {
                 let reason = format!(
-                    "two servers have the number {member_id}; give each a number of its own, and \
-                     never one that was used before"
+                    "two servers have member ID {member_id}; give each server a unique ID that \
+                     has never been used before"
                 );
                 return Err(invalid_setting("cluster.members", reason));
             }
         }
         if listed.len() > MAX_INITIAL_MEMBERS {
             let reason = format!(
-                "{} servers are too many: 3 survive the loss of one, 5 of two; at most \
-                 {MAX_INITIAL_MEMBERS} are taken",
+                "too many servers ({}); the maximum is {MAX_INITIAL_MEMBERS}. 3 servers \
+                 tolerate one failure, and 5 tolerate two",
                 listed.len()
             );
             return Err(invalid_setting("cluster.members", reason));
@@ -114,19 +115,19 @@ impl ClusterConfig {
 }
 
 fn parse_member(text: &str) -> Result<(NodeId, &str), &'static str> {
-    let (member_id, address) = text.split_once('=').ok_or("has no number")?;
+    let (member_id, address) = text.split_once('=').ok_or("has no member ID")?;
     let member_id: u64 = member_id
         .trim()
         .parse()
-        .map_err(|_| "does not start with a number")?;
+        .map_err(|_| "does not start with a numeric member ID")?;
     if member_id == 0 {
-        return Err("has the number 0, which no server can have");
+        return Err("has member ID 0, which is not allowed");
     }
     let address = address.trim();
     if is_address(address) {
         Ok((NodeId::new(member_id), address))
     } else {
-        Err("has no address")
+        Err("has no valid address")
     }
 }
 
@@ -163,8 +164,8 @@ impl CheckedCluster {
         let count = self.listed.len();
         (is_initial_member && count > 1 && count.is_multiple_of(2)).then(|| {
             format!(
-                "cluster.members lists {count} metadata servers: an even number survives the loss \
-                 of no more servers than {} would, and needs one more to agree",
+                "cluster.members lists {count} metadata servers: an even number tolerates no \
+                 more failures than {} servers would, but needs a larger quorum",
                 count - 1
             )
         })
@@ -205,14 +206,14 @@ mod tests {
     #[test]
     fn invalid_member_lists_are_rejected() {
         let cases: [(&[&str], &str); 8] = [
-            (&["1=a:1", "1=b:1"], "two servers have the number 1"),
-            (&["1=a:1", "2=a:1"], "stands there twice"),
-            (&["0=a:1"], "the number 0"),
-            (&["a:1"], "has no number"),
-            (&["x=a:1"], "does not start with a number"),
-            (&["1=a"], "has no address"),
-            (&["1=a:0"], "has no address"),
-            (&["1=http://a:1"], "has no address"),
+            (&["1=a:1", "1=b:1"], "two servers have member ID 1"),
+            (&["1=a:1", "2=a:1"], "is listed twice"),
+            (&["0=a:1"], "member ID 0"),
+            (&["a:1"], "has no member ID"),
+            (&["x=a:1"], "does not start with a numeric member ID"),
+            (&["1=a"], "has no valid address"),
+            (&["1=a:0"], "has no valid address"),
+            (&["1=http://a:1"], "has no valid address"),
         ];
         for (members, why) in cases {
             let error = check_error(Some(1), members);

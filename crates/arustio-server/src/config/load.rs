@@ -22,14 +22,29 @@ const MAX_SUGGESTION_DISTANCE: usize = 3;
 /// Settings of the previous release that no longer have any effect, each with an explanation. This
 /// release accepts them with a warning; the next one will reject them as unknown keys.
 const REMOVED_SETTINGS: [(&str, &str); 6] = [
-    ("block.disk.eviction", "there is one order of eviction"),
-    ("block.memory.eviction", "there is one order of eviction"),
-    ("block.fetch.concurrency", "block nodes never read a store"),
-    ("block.fetch.min_fetch", "clients have `read.min_fetch`"),
-    ("frames.enabled", "bytes of blocks always travel in frames"),
+    (
+        "block.disk.eviction",
+        "the eviction policy is no longer configurable",
+    ),
+    (
+        "block.memory.eviction",
+        "the eviction policy is no longer configurable",
+    ),
+    (
+        "block.fetch.concurrency",
+        "block nodes never read from a store",
+    ),
+    (
+        "block.fetch.min_fetch",
+        "use the client setting `read.min_fetch` instead",
+    ),
+    (
+        "frames.enabled",
+        "block data always uses the frame protocol",
+    ),
     (
         "grpc.block_chunk",
-        "bytes of blocks always travel in frames",
+        "block data always uses the frame protocol",
     ),
 ];
 
@@ -79,7 +94,7 @@ pub fn load(args: &Args, env: &BTreeMap<String, String>) -> Result<LoadedConfig,
         record_source(&mut sources, &table, &format!("flag {flag}"));
         merge_into(&mut merged, table);
     }
-    let mut config = deserialize(merged, "the settings together")?;
+    let mut config = deserialize(merged, "the merged settings")?;
     use_free_http_port(&mut config, &mut sources);
     if config.server.data_dir.is_none() {
         config.server.data_dir = default_data_dir(env);
@@ -147,7 +162,9 @@ fn use_free_http_port(config: &mut ServerConfig, sources: &mut Sources) {
 fn drop_removed_settings(table: &mut Table, source: &str, warnings: &mut Vec<String>) {
     for (key, explanation) in REMOVED_SETTINGS {
         if remove_key(table, key).is_some() {
-            warnings.push(format!("{source} sets {key}, which is gone: {explanation}"));
+            warnings.push(format!(
+                "{source} sets {key}, which has been removed and is ignored: {explanation}"
+            ));
         }
     }
 }
@@ -202,7 +219,7 @@ fn from_env(
         let keys: Vec<String> = key.split("__").map(str::to_ascii_lowercase).collect();
         let mut table = parse_setting(&keys, text);
         drop_removed_settings(&mut table, name, warnings);
-        deserialize(table.clone(), &format!("the variable {name}"))?;
+        deserialize(table.clone(), &format!("environment variable {name}"))?;
         found.push((name.clone(), table));
     }
     Ok(found)
@@ -302,7 +319,7 @@ fn serialize_flag<T: Serialize>(given: &Option<T>) -> Result<Option<Value>, Serv
 
 fn path_value(setting: &'static str, path: Option<&Path>) -> Result<Option<Value>, ServerError> {
     let Some(path) = path else { return Ok(None) };
-    let not_utf8 = || invalid_setting(setting, format!("{} is not UTF-8", path.display()));
+    let not_utf8 = || invalid_setting(setting, format!("{} is not valid UTF-8", path.display()));
     Ok(Some(path.to_str().ok_or_else(not_utf8)?.into()))
 }
 

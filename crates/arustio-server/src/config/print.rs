@@ -12,23 +12,27 @@ use crate::error::ServerError;
 const COMPUTED_DEFAULTS: [(&str, &str); 8] = [
     (
         "block.disk.capacity",
-        "the smaller of 10GiB and 10 % of the free space",
+        "the smaller of 10GiB and 10% of free disk space",
     ),
     (
         "block.memory.capacity",
-        "the smaller of 1GiB and 10 % of the memory",
+        "the smaller of 1GiB and 10% of memory",
     ),
-    ("cluster.key_file", "cluster.key in the data folder"),
-    ("cluster.member", "1, for a server that is alone"),
-    ("frames.advertise", "the host that others reach gRPC at"),
+    ("cluster.key_file", "cluster.key in the data directory"),
+    ("cluster.member", "1 in a single-server cluster"),
+    (
+        "frames.advertise",
+        "the host of the advertised gRPC address",
+    ),
     (
         "frames.listen",
-        "the host of server.listen, and the port after its port",
+        "the host of server.listen and its port plus one",
     ),
-    ("frames.socket", "block.sock in the data folder"),
+    ("frames.socket", "block.sock in the data directory"),
     (
         "server.advertise",
-        "its address in cluster.members, else the address that gRPC listens on or is routed from",
+        "this server's address in cluster.members, or else the gRPC listen address or detected \
+         local address",
     ),
 ];
 

@@ -27,11 +27,11 @@ pub(super) fn release_if_disk_full(dir: &Path) {
     match ignore_not_found(released) {
         Ok(None | Some(false)) => {}
         Ok(Some(true)) => tracing::warn!(
-            folder = %dir.display(),
-            "the disk is full; this start uses the room that was set aside for it: remove files, \
-             or give the folder more room, before the next one"
+            directory = %dir.display(),
+            "the disk is full, so this start uses the reserved space; delete files or add disk \
+             space before the next start"
         ),
-        Err(error) => tracing::warn!("cannot give up the room that was set aside: {error}"),
+        Err(error) => tracing::warn!("failed to release the reserved disk space: {error}"),
     }
 }
 
@@ -40,7 +40,7 @@ pub(super) fn release_if_disk_full(dir: &Path) {
 pub(super) fn reserve_if_space_available(dir: &Path) {
     let result = free_space(dir).and_then(|free_bytes| reserve(dir, free_bytes.get()));
     if let Err(error) = result {
-        tracing::warn!("cannot set room aside for a start with a full disk: {error}");
+        tracing::warn!("failed to reserve space for starting with a full disk: {error}");
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
         let plenty = 256 << 20;
         assert!(
             !release(dir.path(), 0).unwrap(),
-            "there is nothing to give up"
+            "there is no reserve to release"
         );
         reserve(dir.path(), MAX_RESERVE_BYTES - 1).unwrap();
         assert_eq!(reserved_bytes(), 0);

@@ -54,7 +54,7 @@ const RETRY_AFTER_MILLIS: u32 = 50;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProtocolError {
     /// The peer disconnected, or stalled while sending or receiving.
-    #[error("it is gone: {0}")]
+    #[error("the peer disconnected: {0}")]
     Disconnected(#[from] io::Error),
     /// The peer sent a malformed frame.
     #[error("{0}")]
@@ -105,11 +105,14 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
     let _opened: OpenConnection = connection.traffic.track_connection();
     let peer = &peer.name;
     match connection.run(&stop).await {
-        Ok(()) => tracing::debug!(peer, "a connection of frames ended"),
+        Ok(()) => tracing::debug!(peer, "frame connection closed"),
         Err(ProtocolError::Disconnected(error)) => {
-            tracing::debug!(peer, "a peer of frames is gone: {error}")
+            tracing::debug!(peer, "frame peer disconnected: {error}")
         }
-        Err(error) => tracing::warn!(peer, "closed a connection of frames: {error}"),
+        Err(error) => tracing::warn!(
+            peer,
+            "closed a frame connection after a protocol error: {error}"
+        ),
     }
     connection.shut_down().await;
 }
@@ -258,9 +261,13 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
                 self.hello(&header).await
             }
             Some(Request { header, .. }) => {
-                self.reject(&header, ErrorKind::InvalidArgument, "say hello first")?;
+                self.reject(
+                    &header,
+                    ErrorKind::InvalidArgument,
+                    "the first frame must be a Hello",
+                )?;
                 Err(ProtocolError::UnexpectedFrame(
-                    "a peer did not say hello first",
+                    "the peer's first frame was not a Hello",
                 ))
             }
         }
@@ -314,7 +321,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         let header = request.header;
         if header.flags.unsupported() != Flags::NONE {
             let message = format!(
-                "the flags {:#06x} are not known here",
+                "unsupported flags {:#06x}",
                 header.flags.unsupported().bits()
             );
             return self.unsupported(&header, &message).await;
@@ -425,8 +432,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
 
     async fn pass(&mut self, header: Header) -> Result<(), ProtocolError> {
         let Some(shared_blocks) = self.shared_blocks.clone() else {
-            let message = "descriptors are passed over the UNIX socket, to the user that the \
-                         server runs as";
+            let message = "descriptors are only shared over the UNIX socket, with the user that \
+                         the server runs as";
             return self.unsupported(&header, message).await;
         };
         let endpoint = Arc::clone(&self.endpoint);
@@ -508,7 +515,12 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         let (metrics, traffic) = (self.endpoint.metrics.clone(), self.traffic.clone());
         self.tasks.spawn(async move {
             let time_limit = request::request_timeout(&header);
-            let timed_out = |_| Err(Failure::new(ErrorKind::Timeout, "it took too long"));
+            let timed_out = |_| {
+                Err(Failure::new(
+                    ErrorKind::Timeout,
+                    "the request timed out on the block node",
+                ))
+            };
             let work = timeout(time_limit, work);
             let result = match &read_guard {
                 Some(read_guard) => read_guard.run_until_cancelled(work).await,

@@ -122,7 +122,7 @@ pub(super) fn update_lease(endpoint: &Arc<Endpoint>, header: &Header) -> Result<
         | Status::UnknownVersion
         | Status::UnknownOperation
         | Status::Failed(_) => {
-            let message = "it does not say what becomes of the lease";
+            let message = "a Fill without data must have the status Ok, Miss, Stale or Rejected";
             return Err(Failure::new(ErrorKind::InvalidArgument, message));
         }
     };

@@ -278,7 +278,7 @@ pub(super) fn validate_range(header: &Header, length: u64) -> Result<(), Failure
     let (key, block_length) = (key(header)?, u64::from(header.block_length));
     let end = header.offset.saturating_add(length);
     if length == 0 || end > block_length || block_length > key.size.bytes() {
-        let message = "the bytes do not lie inside the block";
+        let message = "the byte range is empty or outside the block";
         return Err(Failure::new(ErrorKind::InvalidArgument, message));
     }
     Ok(())
@@ -385,7 +385,7 @@ pub(super) async fn remove(endpoint: &Endpoint, header: &Header) -> Result<Reply
         (true, false) => BlockSelector::Content(header.content),
         (false, true) => BlockSelector::Mount(header.mount),
         (true, true) => {
-            let message = "it says twice what to remove";
+            let message = "a Remove cannot have both the OF_CONTENT and OF_MOUNT flags";
             return Err(Failure::new(ErrorKind::InvalidArgument, message));
         }
     };
@@ -396,6 +396,11 @@ pub(super) async fn remove(endpoint: &Endpoint, header: &Header) -> Result<Reply
 }
 
 pub(super) fn key(header: &Header) -> Result<BlockKey, Failure> {
-    let invalid = || Failure::new(ErrorKind::InvalidArgument, "no block is named");
+    let invalid = || {
+        Failure::new(
+            ErrorKind::InvalidArgument,
+            "the request does not specify a valid block",
+        )
+    };
     header.key().ok_or_else(invalid)
 }

@@ -33,8 +33,8 @@ impl Socket {
         if path.as_os_str().len() > MAX_SOCKET_PATH_BYTES {
             tracing::info!(
                 path = %path.display(),
-                "no UNIX socket for block frames: its path is longer than {MAX_SOCKET_PATH_BYTES} bytes; \
-                 frames.socket names another one"
+                "the UNIX socket for block frames is disabled because its path is longer than \
+                 {MAX_SOCKET_PATH_BYTES} bytes; set frames.socket to a shorter path"
             );
             return Ok(None);
         }
@@ -42,7 +42,7 @@ impl Socket {
         match fs::symlink_metadata(path) {
             Ok(metadata) if !metadata.file_type().is_socket() => {
                 let exists = io::Error::from(io::ErrorKind::AlreadyExists);
-                return Err(failed("listen on a socket where another file is")(exists));
+                return Err(failed("replace a non-socket file with the socket")(exists));
             }
             // Either a stale socket from a killed process, or nothing.
             Ok(_) | Err(_) => {}
@@ -59,7 +59,7 @@ impl Socket {
             let _ = fs::remove_dir(staging_dir);
         }
         let created = DirBuilder::new().mode(0o700).create(staging_dir);
-        created.map_err(failed("make a folder for the socket"))?;
+        created.map_err(failed("create a staging directory for the socket"))?;
         let listener =
             UnixListener::bind(&staged_socket).map_err(failed("listen on the socket"))?;
         let mode = match passing {
@@ -67,8 +67,8 @@ impl Socket {
             Passing::Nobody | Passing::SameUser => OWNER_ONLY_MODE,
         };
         fs::set_permissions(&staged_socket, fs::Permissions::from_mode(mode))
-            .map_err(failed("set who may use the socket"))?;
-        fs::rename(&staged_socket, path).map_err(failed("put the socket in its place"))?;
+            .map_err(failed("set the permissions of the socket"))?;
+        fs::rename(&staged_socket, path).map_err(failed("move the socket into place"))?;
         let _ = fs::remove_dir(staging_dir);
         let socket = Self {
             listener,

@@ -93,7 +93,7 @@ impl Bootstrap<'_> {
             initial_members,
             ..
         } = &owner.bootstrap;
-        tracing::info!(%cluster, member = %owner.member, founders = initial_members.len(), "belongs to a cluster from now on");
+        tracing::info!(%cluster, member = %owner.member, founders = initial_members.len(), "this server is now a member of a cluster");
         self.introduction.set_bootstrap_record(&owner.bootstrap);
         if let Some(members) = joined {
             self.bind(owner.identity(), &members).await?;
@@ -130,7 +130,7 @@ impl Bootstrap<'_> {
         let mut index = 0;
         loop {
             let Some(address) = candidates.get(index % candidates.len().max(1)).cloned() else {
-                let reason = "cluster.members is empty, so it is not known where its cluster is";
+                let reason = "cluster.members is empty, so this server cannot find its cluster";
                 return Err(JoinError::new(ErrorKind::InvalidArgument, reason).into());
             };
             let failure = match self.introduction.bind(&address, identity).await {
@@ -140,8 +140,10 @@ impl Bootstrap<'_> {
             if !matches!(failure.kind(), ErrorKind::Unavailable | ErrorKind::Timeout) {
                 return Err(JoinError::new(failure.kind, failure.message).into());
             }
-            let reason =
-                format!("the group to bind this member to its folder ({address}: {failure})");
+            let reason = format!(
+                "the leader to bind this member to its data directory ({address}: \
+                         {failure})"
+            );
             if self.deferred.set_waiting_for(&reason) {
                 tracing::info!("waiting: {reason}");
             }

@@ -107,7 +107,7 @@ impl MetadataNodeStarter {
             sealer,
             metrics,
             introduction,
-            deferred: Arc::new(Deferred::new("its own start")),
+            deferred: Arc::new(Deferred::new("startup to complete")),
             failure: watch::Sender::new(None),
         })
     }
@@ -149,7 +149,8 @@ impl MetadataNodeStarter {
     }
 
     async fn open(self, owner: DataDirOwner) -> Result<MetadataNode, ServerError> {
-        self.deferred.set_waiting_for("its metadata to be opened");
+        self.deferred
+            .set_waiting_for("the metadata database to open");
         let identity = owner.identity();
         let seed = u64::from_le_bytes(random()?);
         let introduction = Arc::clone(&self.introduction);
@@ -222,9 +223,9 @@ fn resolve_member_id(
     match (owner, configured) {
         (Some(known), Some(configured)) if known.member != configured => {
             let reason = format!(
-                "this data folder belongs to member {} of cluster {}, and the settings say that \
-                 this server is member {configured}: use the folder of member {configured}, an empty one, or \
-                 correct cluster.member",
+                "this data directory belongs to member {} of cluster {}, but this server is \
+                 configured as member {configured}; use the directory of member {configured} or \
+                 an empty one, or correct cluster.member",
                 known.member, known.bootstrap.cluster
             );
             Err(ServerError::data_file(data.path(), reason))
@@ -246,10 +247,10 @@ fn open_engines(
     let loss_expected = engine.is_volatile() && owner.bootstrapped_single_node();
     if owner.started && !loss_expected && MemberIdentity::read(log.as_ref())?.is_none() {
         let reason = format!(
-            "the log of member {0} is gone, and with it its votes: bring the folder back. If it is \
-             lost and the cluster has other members, remove this one (arustio admin raft remove \
-             {0}), add a number that was never used (arustio admin raft add NEW ADDRESS), and start \
-             this server with that number and an empty data folder",
+            "the Raft log of member {0} is missing, including its votes; restore the directory. \
+             If it is lost and the cluster has other members, remove this member (arustio admin \
+             raft remove {0}), add an unused ID (arustio admin raft add NEW ADDRESS), and start \
+             this server with that ID and an empty data directory",
             owner.member
         );
         return Err(ServerError::data_file(&data.log(), reason));
@@ -313,7 +314,7 @@ async fn bind(node: &MetadataNode, introduction: &PeerHandshake) -> Result<(), J
             Err(JoinError::new(kind, reason))
         }
         _ => {
-            tracing::debug!(%kind, "not bound yet: {reason}");
+            tracing::debug!(%kind, "failed to bind this member; will retry: {reason}");
             Ok(())
         }
     }

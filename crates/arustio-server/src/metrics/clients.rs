@@ -36,23 +36,26 @@ impl ClientMetrics {
         };
         registry.register(
             "arustio_clients_ufs_requests",
-            "Requests of clients to stores, repeated ones included",
+            "Requests that clients sent to stores, including retries, by operation; clients \
+             report these to the leader",
             clients.requests.clone(),
         );
         registry.register(
             "arustio_clients_ufs_errors",
-            "Those that failed or were refused",
+            "Client requests to stores that failed or were rejected, by operation; clients \
+             report these to the leader",
             clients.errors.clone(),
         );
         registry.register_with_unit(
             "arustio_clients_ufs",
-            "Bytes between clients and stores",
+            "Bytes that clients received from stores (direction in) or sent to them (direction \
+             out); clients report these to the leader",
             Unit::Bytes,
             clients.bytes.clone(),
         );
         registry.register_with_unit(
             "arustio_clients_cache",
-            "Bytes that clients read from block nodes",
+            "Bytes that clients read from the block cache; clients report these to the leader",
             Unit::Bytes,
             clients.cache_bytes.clone(),
         );

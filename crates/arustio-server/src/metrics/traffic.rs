@@ -78,17 +78,18 @@ impl BlockTraffic {
         let traffic = Self::default();
         registry.register(
             "arustio_server_block_bytes",
-            "Bytes of blocks by way and direction; passed are those of blocks lent or brought by descriptor",
+            "Block data received from clients (direction in) or sent to them (direction out), \
+             by transport: tcp, unix, or passed for blocks transferred as file descriptors",
             traffic.bytes.clone(),
         );
         registry.register(
             "arustio_server_block_answers",
-            "Answers in frames by way and status",
+            "Responses to block requests, by transport and status (for example ok, miss or busy)",
             traffic.responses.clone(),
         );
         registry.register(
             "arustio_server_block_connections",
-            "Connections of frames that are open",
+            "Open client connections to the block node, by transport",
             traffic.connections.clone(),
         );
         // Create every series up front, so that each is exported as 0 before its first use.

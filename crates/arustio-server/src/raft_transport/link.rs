@@ -118,7 +118,7 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>) {
 async fn handle_stream_error(inner: &Inner, link: &Link, address: String, reason: String) {
     let member = link.to;
     if link.set_error(Some((address.clone(), reason.clone()))) {
-        tracing::warn!(%member, address, "another metadata server cannot be reached: {reason}");
+        tracing::warn!(%member, address, "cannot reach another metadata server: {reason}");
     }
     link.queue.clear();
     if let Some(local_member) = inner.member().await {
@@ -159,7 +159,7 @@ async fn run_stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> Stre
         tokio::select! {
             result = &mut streamed => return match result {
                 Ok(response) if response.get_ref().removed => StreamEnd::Removed,
-                Ok(_) => StreamEnd::Broken("it has ended the stream".to_owned()),
+                Ok(_) => StreamEnd::Broken("the peer closed the stream".to_owned()),
                 Err(status) => StreamEnd::Broken(Failure::from(status).message),
             },
             changed = addresses.changed() => if changed.is_err() || link.address(0) != address {
@@ -169,7 +169,7 @@ async fn run_stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> Stre
             () = &mut healthy_timer, if is_new => {
                 is_new = false;
                 if link.set_error(None) {
-                    tracing::info!(member = %link.to, address, "another metadata server is reached");
+                    tracing::info!(member = %link.to, address, "another metadata server is reachable again");
                 }
             }
         }

@@ -76,7 +76,7 @@ impl SnapshotReceiver {
         free: impl FnOnce(&Path) -> io::Result<ByteSize>,
     ) -> Result<IncomingSnapshot, Failure> {
         let Ok(guard) = Arc::clone(&self.lock).try_lock_owned() else {
-            let message = "another snapshot is arriving here; repeat later";
+            let message = "this server is already receiving another snapshot; retry later";
             return Err(Failure::new(ErrorKind::Unavailable, message));
         };
         let total = validate_files(&header.files)?;
@@ -84,14 +84,14 @@ impl SnapshotReceiver {
         let name = format!("{PARTIAL_DIR_PREFIX}{id:032x}");
         remove_other_partials(root, &name).map_err(disk_error("remove an older snapshot", root))?;
         let dir = root.join(&name);
-        fs::create_dir_all(&dir).map_err(disk_error("make a folder for a snapshot", &dir))?;
+        fs::create_dir_all(&dir).map_err(disk_error("create a snapshot directory", &dir))?;
         let parts = scan_partial_files(&dir, &header.files)
-            .map_err(disk_error("look at a snapshot", &dir))?;
+            .map_err(disk_error("read a partial snapshot", &dir))?;
         let received_bytes: u64 = parts.iter().map(|part| part.bytes).sum();
         let free = free(root).map_err(disk_error("measure the free space", root))?;
         if total - received_bytes > free.get() {
             let message = format!(
-                "no space left for a snapshot in {}: it takes {}, {} are free",
+                "no space left for a snapshot in {}: it needs {}, but only {} is free",
                 root.display(),
                 ByteSize(total - received_bytes).human(),
                 free.human()
@@ -116,7 +116,7 @@ impl SnapshotReceiver {
 fn validate_files(files: &[wire::SnapshotFile]) -> Result<u64, Failure> {
     if files.is_empty() || files.len() > MAX_SNAPSHOT_FILES {
         return Err(invalid_snapshot(format!(
-            "a snapshot of {} files",
+            "invalid number of files: {}",
             files.len()
         )));
     }
@@ -124,11 +124,14 @@ fn validate_files(files: &[wire::SnapshotFile]) -> Result<u64, Failure> {
     let mut total: u64 = 0;
     for file in files {
         if !is_safe_file_name(&file.name) {
-            return Err(invalid_snapshot(format!("the name {:?}", file.name)));
+            return Err(invalid_snapshot(format!(
+                "invalid file name {:?}",
+                file.name
+            )));
         }
         if !names.insert(file.name.as_str()) {
             return Err(invalid_snapshot(format!(
-                "two files with the name {:?}",
+                "duplicate file name {:?}",
                 file.name
             )));
         }
@@ -137,7 +140,9 @@ fn validate_files(files: &[wire::SnapshotFile]) -> Result<u64, Failure> {
     if total <= MAX_SNAPSHOT_BYTES {
         Ok(total)
     } else {
-        Err(invalid_snapshot(format!("a snapshot of {total} bytes")))
+        Err(invalid_snapshot(format!(
+            "its size of {total} bytes exceeds the limit"
+        )))
     }
 }
 
@@ -153,7 +158,7 @@ fn is_safe_file_name(name: &str) -> bool {
 fn invalid_snapshot(what: impl std::fmt::Display) -> Failure {
     Failure::new(
         ErrorKind::InvalidArgument,
-        format!("refused from another metadata server: {what}"),
+        format!("rejected a snapshot from another metadata server: {what}"),
     )
 }
 
@@ -235,18 +240,18 @@ impl IncomingSnapshot {
     /// or a checksum does not match.
     pub(crate) fn write(&mut self, chunk: &wire::SnapshotData) -> Result<(), Failure> {
         let Some(expected) = self.files.get(self.file_index).cloned() else {
-            return Err(invalid_snapshot("more pieces than its snapshot has"));
+            return Err(invalid_snapshot("received a chunk after the last file"));
         };
         let name = &expected.name;
         if chunk.file as usize != self.file_index {
             return Err(invalid_snapshot(format!(
-                "a piece of file {} in place of {name}",
+                "received a chunk of file {} while expecting {name}",
                 chunk.file
             )));
         }
         if crc32c::crc32c(&chunk.bytes) != chunk.crc32c {
             return Err(corrupt(format!(
-                "a piece of {name} does not match its checksum"
+                "a chunk of {name} does not match its checksum"
             )));
         }
         let path = self.staging_dir.join(name);
@@ -258,7 +263,7 @@ impl IncomingSnapshot {
         let end = open.bytes.saturating_add(chunk.bytes.len() as u64);
         if chunk.offset != open.bytes || end > expected.bytes {
             return Err(invalid_snapshot(format!(
-                "bytes {} to {end} of {name}, which stands at {} of {}",
+                "received bytes {} to {end} of {name}, but the file is at offset {} of {}",
                 chunk.offset, open.bytes, expected.bytes
             )));
         }
@@ -269,7 +274,7 @@ impl IncomingSnapshot {
             None => self.current_file = Some(open),
             Some(_) if open.bytes != expected.bytes => {
                 return Err(invalid_snapshot(format!(
-                    "{name} ends at {} of {}",
+                    "{name} ended after {} of {} bytes",
                     open.bytes, expected.bytes
                 )));
             }
@@ -320,7 +325,7 @@ impl IncomingSnapshot {
         if self.file_index < self.files.len() {
             let (file_index, files) = (self.file_index, self.files.len());
             return Err(invalid_snapshot(format!(
-                "a snapshot that ends after {file_index} of {files} files"
+                "the stream ended after {file_index} of {files} files"
             )));
         }
         let failed = disk_error("finish a snapshot", &self.root);

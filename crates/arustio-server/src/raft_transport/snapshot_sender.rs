@@ -46,7 +46,7 @@ pub(super) async fn send_snapshot(inner: &Arc<Inner>, shipment: OutgoingSnapshot
             match try_send(inner, &shipment, failures).await {
                 Ok(()) => return true,
                 Err(failure) => {
-                    tracing::warn!(member = %to, "a snapshot did not arrive: {failure}");
+                    tracing::warn!(member = %to, "failed to send a snapshot: {failure}");
                     if failure.kind == ErrorKind::NotFound || !is_leader(inner).await {
                         return false;
                     }
@@ -92,7 +92,7 @@ async fn try_send(
     let dir_to_list = dir.clone();
     let files = blocking(move || list_files(&dir_to_list)).await?;
     let address = Inner::link(inner, to).map(|link| link.address(failures));
-    let address = address.ok_or_else(|| unavailable("no address of the member is known"))?;
+    let address = address.ok_or_else(|| unavailable("no address is known for the member"))?;
     let channel = inner.handshake.connect(&address).await?;
     let mut client = RaftServiceClient::new(channel);
     let (chunks, outgoing) = mpsc::channel(MAX_QUEUED_CHUNKS);
@@ -109,18 +109,22 @@ async fn try_send(
     let mut responses = with_stall_timeout(call).await??.into_inner();
     let received = match next_response(&mut responses).await? {
         Answer::Have(received) if received.removed => {
-            let message = "the group has removed this member, says the receiver";
+            let message = "the receiver reports that this member was removed from the group";
             return Err(Failure::new(ErrorKind::NotFound, message));
         }
         Answer::Have(received) => received.parts,
-        Answer::Taken(_) => return Err(unavailable("the receiver took it before it was sent")),
+        Answer::Taken(_) => {
+            return Err(unavailable(
+                "the receiver acknowledged the snapshot before it was sent",
+            ));
+        }
     };
     let rate_limiter = BandwidthLimiter::new(inner.snapshot_rate.get());
     tokio::select! {
         sent = send_files(&dir, files, &received, &chunks, &rate_limiter) => sent?,
         response = responses.message() => return Err(match response {
             Err(status) => status.into(),
-            Ok(_) => unavailable("the receiver has ended the stream"),
+            Ok(_) => unavailable("the receiver closed the stream"),
         }),
     }
     drop(chunks);
@@ -129,7 +133,9 @@ async fn try_send(
             tracing::info!(member = %to, index = %shipment.position.index, "sent a snapshot");
             Ok(())
         }
-        Answer::Have(_) => Err(unavailable("the receiver begins anew")),
+        Answer::Have(_) => Err(unavailable(
+            "the receiver restarted the transfer instead of acknowledging it",
+        )),
     }
 }
 
@@ -138,7 +144,12 @@ fn request(kind: Kind) -> wire::SnapshotRequest {
 }
 
 async fn with_stall_timeout<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
-    let timed_out = |_| unavailable(format!("nothing moved for {} s", STALL_TIMEOUT.as_secs()));
+    let timed_out = |_| {
+        unavailable(format!(
+            "the transfer made no progress for {} s",
+            STALL_TIMEOUT.as_secs()
+        ))
+    };
     tokio::time::timeout(STALL_TIMEOUT, work)
         .await
         .map_err(timed_out)
@@ -149,7 +160,7 @@ async fn next_response(
 ) -> Result<Answer, Failure> {
     let response = with_stall_timeout(responses.message()).await??;
     let kind = response.and_then(|response| response.kind);
-    kind.ok_or_else(|| unavailable("the receiver has ended the stream"))
+    kind.ok_or_else(|| unavailable("the receiver closed the stream"))
 }
 
 /// Derives the snapshot's ID. It is the same for all attempts to send one snapshot, and differs
@@ -172,7 +183,10 @@ fn list_files(dir: &Path) -> Result<Vec<wire::SnapshotFile>, Failure> {
         let metadata = entry.metadata().map_err(&failed)?;
         let name = entry.file_name().into_string().ok();
         let Some(name) = name.filter(|_| metadata.is_file()) else {
-            let message = format!("{} is no file of a snapshot", entry.path().display());
+            let message = format!(
+                "the snapshot entry {} is not a regular file with a UTF-8 name",
+                entry.path().display()
+            );
             return Err(Failure::new(ErrorKind::Internal, message));
         };
         let bytes = metadata.len();
@@ -204,7 +218,7 @@ async fn send_files(
             chunker = returned;
             rate_limiter.acquire(chunk.bytes.len() as u64).await;
             let sent = with_stall_timeout(chunks.send(request(Kind::Data(chunk)))).await?;
-            sent.map_err(|_| unavailable("the stream is broken"))?;
+            sent.map_err(|_| unavailable("the snapshot stream was closed"))?;
         }
     }
     Ok(())
@@ -261,7 +275,10 @@ impl FileChunker {
         let read = (&self.source).take(chunk_len).read_to_end(&mut buffer);
         let read = read.map_err(disk_error(&self.path))? as u64;
         if read != chunk_len {
-            let message = format!("{} has become shorter", self.path.display());
+            let message = format!(
+                "{} was truncated while it was being sent",
+                self.path.display()
+            );
             return Err(Failure::new(ErrorKind::Corrupt, message));
         }
         let offset = self.position;

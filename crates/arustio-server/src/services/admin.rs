@@ -383,7 +383,7 @@ fn validate_address(text: String) -> Result<String, Failure> {
         return Ok(text);
     }
     let message = format!(
-        "{:?} is not an address at which other servers can reach the new one; give host:port, \
+        "{:?} is not an address at which other servers can reach the new member; use host:port, \
          such as node4:7411",
         text.chars()
             .take(MAX_ADDRESS_DISPLAY_LEN)
@@ -410,8 +410,8 @@ mod tests {
 
     #[test]
     fn invalid_member_addresses_are_rejected() {
-        for good in ["node4:7411", "10.0.0.4:1", "[::1]:7411"] {
-            assert_eq!(validate_address(good.to_owned()), Ok(good.to_owned()));
+        for valid in ["node4:7411", "10.0.0.4:1", "[::1]:7411"] {
+            assert_eq!(validate_address(valid.to_owned()), Ok(valid.to_owned()));
         }
         let long = format!("{}:1", "x".repeat(300));
         for bad in [

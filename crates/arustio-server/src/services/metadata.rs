@@ -167,7 +167,8 @@ impl MetadataService for MetadataHandler {
         let work = async {
             // Only the leader accepts usage reports, so that the totals are in one place.
             require_leader(&self.node.get_or_unavailable()?.store)?;
-            let usage: ClientUsage = decode_required(request.into_inner().used, "what was used")?;
+            let usage: ClientUsage =
+                decode_required(request.into_inner().used, "the usage report")?;
             self.metrics.clients().record(&usage);
             Ok(wire::TellUsedResponse {})
         };
@@ -404,7 +405,7 @@ impl MetadataNode {
         &self,
         request: wire::BeginSyncRequest,
     ) -> Result<wire::BeginSyncResponse, Failure> {
-        let request = decode_required(request.request, "the question")?;
+        let request = decode_required(request.request, "the sync request")?;
         require_leader(&self.store)?;
         // Read the index from the state, because the published status can lag behind command
         // responses. A client that has just created a directory would otherwise sync it with an
@@ -444,7 +445,7 @@ fn check_mount(spec: &MountSpec) -> Result<(), Failure> {
         Credential::Clear(secrets) => secrets,
         Credential::Provider => &none,
         Credential::Sealed(_) => {
-            let message = "credentials are sealed by the server; give them in clear";
+            let message = "credentials must be sent in plaintext; the server encrypts them";
             return Err(Failure::new(ErrorKind::InvalidArgument, message).on(&spec.path));
         }
     };
@@ -471,7 +472,7 @@ fn decode_batched_queries(more: Vec<wire::Query>) -> Result<Vec<Query>, Failure>
             stat @ Query::Stat { .. } => Ok(stat),
             _ => Err(Failure::new(
                 ErrorKind::InvalidArgument,
-                "only names can be asked about together",
+                "only stat queries can be batched",
             )),
         })
         .collect()
@@ -501,7 +502,10 @@ fn check_batch_size(more: usize) -> Result<(), Failure> {
     if more < convert::MAX_REQUESTS_PER_BATCH {
         return Ok(());
     }
-    let message = format!("{} at once; send fewer together", more + 1);
+    let message = format!(
+        "a batch of {} requests is too large; send smaller batches",
+        more + 1
+    );
     Err(Failure::new(ErrorKind::InvalidArgument, message))
 }
 

@@ -136,14 +136,15 @@ pub(super) async fn check_no_conflict(
     let message = match liveness.find_conflict(term, instance, address, &entries) {
         None => return Ok(()),
         Some(NodeConflict::SameDataDir { node, address }) => format!(
-            "block node {node} has this data folder and lives at {address}: two processes use \
-             copies of one folder. Start this one with an empty data folder, and it becomes a \
-             node of its own; or stop the other one, and {node} moves here after at most {expiry}"
+            "block node {node} is running at {address} with the same data directory: two \
+             processes are using copies of one directory. Start this one with an empty data \
+             directory to register it as a new node, or stop the other one, and {node} moves \
+             here within {expiry}"
         ),
         Some(NodeConflict::SameAddress { node }) => format!(
-            "block node {node} lives at this address, {address}, with another data folder: give \
-             this one an address of its own (--advertise). If {node} is gone it is forgotten \
-             after {expiry}"
+            "block node {node} is already running at {address} with a different data directory: \
+             give this node its own address (--advertise). If {node} has stopped, the address \
+             becomes available after {expiry}"
         ),
     };
     Err(Failure::new(ErrorKind::Conflict, message))

@@ -88,7 +88,7 @@ impl RaftService for RaftHandler {
             let caller = caller(&request)?;
             let challenge = caller.challenge()?;
             if !self.handshake.verify_proof(request.get_ref(), challenge) {
-                let message = "that does not prove the key of this cluster";
+                let message = "the proof does not match this cluster's key";
                 return Err(Failure::new(ErrorKind::Unauthenticated, message));
             }
             caller.mark_authenticated();
@@ -139,7 +139,12 @@ impl RaftService for RaftHandler {
 /// Returns the state of the connection on which `request` arrived.
 fn caller<T>(request: &Request<T>) -> Result<&Caller, Failure> {
     let caller = request.extensions().get::<Caller>();
-    let unknown = || Failure::new(ErrorKind::Internal, "it is not known over which connection");
+    let unknown = || {
+        Failure::new(
+            ErrorKind::Internal,
+            "the request has no connection information",
+        )
+    };
     caller.ok_or_else(unknown)
 }
 
@@ -154,7 +159,7 @@ impl RaftHandler {
         let instance = required(request.instance.map(u128::from), "the instance")?;
         if instance == 0 || !is_address(&request.address) {
             return Err(invalid_argument(
-                "a member is bound by an instance and host:port",
+                "binding a member requires a nonzero instance ID and a host:port address",
             ));
         }
         let change = MembershipChange::Bind {
@@ -198,7 +203,7 @@ impl RaftHandler {
         mut messages: Streaming<wire::MessagesRequest>,
     ) -> Result<wire::MessagesResponse, Failure> {
         let first = messages.message().await?;
-        let first = first.ok_or_else(|| invalid_argument("an empty stream"))?;
+        let first = first.ok_or_else(|| invalid_argument("the message stream is empty"))?;
         let (metadata_node, from, removed) = self.validate_peer(first.from, first.to)?;
         if !removed {
             metadata_node
@@ -230,7 +235,9 @@ impl RaftHandler {
         mut chunks: Streaming<wire::SnapshotRequest>,
     ) -> Result<<Self as RaftService>::SnapshotStream, Failure> {
         let Some(Kind::Header(header)) = next_chunk(&mut chunks).await? else {
-            return Err(invalid_argument("a snapshot begins with its header"));
+            return Err(invalid_argument(
+                "a snapshot stream must start with a header",
+            ));
         };
         let (metadata_node, from, removed) = self.validate_peer(header.from, header.to)?;
         if removed {
@@ -279,7 +286,9 @@ async fn receive_snapshot(
     let from = envelope.from.member;
     while let Some(kind) = next_chunk(&mut chunks).await? {
         let Kind::Data(chunk) = kind else {
-            return Err(invalid_argument("a snapshot has one header"));
+            return Err(invalid_argument(
+                "a snapshot stream must have only one header",
+            ));
         };
         snapshot = blocking(move || snapshot.write(&chunk).map(|()| snapshot)).await?;
     }
@@ -295,10 +304,14 @@ async fn receive_snapshot(
 async fn next_chunk(
     chunks: &mut Streaming<wire::SnapshotRequest>,
 ) -> Result<Option<Kind>, Failure> {
-    let timed_out = |_| Failure::new(ErrorKind::Timeout, "nothing came for a minute");
+    let timed_out = |_| Failure::new(ErrorKind::Timeout, "no snapshot data was received for 60 s");
     let chunk = tokio::time::timeout(STALL_TIMEOUT, chunks.message()).await;
     let chunk = chunk.map_err(timed_out)??;
     chunk
-        .map(|chunk| chunk.kind.ok_or_else(|| invalid_argument("an empty piece")))
+        .map(|chunk| {
+            chunk
+                .kind
+                .ok_or_else(|| invalid_argument("the snapshot message is empty"))
+        })
         .transpose()
 }

@@ -107,8 +107,8 @@ impl LimitedBody {
             .update(self.counted, buffered, MAX_BUFFERED_BYTES);
         self.counted = buffered;
         if buffered > 0 && (over_connection_limit || over_total_limit) {
-            let message =
-                "too many messages are only half here; repeat later, or send fewer at a time";
+            let message = "the server's buffer for partially received requests is full; retry later or \
+                 reduce concurrency";
             return Err(Failure::new(ErrorKind::Unavailable, message).into());
         }
         Ok(())
@@ -138,7 +138,7 @@ impl http_body::Body for LimitedBody {
                     .as_mut()
                     .poll(cx)
             );
-            let message = "the rest of the message did not come in time";
+            let message = "timed out waiting for the rest of the request message";
             return Poll::Ready(Some(Err(Failure::new(ErrorKind::Timeout, message).into())));
         };
         if let Some((since, _)) = this.waiting.take() {

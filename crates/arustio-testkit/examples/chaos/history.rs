@@ -206,7 +206,10 @@ pub(crate) fn check_falsified(histories: &[History]) -> Result<usize> {
     for (name, falsify) in methods {
         let falsified = histories.iter().filter_map(|h| falsify(h.events()));
         let falsified: Vec<_> = falsified.take(MAX_FALSIFIED).collect();
-        ensure!(!falsified.is_empty(), "no history has room for {name}");
+        ensure!(
+            !falsified.is_empty(),
+            "no history is suitable for inserting {name}"
+        );
         let rejected = falsified
             .iter()
             .all(|e| verdict(e) == Verdict::NotLinearizable);

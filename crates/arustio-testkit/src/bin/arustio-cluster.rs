@@ -139,7 +139,7 @@ async fn run(args: Args) -> Result<()> {
             if detach {
                 return Ok(());
             }
-            eprintln!("running; ctrl-C stops it");
+            eprintln!("the cluster is running; press Ctrl-C to stop it");
             loop {
                 tokio::select! {
                     _ = interrupted.recv() => break,

@@ -47,7 +47,7 @@ async fn main() -> ExitCode {
         Ok(ContainerTestOutcome::Passed) => ExitCode::SUCCESS,
         Ok(ContainerTestOutcome::Failed(code)) => ExitCode::from(code),
         Ok(ContainerTestOutcome::Skipped(reason)) => {
-            println!("containers: not run: {reason}");
+            println!("containers: skipped: {reason}");
             ExitCode::from(EXIT_CODE_SKIPPED)
         }
         Err(error) => {

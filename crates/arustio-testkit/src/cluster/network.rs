@@ -43,8 +43,8 @@ impl Network {
     pub fn create() -> Result<Self> {
         ensure!(
             rustix::process::geteuid().is_root(),
-            "namespaces of the network need root (the capability CAP_NET_ADMIN); leave --netns \
-             away to run everything on loopback"
+            "network namespaces require root (CAP_NET_ADMIN); omit --netns to run everything on \
+             loopback"
         );
         for part in 0..SUBNET_COUNT {
             let network = Self {
@@ -55,11 +55,12 @@ impl Network {
             match ip(&["link", "add", "name", &bridge, "type", "bridge"]) {
                 Ok(()) => return network.configure_or_remove(),
                 Err(error) if error.to_string().contains("File exists") => {}
-                Err(error) => return Err(error.context("cannot make a bridge for --netns")),
+                Err(error) => return Err(error.context("cannot create a bridge for --netns")),
             }
         }
         bail!(
-            "all {SUBNET_COUNT} networks for --netns are taken; look at: ip link show type bridge"
+            "all {SUBNET_COUNT} subnets for --netns are in use; list them with: ip link show \
+               type bridge"
         )
     }
 
@@ -88,7 +89,7 @@ impl Network {
             None => {
                 ensure!(
                     self.members.len() < MAX_NAMESPACES,
-                    "at most {MAX_NAMESPACES} namespaces"
+                    "cannot create more than {MAX_NAMESPACES} namespaces"
                 );
                 self.members.push(name.to_owned());
                 let index = self.members.len() - 1;
@@ -108,7 +109,7 @@ impl Network {
         let bridge = self.bridge();
         let created = ip(&["link", "add", "name", &bridge, "type", "bridge"]);
         created.with_context(|| {
-            format!("the addresses of this cluster ({bridge}) are used by another one now")
+            format!("the subnet of this cluster ({bridge}) is now used by another cluster")
         })?;
         self.configure_bridge()?;
         (0..self.members.len()).try_for_each(|index| self.connect(index))
@@ -196,8 +197,8 @@ pub fn command_in(namespace: Option<&str>, program: &Path) -> Command {
 
 fn ip(args: &[&str]) -> Result<()> {
     let output = Command::new("ip").args(args).output();
-    let output =
-        output.context("the command `ip` is missing (Debian, Ubuntu: apt install iproute2)")?;
+    let output = output
+        .context("the `ip` command is not installed (Debian, Ubuntu: apt install iproute2)")?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         bail!("ip {}: {}", args.join(" "), stderr.trim());

@@ -117,10 +117,15 @@ impl Plan {
         let ClusterShape {
             metadata, block, ..
         } = shape;
-        ensure!(metadata > 0, "a cluster has at least one metadata server");
-        ensure!(metadata + block <= MAX_NODES, "at most {MAX_NODES} nodes");
-        fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
-        let dir = dir.canonicalize().context("the folder")?;
+        ensure!(metadata > 0, "a cluster needs at least one metadata server");
+        ensure!(
+            metadata + block <= MAX_NODES,
+            "a local cluster can have at most {MAX_NODES} nodes"
+        );
+        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let dir = dir
+            .canonicalize()
+            .context("cannot resolve the cluster directory")?;
         let mut plan = Self {
             format: FORMAT_VERSION,
             program: program.to_owned(),
@@ -237,7 +242,7 @@ impl Plan {
     }
 
     fn add(&mut self, name: String, member: Option<u64>) -> Result<String> {
-        ensure!(self.find(&name).is_err(), "{name} exists already");
+        ensure!(self.find(&name).is_err(), "{name} already exists");
         let reserved = self.reserve_addresses(&name)?;
         let node = self.node(name.clone(), member, &reserved);
         self.write_config(&node)?;
@@ -257,10 +262,10 @@ impl Plan {
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
         };
         let plan: Self = serde_json::from_str(&text)
-            .with_context(|| format!("{} is no record of a cluster", path.display()))?;
+            .with_context(|| format!("{} is not a valid cluster record", path.display()))?;
         ensure!(
             plan.format == FORMAT_VERSION,
-            "{} is of another release",
+            "{} was written by a different release",
             path.display()
         );
         Ok(Some(plan))
@@ -308,7 +313,7 @@ impl Plan {
                 .create_new(true)
                 .mode(0o600)
                 .open(&key)
-                .with_context(|| format!("cannot make {}", key.display()))?;
+                .with_context(|| format!("cannot create {}", key.display()))?;
             writeln!(file, "{}", hex::encode(bytes))?;
         }
         self.nodes
@@ -382,7 +387,7 @@ impl Plan {
         let found = self.nodes.iter().find(|node| node.name == name);
         found.with_context(|| {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
-            format!("no node is called {name}; there are {}", names.join(", "))
+            format!("unknown node {name}; the nodes are {}", names.join(", "))
         })
     }
 
@@ -452,7 +457,7 @@ fn free_port() -> Result<TcpListener> {
     let attempts = (0..MAX_PORT_ATTEMPTS).map(|_| rand::random_range(LOOPBACK_PORT_RANGE));
     let mut attempts =
         attempts.filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
-    attempts.next().context("no port is free")
+    attempts.next().context("cannot find a free port")
 }
 
 #[cfg(test)]

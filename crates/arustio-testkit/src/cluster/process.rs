@@ -28,8 +28,8 @@ impl ProcessId {
     /// # Errors
     /// Fails if there is no such process.
     pub fn of(pid: u32) -> Result<Self> {
-        let pid = i32::try_from(pid).context("a process id")?;
-        let stat = read_stat(pid).with_context(|| format!("process {pid} is gone"))?;
+        let pid = i32::try_from(pid).context("invalid process ID")?;
+        let stat = read_stat(pid).with_context(|| format!("process {pid} does not exist"))?;
         Ok(Self {
             pid,
             started: stat.started,

@@ -49,21 +49,21 @@ async fn wrong_credentials(fixture: &Fixture, project: &Project) -> Result<()> {
     check_error_names_credential(project).await?;
     fixture
         .progress
-        .passed("wrong credentials in mount.sh, mounted or not: one line that says which");
+        .passed("mount.sh names a wrong credential in one line, with or without an existing mount");
     Ok(())
 }
 
 async fn check_error_names_credential(project: &Project) -> Result<()> {
     for (variable, wrong) in [
         ("MINIO_ROOT_PASSWORD", "not-the-password"),
-        ("MINIO_ROOT_USER", "nobody-of-that-name"),
+        ("MINIO_ROOT_USER", "no-such-user"),
     ] {
         let project = project.clone().with(variable, wrong);
         let output = project.mount().await?.expect_failure()?;
         let output = output.expect_one_line()?.expect_text(variable)?;
         ensure!(
             !output.combined.contains("not-the-password"),
-            "it prints the password"
+            "mount.sh printed the password"
         );
     }
     Ok(())
@@ -91,7 +91,7 @@ async fn store_starts_late(fixture: &Fixture, project: &Project) -> Result<()> {
         .expect_text("mounted s3://arustio on /data")?;
     fixture
         .progress
-        .passed("MinIO not up yet: mount.sh says what it waits for, mounts, or gives up in time");
+        .passed("mount.sh reports that it is waiting for MinIO, then mounts or times out");
     Ok(())
 }
 
@@ -100,13 +100,13 @@ async fn containers_not_running(fixture: &Fixture, project: &Project) -> Result<
     output.expect_text("up -d")?;
     fixture
         .progress
-        .passed("mount.sh without containers: one line that says how to start them");
+        .passed("without running containers, mount.sh explains in one line how to start them");
     Ok(())
 }
 
 async fn port_in_use(fixture: &Fixture, project: &Project) -> Result<()> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:7411").await;
-    let listener = listener.context("the proof needs the port 7411 for itself")?;
+    let listener = listener.context("this test needs port 7411 to be free")?;
     let output = project
         .run(&["docker-compose", "up", "-d"])
         .await?
@@ -120,7 +120,7 @@ async fn port_in_use(fixture: &Fixture, project: &Project) -> Result<()> {
     project.remove().await?;
     fixture
         .progress
-        .passed("a port that is taken: up says which; once it is free up and mount.sh work");
+        .passed("up names a port that is in use; up and mount.sh work once it is free");
     Ok(())
 }
 
@@ -149,7 +149,7 @@ pub(super) async fn expect_log_line(
         .run(&["docker-compose", "up", "-d", service])
         .await?
         .expect_success()?;
-    let logged = eventually("the log says what is wrong", LOG_TIMEOUT, async || {
+    let logged = eventually("the log reports the problem", LOG_TIMEOUT, async || {
         let logs = project.logs().await?;
         Ok(logs
             .lines()
@@ -186,7 +186,7 @@ async fn volume_not_writable(fixture: &Fixture, project: &Project) -> Result<()>
     .await?;
     fixture
         .progress
-        .passed("a volume that is not writable: the server names the folder and the reason");
+        .passed("with an unwritable volume, the server logs the directory and the reason");
     Ok(())
 }
 
@@ -197,6 +197,6 @@ async fn unresolvable_host(fixture: &Fixture, project: &Project) -> Result<()> {
     expect_log_line(&block, "arustio", &["waiting", "nowhere.invalid:7411"]).await?;
     fixture
         .progress
-        .passed("an address that resolves to nothing: a block node waits, and says for which");
+        .passed("a block node waits for an unresolvable address and logs it");
     Ok(())
 }

@@ -88,7 +88,7 @@ impl Project {
         let command_line = args.join(" ");
         let output = timeout(limit, self.command(args).output()).await;
         let output =
-            output.with_context(|| format!("`{command_line}` took longer than {limit:?}"))?;
+            output.with_context(|| format!("`{command_line}` timed out after {limit:?}"))?;
         let output = output.with_context(|| format!("cannot start `{command_line}`"))?;
         Ok(CommandOutput::new(command_line, &output))
     }
@@ -106,12 +106,15 @@ impl Project {
             let mut command = self.command(args);
             let child = command.stdout(Stdio::piped()).stderr(Stdio::piped());
             let mut child = child.spawn()?;
-            let stderr = child.stderr.take().context("its stderr")?;
+            let stderr = child.stderr.take().context("stderr is not piped")?;
             let mut stderr = BufReader::new(stderr);
             let mut stderr_text = String::new();
             while !stderr_text.contains(trigger) {
                 let read = stderr.read_line(&mut stderr_text).await?;
-                ensure!(read > 0, "it ended without {trigger:?}: {stderr_text}");
+                ensure!(
+                    read > 0,
+                    "the command exited without printing {trigger:?}: {stderr_text}"
+                );
             }
             action.await?;
             let rest = stderr.read_to_string(&mut stderr_text);
@@ -123,7 +126,7 @@ impl Project {
         };
         let output = timeout(COMMAND_TIMEOUT, run).await;
         let output = output
-            .with_context(|| format!("`{command_line}` took longer than {COMMAND_TIMEOUT:?}"))?;
+            .with_context(|| format!("`{command_line}` timed out after {COMMAND_TIMEOUT:?}"))?;
         output.with_context(|| format!("running `{command_line}`"))
     }
 
@@ -172,7 +175,7 @@ impl Project {
             return Ok(());
         };
         let logs = self.logs().await.unwrap_or_default();
-        Err(error.context(format!("the logs of the containers:\n{logs}")))
+        Err(error.context(format!("container logs:\n{logs}")))
     }
 
     /// Runs a shell script that stops at the first failing command.
@@ -208,7 +211,7 @@ impl Project {
             .filter(is_warning)
             .find(|line| !expected.iter().any(|known| line.contains(known)));
         match unexpected {
-            Some(line) => bail!("unexpected in the logs of a clean run: {line}"),
+            Some(line) => bail!("unexpected warning or error in the logs: {line}"),
             None => Ok(()),
         }
     }
@@ -231,7 +234,7 @@ impl CommandOutput {
         match self.code {
             0 => Ok(self),
             code => bail!(
-                "`{}` ended with {code}: {}",
+                "`{}` exited with code {code}: {}",
                 self.command_line,
                 self.combined.trim()
             ),
@@ -242,7 +245,7 @@ impl CommandOutput {
     pub(super) fn expect_failure(self) -> Result<Self> {
         match self.code {
             0 => bail!(
-                "`{}` succeeded: {}",
+                "`{}` succeeded but should have failed: {}",
                 self.command_line,
                 self.combined.trim()
             ),
@@ -256,7 +259,7 @@ impl CommandOutput {
             Ok(self)
         } else {
             bail!(
-                "`{}` does not say {expected:?}: {}",
+                "`{}` did not print {expected:?}: {}",
                 self.command_line,
                 self.combined.trim()
             )
@@ -268,7 +271,7 @@ impl CommandOutput {
         match self.combined.trim().lines().count() {
             1 => Ok(self),
             _ => bail!(
-                "`{}` says more than a line: {}",
+                "`{}` did not print exactly one line: {}",
                 self.command_line,
                 self.combined.trim()
             ),

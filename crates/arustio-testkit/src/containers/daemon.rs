@@ -34,7 +34,7 @@ pub(super) fn missing_tools() -> Option<String> {
 /// Returns the reason why a private daemon cannot be started on this machine, or `None` if it can.
 pub(super) fn missing_start_requirement() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
-        return Some("no Docker daemon answers, and only root can start one".to_owned());
+        return Some("no Docker daemon is reachable, and starting one requires root".to_owned());
     }
     let tools = [
         "dockerd",
@@ -46,7 +46,8 @@ pub(super) fn missing_start_requirement() -> Option<String> {
     ];
     if let Some(missing) = tools.iter().find(|name| !is_installed(name)) {
         return Some(format!(
-            "no Docker daemon answers, and {missing} is not installed to start one (Debian: {INSTALL_COMMAND})"
+            "no Docker daemon is reachable, and starting one requires {missing}, which is not \
+             installed (Debian: {INSTALL_COMMAND})"
         ));
     }
     let probe = std::process::Command::new("unshare")
@@ -64,7 +65,7 @@ pub(super) fn missing_start_requirement() -> Option<String> {
         Ok(output) => {
             let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
             Some(format!(
-                "no Docker daemon answers, and none can be started here: {stderr}"
+                "no Docker daemon is reachable, and none can be started on this machine: {stderr}"
             ))
         }
         Err(error) => Some(format!("cannot start unshare: {error}")),
@@ -94,7 +95,8 @@ pub(super) async fn is_reachable(host: Option<&str>) -> bool {
 /// Runs this binary again as PID 1 of new namespaces and returns its exit code. When this process
 /// is interrupted or exits, the child sees EOF on its stdin.
 pub(super) async fn rerun_in_namespaces(dir: &Path) -> Result<u8> {
-    let current_exe = std::env::current_exe().context("cannot find the own program")?;
+    let current_exe =
+        std::env::current_exe().context("cannot determine the path of this binary")?;
     let mut command = Command::new("unshare");
     command.args([
         "--net",
@@ -136,7 +138,7 @@ pub(super) async fn fail_on_shutdown(has_parent: bool) -> Result<()> {
         signal = shutdown_signal() => signal?,
         result = parent_exit => result?,
     }
-    bail!("interrupted; what it had started is removed")
+    bail!("interrupted; removing everything that the test started")
 }
 
 /// Waits for EOF on stdin. The parent never writes to the pipe, and closes it on exit or when
@@ -206,14 +208,14 @@ impl Daemon {
     async fn wait_until_ready(&mut self) -> Result<()> {
         let host = self.host();
         let child = &mut self.child;
-        let ready = eventually("dockerd answers", START_TIMEOUT, async || {
+        let ready = eventually("dockerd responds", START_TIMEOUT, async || {
             if let Some(status) = child.try_wait()? {
-                bail!("dockerd ended with {status}");
+                bail!("dockerd exited with {status}");
             }
             Ok(is_reachable(Some(&host)).await)
         });
         let ready = ready.await.map(drop);
-        ready.with_context(|| format!("the last words of dockerd: {}", self.log_tail()))
+        ready.with_context(|| format!("last lines of the dockerd log: {}", self.log_tail()))
     }
 
     fn log_tail(&self) -> String {
@@ -232,11 +234,11 @@ impl Daemon {
     pub(super) async fn stop(mut self) -> Result<()> {
         let id = self.child.id().and_then(|id| i32::try_from(id).ok());
         let pid = id.and_then(rustix::process::Pid::from_raw);
-        let pid = pid.context("dockerd had ended before")?;
+        let pid = pid.context("dockerd has already exited")?;
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
         let status = timeout(STOP_TIMEOUT, self.child.wait()).await;
         let status = status.context("dockerd ignored SIGTERM")??;
-        ensure!(status.success(), "dockerd ended with {status}");
+        ensure!(status.success(), "dockerd exited with {status}");
         remove_cgroup(&self.dir);
         Ok(())
     }

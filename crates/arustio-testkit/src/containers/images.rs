@@ -69,7 +69,7 @@ impl Images {
         std::fs::create_dir_all(&cache_path)?;
         let cache_path = cache_path.join("debian-bookworm-slim.tar");
         if !cache_path.is_file() {
-            eprintln!("making {BASE_IMAGE} with debootstrap, once; about a minute");
+            eprintln!("building {BASE_IMAGE} with debootstrap (first run only, about a minute)");
             let root = self.dir.join("debootstrap");
             let mut command = Command::new("debootstrap");
             command.args(["--variant=minbase", "--include=ca-certificates", "bookworm"]);
@@ -114,7 +114,7 @@ impl Images {
             let archive = path(&self.base_archive())?.to_owned();
             docker(fixture, &["import", &archive, BASE_IMAGE]).await?;
             fixture.progress.passed(&format!(
-                "{BASE_IMAGE} could not be pulled and is made here"
+                "{BASE_IMAGE} could not be pulled and was built locally"
             ));
         }
         if !self.exists_or_pull(fixture, MINIO_IMAGE).await? {
@@ -124,14 +124,14 @@ impl Images {
             }
             docker(fixture, &["build", "-t", MINIO_IMAGE, path(&context)?]).await?;
             fixture.progress.passed(&format!(
-                "{MINIO_IMAGE} could not be pulled and is made here"
+                "{MINIO_IMAGE} could not be pulled and was built locally"
             ));
         }
         let context = self.prepare_build_context(fixture).await?;
         docker(fixture, &["build", "-t", IMAGE, path(&context)?]).await?;
-        fixture.progress.passed(&format!(
-            "{IMAGE} is built from the programs of this machine"
-        ));
+        fixture
+            .progress
+            .passed(&format!("built {IMAGE} from the local binaries"));
         Ok(())
     }
 
@@ -170,14 +170,14 @@ impl Images {
     /// Checks the image's size, user, health check and files, and that it contains no secrets.
     pub(super) async fn check_image(&self, fixture: &Fixture) -> Result<()> {
         let size = inspect_image(fixture, "{{.Size}}").await?;
-        let size: u64 = size.parse().context("the size of the image")?;
+        let size: u64 = size.parse().context("cannot parse the image size")?;
         ensure!(
             size <= MAX_IMAGE_BYTES,
-            "the image has {size} bytes, more than {MAX_IMAGE_BYTES}"
+            "the image is {size} bytes, which exceeds the limit of {MAX_IMAGE_BYTES}"
         );
         fixture
             .progress
-            .passed(&format!("the image has {:.1} MiB, at most 150", mib(size)));
+            .passed(&format!("the image is {:.1} MiB, limit 150 MiB", mib(size)));
         let user = inspect_image(fixture, "{{.Config.User}}").await?;
         ensure!(user == "10001:10001", "the image runs as {user:?}");
         let health = inspect_image(fixture, "{{json .Config.Healthcheck.Test}}").await?;
@@ -196,7 +196,7 @@ impl Images {
                 .any(|text| text.to_lowercase().contains(word));
             ensure!(
                 !found,
-                "{word:?} stands in the history or the settings of the image"
+                "found {word:?} in the image's history or configuration"
             );
         }
         Ok(())
@@ -238,10 +238,10 @@ impl Images {
         let unexpected: Vec<&&str> = files.iter().filter(|name| !known(name)).collect();
         ensure!(
             unexpected.is_empty(),
-            "not needed in the image: {unexpected:?}"
+            "unexpected files in the image: {unexpected:?}"
         );
         fixture.progress.passed(&format!(
-            "{} files in it, no shell among them; not root; no secret in a layer",
+            "the image has {} files, no shell and no secrets, and does not run as root",
             files.len()
         ));
         Ok(())
@@ -253,7 +253,7 @@ impl Images {
         let root = fixture
             .deploy
             .parent()
-            .context("the root of the repository")?;
+            .context("cannot find the repository root")?;
         let file = fixture.deploy.join("Dockerfile.source");
         let args = [
             "docker",
@@ -272,19 +272,22 @@ impl Images {
         let took = started.elapsed().as_secs();
         fixture
             .progress
-            .passed(&format!("Dockerfile.source compiles it in {took} s"));
+            .passed(&format!("Dockerfile.source built in {took} s"));
         Ok(())
     }
 }
 
 fn mib(bytes: u64) -> f64 {
-    #[expect(clippy::cast_precision_loss, reason = "shown with one digit")]
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "displayed with one decimal place"
+    )]
     let bytes = bytes as f64;
     bytes / f64::from(1 << 20)
 }
 
 fn path(path: &Path) -> Result<&str> {
-    path.to_str().context("a folder's name is not UTF-8")
+    path.to_str().context("the path is not valid UTF-8")
 }
 
 async fn inspect_image(fixture: &Fixture, format: &str) -> Result<String> {
@@ -310,7 +313,7 @@ async fn run_checked(command: &mut Command) -> Result<()> {
     }
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     bail!(
-        "{command:?} ended with {}: {}",
+        "{command:?} exited with {}: {}",
         output.status,
         stderr.trim()
     )

@@ -11,7 +11,7 @@ use super::{Fixture, READY_TIMEOUT, bad_input, check_startup_time, eventually};
 /// The addresses of the metadata servers, as reached from the Docker host.
 const SERVERS: &str = "172.30.74.11:7411,172.30.74.12:7411,172.30.74.13:7411";
 
-const USER: &str = "somebody";
+const USER: &str = "test-user";
 const PASSWORD: &str = "a-password-of-our-own-4711";
 
 /// The warning that MinIO logs about having a single drive.
@@ -46,7 +46,7 @@ async fn no_default_password(fixture: &Fixture) -> Result<()> {
     );
     fixture
         .progress
-        .passed("cluster.yml has no password of its own, and says which variable to set");
+        .passed("cluster.yml has no default password and names the variable to set");
     Ok(())
 }
 
@@ -56,7 +56,7 @@ async fn run_steps(fixture: &Fixture, project: &Project) -> Result<()> {
         .run(&key)
         .await?
         .expect_success()?
-        .expect_text("made the cluster key")?;
+        .expect_text("created the cluster key")?;
     unresolvable_member(fixture, project).await?;
     project.run(&key).await?.expect_success()?;
     let client = Client::new(fixture, SERVERS)?;
@@ -69,21 +69,21 @@ async fn run_steps(fixture: &Fixture, project: &Project) -> Result<()> {
     mount_without_leaking_password(project).await?;
     fixture
         .progress
-        .passed("mount.sh: no secret on any command line that ps shows");
+        .passed("mount.sh exposes no secret in the process list");
     client.round_trip("outside", USER, PASSWORD).await?;
     fixture
         .progress
-        .passed("a client outside writes and reads, at the addresses that are advertised");
+        .passed("a client on the host writes and reads, using the advertised addresses");
     project.check_logs_clean(&EXPECTED_WARNINGS).await?;
     fixture
         .progress
-        .passed("no WARN and no ERROR in a log, but MinIO's about its one disk");
+        .passed("no warnings or errors in the logs, except MinIO's about its single drive");
     survives_one_server_down(fixture, project, &client).await?;
     project.down_and_up().await?;
     client.round_trip("after", USER, PASSWORD).await?;
     fixture
         .progress
-        .passed("down and up: the cluster and its mount are still there");
+        .passed("the cluster and its mount survive down and up");
     Ok(())
 }
 
@@ -102,14 +102,14 @@ async fn unresolvable_member(fixture: &Fixture, project: &Project) -> Result<()>
     .await?;
     fixture
         .progress
-        .passed("an address that resolves to nothing: a founder waits, and says for whom");
+        .passed("an initial member waits for an unresolvable peer and logs its address");
     Ok(())
 }
 
 /// Waits until all three block nodes are listed as serving, which also requires a leader. Returns
 /// how long that took.
 async fn wait_until_ready(client: &Client) -> Result<Duration> {
-    eventually("three block nodes serve", READY_TIMEOUT, async || {
+    eventually("three block nodes are serving", READY_TIMEOUT, async || {
         let nodes = client.arustio(&["admin", "node", "list"]).await?;
         Ok(nodes.code == 0 && nodes.stdout.matches("serves").count() == 3)
     })
@@ -132,7 +132,7 @@ async fn mount_without_leaking_password(project: &Project) -> Result<()> {
             mounted?.expect_success()?.expect_text("mounted s3://arustio on /data")?;
             Ok(())
         }
-        line = watch => bail!("the password is seen in the process list: {line}"),
+        line = watch => bail!("the password is visible in the process list: {line}"),
     }
 }
 
@@ -156,13 +156,13 @@ async fn survives_one_server_down(
         .await?
         .expect_success()?;
     let result = client.round_trip("one-less", USER, PASSWORD).await;
-    result.context("with one metadata server less")?;
+    result.context("with one metadata server down")?;
     project
         .run(&["docker-compose", "start", "meta1"])
         .await?
         .expect_success()?;
     fixture
         .progress
-        .passed("meta1 killed: a client outside writes and reads on");
+        .passed("a client on the host still writes and reads after meta1 is killed");
     Ok(())
 }

@@ -34,9 +34,10 @@ async fn run_steps(fixture: &Fixture, project: &Project) -> Result<()> {
     client_on_host(fixture, project).await?;
     repeat_up_and_mount(fixture, project).await?;
     project.check_logs_clean(&EXPECTED_WARNINGS).await?;
-    fixture
-        .progress
-        .passed("no WARN and no ERROR in a log, but MinIO's about its password and its one disk");
+    fixture.progress.passed(
+        "no warnings or errors in the logs, except MinIO's about its password and single \
+             drive",
+    );
     super::sidecar::run_checks(fixture).await?;
     restart_keeps_data(fixture, project).await
 }
@@ -69,10 +70,10 @@ async fn run_documented_commands(fixture: &Fixture, project: &Project) -> Result
         .progress
         .passed("docker-compose exec arustio arustio fs list shows /data");
     let console = tokio::net::TcpStream::connect("127.0.0.1:9001").await;
-    console.context("the console of MinIO")?;
+    console.context("cannot connect to the MinIO console")?;
     fixture
         .progress
-        .passed("the console of MinIO answers on 9001");
+        .passed("the MinIO console accepts connections on port 9001");
     Ok(())
 }
 
@@ -96,7 +97,7 @@ async fn round_trip_through_bucket(fixture: &Fixture, project: &Project) -> Resu
     project.run(&arustio(&copy)).await?.expect_success()?;
     let found = bucket.head(&ObjectPath::from("in")).await;
     let found = found.context("the file that was copied in is not in the bucket")?;
-    ensure!(found.size > 0, "an empty object is in the bucket");
+    ensure!(found.size > 0, "the object in the bucket is empty");
     fixture
         .progress
         .passed("a file copied in through Arustio is in the bucket");
@@ -116,7 +117,7 @@ async fn round_trip_through_bucket(fixture: &Fixture, project: &Project) -> Resu
         .expect_text("put into the bucket")?;
     fixture
         .progress
-        .passed("an object put into the bucket shows up");
+        .passed("an object written directly to the bucket is visible through Arustio");
     Ok(())
 }
 
@@ -140,14 +141,18 @@ async fn copy_inside_container(fixture: &Fixture, project: &Project) -> Result<(
     let target = fixture.dir.join("bigfile.bin");
     let container = project.container("arustio").await?;
     let from = format!("{container}:/data/bigfile.bin");
-    let to = target.to_str().context("the folder's name")?;
+    let to = target.to_str().context("the path is not valid UTF-8")?;
     project
         .run(&["docker", "cp", &from, to])
         .await?
         .expect_success()?;
-    ensure!(std::fs::read(&target)? == bytes, "the copy inside differs");
+    ensure!(
+        std::fs::read(&target)? == bytes,
+        "the copy in the container differs from the object"
+    );
     fixture.progress.passed(
-        "arustio fs copy-to-local /data/bigfile.bin /data/bigfile.bin works inside: 64 MiB",
+        "arustio fs copy-to-local /data/bigfile.bin /data/bigfile.bin copies 64 MiB in the \
+             container",
     );
     Ok(())
 }
@@ -187,19 +192,19 @@ impl Client {
     /// Runs the host's `arustio` CLI with `args`.
     pub(super) async fn arustio(&self, args: &[&str]) -> Result<CommandOutput> {
         let program = self.bin_dir.join("arustio");
-        let home = self.home.to_str().context("the folder's name")?;
+        let home = self.home.to_str().context("the path is not valid UTF-8")?;
         let project = Project::new(&self.dir, "outside");
         let project = project
             .with("ARUSTIO_SERVER", &self.server)
             .with("XDG_CONFIG_HOME", home);
-        let program = program.to_str().context("the program's name")?;
+        let program = program.to_str().context("the path is not valid UTF-8")?;
         project.run(&[&[program], args].concat()).await
     }
 
     /// Returns whether the quick start's server reports that it is ready, queried from the host.
     async fn is_ready(&self) -> Result<bool> {
         let program = self.bin_dir.join("arustio-server");
-        let program = program.to_str().context("the program's name")?;
+        let program = program.to_str().context("the path is not valid UTF-8")?;
         let project = Project::new(&self.dir, "outside");
         let project = project.with("ARUSTIO_HTTP__LISTEN", "127.0.0.1:7413");
         let health = project.run(&[program, "health", "--ready"]).await?;
@@ -214,7 +219,7 @@ impl Client {
         std::fs::write(&from, &bytes)?;
         let _ = std::fs::remove_file(&to);
         let (from, to) = (from.to_str(), to.to_str());
-        let (from, to) = from.zip(to).context("the folder's name")?;
+        let (from, to) = from.zip(to).context("the path is not valid UTF-8")?;
         let path = format!("/data/{name}");
         self.arustio(&["fs", "copy-from-local", from, &path])
             .await?
@@ -223,12 +228,15 @@ impl Client {
         let object = compose::bucket(user, password)?.get(&key).await?;
         ensure!(
             object.bytes().await? == bytes,
-            "the bucket {BUCKET} holds other bytes"
+            "the object in bucket {BUCKET} differs from the file that was written"
         );
         self.arustio(&["fs", "copy-to-local", &path, to])
             .await?
             .expect_success()?;
-        ensure!(std::fs::read(to)? == bytes, "other bytes came back");
+        ensure!(
+            std::fs::read(to)? == bytes,
+            "the file that was read back differs"
+        );
         Ok(())
     }
 }
@@ -243,7 +251,7 @@ async fn client_on_host(fixture: &Fixture, project: &Project) -> Result<()> {
     output.expect_success()?.expect_text("outside")?;
     fixture
         .progress
-        .passed("a client outside the containers writes and reads, by [ufs.endpoint_map]");
+        .passed("a client on the host writes and reads, using [ufs.endpoint_map]");
     Ok(())
 }
 
@@ -253,13 +261,13 @@ async fn repeat_up_and_mount(fixture: &Fixture, project: &Project) -> Result<()>
     project.up().await?;
     ensure!(
         project.container("arustio").await? == before,
-        "a second up made another container"
+        "a second up recreated the container"
     );
     let twice = project.mount().await?.expect_success()?;
     twice.expect_text("is mounted")?.expect_one_line()?;
     fixture
         .progress
-        .passed("a second up changes nothing; mount.sh run twice says that it is mounted");
+        .passed("a second up changes nothing; a second mount.sh reports the existing mount");
     Ok(())
 }
 
@@ -275,30 +283,33 @@ async fn restart_keeps_data(fixture: &Fixture, project: &Project) -> Result<()> 
     let code = project.run(&code).await?.expect_success()?;
     ensure!(
         code.stdout.trim() == "0",
-        "SIGTERM ended it with {}",
+        "the server exited with code {} after SIGTERM",
         code.stdout.trim()
     );
     let logs = project.logs().await?;
-    ensure!(logs.contains("stopped"), "it did not stop in order");
+    ensure!(
+        logs.contains("stopped"),
+        "the server did not shut down gracefully"
+    );
     fixture.progress.passed(&format!(
-        "SIGTERM ends it in order, exit code 0, in {took:.1} s"
+        "SIGTERM stops the server gracefully, with exit code 0, in {took:.1} s"
     ));
 
     project.down_and_up().await?;
     let client = Client::new(fixture, "127.0.0.1:7411")?;
     let target = fixture.dir.join("survived");
-    let to = target.to_str().context("the folder's name")?;
+    let to = target.to_str().context("the path is not valid UTF-8")?;
     client
         .arustio(&["fs", "copy-to-local", "/data/outside", to])
         .await?
         .expect_success()?;
     ensure!(
         std::fs::read(&target)? == random_bytes(10 << 20),
-        "other bytes survived"
+        "the file differs after down and up"
     );
     project.check_logs_clean(&EXPECTED_WARNINGS).await?;
     fixture
         .progress
-        .passed("down and up: mount, bucket and bytes are still there, and no log complains");
+        .passed("the mount, bucket and data survive down and up, with no new warnings");
     Ok(())
 }

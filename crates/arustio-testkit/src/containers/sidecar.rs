@@ -13,7 +13,7 @@ const TEXT: &str = "from the bucket to a container";
 pub(super) async fn run_checks(fixture: &Fixture) -> Result<()> {
     let shared = fixture.dir.join("shared");
     std::fs::create_dir(&shared)?;
-    let dir = shared.to_str().context("the folder's name")?;
+    let dir = shared.to_str().context("the path is not valid UTF-8")?;
     let project = fixture.with_sidecar().with("ARUSTIO_SHARED", dir);
     let result = run_steps(fixture, &project).await;
     project.attach_logs_on_error(result).await?;
@@ -26,11 +26,12 @@ pub(super) async fn run_checks(fixture: &Fixture) -> Result<()> {
         "mount",
     ];
     project.run(&remove).await?.expect_success()?;
-    let entries = std::fs::read_dir(shared.join("data")).context("a dead mount is left")?;
+    let entries =
+        std::fs::read_dir(shared.join("data")).context("a stale mount was left behind")?;
     ensure!(entries.count() == 0, "the directory is still mounted");
     fixture
         .progress
-        .passed("a sidecar that is stopped leaves no mount behind");
+        .passed("a stopped sidecar leaves no mount behind");
     Ok(())
 }
 
@@ -45,21 +46,22 @@ async fn run_steps(fixture: &Fixture, project: &Project) -> Result<()> {
     let write = "docker-compose exec -T -u 0 reader cp /mnt/data/sidecar.txt /mnt/data/back.txt";
     project.shell(write).await?.expect_success()?;
     let copied = bucket.get(&"back.txt".into()).await?.bytes().await?;
-    ensure!(copied == TEXT, "the bucket holds other bytes");
-    fixture
-        .progress
-        .passed("sidecar.yml: a container without rights or network reads and writes the bucket");
+    ensure!(
+        copied == TEXT,
+        "the object in the bucket differs from the file that was written"
+    );
+    fixture.progress.passed(
+        "sidecar.yml: an unprivileged container without a network reads and writes the bucket",
+    );
 
     let restart = "docker-compose kill mount; docker-compose start mount";
     project.shell(restart).await?.expect_success()?;
-    eventually(
-        "the reader sees the next mount",
-        READY_TIMEOUT,
-        async || Ok(read().await?.stdout == TEXT),
-    )
+    eventually("the reader sees the new mount", READY_TIMEOUT, async || {
+        Ok(read().await?.stdout == TEXT)
+    })
     .await?;
     fixture
         .progress
-        .passed("after kill -9 and a start of the sidecar the same container reads on");
+        .passed("the same reader container still works after the sidecar is killed and restarted");
     Ok(())
 }

@@ -19,7 +19,8 @@ pub(crate) fn write_big(path: &Path, bytes: u64, seed: u64) -> io::Result<String
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut remaining = bytes;
     while remaining > 0 {
-        let part = usize::try_from(remaining.min(CHUNK_BYTES as u64)).expect("at most a chunk");
+        let part = usize::try_from(remaining.min(CHUNK_BYTES as u64))
+            .expect("the length is at most one chunk");
         rng.fill_bytes(&mut chunk[..part]);
         hash.update(&chunk[..part]);
         file.write_all(&chunk[..part])?;

@@ -87,10 +87,10 @@ impl fmt::Display for Table {
         table.load_preset(comfy_table::presets::UTF8_FULL_CONDENSED);
         table.set_header([
             "operation",
-            "bytes",
+            "size",
             "time",
-            "rate",
-            "UFS requests",
+            "throughput",
+            "store requests",
             "from cache",
         ]);
         for row in &self.0 {

@@ -15,11 +15,11 @@ use crate::cluster::{ClusterShape, LocalCluster};
 const BLOCK_NODES: usize = 1;
 /// The restored cluster lists all files, and reads one in this many from the store.
 const SAMPLE_INTERVAL: usize = 5;
-pub(crate) const RESTORE_STEP: &str = "restore it into an empty cluster";
+pub(crate) const RESTORE_STEP: &str = "restore the backup into an empty cluster";
 
 pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     fixture
-        .step("back the metadata up, verify it", back_up)
+        .step("back up and verify the metadata", back_up)
         .await?;
     fixture.step(RESTORE_STEP, restore).await
 }
@@ -76,6 +76,10 @@ async fn restore_data_dir(program: &Path, data: &Path, backup: &Path) -> Result<
     command.env_remove("ARUSTIO_CONFIG").kill_on_drop(true);
     let output = command.output().await.context("cannot start the server")?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "restoring: {}", stderr.trim());
+    ensure!(
+        output.status.success(),
+        "the restore failed: {}",
+        stderr.trim()
+    );
     Ok(())
 }

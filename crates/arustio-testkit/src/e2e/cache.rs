@@ -17,7 +17,7 @@ const REPLACE_STEP: &str = "drain and replace a block node under load";
 
 pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     fixture
-        .step("free, load, look how much is cached", load_and_free)
+        .step("free and load the cache, check its usage", load_and_free)
         .await?;
     fixture.step(REPLACE_STEP, replace_block_node).await
 }
@@ -28,20 +28,20 @@ async fn load_and_free(fixture: &mut Fixture) -> Result<StepCounters> {
     let mut counters = fixture.arustio(&["fs", "free", &path]).await?.counters();
     ensure!(
         cached_bytes(fixture, &path).await? == 0,
-        "bytes of {path} are cached after free"
+        "data under {path} is still cached after `fs free`"
     );
     let load = ["fs", "load", "--wait", "--verify", "--replicas", "2", &path];
     let output = fixture.arustio(&load).await?;
     ensure!(
         output.number("ufs_bytes")? >= subtree.bytes(),
-        "loaded from where? {}",
+        "`fs load` read too few bytes from the store: {}",
         output.summary
     );
     counters += output.counters();
     let cached_after_load = cached_bytes(fixture, &path).await?;
     ensure!(
         cached_after_load == subtree.bytes(),
-        "{cached_after_load} of {} bytes are cached after load",
+        "only {cached_after_load} of {} bytes are cached after `fs load`",
         subtree.bytes()
     );
     counters += read_warm(fixture, &subtree).await?;
@@ -62,7 +62,7 @@ async fn read_warm(fixture: &Fixture, subtree: &Tree) -> Result<StepCounters> {
     let (mut counters, stats) = compare::verify_reads(&fs, subtree).await?;
     ensure!(
         stats.ufs_requests == 0,
-        "{} requests to the store for what is cached",
+        "reading cached data caused {} store requests",
         stats.ufs_requests
     );
     close(fs, &mut counters).await?;
@@ -96,11 +96,14 @@ async fn replace_block_node(fixture: &mut Fixture) -> Result<StepCounters> {
 }
 
 async fn wait_for_state(fixture: &Fixture, name: &str, expected: &str) -> Result<()> {
-    eventually("the block node is not what it was told", async || {
-        let state = find_block_node(fixture, name).await?.state();
-        ensure!(state == expected, "{name} is {state}, not {expected}");
-        Ok(())
-    })
+    eventually(
+        "the block node has not reached the expected state",
+        async || {
+            let state = find_block_node(fixture, name).await?.state();
+            ensure!(state == expected, "{name} is {state}, not {expected}");
+            Ok(())
+        },
+    )
     .await
 }
 

@@ -110,7 +110,10 @@ pub(crate) async fn verify_file(
     while let Some(chunk) = chunks.try_next().await? {
         hasher.update(&chunk);
     }
-    ensure!(hasher.finish() == expected, "{full_path} reads differently");
+    ensure!(
+        hasher.finish() == expected,
+        "{full_path} has unexpected contents"
+    );
     Ok((expected.size, reader.stats()))
 }
 
@@ -140,7 +143,7 @@ pub(crate) async fn verify_bucket(fixture: &Fixture, dir: &str) -> Result<StepCo
         .try_buffer_unordered(READ_CONCURRENCY)
         .boxed();
     let mut found = Tree::default();
-    while let Some((key, digest)) = objects.try_next().await.context("the bucket")? {
+    while let Some((key, digest)) = objects.try_next().await.context("cannot read the bucket")? {
         found.put(path_of(&key), digest);
     }
     model.check(&found, "the bucket")?;

@@ -8,15 +8,19 @@ use super::table::StepCounters;
 
 pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     if fixture.options.outside.is_some() {
-        fixture.step("a stranger's program", run).await
+        fixture.step("run an external client program", run).await
     } else {
-        eprintln!("  no stranger's program was given with --outside");
+        eprintln!("  skipping the external client program: --outside was not given");
         Ok(())
     }
 }
 
 async fn run(fixture: &mut Fixture) -> Result<StepCounters> {
-    let program = fixture.options.outside.as_ref().context("no program")?;
+    let program = fixture
+        .options
+        .outside
+        .as_ref()
+        .context("--outside was not given")?;
     let dir = fixture.path("stranger");
     std::fs::create_dir_all(&dir)?;
     let servers = fixture.cluster.plan().metadata().join(",");
@@ -28,7 +32,7 @@ async fn run(fixture: &mut Fixture) -> Result<StepCounters> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
-        "it ended with {}: {}",
+        "the program exited with {}: {}",
         output.status,
         stderr.trim()
     );

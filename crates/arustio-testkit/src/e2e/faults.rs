@@ -10,7 +10,7 @@ use super::table::StepCounters;
 /// Number of client operations that must succeed before, during and after each fault.
 const OPERATIONS_PER_PHASE: u64 = 60;
 pub(crate) const KILL_STEP: &str = "kill the leader under load";
-pub(crate) const RESTART_STEP: &str = "restart all six, one by one, under load";
+pub(crate) const RESTART_STEP: &str = "rolling restart of all nodes under load";
 
 pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     fixture.step(KILL_STEP, kill_leader).await?;
@@ -56,14 +56,14 @@ async fn leader_name(fixture: &Fixture) -> Result<String> {
     let admin = fixture.admin()?;
     let has_leader = async || {
         let group = admin.group().await?;
-        group.leader.context("nobody leads").map(drop)
+        group.leader.context("there is no leader").map(drop)
     };
     eventually("no leader", has_leader).await?;
-    let leader = admin.group().await?.leader.context("nobody leads")?;
+    let leader = admin.group().await?.leader.context("there is no leader")?;
     let mut nodes = fixture.cluster.plan().nodes.iter();
     let node = nodes.find(|node| node.member == Some(leader.get()));
     Ok(node
-        .context("a leader that is no node of ours")?
+        .context("the leader is not a node of this cluster")?
         .name
         .clone())
 }

@@ -28,17 +28,17 @@ const WARM_SAMPLE_INTERVAL: usize = 3;
 
 pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     fixture.step(MOUNT_STEP, mount).await?;
-    fixture.step("copy the tree in", copy).await?;
+    fixture.step("upload the tree", copy).await?;
     fixture
         .step("compare with the bucket", async |fixture: &mut Fixture| {
             compare::verify_bucket(fixture, "").await
         })
         .await?;
     fixture
-        .step("read it cold, several clients at once", read_cold)
+        .step("concurrent reads, cold cache", read_cold)
         .await?;
     fixture
-        .step("read it warm, several clients at once", read_warm)
+        .step("concurrent reads, warm cache", read_warm)
         .await
 }
 
@@ -85,7 +85,7 @@ async fn copy(fixture: &mut Fixture) -> Result<StepCounters> {
     let files = output.number("files")?;
     ensure!(
         files == fixture.model.len() as u64,
-        "{files} files were copied"
+        "unexpected number of files copied: {files}"
     );
     Ok(output.counters())
 }
@@ -103,7 +103,7 @@ async fn read_cold(fixture: &mut Fixture) -> Result<StepCounters> {
         let max_reads = files + files / 10 + 100;
         ensure!(
             reads <= max_reads,
-            "{reads} reads of {files} files, at most {max_reads}: {requests}"
+            "{reads} store reads for {files} files, expected at most {max_reads}: {requests}"
         );
     }
     Ok(counters)

@@ -34,7 +34,7 @@ pub(crate) const BUCKET: &str = "e2e-bucket";
 pub(crate) const MOUNT: &str = "/data";
 pub(crate) const PREFIX: &str = "from/here";
 /// The name of the last step.
-pub(crate) const STOP_STEP: &str = "stop";
+pub(crate) const STOP_STEP: &str = "stop all servers";
 /// Maximum number of files in a run with `--small`.
 const SMALL_RUN_FILES: usize = 1500;
 const FULL_RUN_FILES: usize = 20_000;
@@ -64,7 +64,7 @@ impl CliOutput {
     /// Returns the numeric field `name` of the summary.
     pub(crate) fn number(&self, name: &str) -> Result<u64> {
         let number = self.summary[name].as_u64();
-        number.with_context(|| format!("{name} is missing in {}", self.summary))
+        number.with_context(|| format!("{name} is missing from {}", self.summary))
     }
 
     /// Returns the command's file, byte and retry counts. A command that reports no file count is
@@ -111,7 +111,7 @@ impl Fixture {
         let sources = Sources::choose(&root, max_files)?;
         let bytes = sources.tree.bytes();
         eprintln!(
-            "{} files, {} of {}",
+            "using {} files ({}) from {}",
             sources.tree.len(),
             arustio_types::ByteSize(bytes).human(),
             root.display()
@@ -166,7 +166,7 @@ impl Fixture {
             // The server logs may explain the failure.
             eprintln!("{log_error:#}");
         }
-        let counters = counters.with_context(|| format!("step {step:?}"))?;
+        let counters = counters.with_context(|| format!("step {step:?} failed"))?;
         let time = started.elapsed();
         let after = self.store.requests().await?;
         self.table.add(Row {
@@ -238,7 +238,7 @@ impl Fixture {
         let mut command = cli.command();
         command.args(["--json", "--verbose"]).args(args);
         command.env("ARUSTIO_LOG", "warn");
-        let output = command.output().await.context("cannot start the command")?;
+        let output = command.output().await.context("cannot start the CLI")?;
         let (stdout, stderr) = (lossy(&output.stdout), lossy(&output.stderr));
         let line = format!("{}: {}\n{stderr}", display_command(args), output.status);
         self.cli_log.lock().write_all(line.as_bytes())?;
@@ -307,7 +307,7 @@ impl Fixture {
     /// block nodes are registered.
     pub(crate) async fn wait_until_healthy(&self) -> Result<()> {
         let admin = self.admin()?;
-        eventually("the cluster is not whole again", async || {
+        eventually("the cluster is still unhealthy", async || {
             self.cluster.check_health(&admin).await
         })
         .await

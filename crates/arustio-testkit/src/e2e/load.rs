@@ -109,8 +109,8 @@ impl Load {
         let deadline = Instant::now() + PROGRESS_TIMEOUT;
         while self.shared.operations.load(Ordering::Acquire) < target {
             if let Some(result) = self.tasks.try_join_next() {
-                result?.context("under load")?;
-                bail!("a client ended too early");
+                result?.context("the background workload failed")?;
+                bail!("a worker exited early");
             }
             if Instant::now() >= deadline {
                 bail!("no progress in {} s", PROGRESS_TIMEOUT.as_secs());
@@ -125,12 +125,12 @@ impl Load {
         self.shared.stop.store(true, Ordering::Release);
         let mut counters = StepCounters::default();
         while let Some(result) = self.tasks.join_next().await {
-            let report = result?.context("under load")?;
+            let report = result?.context("the background workload failed")?;
             counters += report.counters;
             fixture.model.extend(report.files);
         }
         let slowest_ms = self.shared.slowest_ms.load(Ordering::Relaxed);
-        eprintln!("    no operation failed, the slowest took {slowest_ms} ms");
+        eprintln!("    no operation failed; the slowest took {slowest_ms} ms");
         Ok(counters)
     }
 }
@@ -203,7 +203,11 @@ impl Writer {
             .rename(&full_path(name)?, &full_path(&to)?, options)
             .await;
         renamed.context("rename")?;
-        let digest = self.report.files.remove(name).context("what was written")?;
+        let digest = self
+            .report
+            .files
+            .remove(name)
+            .context("the renamed file was not recorded")?;
         self.report.files.put(to, digest);
         self.report.counters.operations += 1;
         Ok(())

@@ -38,18 +38,18 @@ const EXPECTED_WARNINGS: &[ExpectedWarning] = &[
     // Each member of the group warns once about a peer that has not started yet or has stopped.
     ExpectedWarning {
         steps: RESTART_STEPS,
-        substring: "another metadata server cannot be reached",
+        substring: "cannot reach another metadata server",
     },
     // Block nodes send heartbeats to all metadata servers, and warn about those that are down.
     ExpectedWarning {
         steps: RESTART_STEPS,
-        substring: "cannot announce this block node",
+        substring: "failed to register this block node or send its heartbeat",
     },
     // A leader that stops under load never learns the outcome of its last proposals. The clients
     // retry them on the next leader.
     ExpectedWarning {
         steps: &[faults::RESTART_STEP],
-        substring: "requests had not ended after",
+        substring: "requests did not finish within",
     },
     // When all servers stop together, the leader may outlive the others by an election timeout.
     ExpectedWarning {
@@ -104,7 +104,7 @@ impl LogChecker {
             .collect::<Vec<_>>();
         ensure!(
             unexpected.is_empty(),
-            "{} lines in the logs of step {step:?} were not expected:\n{}",
+            "{} unexpected log lines in step {step:?}:\n{}",
             unexpected.len(),
             first.join("\n")
         );
@@ -152,9 +152,9 @@ mod tests {
 
     #[test]
     fn warning_is_unexpected_unless_listed_for_its_step() {
-        let line = "2026-01-01T00:00:00Z  WARN link: another metadata server cannot be reached: x";
+        let line = "2026-01-01T00:00:00Z  WARN link: cannot reach another metadata server: x";
         assert!(!is_unexpected(line, faults::KILL_STEP));
-        assert!(is_unexpected(line, "copy the tree in"));
+        assert!(is_unexpected(line, "upload the tree"));
         assert!(is_unexpected(
             "2026-01-01T00:00:00Z ERROR x: broken",
             faults::KILL_STEP

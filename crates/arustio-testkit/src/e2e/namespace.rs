@@ -17,7 +17,7 @@ const EXTERNAL_CHANGES: usize = MIN_FILES_PER_DIR / 3;
 pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     fixture
         .step(
-            "change the bucket behind our back, sync",
+            "modify the bucket directly, then sync",
             sync_external_changes,
         )
         .await?;
@@ -54,7 +54,7 @@ pub(crate) fn nth_largest_dir(fixture: &Fixture, rank: usize) -> Result<(String,
     large_dirs(fixture)
         .into_iter()
         .nth(rank)
-        .context("the tree has too few folders with enough files")
+        .context("the tree has too few directories with enough files")
 }
 
 async fn sync_external_changes(fixture: &mut Fixture) -> Result<StepCounters> {
@@ -65,7 +65,7 @@ async fn sync_external_changes(fixture: &mut Fixture) -> Result<StepCounters> {
     compare::verify_reads(&fs, &subtree).await?;
     let mut paths = subtree.iter().map(|(path, _)| path);
     for path in paths.by_ref().take(EXTERNAL_CHANGES) {
-        let content = format!("somebody else wrote this to {path}");
+        let content = format!("an external writer wrote this to {path}");
         bucket.put(&key(path), content.clone().into()).await?;
         fixture.model.put(path, FileDigest::of(content.as_bytes()));
     }
@@ -90,7 +90,7 @@ async fn sync_external_changes(fixture: &mut Fixture) -> Result<StepCounters> {
         let count = output.number(field)?;
         ensure!(
             count >= min_count as u64,
-            "sync says {count} {field}: {}",
+            "`fs sync` reported only {count} {field}: {}",
             output.summary
         );
     }
@@ -108,10 +108,18 @@ async fn rename(fixture: &mut Fixture) -> Result<StepCounters> {
     let (first, files) = nth_largest_dir(fixture, 1)?;
     let (second, _) = nth_largest_dir(fixture, 2)?;
     let mut counters = StepCounters::default();
-    let file = files.iter().next().context("a file")?.0.to_owned();
+    let file = files
+        .iter()
+        .next()
+        .context("the directory has no files")?
+        .0
+        .to_owned();
     let moved = format!("{file}.renamed");
     counters += mv(fixture, &file, &moved).await?;
-    let digest = fixture.model.remove(&file).context("a file")?;
+    let digest = fixture
+        .model
+        .remove(&file)
+        .context("the file is not in the model")?;
     fixture.model.put(&moved, digest);
     for (from, to) in [(first, "moved/one"), (second, "moved/two")] {
         let parent = format!("{MOUNT}/moved");
@@ -139,7 +147,12 @@ async fn mv(fixture: &Fixture, from: &str, to: &str) -> Result<StepCounters> {
 async fn remove(fixture: &mut Fixture) -> Result<StepCounters> {
     let (dir, _) = nth_largest_dir(fixture, 1)?;
     let (other, files) = nth_largest_dir(fixture, 2)?;
-    let file = files.iter().next().context("a file")?.0.to_owned();
+    let file = files
+        .iter()
+        .next()
+        .context("the directory has no files")?
+        .0
+        .to_owned();
     let name = format!("{MOUNT}/{dir}");
     let mut counters = fixture
         .arustio(&["fs", "rm", "-r", &name])
@@ -150,7 +163,7 @@ async fn remove(fixture: &mut Fixture) -> Result<StepCounters> {
     counters += fixture.arustio(&["fs", "rm", &name]).await?.counters();
     fixture.model.remove(&file);
     let stat = fixture.arustio(&["fs", "stat", &name]).await;
-    ensure!(stat.is_err(), "{name} is still there");
+    ensure!(stat.is_err(), "{name} still exists");
     counters += wait_and_verify(fixture, &other).await?;
     Ok(counters)
 }
@@ -158,7 +171,7 @@ async fn remove(fixture: &mut Fixture) -> Result<StepCounters> {
 /// Waits until no operation is pending, then verifies the namespace, and the files under `dir` both
 /// through a client and in the bucket.
 async fn wait_and_verify(fixture: &Fixture, dir: &str) -> Result<StepCounters> {
-    eventually("work is still owed", async || {
+    eventually("operations are still pending", async || {
         let output = fixture.arustio(&["fs", "pending"]).await?;
         ensure!(output.summary.is_null(), "{}", output.summary);
         Ok(())
@@ -201,7 +214,10 @@ async fn copy_between_mounts(fixture: &mut Fixture) -> Result<StepCounters> {
     ];
     counters += fixture.arustio(&args).await?.counters();
     let read = std::fs::read(&downloaded)?;
-    ensure!(read == b"hello", "the foreign file reads differently");
+    ensure!(
+        read == b"hello",
+        "the externally written file has unexpected contents"
+    );
     counters += fixture
         .arustio(&["fs", "rm", "-r", "/local/copy"])
         .await?

@@ -87,7 +87,7 @@ impl Table {
         let requests = self.0.iter().map(|row| row.requests.clone());
         let requests: Option<Vec<S3RequestCounts>> = requests.collect();
         Row {
-            step: "all",
+            step: "total",
             counters,
             time: self.0.iter().map(|row| row.time).sum(),
             requests: requests.map(|all| all.into_iter().sum()),
@@ -105,7 +105,7 @@ impl fmt::Display for Table {
             "bytes",
             "time",
             "retries",
-            "UFS requests",
+            "store requests",
         ]);
         for row in self.0.iter().chain([&self.total_row()]) {
             table.add_row(row.cells());

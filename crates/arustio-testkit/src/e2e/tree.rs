@@ -160,7 +160,7 @@ impl Tree {
         let differences: Vec<String> = differences.into_iter().flatten().collect();
         ensure!(
             differences.is_empty(),
-            "{what} is not as it should be: {}",
+            "{what} does not match the model: {}",
             differences.join("; ")
         );
         Ok(())
@@ -184,7 +184,9 @@ fn describe_paths<'a>(what: &str, paths: impl Iterator<Item = &'a String>) -> Op
 }
 
 fn relative(root: &Path, path: &Path) -> Result<String> {
-    let relative = path.strip_prefix(root).context("a path below its root")?;
+    let relative = path
+        .strip_prefix(root)
+        .context("the path is not under the root")?;
     let text = relative.to_str();
     let text = text.with_context(|| format!("{} is not UTF-8", path.display()))?;
     Ok(text.to_owned())
@@ -242,8 +244,8 @@ impl Sources {
         }
         ensure!(
             large >= MIN_LARGE_DIRS,
-            "{} has {large} folders with {} to {} files, {MIN_LARGE_DIRS} are needed; name another folder \
-             of folders with --tree",
+            "{} has {large} directories with {} to {} files, but {MIN_LARGE_DIRS} are needed; \
+             choose another directory with --tree",
             root.display(),
             MIN_FILES_PER_DIR + 1,
             max_files / MAX_DIR_SHARE_DIVISOR
@@ -263,8 +265,8 @@ pub(crate) fn cargo_sources() -> Result<PathBuf> {
     let largest = registries.max_by_key(|path| fs::read_dir(path).map_or(0, Iterator::count));
     largest.with_context(|| {
         format!(
-            "cargo keeps no sources in {}; fetch them with `cargo fetch`, or name a folder of \
-             folders with --tree",
+            "there are no package sources in {}; run `cargo fetch`, or use --tree to choose a \
+             directory with subdirectories of files",
             sources.display()
         )
     })
@@ -318,7 +320,10 @@ mod tests {
             create_dir(name, 90);
         }
         let error = Sources::choose(root.path(), 1000).unwrap_err().to_string();
-        assert!(error.contains("4 folders with 61 to 100 files"), "{error}");
+        assert!(
+            error.contains("4 directories with 61 to 100 files"),
+            "{error}"
+        );
         create_dir("three", 90);
         let chosen = Sources::choose(root.path(), 1000).unwrap();
         assert_eq!((chosen.tree.len(), chosen.dirs.len()), (450, 5));

@@ -91,7 +91,11 @@ impl Fixture {
             .iter()
             .find(|need| find_program(need.program).is_none());
         if let Some(need) = missing {
-            bail!("{} is missing: {}", need.program, need.install);
+            bail!(
+                "{} is not installed; install it with: {}",
+                need.program,
+                need.install
+            );
         }
         let scratch = self.temp_dir.path().join("scratch").join(program.name);
         fs::create_dir_all(&scratch)?;
@@ -100,8 +104,8 @@ impl Fixture {
         let result = self.run_script(program, &scratch, &log_path).await;
         if result.is_err() {
             print_tail(program.name, &fs::read_to_string(&log_path)?);
-            print_tail("the mount", &self.one.read_log()?[one.len()..]);
-            print_tail("the other mount", &self.other.read_log()?[other.len()..]);
+            print_tail("first mount", &self.one.read_log()?[one.len()..]);
+            print_tail("second mount", &self.other.read_log()?[other.len()..]);
         }
         result
     }
@@ -130,7 +134,7 @@ impl Fixture {
         if let Some(group) = group {
             let _killed = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);
         }
-        let status = result.with_context(|| format!("no end in {:?}", program.limit))??;
+        let status = result.with_context(|| format!("timed out after {:?}", program.limit))??;
         ensure!(status.success(), "{status}");
         Ok(())
     }

@@ -37,7 +37,10 @@ impl CounterSource {
             Self::Minio(endpoint) => match http_get_with_timeout(endpoint, MINIO_METRICS).await? {
                 HttpTextResponse { status: 404, .. } => Ok(None),
                 HttpTextResponse { status, text } => {
-                    ensure!(status == 200, "MinIO shows no metrics: {status} {text}");
+                    ensure!(
+                        status == 200,
+                        "cannot read MinIO's metrics: {status} {text}"
+                    );
                     S3RequestCounts::from_metrics(&text).map(Some)
                 }
             },
@@ -48,7 +51,7 @@ impl CounterSource {
 /// Fetches the built-in S3 server's counters from its statistics endpoint at `address`.
 pub async fn stats(address: &str) -> Result<Value> {
     let response = http_get_with_timeout(address, "/stats").await?;
-    serde_json::from_str(&response.text).context("its answer")
+    serde_json::from_str(&response.text).context("cannot parse the S3 server's statistics")
 }
 
 /// Sends `GET path` to the host and port of `address`, a URL such as `http://127.0.0.1:1/ignored`.
@@ -56,9 +59,9 @@ async fn http_get_with_timeout(address: &str, path: &str) -> Result<HttpTextResp
     let address = address.trim_start_matches("http://");
     let address = address.split('/').next().unwrap_or_default();
     let response = timeout(REQUEST_TIMEOUT, http_get(address, path)).await;
-    let response =
-        response.with_context(|| format!("no answer from {address} in {REQUEST_TIMEOUT:?}"))?;
-    response.with_context(|| format!("no answer from {address}"))
+    let response = response
+        .with_context(|| format!("no response from {address} within {REQUEST_TIMEOUT:?}"))?;
+    response.with_context(|| format!("no response from {address}"))
 }
 
 /// The number of S3 requests, by operation name.
@@ -68,7 +71,9 @@ pub struct S3RequestCounts(BTreeMap<String, u64>);
 impl S3RequestCounts {
     fn from_stats(counted: &Value) -> Result<Self> {
         let operations = counted["operations"].as_object();
-        let operations = operations.context("its counters")?.iter();
+        let operations = operations
+            .context("the statistics contain no operations")?
+            .iter();
         let counts = operations.filter_map(|(name, one)| {
             let requests = one["requests"].as_u64()?;
             Some((name.clone(), requests))
@@ -83,12 +88,14 @@ impl S3RequestCounts {
         let lines = text.lines();
         let lines = lines.filter_map(|line| line.strip_prefix("minio_api_requests_total{"));
         for line in lines.filter(|line| line.contains("type=\"s3\"")) {
-            let (labels, count) = line.rsplit_once("} ").context("a metric of MinIO")?;
+            let (labels, count) = line.rsplit_once("} ").context("malformed MinIO metric")?;
             let name = labels.split(',').find_map(|label| {
                 let name = label.strip_prefix("name=\"")?;
                 name.strip_suffix('"')
             });
-            let name = name.context("an operation of MinIO")?.to_owned();
+            let name = name
+                .context("a MinIO metric has no operation name")?
+                .to_owned();
             *found.0.entry(name).or_default() += count.trim().parse::<u64>()?;
         }
         Ok(found)

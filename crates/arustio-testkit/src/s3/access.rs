@@ -40,7 +40,7 @@ impl AcceptedKeys {
 
 impl fmt::Debug for AcceptedKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LetIn").finish_non_exhaustive()
+        f.debug_struct("AcceptedKeys").finish_non_exhaustive()
     }
 }
 
@@ -136,7 +136,10 @@ impl S3Access for AccessCheck {
         let requirements_met = self.requirements.check(operation, context.headers());
         let decision = self.faults.decide(operation, bucket, key);
         let Some(exchange) = exchange_of(context.extensions_mut()) else {
-            return Err(s3_error!(InternalError, "the request came by another door"));
+            return Err(s3_error!(
+                InternalError,
+                "the request bypassed the frontend"
+            ));
         };
         exchange.classify(operation, decision);
         exchange.delay(decision.delay).await?;

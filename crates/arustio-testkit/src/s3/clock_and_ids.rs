@@ -8,7 +8,7 @@ use std::time::SystemTime;
 /// Returns the current time on the store's clock.
 #[expect(
     clippy::disallowed_methods,
-    reason = "a store dates its objects by a clock of its own"
+    reason = "a store timestamps objects with its own clock"
 )]
 pub(crate) fn now() -> SystemTime {
     SystemTime::now()
@@ -17,7 +17,7 @@ pub(crate) fn now() -> SystemTime {
 /// Returns a new random upload ID.
 #[expect(
     clippy::disallowed_methods,
-    reason = "no client may rely on the ids that a store hands out"
+    reason = "clients must not depend on the IDs that a store generates"
 )]
 pub(crate) fn new_upload_id() -> String {
     hex::encode(rand::random::<[u8; 16]>())

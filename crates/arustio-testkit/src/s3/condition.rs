@@ -61,7 +61,7 @@ impl Conditions {
         match (current, &self.if_none_match) {
             (_, Some(ETagCondition::ETag(_))) => Err(s3_error!(
                 NotImplemented,
-                "If-None-Match of a write accepts only '*'"
+                "If-None-Match supports only '*' for writes"
             )),
             (Some(_), Some(ETagCondition::Any)) => Err(precondition_failed("If-None-Match")),
             (None, Some(ETagCondition::Any)) | (_, None) => Ok(()),
@@ -95,7 +95,7 @@ fn is_match(condition: Option<&ETagCondition>, object: &Object) -> Option<bool> 
 
 fn parse_condition(value: &[u8]) -> S3Result<ETagCondition> {
     ETagCondition::parse_http_header(value)
-        .map_err(|_| s3_error!(InvalidArgument, "the condition is not an entity tag"))
+        .map_err(|_| s3_error!(InvalidArgument, "the precondition is not a valid ETag"))
 }
 
 fn precondition_failed(condition: &'static str) -> S3Error {

@@ -39,7 +39,7 @@ pub(crate) struct Frontend {
 
 /// The error that makes hyper close the connection without sending a response.
 #[derive(Debug, thiserror::Error)]
-#[error("the request was left without an answer")]
+#[error("the request was dropped without a response")]
 pub(crate) struct NoResponse;
 
 impl Frontend {

@@ -73,7 +73,7 @@ pub enum StartError {
     },
     /// A bucket name is invalid.
     #[error(
-        "{name:?} cannot name a bucket: 3 to 63 lower-case letters, digits, dots and hyphens can"
+        "invalid bucket name {name:?}: use 3 to 63 lowercase letters, digits, dots and hyphens"
     )]
     BucketName {
         /// The invalid name.

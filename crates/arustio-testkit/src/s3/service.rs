@@ -73,7 +73,7 @@ operations! {
 /// Returns the `Exchange` that the frontend attached to the request.
 fn exchange<T>(request: &S3Request<T>) -> S3Result<Arc<Exchange>> {
     exchange_of(&request.extensions)
-        .ok_or_else(|| s3_error!(InternalError, "the request came by another door"))
+        .ok_or_else(|| s3_error!(InternalError, "the request bypassed the frontend"))
 }
 
 /// Rejects any version ID other than `null`, because this server has no versioning.

@@ -128,7 +128,7 @@ impl Stats {
 
     /// Returns the current counter values and resets them to zero. Every event is counted in
     /// exactly one such snapshot.
-    #[must_use = "the counts are gone afterwards; call `reset` to discard them"]
+    #[must_use = "this resets the counters; call `reset` if the values are not needed"]
     pub fn snapshot_and_reset(&self) -> StatsSnapshot {
         self.snapshot_with(|counter, order| counter.swap(0, order))
     }

@@ -64,7 +64,7 @@ impl Upload {
         equal_parts: bool,
     ) -> S3Result<Object> {
         if requested.is_empty() {
-            return Err(s3_error!(MalformedXML, "no parts are named"));
+            return Err(s3_error!(MalformedXML, "the request lists no parts"));
         }
         if requested.windows(2).any(|pair| pair[0].0 >= pair[1].0) {
             return Err(s3_error!(InvalidPartOrder));
@@ -81,7 +81,7 @@ impl Upload {
         if equal_parts && all_but_last.iter().any(|part| part.blob.len() != size) {
             return Err(s3_error!(
                 InvalidPart,
-                "all parts but the last must have one size"
+                "all parts except the last must have the same size"
             ));
         }
         let mut digest = Md5::new();

@@ -90,7 +90,7 @@ impl TestCluster {
             self.servers
                 .iter()
                 .position(is_leader)
-                .ok_or("nobody leads")
+                .ok_or("there is no leader")
         })
         .await
     }

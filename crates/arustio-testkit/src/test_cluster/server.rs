@@ -137,5 +137,5 @@ pub async fn metric(address: &str, name: &str) -> f64 {
         .text;
     let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
     let value = metrics.lines().find_map(value);
-    value.unwrap_or_else(|| panic!("no {name} in {metrics}"))
+    value.unwrap_or_else(|| panic!("metric {name} not found in {metrics}"))
 }

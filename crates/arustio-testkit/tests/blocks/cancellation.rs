@@ -72,7 +72,7 @@ async fn r5_canceled_waiter_is_not_granted_the_lease() {
     expect_lease(&mut next, 1).await;
     assert!(
         waiter.responds_to_ping().await,
-        "it was answered all the same"
+        "the canceled request got a response"
     );
     server.stop().await;
 }
@@ -137,7 +137,10 @@ async fn only_reads_that_were_not_canceled_get_responses() {
         }
         // Only responses already in the socket buffer arrive, and possibly one that had just been
         // read from disk.
-        assert!(responses <= 4, "{responses} answers of {memory}");
+        assert!(
+            responses <= 4,
+            "got {responses} responses with a memory tier of {memory}"
+        );
         assert!(peer.responds_to_ping().await);
         server.stop().await;
     }

@@ -97,7 +97,10 @@ async fn socket_and_descriptor_clients_satisfy_the_contract() {
 async fn blocks_are_stored_read_and_removed(fixture: &Fixture<'_>) {
     let length = 1_000_000;
     let block_key = |index| key(1, index);
-    assert!(fixture.read(block_key(0), 0..10).await.is_empty(), "a miss");
+    assert!(
+        fixture.read(block_key(0), 0..10).await.is_empty(),
+        "expected a cache miss"
+    );
     for index in 0..2 {
         let stored = fixture
             .write(write(block_key(index), length, 0..length))
@@ -158,7 +161,7 @@ async fn wrong_bytes_are_rejected(fixture: &Fixture<'_>) {
     let mut wrong = write(key, length, 0..length);
     wrong.checksum = Checksum(wrong.checksum.0 ^ 1);
     let BlockWriteResult::Rejected(reason) = fixture.write(wrong).await else {
-        panic!("damaged bytes were kept")
+        panic!("the node accepted corrupt bytes")
     };
     assert!(reason.contains("checksum"), "{reason}");
     assert!(fixture.read(key, 0..10).await.is_empty());
@@ -171,16 +174,16 @@ async fn wrong_bytes_are_rejected(fixture: &Fixture<'_>) {
         .await;
     assert!(
         matches!(outside, Err(NodeError::Rejected { .. })),
-        "wrong answer"
+        "expected the write to be rejected"
     );
 
     fixture.write(write(key, length, 0..length)).await;
     let mut other = write(super::peer::key(4, 0), length, 0..length);
     other.key = key;
     let BlockWriteResult::Rejected(reason) = fixture.write(other).await else {
-        panic!("other bytes were kept under the same key")
+        panic!("the node accepted different bytes under the same key")
     };
-    assert!(reason.contains("other bytes"), "{reason}");
+    assert!(reason.contains("different data"), "{reason}");
     let parts = fixture.read(key, 0..length as u64).await;
     assert_single_range(&all, &parts, 0..length as u64);
 }
@@ -225,7 +228,7 @@ async fn cached_bytes_are_counted_per_extent(fixture: &Fixture<'_>) {
         .await;
     assert!(
         matches!(rejected, Err(NodeError::Rejected { .. })),
-        "wrong answer"
+        "expected the query to be rejected"
     );
 }
 

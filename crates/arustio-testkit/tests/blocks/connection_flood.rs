@@ -78,7 +78,7 @@ async fn read_until_closed(mut stream: TcpStream) -> Vec<u8> {
     let mut received = Vec::new();
     let closed = timeout(3 * TEST_TIMEOUT, stream.read_to_end(&mut received)).await;
     // A connection reset also counts as closed.
-    let _ = closed.expect("a peer that says nothing is closed");
+    let _ = closed.expect("the server should close a silent connection");
     received
 }
 
@@ -122,13 +122,16 @@ async fn flood_of_the_frames_port_gets_busy_responses_and_leaks_nothing() {
         matches!(header, Some(Ok(header)) if header.status == Status::Busy && header.millis > 0)
     });
     let busy = busy.count();
-    assert!(busy >= count / 2, "{busy} of {count} were told");
+    assert!(
+        busy >= count / 2,
+        "only {busy} of {count} connections got a Busy response"
+    );
     assert!(received.iter().filter(|bytes| bytes.is_empty()).count() == count - busy);
     let memory_growth = daemon.resident_memory().saturating_sub(memory);
     assert!(memory_growth < MAX_MEMORY_GROWTH, "{memory_growth} bytes");
 
     assert!(good.responds_to_ping().await);
-    wait_until("their descriptors are given back", || {
+    wait_until("the flood's descriptors are released", || {
         daemon.open_descriptors() <= descriptors + DESCRIPTOR_SLACK
     })
     .await;
@@ -157,7 +160,10 @@ async fn flood_of_the_grpc_port_is_closed_and_leaks_nothing() {
     let rejected = timeout(TEST_TIMEOUT, connect_metadata(&daemon))
         .await
         .unwrap();
-    assert!(rejected.is_err(), "all places are taken");
+    assert!(
+        rejected.is_err(),
+        "the connection limit should have been reached"
+    );
     // The accepted connections send nothing, so the server closes them.
     let received = stream::iter(peers)
         .map(read_until_closed)
@@ -165,14 +171,14 @@ async fn flood_of_the_grpc_port_is_closed_and_leaks_nothing() {
     received.collect::<Vec<_>>().await;
     let memory_growth = daemon.resident_memory().saturating_sub(memory);
     assert!(memory_growth < MAX_MEMORY_GROWTH, "{memory_growth} bytes");
-    wait_until("their descriptors are given back", || {
+    wait_until("the flood's descriptors are released", || {
         daemon.open_descriptors() <= descriptors + DESCRIPTOR_SLACK
     })
     .await;
     good.hello(HelloRequest::default()).await.unwrap();
     connect_metadata(&daemon).await.unwrap();
     let log = daemon.log();
-    let full = log.matches("all connections are taken").count();
+    let full = log.matches("connection limit reached").count();
     assert!((1..10).contains(&full), "{log}");
     daemon.stop();
 }
@@ -197,8 +203,8 @@ async fn server_backs_off_while_out_of_descriptors_and_then_recovers() {
             .buffer_unordered(CONNECT_BATCH);
         let mut peers: Vec<_> = peers.collect().await;
         if port != "http" {
-            wait_until("no descriptor is left", || {
-                daemon.log().contains("cannot take a connection")
+            wait_until("the server runs out of descriptors", || {
+                daemon.log().contains("failed to accept a")
             })
             .await;
         }
@@ -206,11 +212,14 @@ async fn server_backs_off_while_out_of_descriptors_and_then_recovers() {
         let second = Duration::from_secs(1);
         sleep(second).await;
         let used = daemon.cpu_time() - before;
-        assert!(used < second / 2, "{port}: {used:?} of a second");
+        assert!(
+            used < second / 2,
+            "{port}: used {used:?} of CPU time in one second"
+        );
         let (response, payload) = good.request(read(&key(1, 0), 0, 1 << 20)).await.unwrap();
         assert_eq!((response.status, payload.len()), (Status::Ok, LENGTH));
         peers.clear();
-        wait_until("their descriptors are given back", || {
+        wait_until("the flood's descriptors are released", || {
             daemon.open_descriptors() < LOW_DESCRIPTOR_LIMIT / 2
         })
         .await;

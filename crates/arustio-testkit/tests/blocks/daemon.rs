@@ -147,5 +147,5 @@ pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) 
         }
     };
     let waited = tokio::time::timeout(3 * TEST_TIMEOUT, waiting).await;
-    waited.unwrap_or_else(|_| panic!("{what} in time"));
+    waited.unwrap_or_else(|_| panic!("timed out waiting until {what}"));
 }

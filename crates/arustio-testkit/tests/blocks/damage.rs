@@ -153,7 +153,10 @@ async fn r4_block_file_damaged_while_running_is_dropped_and_counted() {
                 "{context}"
             );
             assert!(corruptions(&server).await > before, "{context}");
-            assert!(!files.0.exists(), "{context}: the file is gone");
+            assert!(
+                !files.0.exists(),
+                "{context}: the damaged file should have been deleted"
+            );
             // The other block is intact, unless its file was renamed.
             let rest = cached_length(&*client, &server, other).await;
             let expected = if files.1.exists() { LENGTH } else { 0 };

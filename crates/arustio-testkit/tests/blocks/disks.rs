@@ -26,7 +26,7 @@ async fn wait_until_offline(server: &TestServer, directories: f64) {
         }
     };
     let waited = tokio::time::timeout(2 * TEST_TIMEOUT, waiting).await;
-    waited.expect("a directory is switched off or on in time");
+    waited.expect("timed out waiting for a cache directory to go offline or online");
 }
 
 /// Returns the indexes of the cached blocks, and asserts that their bytes are correct.

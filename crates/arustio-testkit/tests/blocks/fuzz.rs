@@ -50,7 +50,12 @@ async fn send_until_closed(mut stream: impl AsyncRead + AsyncWrite + Unpin, byte
         while matches!(stream.read(&mut sink).await, Ok(1..)) {}
     };
     let closed = timeout(2 * TEST_TIMEOUT, exchange).await;
-    closed.unwrap_or_else(|_| panic!("not closed after {:?}", &bytes[..8]));
+    closed.unwrap_or_else(|_| {
+        panic!(
+            "the server did not close the connection after input starting with {:?}",
+            &bytes[..8]
+        )
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,7 +92,7 @@ struct FuzzedFrame {
     payload: Vec<u8>,
     /// Whether the header has the correct length and checksum of the payload.
     valid_payload: bool,
-    /// Whether the header refers to the test's fixed block key.
+    /// Whether the header refers to the block that the test has stored.
     targets_known_block: bool,
 }
 
@@ -95,7 +100,7 @@ impl FuzzedFrame {
     fn bytes(&self) -> Vec<u8> {
         let mut header = Header::request(self.operation, 5);
         if self.targets_known_block {
-            header = header.with_key(&key(1, 0));
+            header = header.with_key(&key(9, 0));
         }
         if self.valid_payload {
             header = header.with_payload(&self.payload);

@@ -95,11 +95,15 @@ async fn truncated_frames_are_discarded() {
         let mut peer = server.peer().await;
         peer.send_raw(&all[..cut]).await;
         peer.shutdown().await;
-        assert!(peer.receive().await.is_none(), "cut at {cut}");
+        assert!(peer.receive().await.is_none(), "truncated at {cut}");
     }
     let mut peer = server.peer().await;
     let (header, _) = peer.request(read(&key(1, 0), 0, 10)).await.unwrap();
-    assert_eq!(header.status, Status::Miss, "nothing was kept");
+    assert_eq!(
+        header.status,
+        Status::Miss,
+        "a truncated write should store nothing"
+    );
     server.stop().await;
 }
 
@@ -125,7 +129,10 @@ async fn lengths_are_bounded_before_anything_is_allocated() {
     let (header, payload) = whole_write(&key(1, 0), 2 << 20);
     let (response, _) = peer.request((header, payload)).await.unwrap();
     assert_eq!(response.status, Status::Failed(ErrorKind::InvalidArgument));
-    assert!(peer.responds_to_ping().await, "it can go on");
+    assert!(
+        peer.responds_to_ping().await,
+        "the connection should stay open"
+    );
     // A read may request any range, and the node clips it to the block.
     let stored = peer.request(whole_write(&key(1, 0), 70_000)).await.unwrap();
     assert_eq!(stored.0.status, Status::Ok);
@@ -183,7 +190,7 @@ async fn invalid_requests_are_rejected_and_the_connection_stays_open() {
     responder.send_raw(&header.encode()).await;
     assert!(
         responder.receive().await.is_none(),
-        "a peer that answers is closed"
+        "a peer that sends a response frame should be closed"
     );
     server.stop().await;
 }
@@ -226,13 +233,13 @@ async fn a_client_that_stops_reading_stalls_only_itself_and_is_closed() {
         }
     };
     let closed = tokio::time::timeout(TEST_TIMEOUT, closed).await;
-    closed.expect("who takes nothing is closed");
+    closed.expect("the server should close a peer that stops reading");
     // Responses already in the socket buffers still arrive, and then the connection closes.
     let mut responses = 0;
     while stalled.receive().await.is_some() {
         responses += 1;
     }
-    assert!(responses < 200, "it was never closed");
+    assert!(responses < 200, "the connection was never closed");
     assert!(good.responds_to_ping().await);
     server.stop().await;
 }
@@ -356,7 +363,8 @@ async fn every_pipelined_request_gets_a_response_in_any_order() {
         let at = outstanding
             .iter()
             .position(|known| *known == response.request_id);
-        let request = outstanding.swap_remove(at.expect("answered twice or never asked"));
+        let request = outstanding
+            .swap_remove(at.expect("duplicate response, or response to an unknown request"));
         let is_cached = request % 9 < 8;
         assert_eq!(response.status == Status::Ok, is_cached, "{response:?}");
     }

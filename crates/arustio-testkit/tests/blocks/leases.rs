@@ -148,7 +148,7 @@ async fn waiters_receive_bytes_as_they_arrive(fixture: &Fixture<'_>) {
     );
     assert!(
         !fixture.update_lease(&lease, LeaseAction::Renew).await,
-        "it is over"
+        "a completed lease should not be renewable"
     );
 }
 
@@ -252,7 +252,7 @@ async fn corrupt_fill_releases_the_lease(fixture: &Fixture<'_>) {
         .client
         .fill(&fixture.node, lease.id, wrong, TEST_TIMEOUT);
     let BlockWriteResult::Rejected(reason) = stored.await.unwrap().write_result else {
-        panic!("damaged bytes were kept")
+        panic!("the node accepted corrupt bytes")
     };
     assert!(reason.contains("checksum"), "{reason}");
     fixture.lease(key).await;
@@ -365,7 +365,7 @@ async fn r4_closing_a_connection_releases_its_leases() {
         .await;
     assert!(
         departing.responds_to_ping().await,
-        "it is served while it waits"
+        "the connection should be served while one of its requests waits"
     );
     drop(departing);
     let mut next = server.peer().await;

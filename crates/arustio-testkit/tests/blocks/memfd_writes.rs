@@ -52,7 +52,7 @@ impl LocalPeer {
         let sending = Arc::clone(&sender);
         // The task stops when the test's runtime shuts down.
         tokio::spawn(async move { sending.run(LONG_TIMEOUT).await });
-        let mut neighbour = Self {
+        let mut neighbor = Self {
             raw,
             receiver: FrameReceiver::new(read, BufferPool::default()),
             sender,
@@ -60,11 +60,11 @@ impl LocalPeer {
             features: 0,
         };
         let (header, payload) = hello(&Hello::default());
-        let sent = neighbour.sender.send(&header, [payload.into()], Vec::new());
+        let sent = neighbor.sender.send(&header, [payload.into()], Vec::new());
         sent.unwrap();
-        let (_, payload) = neighbour.receive().await.unwrap();
-        neighbour.features = Hello::decode(&payload).unwrap().features;
-        neighbour
+        let (_, payload) = neighbor.receive().await.unwrap();
+        neighbor.features = Hello::decode(&payload).unwrap().features;
+        neighbor
     }
 
     async fn receive(&mut self) -> Option<(Header, Bytes)> {
@@ -75,7 +75,7 @@ impl LocalPeer {
             Some((header, payload.bytes))
         };
         let receiving = tokio::time::timeout(TEST_TIMEOUT, receiving).await;
-        receiving.expect("the node neither answers nor closes")
+        receiving.expect("the node neither responded nor closed the connection")
     }
 
     async fn request(&mut self, header: Header, file: Option<&File>) -> Option<(Header, Bytes)> {
@@ -184,7 +184,7 @@ async fn r4_node_adopts_and_seals_a_memfd_that_holds_a_whole_block() {
         assert_eq!(response.status, Status::Ok);
         assert!(
             file.write_all_at(b"x", 0).is_err(),
-            "it can still be written"
+            "the memfd is still writable"
         );
         assert!(cached_bytes(&server, key).await == data);
         let shared = framed()
@@ -194,7 +194,7 @@ async fn r4_node_adopts_and_seals_a_memfd_that_holds_a_whole_block() {
         assert_eq!(
             cached_inode,
             file.metadata().unwrap().ino(),
-            "it was copied"
+            "the node copied the memfd instead of adopting it"
         );
         // Passing the same memfd again changes nothing.
         let (response, _) = peer.request(header, Some(&file)).await.unwrap();
@@ -251,9 +251,9 @@ async fn r4_invalid_memfd_is_rejected_and_releases_the_lease() {
     sparse.set_len(LENGTH as u64).unwrap();
     let longer = [&data[..], b"x"].concat();
     for (file, reason) in [
-        (on_disk, "no memory file"),
-        (File::open("/dev/null").unwrap(), "no memory file"),
-        (memfd(MemfdFlags::empty(), &data), "no memory file"),
+        (on_disk, "not a sealable memfd"),
+        (File::open("/dev/null").unwrap(), "not a sealable memfd"),
+        (memfd(MemfdFlags::empty(), &data), "not a sealable memfd"),
         (file(&data[1..]), "bytes, not"),
         (file(&longer), "bytes, not"),
         (sparse, "holes"),
@@ -442,7 +442,7 @@ async fn every_concurrent_memfd_write_gets_a_response() {
         let at = outstanding
             .iter()
             .position(|known| *known == response.request_id);
-        outstanding.swap_remove(at.expect("answered twice or never asked"));
+        outstanding.swap_remove(at.expect("duplicate response, or response to an unknown request"));
     }
     server.stop().await;
 }

@@ -229,7 +229,7 @@ impl<S: AsyncRead + AsyncWrite> Peer<S> {
             Some((header, payload.bytes))
         };
         let receiving = tokio::time::timeout(TEST_TIMEOUT, receiving).await;
-        receiving.expect("the node neither answers nor closes")
+        receiving.expect("the node neither responded nor closed the connection")
     }
 
     /// Sends a request with a new ID and returns the next response, which must be for that request.

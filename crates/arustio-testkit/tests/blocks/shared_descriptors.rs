@@ -42,7 +42,7 @@ async fn read(client: &LocalBlocks, node: &NodeInfo, key: BlockKey) -> Bytes {
         lane: None,
     };
     let parts = client.read(node, request, TEST_TIMEOUT).await.unwrap();
-    assert_eq!(parts.len(), 1, "not all of it");
+    assert_eq!(parts.len(), 1, "expected the whole block in one part");
     parts[0].bytes.clone()
 }
 
@@ -225,7 +225,7 @@ async fn client_falls_back_to_the_socket_when_sharing_is_disabled() {
     let (response, reason) = peer.request(pass_request(&key(1, 0))).await.unwrap();
     assert_eq!(response.status, Status::Unsupported);
     assert!(
-        payload_text(&reason).contains("to the user"),
+        payload_text(&reason).contains("with the user"),
         "{}",
         payload_text(&reason)
     );
@@ -245,7 +245,11 @@ async fn client_falls_back_to_tcp_on_another_host_or_without_a_socket() {
     node.data.host = Some("another".to_owned());
     let client = local();
     assert!(read(&client, &node, key(1, 0)).await == all);
-    assert_eq!(client.cached_block_count(), 0, "another host was asked");
+    assert_eq!(
+        client.cached_block_count(),
+        0,
+        "the client requested a descriptor from a node on another host"
+    );
     std::fs::remove_file(server.socket()).unwrap();
     assert!(read(&client, &server.node(), key(1, 0)).await == all);
     assert_eq!(client.cached_block_count(), 0);
@@ -330,7 +334,7 @@ async fn shared_memory_block_is_sealed_and_counts_against_capacity() {
             shared_files[0].file.as_raw_fd()
         ))
         .unwrap();
-    assert!(reopened.write(b"x").is_err(), "it is not sealed");
+    assert!(reopened.write(b"x").is_err(), "the memfd is not sealed");
     // Other blocks cycle through the remaining capacity.
     for index in 0..40 {
         let stored = peer
@@ -342,7 +346,10 @@ async fn shared_memory_block_is_sealed_and_counts_against_capacity() {
     let over_limit = client
         .open_shared_file(&node, key(2, 39), TEST_TIMEOUT)
         .await;
-    assert!(over_limit.unwrap().is_none(), "more than half is lent");
+    assert!(
+        over_limit.unwrap().is_none(),
+        "more than half of the cache is pinned by shared descriptors"
+    );
     for (shared, index) in shared_files.iter().zip(0..) {
         assert!(contents(shared) == bytes_of(&key(1, index), LENGTH));
     }

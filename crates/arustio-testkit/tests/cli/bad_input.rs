@@ -201,7 +201,7 @@ async fn cli_suggests_starting_a_server_if_none_is_running() {
     let env = TestEnv::start().await;
     // The CLI should fail within three seconds. To avoid depending on timing, the test only checks
     // that it does not wait for the request timeout.
-    let config = env.file("patience.toml", b"request_timeout = \"1h\"\n");
+    let config = env.file("timeout.toml", b"request_timeout = \"1h\"\n");
     let mut command = env.command();
     command
         .env("ARUSTIO_SERVER", "127.0.0.1:1")
@@ -222,7 +222,7 @@ async fn cli_suggests_starting_a_server_if_none_is_running() {
 #[tokio::test]
 async fn connecting_to_the_http_port_reports_that_it_is_not_grpc() {
     let env = TestEnv::start().await;
-    let config = env.file("patience.toml", b"request_timeout = \"10s\"\n");
+    let config = env.file("timeout.toml", b"request_timeout = \"10s\"\n");
     env.run(&["--config", &config, "--server", &env.http, "fs", "ls", "/"])
         .await
         .fails("Unavailable", 7, &[&env.http, "not the gRPC port"]);

@@ -63,7 +63,7 @@ async fn second_read_is_a_cache_hit_and_sends_no_get_to_the_store() {
     env.s3.backdoor().put(BUCKET, "f", content.clone());
     let cold = env.run(&["fs", "cat", "-v", "/data/f"]).await;
     assert!(
-        cold.stderr.contains("10 MiB UFS, 1 request"),
+        cold.stderr.contains("10 MiB from store, 1 request"),
         "{}",
         cold.stderr
     );
@@ -71,7 +71,7 @@ async fn second_read_is_a_cache_hit_and_sends_no_get_to_the_store() {
     let warm = env.run(&["fs", "cat", "-v", "/data/f"]).await;
     assert!(
         warm.stderr
-            .contains("10 MiB: 10 MiB cache, 0 B UFS, 0 requests"),
+            .contains("10 MiB: 10 MiB from cache, 0 B from store, 0 requests"),
         "{}",
         warm.stderr
     );
@@ -80,7 +80,7 @@ async fn second_read_is_a_cache_hit_and_sends_no_get_to_the_store() {
     let listed = env.run(&["fs", "ls", "-l", "/data"]).await.ok();
     assert!(listed.contains(" 100% f\n"), "{listed}");
     let freed = env.run(&["fs", "free", "/data/f"]).await.ok();
-    assert_eq!(freed, "/data/f: 10 MiB of 1 file freed\n");
+    assert_eq!(freed, "/data/f: freed 10 MiB from 1 file\n");
     let listed = env.run(&["--json", "fs", "ls", "/data"]).await.ok();
     assert!(listed.contains("\"cached_bytes\":0"), "{listed}");
 }
@@ -291,7 +291,7 @@ async fn u3_invalid_keys_are_reported_and_do_not_affect_other_files() {
     let report = env.run(&["fs", "sync", "--report", "/data"]).await.ok();
     for key in ["a//b", "x/../y", "./z", "both", &long] {
         let reported = report.lines().any(|l| l.split('\t').next() == Some(key));
-        assert!(reported, "{key} is not named:\n{report}");
+        assert!(reported, "{key} is missing from the report:\n{report}");
     }
     assert!(!report.contains("good"), "{report}");
 }
@@ -322,11 +322,16 @@ async fn c1_secret_never_appears_in_output() {
 async fn mount_list_shows_capabilities_and_the_time_of_the_last_sync() {
     let env = TestEnv::mounted().await;
     let listed = env.run(&["fs", "list", "-v"]).await.ok();
-    assert!(listed.contains("looked at: not since"), "{listed}");
+    assert!(listed.contains("last synced: not since"), "{listed}");
     env.run(&["fs", "ls", "/data"]).await.ok();
     for command in [&["fs", "list", "-v"], &["fs", "mount", "-v"]] {
         let listed = env.run(command).await.ok();
-        for expected_text in ["can: ", "credential: set", "endpoint=", "looked at: "] {
+        for expected_text in [
+            "capabilities: ",
+            "credential: set",
+            "endpoint=",
+            "last synced: ",
+        ] {
             assert!(
                 listed.contains(expected_text),
                 "{expected_text} is missing: {listed}"

@@ -38,11 +38,14 @@ async fn load_caches_a_tree_and_du_reports_it_as_cached() {
         "1 MiB\t0 B (0%)\t/data/a\n7 MiB\t0 B (0%)\t/data/d\n8 MiB\t0 B (0%)\t/data\n"
     );
     let loaded = fs(&env, &["load", "--wait", "--verify", "/data"]).await;
-    assert_eq!(loaded.stderr, "", "no bar without a terminal");
+    assert_eq!(
+        loaded.stderr, "",
+        "there should be no progress bar without a terminal"
+    );
     let stdout = loaded.ok();
     assert_eq!(
         stdout,
-        "3 files, 8 MiB: 0 B from cache, 8 MiB from UFS in 6 requests, 0 failed\n"
+        "3 files, 8 MiB: 0 B from cache, 8 MiB from store in 6 requests, 0 failed\n"
     );
     let usage = fs(&env, &["--json", "du", "-s", "/data"]).await.ok();
     let usage = parse_json_lines(&usage);
@@ -52,7 +55,11 @@ async fn load_caches_a_tree_and_du_reports_it_as_cached() {
 
     let again = fs(&env, &["--json", "load", "/data/a", "/data/d"]).await;
     let records = parse_json_lines(&again.ok());
-    assert_eq!(records.len(), 4, "each file and the whole: {records:?}");
+    assert_eq!(
+        records.len(),
+        4,
+        "expected one record per file and a summary: {records:?}"
+    );
     for file in &records[..3] {
         assert_eq!(file["cache_bytes"], file["size"], "{file}");
         assert_eq!(file["error"], Value::Null);
@@ -62,7 +69,7 @@ async fn load_caches_a_tree_and_du_reports_it_as_cached() {
     assert_eq!(records[3]["cached_bytes"], 8 * MIB);
 
     let freed = fs(&env, &["free", "/data/d"]).await.ok();
-    assert_eq!(freed, "/data/d: 7 MiB of 2 files freed\n");
+    assert_eq!(freed, "/data/d: freed 7 MiB from 2 files\n");
     let usage = fs(&env, &["du", "-s", "/data/d"]).await.ok();
     assert_eq!(usage, format!("{}\t0 (0%)\t/data/d\n", 7 * MIB));
 }
@@ -103,7 +110,7 @@ async fn load_into_a_small_cache_reports_how_much_stayed_cached() {
     let cached_message = format!(" of {} bytes are cached now\n", 24 * MIB);
     assert!(stdout.ends_with(&cached_message), "{stdout}");
     let waited = fs(&env, &["load", "--wait", "/data"]).await;
-    let expected_text = ["bytes are cached now", "too small"];
+    let expected_text = ["bytes are still cached", "too small"];
     waited.fails("NoSpace", 8, &expected_text);
 }
 
@@ -117,7 +124,11 @@ async fn load_rejects_invalid_arguments_and_accepts_an_empty_directory() {
     let expected_text = ["cannot load /missing: no such file or directory"];
     unmounted.fails("NotFound", 3, &expected_text);
     let zero_bandwidth = fs(&env, &["load", "--bandwidth", "0", "/data"]).await;
-    zero_bandwidth.fails("InvalidArgument", 2, &["--bandwidth 0"]);
+    zero_bandwidth.fails(
+        "InvalidArgument",
+        2,
+        &["--bandwidth must be greater than 0"],
+    );
     let too_many_replicas = fs(&env, &["load", "--replicas", "9", "/data"]).await;
     assert_eq!(too_many_replicas.code, 2);
     fs(&env, &["mkdir", "/data/empty"]).await.ok();
@@ -132,7 +143,11 @@ async fn load_rejects_invalid_arguments_and_accepts_an_empty_directory() {
     two_replicas.ok();
     env.run(&["admin", "node", "drain", "1"]).await.ok();
     let no_nodes = fs(&env, &["load", "/data"]).await;
-    no_nodes.fails("Unavailable", 7, &["nothing to load to", "admin node list"]);
+    no_nodes.fails(
+        "Unavailable",
+        7,
+        &["no running block node accepts blocks", "admin node list"],
+    );
 }
 
 #[tokio::test]
@@ -160,7 +175,7 @@ async fn ctrl_c_stops_a_load_and_loaded_blocks_stay_cached() {
     env.s3.faults().remove(rule);
     let resumed = fs(&env, &["load", "--wait", "/data"]).await.ok();
     assert!(
-        resumed.contains("3 MiB from cache, 5 MiB from UFS"),
+        resumed.contains("3 MiB from cache, 5 MiB from store"),
         "{resumed}"
     );
 }
@@ -210,7 +225,7 @@ async fn every_benchmark_reports_its_baseline() {
     fs(&env, &["load", "--wait", "/data"]).await.ok();
     let read = env.run(&["bench", "read", "/data/d/c"]).await.ok();
     assert!(
-        read.contains("\nlimit: memory copy by one thread "),
+        read.contains("\nbaseline: single-threaded memory copy "),
         "{read}"
     );
     let socket = bench(&env, &["read", "--no-local", "/data/d/c"]).await;
@@ -251,7 +266,7 @@ async fn every_benchmark_reports_its_baseline() {
     let listed = fs(&env, &["ls", "/data"]).await.ok();
     assert!(
         !listed.contains("bench-"),
-        "what was made is gone: {listed}"
+        "the benchmark's files should have been removed: {listed}"
     );
     let no_operations = [
         "bench", "mix", "--read", "0", "--write", "0", "--stat", "0", "/data",
@@ -320,12 +335,12 @@ async fn report_shows_the_cache_hit_ratio_and_store_requests() {
     // The report also counts the requests that `fs mount` made.
     assert!(
         reported >= observed && observed >= 2,
-        "{reported} told, {observed} asked"
+        "{reported} requests reported, {observed} observed by the store"
     );
     let stdout = env.run(&["admin", "report", "summary"]).await.ok();
     assert!(
         stdout.contains("\nreads     50% of 10 MiB from the cache"),
         "{stdout}"
     );
-    assert!(stdout.contains("\npending   nothing\n"), "{stdout}");
+    assert!(stdout.contains("\npending   none\n"), "{stdout}");
 }

@@ -49,7 +49,7 @@ impl CommandOutput {
             .lines()
             .filter(|l| l.starts_with("error["))
             .collect();
-        assert_eq!(errors.len(), 1, "one error line: {self:?}");
+        assert_eq!(errors.len(), 1, "expected exactly one error line: {self:?}");
         assert!(
             errors[0].starts_with(&format!("error[{kind}]: ")),
             "{self:?}"
@@ -66,7 +66,7 @@ impl CommandOutput {
         ] {
             assert!(
                 !self.stderr.contains(noise),
-                "{noise:?} is no message: {self:?}"
+                "{noise:?} should not appear in an error message: {self:?}"
             );
         }
     }
@@ -190,7 +190,7 @@ impl TestEnv {
     /// Runs a command that the caller has prepared, and waits for it to exit.
     pub(crate) async fn finish(&self, mut command: Command) -> CommandOutput {
         let run = timeout(HANG_TIMEOUT, command.output()).await;
-        CommandOutput::from_output(run.expect("it never ended").unwrap())
+        CommandOutput::from_output(run.expect("the command timed out").unwrap())
     }
 
     /// Starts the CLI in the background with piped output. The caller waits for it or kills it.
@@ -258,7 +258,7 @@ pub(crate) fn can_mount() -> bool {
     let has_fusermount = std::env::split_paths(&path).any(|dir| dir.join("fusermount3").exists());
     let allowed = device.is_ok() && (capabilities >> SYS_ADMIN & 1 == 1 || has_fusermount);
     if !allowed {
-        eprintln!("skipped: this process may not mount ({device:?})");
+        eprintln!("skipped: this process cannot create FUSE mounts ({device:?})");
     }
     allowed
 }

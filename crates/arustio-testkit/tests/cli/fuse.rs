@@ -58,12 +58,13 @@ impl TestEnv {
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let ready_message = timeout(HANG_TIMEOUT, lines.next_line())
             .await
-            .expect("it never mounted")
+            .expect("timed out waiting for the mount")
             .unwrap();
         FuseMount {
             dir,
             process,
-            ready_message: ready_message.expect("it said why on stderr"),
+            ready_message: ready_message
+                .expect("the mount process exited before it was ready; see its stderr"),
         }
     }
 }
@@ -81,7 +82,7 @@ impl FuseMount {
         let output = timeout(HANG_TIMEOUT, self.script(script).output()).await;
         CommandOutput::from_output(
             output
-                .unwrap_or_else(|_| panic!("it never ended: {script}"))
+                .unwrap_or_else(|_| panic!("the script timed out: {script}"))
                 .unwrap(),
         )
     }
@@ -525,7 +526,7 @@ async fn failed_fuse_mount_reports_the_reason() {
     std::fs::create_dir(env.path("free")).unwrap();
     let cases = [
         ("full", "/data", "NotEmpty", 9, "not empty"),
-        ("missing", "/data", "NotFound", 3, "make it first"),
+        ("missing", "/data", "NotFound", 3, "create it first"),
         ("free", "/none", "NotFound", 3, "/none"),
         (
             "free",
@@ -599,7 +600,7 @@ async fn m9_names_ttl_allows_stale_metadata_only_under_its_path() {
     assert_eq!(
         one.stdout_of(both).await,
         "new\nnew",
-        "its own changes show"
+        "a mount should see its own changes"
     );
     assert_eq!(other.stdout_of(both).await, "old\nnew");
     let local_changes = "cd rests; ls; : > g; ls; mv g h; ls; rm f; ls";

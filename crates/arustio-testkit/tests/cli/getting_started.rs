@@ -42,7 +42,10 @@ fn code_blocks(page: &str) -> Vec<CodeBlock> {
             }),
             Some(commands) => open = Some(commands + line + "\n"),
             None if line.starts_with("```") => {
-                assert_eq!(line, "```sh", "a block that no test executes");
+                assert_eq!(
+                    line, "```sh",
+                    "only `sh` code blocks are tested, so the page must not have others"
+                );
                 open = Some(String::new());
             }
             None => {
@@ -80,14 +83,12 @@ impl Machine {
         let mut child = command.spawn().unwrap();
         let input = child.stdin.take().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap()).lines();
-        let mut machine = Self {
+        Self {
             name,
             child,
             input,
             output,
-        };
-        machine.name = name;
-        machine
+        }
     }
 
     /// Runs `commands` in the shell, and returns their combined stdout and stderr.
@@ -102,7 +103,7 @@ impl Machine {
                 Some(line) if line == END_MARKER => return printed,
                 Some(line) => printed = printed + &line + "\n",
                 None => panic!(
-                    "on {}, a command failed of\n{commands}\n{printed}",
+                    "a command failed on {} in this block:\n{commands}\n{printed}",
                     self.name
                 ),
             }
@@ -147,7 +148,7 @@ async fn every_command_of_getting_started_works() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/getting-started.md");
     let page = std::fs::read_to_string(page).unwrap();
     let s3 = S3Server::builder()
-        .credentials("reader", "secret-of-the-reader")
+        .credentials("your-access-key", "your-secret-key")
         .bucket("training")
         .start()
         .await
@@ -175,7 +176,10 @@ async fn every_command_of_getting_started_works() {
     let mut three = MACHINES.map(|name| Machine::open(name, &home(name), &bin, &[]));
 
     let code_blocks = code_blocks(&page);
-    assert!(code_blocks.len() > 15, "the page has lost its commands");
+    assert!(
+        code_blocks.len() > 15,
+        "the page has fewer code blocks than expected"
+    );
     let mut printed = Vec::new();
     let can_mount = can_mount();
     for CodeBlock {
@@ -195,8 +199,9 @@ async fn every_command_of_getting_started_works() {
             }
             machine_name => {
                 let index = MACHINES.iter().position(|name| *name == machine_name);
-                let index = index
-                    .unwrap_or_else(|| panic!("which machine is {machine_name:?}? {commands}"));
+                let index = index.unwrap_or_else(|| {
+                    panic!("unknown machine {machine_name:?} for the block: {commands}")
+                });
                 printed.push(three[index].run(&commands).await);
             }
         }

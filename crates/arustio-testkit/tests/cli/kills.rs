@@ -182,11 +182,11 @@ async fn r1_reader_of_a_replaced_object_gets_one_complete_version_or_stale() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let bytes = output.stdout;
     let one_version = bytes.iter().all(|b| *b == b'a') || bytes.iter().all(|b| *b == b'b');
-    assert!(one_version, "a mixture of two versions");
+    assert!(one_version, "the output mixes two versions");
     match output.status.code() {
         Some(0) => assert_eq!(bytes.len(), size),
         Some(6) => assert!(stderr.contains("error[Stale]"), "{stderr}"),
-        other => panic!("ended with {other:?}: {stderr}"),
+        other => panic!("unexpected exit code {other:?}: {stderr}"),
     }
 }
 

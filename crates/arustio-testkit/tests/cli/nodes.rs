@@ -36,7 +36,7 @@ async fn node_can_be_listed_drained_reweighted_and_removed_by_id() {
         capacity.contains("memory") && capacity.contains("\nall"),
         "{capacity}"
     );
-    assert!(capacity.contains("HITS"), "{capacity}");
+    assert!(capacity.contains("HIT%"), "{capacity}");
     let location = env.run(&["fs", "location", "/data/f"]).await.ok();
     assert!(
         location.contains("2 of 2 blocks") && location.contains("6 MiB"),
@@ -68,12 +68,12 @@ async fn node_can_be_listed_drained_reweighted_and_removed_by_id() {
     assert_eq!(weight_output, "block node 1 has weight 40\n");
 
     let unknown = ["admin", "node", "drain", "9"];
-    let expected_text = ["there is no block node 9", "admin node list"];
+    let expected_text = ["block node 9 does not exist", "admin node list"];
     env.run(&unknown).await.fails("NotFound", 3, &expected_text);
     let excessive_weight = ["admin", "node", "weight", "1", "4000000000"];
     env.run(&excessive_weight)
         .await
-        .fails("InvalidArgument", 2, &["at most 1000000"]);
+        .fails("InvalidArgument", 2, &["must not exceed 1000000"]);
     env.run(&["admin", "node", "remove", "1"]).await.ok();
     let undo_drain = ["admin", "node", "drain", "1", "--undo"];
     env.run(&undo_drain)

@@ -41,7 +41,7 @@ async fn cached_blocks_survive_a_restart() {
     env.restart().await;
     let warm = env.run(&["fs", "cat", "-v", "/data/f"]).await;
     assert!(
-        warm.stderr.contains("8 MiB cache, 0 B UFS"),
+        warm.stderr.contains("8 MiB from cache, 0 B from store"),
         "{}",
         warm.stderr
     );

@@ -234,7 +234,7 @@ async fn copy_fails_if_the_source_changes_during_the_upload() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(6), "{stderr}");
     assert!(
-        stderr.contains("growing") && stderr.contains("changed"),
+        stderr.contains("growing") && stderr.contains("was modified"),
         "{stderr}"
     );
     assert!(env.objects().is_empty());
@@ -363,7 +363,7 @@ async fn mirror_copies_changes_and_deletes_only_files_known_to_be_missing() {
     // An unreadable part of the source may contain the files that appear to be deleted.
     symlink("nowhere", env.path("src/dangling")).unwrap();
     let output = env.line(&format!("{mirror} --delete")).await;
-    output.partially_fails(&["dangling", "were kept"]);
+    output.partially_fails(&["dangling", "were not deleted"]);
     assert_eq!(env.object("copy/keep.log"), "keep.log");
     // An unmounted disk looks like an empty directory.
     std::fs::remove_dir_all(env.path("src")).unwrap();
@@ -405,7 +405,7 @@ async fn mv_prints_one_notice_that_objects_move_in_the_background() {
     }
     let output = env.line("fs mv /data/a /data/b /data/c /data/to/").await;
     assert_eq!(
-        output.stderr.matches("the store follows").count(),
+        output.stderr.matches("being moved in the store").count(),
         1,
         "{output:?}"
     );
@@ -591,7 +591,10 @@ async fn copy_never_writes_through_a_symlink_created_by_an_earlier_copy() {
     assert_eq!(std::fs::read(&theirs).unwrap(), b"theirs");
     assert_eq!(std::fs::read_dir(env.path("outside")).unwrap().count(), 1);
     let file = env.path("back/tree/file");
-    assert!(!file.is_symlink(), "it is replaced as a file is");
+    assert!(
+        !file.is_symlink(),
+        "the link should be replaced like a regular file"
+    );
     assert_eq!(std::fs::read(file).unwrap(), b"ours");
 }
 

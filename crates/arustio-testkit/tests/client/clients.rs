@@ -303,7 +303,7 @@ impl InterceptedMetadata {
 
 impl std::fmt::Debug for InterceptedMetadata {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Seam")
+        f.debug_struct("InterceptedMetadata")
             .field("inner", &self.inner)
             .finish_non_exhaustive()
     }
@@ -524,6 +524,6 @@ impl FileSystemExt for ArustioFileSystem {
 pub(crate) fn assert_fails<T: std::fmt::Debug>(result: Result<T>, kind: ErrorKind) -> FsError {
     match result {
         Err(error) if error.kind() == kind => error,
-        other => panic!("expected {kind:?}: {other:?}"),
+        other => panic!("expected an error of kind {kind:?}, got {other:?}"),
     }
 }

@@ -34,7 +34,7 @@ fn assert_message(error: &FsError, verb: &str, path: &str) {
     assert!(error.exit_code() > 1, "{line}");
     assert!(
         !format_error_chain(error).contains(SECRET),
-        "a secret: {line}"
+        "the error contains a secret: {line}"
     );
 }
 
@@ -82,12 +82,12 @@ async fn e1_every_rejection_names_the_operation_the_path_and_the_reason() {
     let created = fs.mkdir(&p("/data/f"), MkdirOptions::default()).await;
     assert_message(
         &assert_fails(created, ErrorKind::AlreadyExists),
-        "make directory",
+        "create directory",
         "/data/f",
     );
     let created = fs.mkdir(&p("/data/f/x"), MkdirOptions::default()).await;
     let error = assert_fails(created, ErrorKind::NotADirectory);
-    assert_message(&error, "make directory", error.path().unwrap());
+    assert_message(&error, "create directory", error.path().unwrap());
     let created = fs.create(&p("/data/f"), CreateOptions::default()).await;
     assert_message(
         &assert_fails(created, ErrorKind::AlreadyExists),
@@ -174,7 +174,7 @@ async fn e1_store_rejection_is_reported_for_the_requested_path() {
     let created = fs.mkdir(&p("/data/new"), MkdirOptions::default()).await;
     assert_message(
         &assert_fails(created, denied),
-        "make directory",
+        "create directory",
         "/data/new",
     );
 }

@@ -156,7 +156,8 @@ async fn p5_rejected_delete_waits_for_concurrent_requests_that_are_in_doubt() {
     let lost = cluster.fault(delete(FaultAction::Hang).key_prefix("d/b"));
     assert_fails(removing.rm_r("/data/d").await, ErrorKind::Unavailable);
     assert!(cluster.s3.faults().hits(lost) > 0);
-    let reports_wait = |line: &String| line.contains("unanswered request") && line.contains("d/b");
+    let reports_wait =
+        |line: &String| line.contains("that got no response") && line.contains("d/b");
     assert!(
         notices.lines().iter().any(reports_wait),
         "{:?}",

@@ -34,7 +34,11 @@ async fn u2_link_reports_its_target_and_its_object_is_marked_as_a_link() {
     assert_eq!(created.target.as_deref(), Some("../a/ü"));
     assert_eq!((created.size, created.mode), (7, 0o777));
     assert_eq!(found.unwrap().target, created.target);
-    assert_eq!(fs.read("/data/l").await.unwrap(), "../a/ü", "not followed");
+    assert_eq!(
+        fs.read("/data/l").await.unwrap(),
+        "../a/ü",
+        "reading a link should not follow it"
+    );
     fs.mv("/data/l", "/data/m").await.unwrap();
     assert_eq!(fs.read_link(&p("/data/m")).await.unwrap(), "../a/ü");
     let expected = vec![("/data/m".to_owned(), created.target)];

@@ -78,7 +78,7 @@ async fn n5_large_recursive_listing_returns_every_entry_once() {
             for (at, path) in listed.iter().enumerate() {
                 let parent = p(path).parent().unwrap().to_string();
                 let before = parent == "/data/t" || listed[..at].contains(&parent);
-                assert!(before, "{path} comes before its parent");
+                assert!(before, "{path} is listed before its parent");
                 if at > 400 {
                     break;
                 }
@@ -158,7 +158,7 @@ async fn n5_unconsumed_listing_sends_few_store_requests() {
         .stats()
         .snapshot()
         .requests(S3Operation::ListObjectsV2);
-    assert!(lists <= 5, "{lists} listings for three entries");
+    assert!(lists <= 5, "{lists} LIST requests for three entries");
 }
 
 #[tokio::test]
@@ -190,7 +190,10 @@ async fn many_lookups_in_a_directory_trigger_a_single_listing() {
     assert_eq!(stats.requests(S3Operation::HeadObject), 9, "{stats:?}");
     assert_eq!(stats.requests(S3Operation::ListObjectsV2), 10, "{stats:?}");
     cluster.put("d/late", "x");
-    assert!(!fs.exists("/data/d/late").await, "R3: within the interval");
+    assert!(
+        !fs.exists("/data/d/late").await,
+        "R3: sync.interval has not passed"
+    );
     fs.sync_all("/data/d").await;
     assert!(fs.exists("/data/d/late").await);
 }
@@ -240,7 +243,11 @@ async fn r3_metadata_older_than_the_paths_sync_interval_is_revalidated() {
         let status = fs.stat(&p("/data/d/f"), StatOptions::default()).await;
         status.unwrap().size
     };
-    assert_eq!(size().await, 1, "known for less than a minute");
+    assert_eq!(
+        size().await,
+        1,
+        "the cached metadata is less than a minute old"
+    );
     let always_sync = PathConf {
         sync_interval: Some(SyncInterval::Every(Duration::ZERO)),
         ..PathConf::default()

@@ -115,7 +115,11 @@ async fn r6_tree_is_loaded_once_and_then_read_from_the_cache() {
         .await
         .unwrap();
     assert!(read.concat() == vec![5; 20 * MIB]);
-    assert_eq!(take_get_stats(&cluster).requests, 0, "everything was there");
+    assert_eq!(
+        take_get_stats(&cluster).requests,
+        0,
+        "everything should have been cached"
+    );
 }
 
 /// The ways in which a file's cached blocks can become obsolete.
@@ -252,7 +256,11 @@ async fn r5_concurrent_loads_and_reads_fetch_a_cold_file_once() {
     two.assert_no_failures();
     assert!(read.unwrap().concat() == content);
     let cost = take_get_stats(&cluster);
-    assert_eq!(cost.bytes_out, content.len() as u64, "no byte twice");
+    assert_eq!(
+        cost.bytes_out,
+        content.len() as u64,
+        "no byte should be fetched twice"
+    );
     assert_eq!(cached(&fs, "/data/f").await, content.len() as u64);
 }
 
@@ -306,7 +314,10 @@ async fn r1_replaced_file_is_reported_and_the_others_are_loaded() {
     assert_eq!(failed[0].path, p("/data/a"));
     let error = failed[0].error.as_ref().unwrap();
     assert_eq!(error.kind(), ErrorKind::Stale);
-    assert_eq!(report.bytes, MIB as u64, "only what is there is counted");
+    assert_eq!(
+        report.bytes, MIB as u64,
+        "only cached bytes should be counted"
+    );
     assert_eq!(cached(&fs, "/data/b").await, MIB as u64);
 }
 
@@ -319,7 +330,9 @@ async fn load_fails_without_block_nodes() {
     let rejected = rejected.unwrap_err();
     assert_eq!(rejected.kind(), ErrorKind::Unavailable);
     assert!(
-        rejected.to_string().contains("nothing to load to"),
+        rejected
+            .to_string()
+            .contains("no running block node accepts blocks"),
         "{rejected}"
     );
 }
@@ -440,7 +453,10 @@ async fn canceled_load_releases_its_fill_leases() {
     drop(events);
     let others = join_all((0..2).map(|_| cluster.client())).await;
     let loaded = timeout(lease * 3 / 4, join_all(others.iter().map(load_all)));
-    for report in loaded.await.expect("the lease was given up") {
+    for report in loaded
+        .await
+        .expect("the canceled load should have released its lease")
+    {
         report.assert_no_failures();
     }
 }

@@ -7,7 +7,7 @@
 #![expect(
     clippy::panic,
     clippy::unwrap_used,
-    reason = "helpers of tests fail as tests do, and clippy excuses only the tests"
+    reason = "test helpers may panic like tests, but clippy exempts only the test functions"
 )]
 
 mod clients;

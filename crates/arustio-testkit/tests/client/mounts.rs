@@ -55,7 +55,10 @@ async fn n8_open_write_blocks_unmount_unless_forced() {
 
     let unmounted = fs.unmount(&p("/data"), true).await.unwrap();
     assert_eq!(unmounted.abandoned, ["write of /data/f"]);
-    assert!(writer.commit().await.is_err(), "its mount is gone");
+    assert!(
+        writer.commit().await.is_err(),
+        "the commit should fail after the unmount"
+    );
     assert!(!fs.exists("/data/old").await);
     assert_eq!(cluster.object("old").unwrap(), "old");
     assert_eq!(fs.pending_ops().await, []);
@@ -101,7 +104,7 @@ async fn n8_a_new_mount_trusts_nothing_that_was_cached_before() {
         .stats()
         .snapshot()
         .requests(S3Operation::GetObject);
-    assert_eq!(reads, 1, "the bytes came from the store");
+    assert_eq!(reads, 1, "the bytes should come from the store");
     let after = content(fs.stat(&p("/data/f"), Default::default()).await.unwrap());
     assert_ne!(after, before);
     assert!(cluster.bucket().delete(BUCKET, "f"));
@@ -189,7 +192,7 @@ async fn endpoint_map_redirects_a_mounts_endpoint_for_one_client() {
     let recorded = &fs.mounts().await.unwrap()[0].spec.options;
     assert_eq!(
         recorded["endpoint"], internal_endpoint,
-        "the mount is for everybody"
+        "the mount should keep its original endpoint for other clients"
     );
 }
 

@@ -66,7 +66,7 @@ async fn execute(fs: &ArustioFileSystem, call: Call) -> (Call, CallOutcome<Conte
         Call::Stat(at) => {
             let seen = fs.stat(&path(at), StatOptions::default()).await;
             seen.map(|status| {
-                CallOutcome::Seen(status.content_id().expect("all names are of files"))
+                CallOutcome::Seen(status.content_id().expect("every test path is a file"))
             })
         }
         Call::Delete(at) => {
@@ -78,7 +78,7 @@ async fn execute(fs: &ArustioFileSystem, call: Call) -> (Call, CallOutcome<Conte
             let moved = fs.rename(&from, &to, RenameOptions::default()).await;
             moved.map(|_| CallOutcome::Done)
         }
-        Call::Write(..) | Call::Replace(..) | Call::List => panic!("{call:?} is never drawn"),
+        Call::Write(..) | Call::Replace(..) | Call::List => panic!("{call:?} is never generated"),
     };
     let outcome = result.unwrap_or_else(|error| match error.kind() {
         ErrorKind::NotFound => CallOutcome::NotFound,
@@ -170,7 +170,7 @@ async fn n1_histories_of_four_clients_are_linearizable() {
         );
         assert!(
             linearizable(PATHS.len(), &events),
-            "seed {seed}: no sequence explains {events:#?}"
+            "seed {seed}: the history is not linearizable: {events:#?}"
         );
     }
 }
@@ -202,7 +202,7 @@ async fn n1_acknowledged_changes_are_immediately_visible_to_other_clients() {
         assert_eq!(
             status.content_id(),
             Some(content),
-            "moving keeps the content"
+            "a rename should keep the content id"
         );
     }
 }
@@ -303,7 +303,7 @@ async fn u4_move_completes_in_a_store_that_cannot_record_write_ids() {
     let mount = MountRequest::new(p("/local"), &uri);
     let mounted = fs.mount(mount).await.unwrap();
     let line = mounted.entry.spec.capabilities.line;
-    assert!(line.contains("cannot say who wrote them"), "{line}");
+    assert!(line.contains("do not store a write ID"), "{line}");
     fs.write("/local/d/a", "moved").await.unwrap();
     fs.mv("/local/d/a", "/local/b").await.unwrap();
     fs.mv("/local/d", "/local/e").await.unwrap();

@@ -178,7 +178,10 @@ async fn read_with(fs: &ArustioFileSystem, path: &str, expected: &Bytes) -> Read
     let chunks: Vec<Bytes> = with_timeout(reader.stream(0..u64::MAX).try_collect())
         .await
         .unwrap();
-    assert!(chunks.concat() == *expected, "{path} has other bytes");
+    assert!(
+        chunks.concat() == *expected,
+        "{path} does not have the expected content"
+    );
     reader.stats()
 }
 
@@ -205,7 +208,7 @@ async fn wait_until_cached(fs: &ArustioFileSystem, path: &str, nodes: &[&BlockNo
         }
         (total == BLOCK * BLOCKS)
             .then_some(())
-            .ok_or_else(|| format!("{total} bytes of {path}"))
+            .ok_or_else(|| format!("only {total} bytes of {path} are cached"))
     })
     .await;
 }
@@ -253,7 +256,10 @@ async fn block_placement_follows_weights_drains_failures_and_removals() {
     );
     let found = fs.location(&p("/data/first")).await.unwrap();
     let owns: Vec<u64> = found.nodes.iter().map(|share| share.owned_blocks).collect();
-    assert_eq!(owns, share, "each has what belongs on it");
+    assert_eq!(
+        owns, share,
+        "each node should have cached exactly the blocks that it owns"
+    );
     // The reported usage is that of the node's last heartbeat.
     eventually(async || {
         let reported = wait_for_node_state(&admin, &nodes[2].address(), "serves").await;
@@ -285,7 +291,7 @@ async fn block_placement_follows_weights_drains_failures_and_removals() {
     assert_eq!(restarted.id(), all[0].id());
     eventually(
         async || match cached(&fs, "/data/first", &restarted).await {
-            0 => Err("it has nothing".to_owned()),
+            0 => Err("the restarted node has no cached blocks".to_owned()),
             _ => Ok(()),
         },
     )
@@ -296,7 +302,7 @@ async fn block_placement_follows_weights_drains_failures_and_removals() {
     change(&admin, all[1].id(), NodeChange::Remove).await;
     let message = nodes[1].wait_for_failure().await;
     assert!(
-        message.contains("was removed") && message.contains("empty data folder"),
+        message.contains("was removed") && message.contains("empty data directory"),
         "{message}"
     );
     nodes[1].stop().await;
@@ -509,7 +515,7 @@ async fn copied_data_directory_is_rejected_until_the_original_node_stops() {
     assert_eq!(rejected.kind(), ErrorKind::Conflict);
     let message = rejected.to_string();
     assert!(
-        message.contains(&first.address()) && message.contains("empty data folder"),
+        message.contains(&first.address()) && message.contains("empty data directory"),
         "{message}"
     );
     let rejected = register_rejected(&cluster, 99, &first.address())
@@ -554,7 +560,7 @@ async fn responses_report_newer_views_and_unknown_node_ids_are_rejected() {
         if reported_epoch.is_newer_than(old) {
             Ok(())
         } else {
-            Err("no newer view than before".to_owned())
+            Err("the node has not reported a newer view".to_owned())
         }
     })
     .await;
@@ -625,7 +631,7 @@ async fn load_replicates_between_nodes_and_moves_blocks_off_draining_nodes() {
     assert!(failed.is_empty(), "{failed:?}");
     assert_eq!(
         stats.ufs_bytes, all,
-        "the store is asked once for two copies"
+        "two replicas should cost only one read from the store"
     );
     assert_eq!(cached(&fs, "/data/g", &one).await, all);
     assert_eq!(cached(&fs, "/data/g", &two).await, all);
@@ -645,7 +651,10 @@ async fn load_replicates_between_nodes_and_moves_blocks_off_draining_nodes() {
     fs.free(&p("/data")).await.unwrap();
     nodes[1].kill().await;
     let (stats, failed) = load(&fs, 1).await;
-    assert_eq!(stats.ufs_bytes, 0, "nothing is read that nobody keeps");
+    assert_eq!(
+        stats.ufs_bytes, 0,
+        "nothing should be fetched if no node can cache it"
+    );
     assert_eq!(failed.len(), 2);
     assert_eq!(failed[0].kind(), ErrorKind::Unavailable);
     nodes[0].stop().await;

@@ -293,7 +293,7 @@ async fn p4_a_canceled_settle_finishes_the_intent_that_it_claimed() {
     tokio::select! {
         biased;
         () = claimed.notified() => {}
-        () = settle => panic!("not cancelled"),
+        () = settle => panic!("the call finished before it could be canceled"),
     }
     other.wait_until_no_pending_ops().await;
     killable.reconnect();

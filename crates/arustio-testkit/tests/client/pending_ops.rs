@@ -59,8 +59,8 @@ async fn p1_pending_operations_are_listed_with_key_kind_age_and_last_error() {
     );
     assert_eq!(write.last_error, None);
     for (what, on) in [
-        ("removal of f", "f"),
-        ("removal of everything below d/", "d/"),
+        ("deletion of f", "f"),
+        ("deletion of everything under d/", "d/"),
         ("move of g to h", "/data/h"),
     ] {
         let effect = item(what);
@@ -106,7 +106,7 @@ async fn p2_write_completes_a_pending_delete_first_and_reports_the_wait() {
     cluster.s3.faults().clear();
     assert!(
         !fs.exists("/data/f").await,
-        "the name went with the command"
+        "the delete command should have removed the entry"
     );
     let (other, notices) = client_with_notices(&cluster, |_| ()).await;
     other.write("/data/f", "new").await.unwrap();
@@ -149,7 +149,7 @@ async fn p2_open_write_blocks_delete_and_rename_of_the_file_and_its_parents() {
     let removing = tokio::spawn(async move { patient.rm_r("/data/d").await });
     eventually(async || {
         if notices.lines().is_empty() {
-            Err("it does not wait".to_owned())
+            Err("the client is not waiting yet".to_owned())
         } else {
             Ok(())
         }

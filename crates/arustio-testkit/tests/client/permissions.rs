@@ -69,7 +69,7 @@ async fn u7_mount_names_the_missing_permission_and_leaves_nothing_behind() {
         ),
         (
             "s3:GetObject",
-            expect_error(["s3:GetObject", "nothing can be read"]),
+            expect_error(["s3:GetObject", "every read requires"]),
         ),
         ("s3:PutObject", expect_error(["s3:PutObject", "--readonly"])),
         (
@@ -141,7 +141,7 @@ async fn u7_files_can_be_written_without_delete_permission() {
     assert_eq!(
         stats.requests(S3Operation::PutObject),
         0,
-        "nothing to clean up"
+        "mounting should not write a probe object that it cannot delete"
     );
     fs.write("/data/f", "one").await.unwrap();
     fs.overwrite("/data/f", "two").await.unwrap();

@@ -67,9 +67,12 @@ async fn r1_stream_fails_with_stale_when_its_object_is_replaced() {
     };
     match ended {
         Some(Err(error)) => assert_eq!(error.kind(), ErrorKind::Stale),
-        _ => assert_eq!(read, 8 * MIB, "cut short without an error"),
+        _ => assert_eq!(read, 8 * MIB, "the stream ended early without an error"),
     }
-    assert!(read < 8 * MIB, "one MiB at a time was asked for");
+    assert!(
+        read < 8 * MIB,
+        "the stream should fetch only 1 MiB at a time"
+    );
 }
 
 #[tokio::test]
@@ -105,7 +108,7 @@ async fn read_until_stopped(
                 let seen: u64 = text.trim_start_matches('x').parse().unwrap();
                 assert!(
                     seen >= min_version,
-                    "saw {seen} after {min_version} was closed"
+                    "read version {seen} after version {min_version} was closed"
                 );
                 reads += 1;
             }
@@ -139,7 +142,7 @@ async fn r2_an_open_after_a_close_sees_that_content_or_a_newer_one() {
     for reader in readers {
         assert!(
             with_timeout(reader).await.unwrap() > 0,
-            "a reader never read"
+            "a reader never completed a read"
         );
     }
 }

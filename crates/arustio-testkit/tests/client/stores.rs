@@ -234,7 +234,11 @@ async fn u4_background_move_returns_before_a_server_moves_the_objects() {
             .unwrap();
         assert_eq!(fs.names("/data").await, ["e"]);
         assert_eq!(fs.read("/data/e/001").await.unwrap(), "bytes");
-        assert_eq!(cluster.keys(), keys("d"), "nobody has moved them yet");
+        assert_eq!(
+            cluster.keys(),
+            keys("d"),
+            "the objects should not have moved yet"
+        );
         // The client that renamed the directory is still alive, but the takeover does not wait for
         // it.
         cluster.client().await.take_over_all().await;
@@ -258,12 +262,12 @@ async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
     let pending = fs.pending_ops().await;
     let reason = pending[0].last_error.as_deref().unwrap();
     assert!(
-        reason.contains("another object") && reason.contains("--settle"),
+        reason.contains("another writer has created an object") && reason.contains("--settle"),
         "{reason}"
     );
     let report = fs.settle_pending().await.unwrap();
     assert!(
-        report.failed[0].contains("/data/a has its name again"),
+        report.failed[0].contains("the old path /data/a was restored"),
         "{report:?}"
     );
     assert_eq!(fs.pending_ops().await, []);
@@ -330,7 +334,11 @@ async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settle
 
         let report = fs.settle_pending().await.unwrap();
         assert_eq!((report.seen, report.lost.len()), (0, 2));
-        assert_eq!(fs.pending_ops().await.len(), 2, "not shown to the user yet");
+        assert_eq!(
+            fs.pending_ops().await.len(),
+            2,
+            "lost files should stay listed until they are dismissed"
+        );
         fs.dismiss_lost_files(&report.lost[..1]).await.unwrap();
         assert_eq!(fs.pending_ops().await.len(), 1);
         fs.dismiss_lost_files(&report.lost).await.unwrap();
@@ -370,7 +378,9 @@ async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
     cluster.put("a", "replaced");
     let report = fs.settle_pending().await.unwrap();
     assert!(
-        report.lost[0].description.contains("dropped out"),
+        report.lost[0]
+            .description
+            .contains("was lost during its move"),
         "{report:?}"
     );
     fs.dismiss_lost_files(&report.lost).await.unwrap();

@@ -162,7 +162,7 @@ async fn run_until_hung(
         if task.is_finished() || cluster.s3.faults().hits(scenario.rule) > 0 {
             Ok(())
         } else {
-            Err("neither done nor at its request".to_owned())
+            Err("the operation has neither finished nor reached its fault".to_owned())
         }
     })
     .await;
@@ -231,11 +231,11 @@ async fn die_at_every_request(profile: Profile, operations: &[Operation], max_re
     let died = scenarios.iter().filter(reached).count();
     assert!(
         died < scenarios.len(),
-        "some ended before they had sent so many"
+        "no operation finished before its fault; raise max_requests"
     );
     assert!(
         died >= operations.len() * 2,
-        "only {died} died on their way"
+        "only {died} operations reached their fault"
     );
     cluster.s3.faults().clear();
 
@@ -480,7 +480,7 @@ async fn u4_foreign_object_undoes_only_its_own_file_in_a_large_directory_move() 
     let bucket = cluster.bucket();
     let hook = move |command: &Command| {
         if let Command::ExpandRename { .. } = command {
-            bucket.put(BUCKET, "e/sub6/f006", "somebody else's");
+            bucket.put(BUCKET, "e/sub6/f006", "external write");
         }
     };
     let mover = client_with_hook(&cluster, hook).await;
@@ -491,7 +491,7 @@ async fn u4_foreign_object_undoes_only_its_own_file_in_a_large_directory_move() 
     fs.sync_all("/data").await;
     assert_eq!(
         fs.read("/data/e/sub6/f006").await.unwrap(),
-        "somebody else's"
+        "external write"
     );
     assert_eq!(fs.tree("/data/e").await.len(), LARGE_DIR_FILES + 7);
     assert_eq!(cluster.keys().len(), LARGE_DIR_FILES + 1);
@@ -532,7 +532,7 @@ async fn p4_server_recovers_local_stores_only_if_listed_in_recovery_stores() {
             {
                 Ok(())
             } else {
-                Err(format!("{path} is not announced"))
+                Err(format!("no intent is recorded for {path}"))
             }
         })
         .await;

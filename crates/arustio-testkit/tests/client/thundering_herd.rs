@@ -108,7 +108,10 @@ async fn r5_r6_eight_concurrent_cold_reads_of_a_file_cost_one_request() {
     }
     let cost = take_get_stats(&cluster);
     assert_eq!(cost.bytes_out, bytes.len() as u64);
-    assert_eq!(cost.requests, 1, "the first block decides");
+    assert_eq!(
+        cost.requests, 1,
+        "the holder of the first block should fetch the whole object"
+    );
     let stats = readers.iter().map(|reader| reader.stats());
     let (ufs, cached) = stats.fold((0, 0), |(ufs, cached), stats| {
         (ufs + stats.ufs_bytes, cached + stats.cache_bytes)
@@ -196,7 +199,10 @@ async fn r4_another_client_takes_over_when_the_lease_holder_is_killed() {
     }
     let cost = take_get_stats(&cluster);
     assert_eq!(cost.bytes_out, bytes.len() as u64);
-    assert_eq!(cost.requests, 2, "the one that hung, and the next");
+    assert_eq!(
+        cost.requests, 2,
+        "expected the request that hung and that of the next holder"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -234,7 +240,7 @@ async fn r1_r4_readers_waiting_for_a_replaced_version_never_mix_versions() {
     assert_eq!(late.unwrap_err().kind(), ErrorKind::Stale);
     for result in all {
         match result {
-            Ok(bytes) => assert!(bytes == vec![b'b'; 5 * MIB], "a mixture"),
+            Ok(bytes) => assert!(bytes == vec![b'b'; 5 * MIB], "the read mixed two versions"),
             Err(error) => assert_eq!(error.kind(), ErrorKind::Stale),
         }
     }

@@ -35,7 +35,7 @@ async fn listed(fs: &ArustioFileSystem, stale: bool) -> Tree {
     let entries: Vec<_> = entries.try_collect().await.unwrap();
     let count = entries.len();
     let tree = Tree::from_iter(entries);
-    assert_eq!(tree.len(), count, "N5: each name once");
+    assert_eq!(tree.len(), count, "N5: each entry should be listed once");
     tree
 }
 
@@ -89,7 +89,7 @@ async fn l1_syncing_a_tree_costs_one_request_per_thousand_keys() {
     let stats = cluster.s3.stats().snapshot_and_reset();
     assert_eq!(stats.total().requests, 3, "{stats:?}");
     let sent = sent.load(Ordering::Relaxed);
-    assert!(sent < 2 * 722 + 50, "{sent} questions and commands");
+    assert!(sent < 2 * 722 + 50, "{sent} metadata RPCs");
     // Other clients do not need to sync again.
     assert_eq!(
         listed(&first, false).await,
@@ -229,11 +229,7 @@ async fn u3_tree_matches_arbitrary_keys_after_external_changes() {
             }
             let expected = expected_tree(&bucket);
             fs.sync_all("/data").await;
-            assert_eq!(
-                listed(&fs, true).await,
-                expected,
-                "{context}: looked at again"
-            );
+            assert_eq!(listed(&fs, true).await, expected, "{context}: after a sync");
             let (_server, fresh) = cluster.fresh_namespace().await;
             match round % 2 {
                 0 => assert_eq!(listed(&fresh, false).await, expected, "{context}: listed"),

@@ -373,7 +373,7 @@ async fn l4_directory_with_an_open_write_is_synced_after_one_listing() {
         assert!(!fs.exists(&format!("/data/{number}")).await);
     }
     let sent = sent.load(Ordering::Relaxed) - before;
-    assert!(sent < 75, "{sent} questions about 50 names");
+    assert!(sent < 75, "{sent} metadata RPCs for 50 lookups");
     writer.unwrap().abort().await.unwrap();
 }
 
@@ -414,8 +414,11 @@ async fn w5_writers_share_a_limit_on_bytes_in_flight() {
     cluster.wait_for_fault(hang).await;
     let mut waiting = second.write(bytes);
     let early = tokio::time::timeout(Duration::from_millis(500), &mut waiting).await;
-    assert!(early.is_err(), "there is no room for its part");
-    fs.write("/data/small", "waits for nobody").await.unwrap();
+    assert!(
+        early.is_err(),
+        "the second writer should wait for in-flight capacity"
+    );
+    fs.write("/data/small", "does not wait").await.unwrap();
     first.abort().await.unwrap();
     waiting.await.unwrap();
     second.commit().await.unwrap();

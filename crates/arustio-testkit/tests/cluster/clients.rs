@@ -55,7 +55,7 @@ pub(crate) async fn leader_other_than(cluster: &LocalCluster, name: &str) -> Str
         let group = admin.group().await.map_err(|error| error.to_string())?;
         let leader = group.leader.map(|leader| format!("meta-{leader}"));
         let leader = leader.filter(|leader| leader != name);
-        leader.ok_or_else(|| format!("nobody else than {name:?} leads"))
+        leader.ok_or_else(|| format!("no leader other than {name:?} has been elected"))
     })
     .await
 }

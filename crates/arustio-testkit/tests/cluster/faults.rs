@@ -37,7 +37,7 @@ impl Workload {
         };
         timeout(HANG_TIMEOUT, progress)
             .await
-            .expect("nobody gets on");
+            .expect("the writers made no progress");
     }
 }
 
@@ -49,7 +49,9 @@ async fn write(fs: ArustioFileSystem, base: String, workload: Arc<Workload>) -> 
     while !workload.stop.load(Ordering::Acquire) {
         let path = format!("{base}/{}", created.len());
         let result = create_dir(&fs, &path).await;
-        result.unwrap_or_else(|error| panic!("a user saw it: {error}"));
+        result.unwrap_or_else(|error| {
+            panic!("a request failed despite the client's retries: {error}")
+        });
         created.push(path);
         workload.created.fetch_add(1, Ordering::AcqRel);
     }
@@ -110,7 +112,7 @@ async fn n1_paused_leader_serves_no_stale_reads_after_it_resumes() {
         let seen = old_leader_client
             .stat(&p("/after"), StatOptions::default())
             .await;
-        seen.unwrap_or_else(|error| panic!("an old answer: {error}"));
+        seen.unwrap_or_else(|error| panic!("the old leader served a stale read: {error}"));
     }
     old_leader_client.close().await.unwrap();
     fs.close().await.unwrap();

@@ -66,7 +66,7 @@ async fn launcher_starts_kills_and_purges_a_cluster_without_leftovers() {
     assert!(!ok && err.contains("cluster down"), "{err}");
     assert!(run(&["kill", "block-1"], &dir).await.0);
     let (ok, _, err) = run(&["kill", "block-1"], &dir).await;
-    assert!(!ok && err.contains("does not run"), "{err}");
+    assert!(!ok && err.contains("is not running"), "{err}");
     let (_, out, _) = run(&["status"], &dir).await;
     assert!(
         running(&out).contains(&("block-1".to_owned(), false)),
@@ -125,7 +125,7 @@ async fn admin_raft_lists_the_group_and_rejects_invalid_changes() {
     assert!(output.status.success(), "{text}");
     assert!(text.starts_with("ID  ADDRESS"), "{text}");
     assert!(
-        text.contains("leader") && text.contains("Answered by member 1"),
+        text.contains("leader") && text.contains("Reported by member 1"),
         "{text}"
     );
     let output = run_cli(&cluster, &["--json", "admin", "raft", "list"]).await;

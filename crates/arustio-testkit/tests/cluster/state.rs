@@ -123,7 +123,7 @@ async fn n9_backup_under_load_restores_everything_acknowledged_before_it() {
 async fn failed_backup_reports_the_reason_and_leaves_no_file() {
     let mut cluster = start(1, 0).await;
     let (temp_dir, file) = backup_target();
-    let in_missing_dir = temp_dir.path().join("no/such/folder/file");
+    let in_missing_dir = temp_dir.path().join("no/such/directory/file");
     let args = [
         "admin",
         "metadata",
@@ -192,7 +192,10 @@ async fn cluster_with_slow_backups() -> LocalCluster {
 async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + HANG_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "never happened: {description}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting until {description}"
+        );
         sleep(std::time::Duration::from_millis(10)).await;
     }
 }
@@ -216,7 +219,7 @@ async fn backup_leaves_no_files_after_ctrl_c_or_a_server_crash() {
         sizes.any(|metadata| metadata.len() >= 1 << 20)
     };
     let interrupted = start_backup();
-    eventually("the first piece is written", first_chunk_written).await;
+    eventually("the first chunk is written", first_chunk_written).await;
     assert_eq!(file_names(&snapshots).len(), 1);
     let pid = i32::try_from(interrupted.id().unwrap()).unwrap();
     kill_process(Pid::from_raw(pid).unwrap(), Signal::INT).unwrap();
@@ -231,7 +234,7 @@ async fn backup_leaves_no_files_after_ctrl_c_or_a_server_crash() {
     .await;
 
     let orphaned = start_backup();
-    eventually("the first piece is written", first_chunk_written).await;
+    eventually("the first chunk is written", first_chunk_written).await;
     cluster.signal("meta-1", Signal::KILL).await.unwrap();
     let output = timeout(HANG_TIMEOUT, orphaned.wait_with_output())
         .await
@@ -251,9 +254,13 @@ async fn verify_and_dump_work_on_running_servers() {
     create_dir(&fs, "/a/b").await.unwrap();
     let printed = assert_succeeded(&run_cli(&cluster, &["admin", "metadata", "verify"]).await);
     assert!(printed.contains("member 1 at 127.0.0.1:"), "{printed}");
-    assert_eq!(printed.matches(": sound at entry").count(), 3, "{printed}");
+    assert_eq!(
+        printed.matches(": consistent at log index").count(),
+        3,
+        "{printed}"
+    );
     assert!(
-        printed.contains("members 1, 2, 3 hold the same at entry"),
+        printed.contains("members 1, 2, 3 have identical state at log index"),
         "{printed}"
     );
     let args = ["--json", "admin", "metadata", "verify", "--member", "2"];
@@ -282,7 +289,11 @@ async fn verify_and_dump_work_on_running_servers() {
     let output = run_cli(&cluster, &["admin", "metadata", "verify"]).await;
     assert_failed(&output, 7, "Unavailable");
     let printed = text(&output.stdout);
-    assert_eq!(printed.matches(": sound at entry").count(), 2, "{printed}");
+    assert_eq!(
+        printed.matches(": consistent at log index").count(),
+        2,
+        "{printed}"
+    );
     assert!(printed.contains("not checked: "), "{printed}");
     fs.close().await.unwrap();
 }

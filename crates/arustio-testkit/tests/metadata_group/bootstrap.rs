@@ -32,7 +32,7 @@ async fn bootstrap_waits_for_all_members_and_reports_the_missing_ones() {
     cluster.servers[1].open().await.unwrap();
     let first = cluster.servers[0].server();
     let missing = format!("member 3 at {}", cluster.servers[2].address());
-    eventually("it says who is missing", async || {
+    eventually("the server reports the missing member", async || {
         let waiting = first.waiting().unwrap_or_default();
         (waiting.contains(&missing) && !waiting.contains("member 2")).then_some(())
     })
@@ -82,7 +82,7 @@ async fn member_that_lost_only_its_raft_log_is_rejected() {
         .await
         .unwrap_err()
         .to_string();
-    assert!(error.contains("is gone, and with it its votes"), "{error}");
+    assert!(error.contains("is missing, including its votes"), "{error}");
     cluster.stop_all().await;
 }
 
@@ -99,7 +99,10 @@ async fn member_with_a_different_cluster_key_is_rejected() {
     cluster.servers[2].open_with(config).await.unwrap();
     let error = cluster.servers[2].ready().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unauthenticated);
-    assert!(error.to_string().contains("another cluster key"), "{error}");
+    assert!(
+        error.to_string().contains("a different cluster key"),
+        "{error}"
+    );
     cluster.servers[2].stop().await;
     // With the correct key, the member is accepted.
     cluster.servers[2].open().await.unwrap();
@@ -140,7 +143,7 @@ async fn server_without_a_quorum_reports_that_it_waits_and_can_be_stopped() {
     cluster.servers[0].open().await.unwrap();
     let server = cluster.servers[0].server();
     let missing = format!("member 2 at {}", cluster.servers[1].address());
-    eventually("it says who is missing", async || {
+    eventually("the server reports the missing member", async || {
         let ready = readyz(server).await;
         let expected_text = ["2 of its 3 voters", &missing];
         let has_all_text = expected_text.iter().all(|text| ready.text.contains(text));
@@ -175,7 +178,7 @@ async fn single_server_needs_no_member_list_and_no_cluster_key() {
         .await
         .unwrap();
     let store = server.metadata().unwrap();
-    eventually("it is bound to its new address", async || {
+    eventually("the membership has the server's new address", async || {
         let members = store.membership();
         let info = members.members.values().next()?;
         (info.address == config.server.listen).then_some(())

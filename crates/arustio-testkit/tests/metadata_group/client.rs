@@ -36,7 +36,7 @@ pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(
 /// Waits until `server` has applied the command that created `path`.
 pub(crate) async fn wait_until_visible(server: &TestServer, path: &str) {
     let address = server.address();
-    eventually(&format!("{address} sees {path}"), async || {
+    eventually(&format!("{path} is visible on {address}"), async || {
         let response = query(&address, stat(path), Consistency::Stale).await.ok()?;
         matches!(response, QueryResponse::Status(_)).then_some(())
     })
@@ -70,7 +70,7 @@ impl Client {
             };
             match self.send(&open).await {
                 Outcome::SessionOpened { session } => self.session = session,
-                other => panic!("no session: {other:?}"),
+                other => panic!("failed to open a session: {other:?}"),
             }
         }
         self.sequence += 1;
@@ -83,7 +83,7 @@ impl Client {
         context.id.sequence = self.sequence;
         context.id.first_unacked = self.sequence;
         context.deadline = Duration::from_secs(2);
-        eventually("an outcome", async || {
+        eventually("a server accepts the command", async || {
             for address in &self.addresses {
                 if let Ok(outcome) = propose(address, &context, command).await {
                     return Some(outcome);

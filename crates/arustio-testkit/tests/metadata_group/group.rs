@@ -67,7 +67,10 @@ async fn member_behind_the_compacted_log_catches_up_from_a_snapshot() {
         .group_status()
         .await
         .unwrap();
-    assert!(group.log_first.get() > 100, "it came without a snapshot");
+    assert!(
+        group.log_first.get() > 100,
+        "the member caught up without a snapshot"
+    );
     client.mkdir("/after").await;
     wait_until_visible(&cluster.servers[lagging], "/after").await;
     cluster.stop_all().await;
@@ -107,7 +110,7 @@ async fn stopping_leader_fails_waiting_queries_immediately() {
     cluster.servers[index].open_with(config).await.unwrap();
     cluster.servers[index].ready().await.unwrap();
     let member_id = NodeId::new(cluster.servers[index].member_id());
-    eventually("it leads", async || {
+    eventually("the member is the leader", async || {
         let store = cluster.servers[cluster.leader().await].metadata();
         let is_leader = store.status().member == member_id;
         (is_leader
@@ -138,7 +141,7 @@ async fn stopping_leader_fails_waiting_queries_immediately() {
         tokio::time::timeout(HANG_TIMEOUT, member.stop()).await
     };
     let (response, stopped) = tokio::join!(first.query(request), stopping);
-    stopped.expect("it waited for what never comes");
+    stopped.expect("the shutdown waited for a query that can never complete");
     let failure = Failure::from(&response.unwrap_err());
     assert_eq!(failure.kind, ErrorKind::Unavailable, "{failure}");
     assert!(failure.message.contains("stopping"), "{failure}");

@@ -13,7 +13,7 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Applies a membership change at the leader, retrying while the change is not yet possible.
 async fn change(cluster: &TestCluster, change: MembershipChange) {
-    eventually("the group changes", async || {
+    eventually("the membership change is applied", async || {
         let store = cluster.servers[cluster.leader().await].metadata();
         match store
             .change_membership(change.clone(), MEMBERSHIP_CHANGE_TIMEOUT)
@@ -48,9 +48,10 @@ async fn fourth_member_joins_from_a_snapshot_and_replaces_a_follower() {
     let address = cluster.servers[3].address();
     let joiner = cluster.servers[3].server();
     let command = format!("arustio admin raft add 4 {address}");
-    eventually("it says how it becomes a member", async || {
-        joiner.waiting().filter(|text| text.contains(&command))
-    })
+    eventually(
+        "the new server reports the command that adds it",
+        async || joiner.waiting().filter(|text| text.contains(&command)),
+    )
     .await;
 
     let id = NodeId::new(4);
@@ -58,11 +59,14 @@ async fn fourth_member_joins_from_a_snapshot_and_replaces_a_follower() {
     cluster.servers[3].ready().await.unwrap();
     wait_until_visible(&cluster.servers[3], "/early/199").await;
     let store = cluster.servers[3].metadata();
-    eventually("it is a learner, bound to its folder", async || {
-        let members = store.membership();
-        let bound = members.members.get(&id)?.instance != 0;
-        (bound && members.learners.contains(&id)).then_some(())
-    })
+    eventually(
+        "the new server is a learner and is bound to its data directory",
+        async || {
+            let members = store.membership();
+            let bound = members.members.get(&id)?.instance != 0;
+            (bound && members.learners.contains(&id)).then_some(())
+        },
+    )
     .await;
 
     // The new member replaces a follower, which stops with an error that explains why.
@@ -88,7 +92,7 @@ async fn fourth_member_joins_from_a_snapshot_and_replaces_a_follower() {
     cluster.servers[old].wipe();
     cluster.servers[old].open().await.unwrap();
     let error = cluster.servers[old].ready().await.unwrap_err();
-    assert!(error.to_string().contains("never comes back"), "{error}");
+    assert!(error.to_string().contains("cannot be reused"), "{error}");
     cluster.stop_all().await;
 }
 
@@ -105,7 +109,7 @@ async fn single_member_cluster_can_add_a_voter() {
     change(&cluster, MembershipChange::Promote { id, replacing }).await;
     wait_until_visible(&cluster.servers[1], "/alone").await;
     let store = cluster.servers[1].metadata();
-    eventually("it votes", async || {
+    eventually("the new member is a voter", async || {
         (store.membership().voters.len() == 2).then_some(())
     })
     .await;

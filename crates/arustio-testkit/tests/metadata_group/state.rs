@@ -26,7 +26,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::client::{Client, eventually, wait_until_visible};
 
-const SECRET: &str = "a-secret-that-nobody-may-see";
+const SECRET: &str = "a-secret-that-must-not-leak";
 
 fn admin_client(cluster: &TestCluster) -> Admin {
     let config = ClientConfig {
@@ -137,7 +137,7 @@ async fn cluster_with_slow_backups() -> TestCluster {
     cluster.servers[0].start().await;
     cluster.stop_all().await;
     let Engine::Retained { state, .. } = &cluster.servers[0].engine else {
-        panic!("an engine of tests");
+        panic!("expected the test engine");
     };
     let mut batch = Batch::new();
     for number in 0..40_u8 {
@@ -162,12 +162,12 @@ async fn canceled_backup_is_cleaned_up_and_the_next_one_can_start() {
     let error = admin.back_up().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
     let error = admin.dump(None, None).await.unwrap_err();
-    assert!(error.message().contains("under way"), "{error}");
+    assert!(error.message().contains("in progress"), "{error}");
     // The server keeps serving other requests during a backup.
     Client::for_cluster(&cluster).mkdir("/meanwhile").await;
     drop(backup);
     wait_until_no_state_copies(&data).await;
-    eventually("the next one has its turn", async || {
+    eventually("the next backup starts", async || {
         admin.back_up().await.ok().map(drop)
     })
     .await;
@@ -182,7 +182,7 @@ async fn server_shutdown_aborts_a_backup_and_removes_its_state_copy() {
     let mut backup = admin.back_up().await.unwrap();
     backup.next().await.unwrap();
     let stopped = tokio::time::timeout(HANG_TIMEOUT, cluster.stop_all());
-    stopped.await.expect("the backup holds up the end");
+    stopped.await.expect("the backup blocked the shutdown");
     let error = read_backup(&mut backup).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert_eq!(count_state_copies(cluster.servers[0].data_dir()), 0);
@@ -236,11 +236,14 @@ async fn verify_passes_for_identical_members_when_idle_and_under_load() {
 async fn wait_until_all_applied(cluster: &TestCluster) {
     let leader = cluster.leader().await;
     let commit = cluster.servers[leader].metadata().status().commit;
-    eventually("all have applied the same", async || {
-        let applied = cluster.servers.iter();
-        let mut applied = applied.map(|member| member.metadata().status().applied);
-        applied.all(|applied| applied >= commit).then_some(())
-    })
+    eventually(
+        "all members have applied the committed entries",
+        async || {
+            let applied = cluster.servers.iter();
+            let mut applied = applied.map(|member| member.metadata().status().applied);
+            applied.all(|applied| applied >= commit).then_some(())
+        },
+    )
     .await;
 }
 
@@ -253,7 +256,7 @@ async fn tamper_with_follower(
     let index = cluster.follower().await;
     cluster.servers[index].stop().await;
     let Engine::Retained { state, .. } = &cluster.servers[index].engine else {
-        panic!("an engine of tests");
+        panic!("expected the test engine");
     };
     change(state);
     cluster.servers[index].start().await;
@@ -314,7 +317,7 @@ async fn verify_reports_a_diverged_member_when_idle_and_under_load() {
     let assert_member_reported = |verification: &Verification| {
         let error = verification.verdict().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
-        let expected_text = format!("against member {damaged_member}.");
+        let expected_text = format!("versus member {damaged_member}.");
         assert!(error.message().contains(&expected_text), "{error}");
         let checksums = verification.compared.as_ref().unwrap().as_ref().unwrap();
         assert_eq!(checksums.groups()[1], [damaged_member]);

@@ -18,7 +18,7 @@ async fn connect(address: &str) -> RaftServiceClient<Channel> {
 
 fn assert_unauthenticated<T>(response: Result<Response<T>, Status>) {
     let Err(status) = response else {
-        panic!("a stranger was listened to");
+        panic!("the server accepted a request from an unauthenticated peer");
     };
     assert_eq!(
         Failure::from(&status).kind,

@@ -34,8 +34,8 @@ pub(crate) fn step_result(
     match (expected, actual) {
         (Err(Rejected), Err(error)) if REJECTION_KINDS.contains(&error.kind()) => Ok(()),
         (Err(Rejected), Ok(StepOutput::NoNode)) => Ok(()),
-        (Err(Rejected), other) => Err(format!("it has to be refused, and was not: {other:?}")),
-        (Ok(()), Err(error)) => Err(format!("it has to succeed: {error}")),
+        (Err(Rejected), other) => Err(format!("expected a rejection, got {other:?}")),
+        (Ok(()), Err(error)) => Err(format!("expected success, got an error: {error}")),
         (Ok(()), Ok(output)) => check_output(step, &output, tree),
     }
 }
@@ -120,12 +120,12 @@ fn check_entries(
             (Some(Node::File(content)), false)
                 if entry.size == content.len() as u64 && entry.target == content.target() => {}
             (node, _) => mismatches.push(format!(
-                "{name}: {} bytes, leads to {:?}, wanted: {node:?}",
+                "{name}: found {} bytes and link target {:?}, expected {node:?}",
                 entry.size, entry.target
             )),
         }
         if found.insert(name.clone(), ()).is_some() {
-            mismatches.push(format!("{name} twice"));
+            mismatches.push(format!("{name} is listed twice"));
         }
     }
     for name in expected.keys() {
@@ -153,7 +153,7 @@ pub(crate) async fn everything(
     stride: usize,
 ) -> Result<(), String> {
     let listed = world.list_all(client).await;
-    let listed = listed.map_err(|error| format!("listing everything: {error}"))?;
+    let listed = listed.map_err(|error| format!("failed to list the namespace: {error}"))?;
     check_entries(tree, "/", true, &listed)?;
     let files = tree.nodes.iter().filter_map(|(path, node)| match node {
         Node::File(content) => Some((path, content)),
@@ -161,15 +161,18 @@ pub(crate) async fn everything(
     });
     for (path, content) in files.skip(client % stride).step_by(stride) {
         let read = world.read(client, path).await;
-        let read = read.map_err(|error| format!("reading {path}: {error}"))?;
+        let read = read.map_err(|error| format!("failed to read {path}: {error}"))?;
         check_bytes(path, &read, &content.bytes())?;
     }
     for (at, objects) in world.objects().await.iter().enumerate() {
         check_store(tree, at, objects)?;
     }
     let pending = world.pending_ops().await;
-    report_mismatches("owed", pending)?;
-    report_mismatches("in a store that nobody mounted", world.misdirected_keys())
+    report_mismatches("pending operations", pending)?;
+    report_mismatches(
+        "objects in the store that is not mounted",
+        world.misdirected_keys(),
+    )
 }
 
 /// Checks that a store's keys are exactly the paths under its mount, with the same contents (U1).
@@ -195,6 +198,6 @@ fn check_store(tree: &Tree, mount_index: usize, objects: &Objects) -> Result<(),
         }
     }
     let unexpected = objects.keys().filter(|key| !expected.contains_key(*key));
-    mismatches.extend(unexpected.map(|key| format!("{key:?} is too much")));
+    mismatches.extend(unexpected.map(|key| format!("{key:?} is unexpected")));
     report_mismatches(&format!("the store of {mount}"), mismatches)
 }

@@ -94,7 +94,8 @@ impl Seed {
         }
         let _ = write!(
             report,
-            "again: ARUSTIO_MODEL_SEED={} ARUSTIO_MODEL_STEPS={} cargo test --workspace --test model",
+            "to reproduce: ARUSTIO_MODEL_SEED={} ARUSTIO_MODEL_STEPS={} cargo test --workspace \
+             --test model",
             self.number, self.steps
         );
         report
@@ -121,7 +122,7 @@ async fn run_steps(number: u64, steps: &[Step], check_interval: usize) -> Result
             }
         };
         let result = tokio::time::timeout(STEP_TIMEOUT, result).await;
-        let result = result.unwrap_or_else(|_| Err("it never ended".to_owned()));
+        let result = result.unwrap_or_else(|_| Err("the step timed out".to_owned()));
         result.map_err(|message| Failure {
             step_index,
             message: format!("step {step_index}, {step:?}: {message}"),
@@ -172,7 +173,7 @@ async fn sync_if_needed(world: &World, tree: &mut Tree, step: &Step) -> Result<(
     }
     for mount_index in mount_indexes {
         let synced = world.sync(0, MOUNTS[mount_index].path).await;
-        synced.map_err(|error| format!("looking at a store: {error}"))?;
+        synced.map_err(|error| format!("failed to sync a store: {error}"))?;
         tree.drop_empty_implicit_dirs(mount_index);
     }
     Ok(())

@@ -66,7 +66,7 @@ impl World {
         };
         let s3 = [start_s3(profile).await, start_s3(profile).await];
         for bucket in BUCKETS {
-            s3[1].backdoor().put(bucket, DECOY_KEY, "of somebody else");
+            s3[1].backdoor().put(bucket, DECOY_KEY, "external object");
         }
         let server = start_server(number.is_multiple_of(2)).await;
         let memory = Arc::new(MemoryProvider::new(number, Arc::new(SystemClock)));

@@ -158,7 +158,7 @@ async fn delayed_request_is_executed_after_the_client_disconnects() {
     let late = FaultRule::new(late).on(S3Operation::PutObject).times(1);
     let rule = server.faults().add(late);
     tokio::select! {
-        _ = client.put("x", "late") => panic!("it was answered at once"),
+        _ = client.put("x", "late") => panic!("the server responded without the delay"),
         () = wait_for_hit(&server, rule) => {}
     }
     assert!(server.backdoor().get("data", "x").is_none());
@@ -176,7 +176,7 @@ async fn hang_lasts_until_the_client_disconnects_or_the_server_stops() {
     let (server, client) = start(Profile::Aws).await;
     let rule = server.faults().add(FaultRule::new(FaultAction::Hang));
     tokio::select! {
-        _ = client.get("x") => panic!("it was answered"),
+        _ = client.get("x") => panic!("the server responded instead of hanging"),
         () = wait_for_hit(&server, rule) => {}
     }
     let noticed = async {

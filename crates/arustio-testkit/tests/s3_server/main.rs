@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 #![expect(
     clippy::unwrap_used,
-    reason = "helpers of tests fail as tests do, and clippy excuses only the tests"
+    reason = "test helpers may panic, but clippy only exempts the test functions themselves"
 )]
 
 mod binary;

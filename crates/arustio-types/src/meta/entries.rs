@@ -591,6 +591,9 @@ mod tests {
         assert_eq!(derived, named);
         named.size += 1;
         derived.size += 1;
-        assert_ne!(derived, named, "another size is another content");
+        assert_ne!(
+            derived, named,
+            "a different size derives a different content id"
+        );
     }
 }

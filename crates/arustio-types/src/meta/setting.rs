@@ -202,7 +202,8 @@ fn parse_interval(text: &str) -> Result<SyncInterval, InvalidUnit> {
 pub enum SettingError {
     /// No setting has this key.
     #[error(
-        "unknown setting {0:?}; known are append.delay, block.size, names.ttl, sync.interval and write.type"
+        "unknown setting {0:?}; valid settings are append.delay, block.size, names.ttl, \
+         sync.interval and write.type"
     )]
     Key(String),
     /// The value is not valid for the setting.

@@ -235,7 +235,10 @@ mod tests {
         assert!(fresh(every(60), age(60)));
         assert!(!fresh(every(60), age(61)));
         assert!(!fresh(every(60), None));
-        assert!(!fresh(every(0), age(0)), "zero asks for a look each time");
+        assert!(
+            !fresh(every(0), age(0)),
+            "a zero interval always requires a sync"
+        );
         assert!(fresh(SyncInterval::Never, None));
     }
 }

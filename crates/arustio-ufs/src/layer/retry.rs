@@ -61,7 +61,7 @@ impl RetryPolicy {
         let updated = self
             .budget
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, deposit);
-        debug_assert!(updated.is_ok(), "the update never refuses");
+        debug_assert!(updated.is_ok(), "the update closure always returns Some");
         RetryState {
             policy: Arc::clone(self),
             start: Instant::now(),
@@ -143,7 +143,7 @@ impl RetryState {
         if should_stop || !self.policy.try_spend_budget() {
             return Err(self.final_error(error));
         }
-        tracing::debug!(%error, attempt = self.attempts, ?delay, "request is repeated");
+        tracing::debug!(%error, attempt = self.attempts, ?delay, "retrying a failed store request");
         tokio::time::sleep(delay).await;
         self.attempts += 1;
         Ok(())

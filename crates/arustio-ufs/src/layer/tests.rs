@@ -240,7 +240,7 @@ async fn assert_deadline_starts_at_the_call(
     {
         assert!(
             *deadline <= long_deadline - DELAY,
-            "{operation} was given {deadline:?}"
+            "{operation} received the deadline {deadline:?}"
         );
     }
     log.lock().clear();
@@ -248,10 +248,16 @@ async fn assert_deadline_starts_at_the_call(
     for result in results {
         let error = result.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
-        assert!(!error.in_doubt(), "it was never sent: {error}");
+        assert!(
+            !error.in_doubt(),
+            "an unsent request must not be in doubt: {error}"
+        );
     }
     let late = log.lock().clone();
-    assert!(late.len() <= 1, "acts after its deadline: {late:?}");
+    assert!(
+        late.len() <= 1,
+        "requests were sent after their deadline: {late:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

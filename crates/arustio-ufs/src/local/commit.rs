@@ -53,7 +53,7 @@ impl StagedObject {
     /// valid file path.
     pub(super) fn begin(tree: &Arc<Tree>, key: &UfsKey, write_id: WriteId) -> Result<Self> {
         let LocalPath::File(path) = tree.resolve_key(key)? else {
-            let what = "a directory cannot hold bytes".to_owned();
+            let what = "cannot write data to a directory".to_owned();
             let at = tree.location(key);
             return Err(UfsError::InvalidArgument { at, what });
         };
@@ -158,7 +158,7 @@ impl StagedObject {
         }
         if let Err(error) = remove_staging_dir(&self.tree, self.id.as_str()) {
             let error = io::Error::from(error);
-            tracing::warn!(%error, id = %self.id, "a temporary folder could not be removed");
+            tracing::warn!(%error, id = %self.id, "failed to remove a staging directory");
         }
     }
 }

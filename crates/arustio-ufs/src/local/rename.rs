@@ -27,8 +27,8 @@ pub(super) fn rename(
     else {
         return Err(UfsError::Unsupported {
             at: tree.location(source),
-            what: "moving a directory in one step",
-            instead: "make the new one and delete the old one when it is empty",
+            what: "renaming a directory atomically",
+            instead: "create the new directory and delete the old one when it is empty",
         });
     };
     let stale = || UfsError::Stale {

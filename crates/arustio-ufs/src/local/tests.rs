@@ -241,7 +241,10 @@ async fn p5_nothing_becomes_visible_after_the_deadline() {
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout);
-    assert!(!error.in_doubt(), "it was given up, not lost");
+    assert!(
+        !error.in_doubt(),
+        "a write abandoned before its commit must not be in doubt"
+    );
     assert!(ufs.head(&UfsKey::new("k")).await.unwrap().is_none());
 }
 
@@ -300,7 +303,7 @@ async fn paginated_recursive_listing_is_complete_and_sorted() {
     assert_eq!(
         whole.len(),
         30 + 3 + 6,
-        "files, directories, directories in them"
+        "expected 30 files, 3 directories and 6 subdirectories"
     );
 }
 
@@ -309,9 +312,7 @@ async fn paginated_recursive_listing_is_complete_and_sorted() {
 #[tokio::test]
 async fn u3_an_unreadable_directory_does_not_break_the_listing() {
     if rustix::process::geteuid().is_root() {
-        return rerun_unprivileged(
-            "u3_a_directory_that_may_not_be_read_breaks_none_of_its_neighbours",
-        );
+        return rerun_unprivileged("u3_an_unreadable_directory_does_not_break_the_listing");
     }
     let (dir, ufs) = temp_store();
     for key in ["a/f", "a/locked/f", "lost+found/f", "z/f"] {
@@ -345,7 +346,7 @@ async fn u3_an_unreadable_directory_does_not_break_the_listing() {
 #[tokio::test]
 async fn u4_a_read_only_file_can_be_renamed() {
     if rustix::process::geteuid().is_root() {
-        return rerun_unprivileged("u4_a_file_that_may_not_be_written_is_moved_all_the_same");
+        return rerun_unprivileged("u4_a_read_only_file_can_be_renamed");
     }
     let (dir, ufs) = temp_store();
     std::fs::write(dir.path().join("a"), "for reading").unwrap();
@@ -389,6 +390,8 @@ fn rerun_unprivileged(test: &str) {
             let stdout = String::from_utf8_lossy(&run.stdout);
             assert!(stdout.contains("1 passed"), "{stdout}");
         }
-        Err(error) => eprintln!("{test}: skipped, nobody cannot run a program here: {error}"),
+        Err(error) => eprintln!(
+            "{test}: skipped, cannot run the test binary as an unprivileged user: {error}"
+        ),
     }
 }

@@ -141,7 +141,7 @@ impl Tree {
         };
         let (LocalPath::File(path) | LocalPath::Directory(path)) = &name;
         if path.split('/').next() == Some(STAGING_ROOT) {
-            return reject("this name is kept for temporary files".to_owned());
+            return reject("this name is reserved for staging files".to_owned());
         }
         Ok(name)
     }
@@ -276,7 +276,7 @@ impl Tree {
     ) -> Result<Written> {
         let at = self.location(key);
         if bytes > 0 || path.is_empty() {
-            let what = "a directory cannot hold bytes, and the root is there already".to_owned();
+            let what = "cannot write data to a directory or create the root directory".to_owned();
             return Err(UfsError::InvalidArgument { at, what });
         }
         let to_error = |error: Errno| self.io_error(key, error.into());
@@ -432,11 +432,11 @@ fn io_error(at: KeyLocation, error: io::Error) -> UfsError {
         Some(Errno::EXIST) => UfsError::AlreadyExists { at },
         Some(Errno::NOTDIR | Errno::LOOP) => UfsError::InvalidArgument {
             at,
-            what: "a file or a link stands where a directory is needed".to_owned(),
+            what: "a path component is a file or a symbolic link, not a directory".to_owned(),
         },
         Some(Errno::ISDIR) => UfsError::InvalidArgument {
             at,
-            what: "a directory of this name is there".to_owned(),
+            what: "a directory with this name already exists".to_owned(),
         },
         Some(Errno::NAMETOOLONG) => UfsError::InvalidArgument {
             at,
@@ -444,8 +444,8 @@ fn io_error(at: KeyLocation, error: io::Error) -> UfsError {
         },
         Some(Errno::XDEV) => UfsError::Unsupported {
             at,
-            what: "a file system mounted below the root",
-            instead: "mount it by itself",
+            what: "a file system mounted under the store's root",
+            instead: "create a separate mount for it",
         },
         Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::AGAIN) => {
             UfsError::Busy { at, detail }

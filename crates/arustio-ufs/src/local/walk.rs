@@ -102,10 +102,10 @@ impl DirEntry {
         match self.kind {
             _ if std::str::from_utf8(&self.sort_key).is_err() => Some("the name is not UTF-8"),
             FileKind::Directory if is_unreadable(dir, self.name()) => {
-                Some("a directory that may not be read")
+                Some("no permission to read this directory")
             }
             FileKind::File | FileKind::Directory => None,
-            FileKind::Link => Some("a symbolic link, which is not followed"),
+            FileKind::Link => Some("symbolic links are not followed"),
             FileKind::Other => Some("neither a file nor a directory"),
         }
     }

@@ -81,7 +81,7 @@ impl Fault {
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Rejected(response_error) => describe_error_response(response_error),
-            Self::TimedOut(after) => format!("no answer within {after:?}"),
+            Self::TimedOut(after) => format!("no response within {after:?}"),
             Self::Unreachable(what)
             | Self::Interrupted(what)
             | Self::NoCredentials(what)
@@ -107,7 +107,9 @@ fn describe_connect_error(error: &HttpError) -> String {
         if let Some(io) = current.downcast_ref::<io::Error>() {
             match io.kind() {
                 io::ErrorKind::ConnectionRefused => return "refused the connection".to_owned(),
-                io::ErrorKind::TimedOut => return "did not take the connection in time".to_owned(),
+                io::ErrorKind::TimedOut => {
+                    return "did not accept the connection in time".to_owned();
+                }
                 _ => {}
             }
         }
@@ -115,10 +117,10 @@ fn describe_connect_error(error: &HttpError) -> String {
     }
     let cause = root_cause(error);
     if cause.contains("dns") || cause.contains("lookup") {
-        return format!("has no address: {cause}");
+        return format!("could not be resolved: {cause}");
     }
     if cause.contains("timed out") || cause.contains("elapsed") {
-        return "did not take the connection in time".to_owned();
+        return "did not accept the connection in time".to_owned();
     }
     format!("cannot be reached: {cause}")
 }
@@ -193,7 +195,9 @@ impl RequestContext {
             Fault::Unreachable(what) => self.route.unreachable(at, what),
             Fault::Interrupted(cause) => UfsError::Unavailable {
                 at,
-                cause: format!("the connection broke off before the answer: {cause}"),
+                cause: format!(
+                    "the connection was interrupted before the response was complete: {cause}"
+                ),
                 in_doubt: self.mutates,
             },
             Fault::TimedOut(after) => UfsError::Timeout {
@@ -204,7 +208,7 @@ impl RequestContext {
             Fault::NoCredentials(detail) => UfsError::Unauthenticated { at, detail },
             Fault::CredentialsUnavailable(cause) => UfsError::Unavailable {
                 at,
-                cause: format!("the credentials could not be renewed: {cause}"),
+                cause: format!("failed to refresh the credentials: {cause}"),
                 in_doubt: false,
             },
             Fault::InvalidResponse(what) => UfsError::InvalidResponse {
@@ -266,7 +270,7 @@ impl RequestContext {
             }
             ("ConditionalRequestConflict" | "OperationAborted", _) => UfsError::Unavailable {
                 at,
-                cause: "another request on this object is under way".to_owned(),
+                cause: "a conflicting request on this object is in progress".to_owned(),
                 in_doubt: false,
             },
             (_, 409) => UfsError::Conflict { at },
@@ -277,7 +281,7 @@ impl RequestContext {
             },
             ("EntityTooLarge", _) => UfsError::InvalidArgument {
                 at,
-                what: "more bytes than the store takes at once".to_owned(),
+                what: "the request exceeds the store's maximum size".to_owned(),
             },
             (_, 301 | 302 | 307 | 308) => UfsError::InvalidArgument {
                 at,
@@ -296,17 +300,17 @@ impl RequestContext {
             (_, 405 | 501) => UfsError::Unsupported {
                 at,
                 what: "this request",
-                instead: "the store does not know it",
+                instead: "check the store's S3 compatibility",
             },
             (_, 400..=499) => UfsError::InvalidArgument {
                 at,
-                what: format!("the store refuses the request: {detail}"),
+                what: format!("the store rejected the request: {detail}"),
             },
             // After a gateway error or a crash of the store, the request may or may not have been
             // applied.
             _ => UfsError::Unavailable {
                 at,
-                cause: format!("the store failed: {detail}"),
+                cause: format!("the store returned a server error: {detail}"),
                 in_doubt: self.mutates,
             },
         }
@@ -341,8 +345,8 @@ impl BucketRoute {
         } = self;
         match region {
             Some(region) if region == self.region => format!(
-                "the bucket {bucket:?} is in the region {region}, and {endpoint} is not; leave \
-                 -o endpoint out, or give the one of that region"
+                "the bucket {bucket:?} is in the region {region}, but {endpoint} is not; omit \
+                 -o endpoint, or set it to that region's endpoint"
             ),
             Some(region) => format!(
                 "the bucket {bucket:?} is in the region {region}, not in {}; mount it with -o \

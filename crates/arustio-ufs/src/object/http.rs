@@ -43,7 +43,7 @@ const MAX_IDLE_CONNECTIONS_PER_HOST: usize = 256;
 /// An error from building the HTTP client.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ClientBuildError {
-    #[error("TLS cannot be set up: {0}")]
+    #[error("failed to set up TLS: {0}")]
     Tls(#[from] rustls::Error),
     #[error(transparent)]
     Http(#[from] reqwest::Error),
@@ -191,7 +191,7 @@ async fn collect(body: HttpResponseBody, max_bytes: usize) -> Result<Vec<u8>, Fa
         let chunk = chunk.map_err(|error| Fault::from_error(&error))?;
         if bytes.len() + chunk.len() > max_bytes {
             return Err(Fault::InvalidResponse(format!(
-                "it is longer than {max_bytes} bytes"
+                "the body exceeds {max_bytes} bytes"
             )));
         }
         bytes.extend_from_slice(&chunk);

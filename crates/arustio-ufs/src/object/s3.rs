@@ -115,7 +115,8 @@ impl S3Ufs {
             reason: what,
         };
         let http = client(&settings.authority());
-        let http = http.map_err(|error| config_error(format!("no HTTP client: {error}")))?;
+        let http = http
+            .map_err(|error| config_error(format!("failed to create the HTTP client: {error}")))?;
         let (service, is_configured) = credential_provider_builder(&settings, request);
         let service = service.with_http_connector(Connector(http.clone())).build();
         let service = service.map_err(|error| config_error(error.to_string()))?;
@@ -312,9 +313,9 @@ impl Shared {
     fn entry_from_headers(&self, key: &UfsKey, headers: &HeaderMap) -> Result<ObjectEntry> {
         self.header_cache.validate(key, headers);
         let text = |name: &str| headers.get(name)?.to_str().ok();
-        let size =
-            total_size(headers).ok_or_else(|| self.invalid_response(key, "it has no length"))?;
-        let etag = text("etag").ok_or_else(|| self.invalid_response(key, "it has no ETag"))?;
+        let size = total_size(headers)
+            .ok_or_else(|| self.invalid_response(key, "the content length is missing"))?;
+        let etag = text("etag").ok_or_else(|| self.invalid_response(key, "the ETag is missing"))?;
         Ok(ObjectEntry {
             key: key.clone(),
             kind: EntryKind::of(key, size),
@@ -447,7 +448,9 @@ impl Shared {
             None => range == (0..entry.size),
         };
         if !is_requested_range {
-            return Err(self.invalid_response(key, "it has another range"));
+            return Err(
+                self.invalid_response(key, "the returned range differs from the requested one")
+            );
         }
         let body = body.bytes_stream().map(move |chunk| {
             chunk.map_err(|error| context.clone().into_error(Fault::from_error(&error)))
@@ -580,8 +583,8 @@ impl UnderFileSystem for S3Ufs {
     ) -> Result<Written> {
         Err(UfsError::Unsupported {
             at: self.shared.location(source),
-            what: "a rename in one step",
-            instead: "copy it and delete the source",
+            what: "atomic rename",
+            instead: "copy the object and delete the source",
         })
     }
 }
@@ -591,7 +594,7 @@ pub(super) fn version_from_headers(headers: &HeaderMap) -> Result<ObjectVersion,
     let text = |name: &str| headers.get(name)?.to_str().ok();
     match text("etag") {
         Some(etag) => Ok(version_from_etag(etag, text("x-amz-version-id"))),
-        None => Err(Fault::InvalidResponse("it has no ETag".to_owned())),
+        None => Err(Fault::InvalidResponse("the ETag is missing".to_owned())),
     }
 }
 
@@ -649,9 +652,12 @@ fn enforce_body_length(
             match body.try_next().await? {
                 Some(chunk) => match remaining.checked_sub(chunk.len() as u64) {
                     Some(remaining) => Ok(Some((chunk, (body, remaining, at)))),
-                    None => Err(length_error(at, "the body is longer than it should be")),
+                    None => Err(length_error(
+                        at,
+                        "the response body is longer than expected",
+                    )),
                 },
-                None if remaining > 0 => Err(length_error(at, "the body ended early")),
+                None if remaining > 0 => Err(length_error(at, "the response body was truncated")),
                 None => Ok(None),
             }
         },

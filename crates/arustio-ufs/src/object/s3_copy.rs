@@ -168,7 +168,7 @@ async fn fetch_source<'a>(
     let chunks: Vec<Bytes> = read.body.try_collect().await?;
     let content = Payload::from(chunks);
     if content.len() != read.range.end {
-        return Err(shared.invalid_response(key, "it ends too early"));
+        return Err(shared.invalid_response(key, "the body was truncated"));
     }
     let is_complete = content.len() == source.size;
     Ok((source, is_complete.then_some(content)))
@@ -300,7 +300,7 @@ impl CopyJob<'_> {
                 deadline: ABORT_DEADLINE,
             };
             if let Err(error) = upload.abort(options).await {
-                tracing::warn!(%error, "the upload of a failed copy could not be aborted");
+                tracing::warn!(%error, "failed to abort the upload of a failed copy");
             }
         }
         done

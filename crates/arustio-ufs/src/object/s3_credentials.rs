@@ -157,7 +157,7 @@ impl CredentialChain {
         };
         let mut temporary = self.temporary.lock();
         if let Some(credentials) = temporary.record_failure(Instant::now()) {
-            tracing::debug!(%error, "credentials could not be renewed and are used on");
+            tracing::debug!(%error, "failed to refresh the credentials; reusing the previous ones");
             return Ok(credentials);
         }
         // A machine that is not a cloud instance, or has no role, has no provider. That means
@@ -176,8 +176,8 @@ impl CredentialChain {
 
 fn no_credentials() -> Fault {
     Fault::NoCredentials(
-        "there are none: give -o access_key_id and -o secret_access_key, set AWS_ACCESS_KEY_ID \
-         and AWS_SECRET_ACCESS_KEY, or use a profile"
+        "no credentials found: pass -o access_key_id and -o secret_access_key, set \
+         AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use a profile"
             .to_owned(),
     )
 }
@@ -200,10 +200,13 @@ mod tests {
         let mut temporary = TemporaryCredentials::default();
         assert!(
             temporary.record_failure(start).is_none(),
-            "there never were any"
+            "no credentials were ever received"
         );
         temporary.record_success(&credentials());
-        assert!(temporary.during_backoff(start).is_none(), "it is asked");
+        assert!(
+            temporary.during_backoff(start).is_none(),
+            "a healthy provider is always called"
+        );
         assert!(temporary.record_failure(start).is_some());
         assert!(
             temporary
@@ -214,7 +217,7 @@ mod tests {
             temporary
                 .during_backoff(start + PROVIDER_RETRY_INTERVAL)
                 .is_none(),
-            "again"
+            "the provider is retried"
         );
         assert!(
             temporary
@@ -225,7 +228,7 @@ mod tests {
             temporary
                 .record_failure(start + EXPIRY_GRACE_PERIOD)
                 .is_none(),
-            "they have ended"
+            "the credentials have expired"
         );
         temporary.record_success(&credentials());
         assert!(

@@ -137,7 +137,10 @@ async fn delete_objects(
             .iter()
             .find(|(_, it)| it.key.as_str() == error.key);
         let Some((index, request)) = matching_request else {
-            return Err(shared.invalid_response(&first.key, "it refuses a key that was not named"));
+            return Err(shared.invalid_response(
+                &first.key,
+                "an error is reported for a key that was not in the request",
+            ));
         };
         match to_error(&request.key, error.into_fault()) {
             UfsError::NotFound { .. } => {}

@@ -140,7 +140,7 @@ mod tests {
             assert_eq!(digests.required(), DigestSet { sha256, md5 }, "{code}");
             assert!(
                 !digests.record_if_required(digests.required(), &fault),
-                "it does not help"
+                "an upload that already had the digest must not be retried"
             );
         }
         assert_eq!(md5(&Payload::default()).1, "1B2M2Y8AsgTpgAmY7PhCfg==");

@@ -161,7 +161,8 @@ pub(super) async fn add_tags(shared: &Shared, key: &UfsKey, headers: &mut Header
         .collect();
     if !tags.is_empty() {
         let value = HeaderValue::try_from(tags.join("&"));
-        let value = value.map_err(|_| shared.invalid_response(key, "its tags are invalid"))?;
+        let value =
+            value.map_err(|_| shared.invalid_response(key, "the object's tags are invalid"))?;
         headers.insert(TAGS_HEADER, value);
     }
     Ok(())

@@ -82,7 +82,7 @@ impl Listing {
             // next one.
             if page.key_count() == 0 && truncated {
                 if previous_token.is_some() && previous_token == self.token {
-                    let message = "an empty page goes on with itself".to_owned();
+                    let message = "an empty listing page repeats its continuation token".to_owned();
                     return Err(context.into_error(Fault::InvalidResponse(message)));
                 }
                 continue;
@@ -125,7 +125,7 @@ impl Listing {
         let truncated = response.is_truncated;
         if truncated && self.token.is_none() {
             return Err(Fault::InvalidResponse(
-                "a page has no continuation".to_owned(),
+                "a truncated listing page has no continuation token".to_owned(),
             ));
         }
         Ok((self.page(response)?, truncated))
@@ -186,7 +186,8 @@ impl Listing {
             Ok(())
         } else {
             Err(Fault::InvalidResponse(
-                "names are not listed in byte order".to_owned(),
+                "the listed keys are not in byte order or not under the requested prefix"
+                    .to_owned(),
             ))
         }
     }
@@ -270,7 +271,7 @@ async fn uploads_page(
         (false, _) => None,
         (true, None) => {
             return Err(Fault::InvalidResponse(
-                "a page has no continuation".to_owned(),
+                "a truncated upload listing has no continuation marker".to_owned(),
             ));
         }
         (true, Some(key)) => {

@@ -20,7 +20,7 @@ pub(super) fn required_permission<T>(request: &Request<T>) -> &'static str {
         Method::DELETE => "s3:DeleteObject",
         Method::POST if has_param("delete") => "s3:DeleteObject",
         _ if request.headers().contains_key("x-amz-copy-source") => {
-            "s3:PutObject, or s3:GetObject of what is copied"
+            "s3:PutObject, or s3:GetObject on the copy source"
         }
         _ if request.headers().contains_key("x-amz-tagging") => {
             "s3:PutObject and s3:PutObjectTagging"

@@ -126,7 +126,7 @@ impl BucketClient {
         }
         for (name, value) in s3_request.headers {
             let value = HeaderValue::try_from(value);
-            let value = value.map_err(|_| invalid_key("it cannot stand in a header"))?;
+            let value = value.map_err(|_| invalid_key("it is not valid in an HTTP header"))?;
             request
                 .headers_mut()
                 .insert(HeaderName::from_static(name), value);
@@ -140,9 +140,8 @@ impl BucketClient {
             .with_sign_payload(body.is_some())
             .with_request_payer(self.request_payer);
         let signed = authorizer.try_authorize(request, body);
-        signed.map_err(|error| {
-            Fault::InvalidResponse(format!("the request cannot be signed: {error}"))
-        })
+        signed
+            .map_err(|error| Fault::InvalidResponse(format!("failed to sign the request: {error}")))
     }
 
     fn url(&self, key: Option<&UfsKey>, query: &[(&str, &str)]) -> Result<String, Fault> {
@@ -154,7 +153,7 @@ impl BucketClient {
                 .any(|part| part == "." || part == "..")
             {
                 return Err(invalid_key(
-                    "a component '.' or '..' cannot be sent over HTTP",
+                    "a '.' or '..' component cannot be sent over HTTP",
                 ));
             }
             url.push('/');
@@ -185,7 +184,7 @@ pub(super) async fn with_timeout<T>(
 fn invalid_key(reason: &str) -> Fault {
     Fault::Rejected(ErrorResponse {
         status: 400,
-        message: format!("the key cannot be used: {reason}"),
+        message: format!("invalid key: {reason}"),
         ..ErrorResponse::default()
     })
 }

@@ -87,7 +87,7 @@ impl S3Settings {
         if settings.endpoint.starts_with("http://") && !settings.allow_http {
             return Err(ConfigError::InvalidOption {
                 key: "allow_http",
-                reason: "it is off, and the endpoint is http://".to_owned(),
+                reason: "it is disabled, but the endpoint is http://".to_owned(),
             });
         }
         Ok(settings)
@@ -187,7 +187,7 @@ impl From<StaticCredentials> for AwsCredential {
 fn incomplete_key_pair(key: &'static str) -> ConfigError {
     ConfigError::InvalidOption {
         key,
-        reason: "a key pair needs both halves".to_owned(),
+        reason: "missing; set both access_key_id and secret_access_key".to_owned(),
     }
 }
 
@@ -334,7 +334,11 @@ mod tests {
             ("AWS_ROLE_ARN", "arn"),
             ("AWS_WEB_IDENTITY_TOKEN_FILE", "/token"),
         ];
-        assert_eq!(keys(&role), None, "nobody's but the role's");
+        assert_eq!(
+            keys(&role),
+            None,
+            "a web identity role hides static credentials"
+        );
         let named = [vars[0], ("AWS_PROFILE", "dev")];
         let found = settings(&[], &named).unwrap();
         assert_eq!(found.region, "eu-central-1");
@@ -345,7 +349,10 @@ mod tests {
         let error = |options: &[(&str, &str)]| settings(options, &[]).unwrap_err().to_string();
         assert!(error(&[("endpoint", "http://h:1/bucket")]).contains("host and port only"));
         assert!(error(&[("endpoint", "ftp://h")]).contains("http://"));
-        assert!(error(&[("access_key_id", "x")]).contains("both halves"));
+        assert!(
+            error(&[("access_key_id", "x")])
+                .contains("set both access_key_id and secret_access_key")
+        );
         assert!(error(&[("path_style", "maybe")]).contains("true or false"));
         let both = [("endpoint", "http://h"), ("allow_http", "false")];
         assert!(error(&both).contains("endpoint is http://"));

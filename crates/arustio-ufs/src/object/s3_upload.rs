@@ -310,7 +310,7 @@ impl Drop for S3Upload {
         let (shared, key, id) = (Arc::clone(&self.shared), self.key.clone(), self.id.clone());
         runtime.spawn(async move {
             if let Err(error) = abort(&shared, &key, &id, ABORT_DEADLINE).await {
-                tracing::warn!(%error, "an upload that was given up could not be aborted");
+                tracing::warn!(%error, "failed to abort a dropped upload");
             }
         });
     }

@@ -165,7 +165,7 @@ pub(super) fn parse<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T, Faul
         }));
     }
     let text = std::str::from_utf8(body);
-    let text = text.map_err(|_| Fault::InvalidResponse("it is not UTF-8".to_owned()))?;
+    let text = text.map_err(|_| Fault::InvalidResponse("the body is not UTF-8".to_owned()))?;
     quick_xml::de::from_str(text)
         .map_err(|error| Fault::InvalidResponse(sanitize_message(&error.to_string())))
 }
@@ -196,7 +196,8 @@ pub(super) fn decode_listed_key(text: &str, encoding: Option<&str>) -> Result<Uf
 /// Parses an RFC 3339 timestamp from a listing response.
 pub(super) fn parse_listing_time(text: &str) -> Result<Timestamp, Fault> {
     let parsed = DateTime::parse_from_rfc3339(text);
-    let parsed = parsed.map_err(|_| Fault::InvalidResponse("a date cannot be read".to_owned()))?;
+    let parsed =
+        parsed.map_err(|_| Fault::InvalidResponse("a timestamp is malformed".to_owned()))?;
     Ok(Timestamp::from_millis(parsed.timestamp_millis()))
 }
 
@@ -275,7 +276,7 @@ mod tests {
     fn an_error_body_with_status_200_is_an_error_response() {
         let body = b"<?xml version=\"1.0\"?>\n<Error><Code>PreconditionFailed</Code></Error>";
         let Err(Fault::Rejected(response_error)) = parse::<ETagResponse>(body) else {
-            panic!("it is refused");
+            panic!("expected an error response");
         };
         assert_eq!(
             (response_error.status, response_error.code.as_str()),

@@ -30,7 +30,7 @@ pub(super) struct TransferTimeouts {
 
 /// The error for a transfer that made no progress for the given duration.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("nothing was heard for {0:?}")]
+#[error("the transfer made no progress for {0:?}")]
 pub(super) struct StallTimeout(pub(super) Duration);
 
 impl StallTimeout {

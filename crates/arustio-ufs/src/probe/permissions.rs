@@ -41,7 +41,8 @@ pub async fn check_list_permission(ufs: &dyn UnderFileSystem) -> Result<()> {
         _ => Err(missing_permissions(
             ufs,
             &[error],
-            "grant that, or mount what they may list, as in s3://BUCKET/PREFIX",
+            "grant the permission, or mount a prefix that the credentials can list, as in \
+             s3://BUCKET/PREFIX",
         )),
     }
 }
@@ -57,7 +58,7 @@ pub(super) async fn check_write_permissions(
     let delete_options = UfsDeleteOptions::new(None, deadline);
     let delete = permission_error(ufs.delete(key, delete_options).await);
     if let Some(error) = permission_error(ufs.head(key).await) {
-        let advice = "grant that: nothing can be read without";
+        let advice = "grant the permission, which every read requires";
         return Err(missing_permissions(ufs, &[error], advice));
     }
     let options = AbortOptions { deadline };
@@ -91,13 +92,14 @@ pub(super) async fn check_write_permissions(
         delete: delete.as_ref().map(|error| {
             warning(
                 error,
-                "nothing was written to measure the store, and what is removed or moved stays in it",
+                "the store was not probed, and deleted or moved objects will remain in it",
             )
         }),
         uploads: uploads.as_ref().map(|error| {
             warning(
                 error,
-                "a name whose writer died stays taken, since his uploads cannot be found",
+                "a path stays reserved if its writer crashes, because the writer's uploads \
+                 cannot be listed",
             )
         }),
     })
@@ -115,7 +117,7 @@ pub(super) fn missing_write_permissions(
     ufs: &dyn UnderFileSystem,
     errors: &[UfsError],
 ) -> UfsError {
-    let advice = "grant that, or mount with --readonly";
+    let advice = "grant the missing permissions, or mount with --readonly";
     missing_permissions(ufs, errors, advice)
 }
 
@@ -153,7 +155,7 @@ fn denial_details(error: &UfsError) -> (&'static str, &str) {
 
 fn permission_name(error: &UfsError) -> &'static str {
     match denial_details(error).0 {
-        "" => "the right to write",
+        "" => "write permission",
         permission => permission,
     }
 }

@@ -130,9 +130,12 @@ pub async fn all(fixture: &StoreUnderTest) {
 }
 
 fn assert_kind<T: std::fmt::Debug>(result: Result<T>, kind: ErrorKind) {
-    let error = result.expect_err("the request is refused");
+    let error = result.expect_err("the request is rejected");
     assert_eq!(error.kind(), kind, "{error}");
-    assert!(!error.in_doubt(), "a refusal is an answer: {error}");
+    assert!(
+        !error.in_doubt(),
+        "a rejected request must not be in doubt: {error}"
+    );
 }
 
 /// Checks that write, head, read and list agree on an object's content, size, version and write ID.
@@ -150,7 +153,7 @@ pub async fn written_objects_round_trip(fixture: &StoreUnderTest) {
 
     let id = fixture.write_id();
     let options = UfsWriteOptions::new(WriteMode::CreateOnly, id, DEADLINE);
-    let payload = Payload::from(vec![Bytes::from_static(b"he"), Bytes::from_static(b"llo")]);
+    let payload = Payload::from(vec![Bytes::from_static(b"hel"), Bytes::from_static(b"lo")]);
     let written = fixture.ufs.write(&key, payload, options).await;
     let version = written.expect("create succeeds").version;
 
@@ -159,7 +162,7 @@ pub async fn written_objects_round_trip(fixture: &StoreUnderTest) {
         .head(&key)
         .await
         .expect("head succeeds")
-        .expect("it is there");
+        .expect("the object exists");
     assert_eq!((head.size, head.kind), (5, EntryKind::Object));
     assert_eq!((&head.key, &head.version), (&key, &version));
     if fixture.ufs.capabilities().write_id {
@@ -205,8 +208,14 @@ pub async fn range_reads_return_the_requested_bytes(fixture: &StoreUnderTest) {
     };
     assert_eq!(range(0..1).await.expect("in range"), &b"0"[..]);
     assert_eq!(range(3..7).await.expect("in range"), &b"3456"[..]);
-    assert_eq!(range(8..100).await.expect("cut"), &b"89"[..]);
-    assert_eq!(range(8..u64::MAX).await.expect("cut"), &b"89"[..]);
+    assert_eq!(
+        range(8..100).await.expect("the range is truncated"),
+        &b"89"[..]
+    );
+    assert_eq!(
+        range(8..u64::MAX).await.expect("the range is truncated"),
+        &b"89"[..]
+    );
     assert_kind(range(10..11).await, ErrorKind::InvalidArgument);
     assert_kind(range(4..4).await, ErrorKind::InvalidArgument);
 
@@ -218,7 +227,7 @@ pub async fn range_reads_return_the_requested_bytes(fixture: &StoreUnderTest) {
     assert_eq!(
         (read.entry.size, read.range),
         (10, 2..5),
-        "a range tells the whole size"
+        "a range read reports the size of the whole object"
     );
 }
 
@@ -238,11 +247,17 @@ pub async fn reads_never_mix_versions(fixture: &StoreUnderTest) {
                 .await
         }
     };
-    assert_eq!(read(&old).await.expect("still there"), &b"old"[..]);
+    assert_eq!(
+        read(&old).await.expect("the version still exists"),
+        &b"old"[..]
+    );
     let new = fixture.put("stale/file", "new!").await;
     assert_ne!(old, new);
     assert_kind(read(&old).await, ErrorKind::Stale);
-    assert_eq!(read(&new).await.expect("current"), &b"new!"[..]);
+    assert_eq!(
+        read(&new).await.expect("the version is current"),
+        &b"new!"[..]
+    );
     fixture
         .delete("stale/file", None)
         .await
@@ -256,7 +271,7 @@ pub async fn writes_enforce_preconditions(fixture: &StoreUnderTest) {
     let first = fixture
         .write("mode/file", "one", WriteMode::CreateOnly)
         .await;
-    let first = first.expect("nothing is there").version;
+    let first = first.expect("the key does not exist yet").version;
     assert_kind(
         fixture
             .write("mode/file", "two", WriteMode::CreateOnly)
@@ -266,7 +281,7 @@ pub async fn writes_enforce_preconditions(fixture: &StoreUnderTest) {
     let second = fixture
         .write("mode/file", "three", WriteMode::ReplaceIf(first.clone()))
         .await;
-    let second = second.expect("the version is there").version;
+    let second = second.expect("the version matches").version;
     assert_kind(
         fixture
             .write("mode/file", "four", WriteMode::ReplaceIf(first))
@@ -287,7 +302,7 @@ pub async fn writes_enforce_preconditions(fixture: &StoreUnderTest) {
     if caps.identity == IdentityKind::Unique {
         let again = fixture.put("mode/file", "three").await;
         let same = fixture.put("mode/file", "three").await;
-        assert_ne!(again, same, "equal bytes, two versions");
+        assert_ne!(again, same, "identical writes must have distinct versions");
     }
 }
 
@@ -307,16 +322,16 @@ pub async fn deletes_enforce_preconditions(fixture: &StoreUnderTest) {
     fixture
         .delete("delete/file", Some(new.clone()))
         .await
-        .expect("this version");
+        .expect("the version matches");
     assert_eq!(fixture.read_all("delete/file").await, None);
     fixture
         .delete("delete/file", Some(new.clone()))
         .await
-        .expect("absent is success");
+        .expect("deleting a missing object succeeds");
     fixture
         .delete("delete/file", None)
         .await
-        .expect("absent is success");
+        .expect("deleting a missing object succeeds");
 
     let kept = fixture.put("delete/kept", "k").await;
     let gone = fixture.put("delete/gone", "g!").await;
@@ -342,12 +357,12 @@ pub async fn deletes_enforce_preconditions(fixture: &StoreUnderTest) {
 async fn begin_upload(fixture: &StoreUnderTest, name: &str) -> Box<dyn Upload> {
     let options = UploadOptions::new(fixture.write_id(), DEADLINE);
     let started = fixture.ufs.begin_upload(&fixture.key(name), options).await;
-    started.expect("an upload begins")
+    started.expect("the upload starts")
 }
 
 async fn put_first_part(upload: &dyn Upload, payload: impl Into<Payload>) {
     let sent = upload.put_part(1, payload.into(), DEADLINE).await;
-    sent.expect("a part is taken");
+    sent.expect("the part is accepted");
 }
 
 async fn complete_upload(upload: &dyn Upload, mode: WriteMode) -> Result<Written> {
@@ -364,7 +379,10 @@ pub async fn uploads_appear_atomically(fixture: &StoreUnderTest) {
     let second = upload.put_part(2, Bytes::from(vec![b'b'; length]).into(), DEADLINE);
     let third = upload.put_part(3, "tail".into(), DEADLINE);
     let (third, second, first) = futures::join!(third, second, first);
-    first.and(second).and(third).expect("parts are taken");
+    first
+        .and(second)
+        .and(third)
+        .expect("the parts are accepted");
     let again = upload.put_part(3, "tail!".into(), DEADLINE).await;
     again.expect("a part may be sent again");
     assert_eq!(
@@ -376,8 +394,11 @@ pub async fn uploads_appear_atomically(fixture: &StoreUnderTest) {
     assert!(listed.is_empty(), "invisible in listings: {listed:?}");
 
     let written = complete_upload(&*upload, WriteMode::CreateOnly).await;
-    let version = written.expect("nothing is there").version;
-    let bytes = fixture.read_all("upload/file").await.expect("it appeared");
+    let version = written.expect("the key does not exist yet").version;
+    let bytes = fixture
+        .read_all("upload/file")
+        .await
+        .expect("the object exists");
     assert_eq!(bytes.len(), 2 * length + 5);
     assert_eq!((bytes[0], bytes[length]), (b'a', b'b'));
     assert!(bytes.ends_with(b"tail!"));
@@ -386,7 +407,7 @@ pub async fn uploads_appear_atomically(fixture: &StoreUnderTest) {
         .head(&fixture.key("upload/file"))
         .await
         .expect("head succeeds");
-    assert_eq!(head.expect("it is there").version, version);
+    assert_eq!(head.expect("the object exists").version, version);
 
     let empty = begin_upload(fixture, "upload/empty").await;
     let done = complete_upload(&*empty, WriteMode::CreateOnly).await;
@@ -409,7 +430,7 @@ pub async fn uploads_enforce_preconditions(fixture: &StoreUnderTest) {
     upload
         .abort(AbortOptions { deadline: DEADLINE })
         .await
-        .expect("aborts");
+        .expect("abort succeeds");
     assert_eq!(
         fixture.read_all("upload-mode/file").await.as_deref(),
         Some(&b"there"[..])
@@ -418,7 +439,7 @@ pub async fn uploads_enforce_preconditions(fixture: &StoreUnderTest) {
     let upload = begin_upload(fixture, "upload-mode/file").await;
     put_first_part(&*upload, "replaced").await;
     let done = complete_upload(&*upload, WriteMode::ReplaceIf(old.clone())).await;
-    done.expect("the version is there");
+    done.expect("the version matches");
     assert_eq!(
         fixture.read_all("upload-mode/file").await.as_deref(),
         Some(&b"replaced"[..])
@@ -433,7 +454,7 @@ pub async fn uploads_enforce_preconditions(fixture: &StoreUnderTest) {
     upload
         .abort(AbortOptions { deadline: DEADLINE })
         .await
-        .expect("aborts");
+        .expect("abort succeeds");
     assert_eq!(
         fixture.read_all("upload-mode/file").await.as_deref(),
         Some(&b"replaced"[..])
@@ -449,16 +470,16 @@ pub async fn orphaned_uploads_can_be_listed_and_aborted(fixture: &StoreUnderTest
     let found = found.expect("uploads are listed");
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!((&found[0].key, &found[0].id), (&key, upload.id()));
-    assert!(found[0].age <= DEADLINE, "it says how old it is");
+    assert!(found[0].age <= DEADLINE, "the upload's age is reported");
 
     let options = AbortOptions { deadline: DEADLINE };
     let aborted = fixture
         .ufs
         .abort_upload(&key, &found[0].id, options.clone())
         .await;
-    aborted.expect("aborts");
+    aborted.expect("abort succeeds");
     let again = fixture.ufs.abort_upload(&key, &found[0].id, options).await;
-    again.expect("an absent upload is success");
+    again.expect("aborting a missing upload succeeds");
     let remaining: Result<Vec<_>> = fixture.ufs.list_uploads(&key).try_collect().await;
     assert!(remaining.expect("uploads are listed").is_empty());
     let completed = complete_upload(&*upload, WriteMode::CreateOnly).await;
@@ -487,7 +508,7 @@ pub async fn link_flag_is_stored_and_copied(fixture: &StoreUnderTest) {
         let expected = link && fixture.ufs.capabilities().write_id;
         for key in [key, copy] {
             let head = fixture.ufs.head(&key).await.expect("head succeeds");
-            assert_eq!(head.expect("it is there").link, expected, "{key}");
+            assert_eq!(head.expect("the object exists").link, expected, "{key}");
             let read = fixture.ufs.read(&key, UfsReadOptions::default()).await;
             assert_eq!(read.expect("read succeeds").entry.link, expected, "{key}");
         }
@@ -532,33 +553,33 @@ pub async fn copies_enforce_both_preconditions(fixture: &StoreUnderTest) {
         .head(&fixture.key("copy/target"))
         .await
         .expect("head succeeds");
-    let head = head.expect("it is there");
+    let head = head.expect("the object exists");
     assert_eq!(head.version, copied);
     if fixture.ufs.capabilities().write_id {
-        assert_eq!(head.write_id, Some(id), "a copy has its own write id");
+        assert_eq!(head.write_id, Some(id), "a copy has its own write ID");
     }
     assert_kind(
         copy(&new, "copy/target", WriteMode::CreateOnly).await,
         ErrorKind::AlreadyExists,
     );
-    let other = fixture.put("copy/target", "somebody's").await;
+    let other = fixture.put("copy/target", "unrelated").await;
     assert_kind(
         copy(&new, "copy/target", WriteMode::ReplaceIf(copied)).await,
         ErrorKind::Conflict,
     );
     assert_eq!(
         fixture.read_all("copy/target").await.as_deref(),
-        Some(&b"somebody's"[..])
+        Some(&b"unrelated"[..])
     );
     let replaced = copy(&new, "copy/target", WriteMode::ReplaceIf(other)).await;
-    replaced.expect("the version is there");
+    replaced.expect("the version matches");
     assert_eq!(
         fixture.read_all("copy/target").await.as_deref(),
         Some(&b"second!"[..])
     );
     assert!(
         fixture.read_all("copy/source").await.is_some(),
-        "the source stays"
+        "the source still exists"
     );
 
     fixture.put("copy/nothing", "").await;
@@ -568,7 +589,7 @@ pub async fn copies_enforce_both_preconditions(fixture: &StoreUnderTest) {
         .await
         .expect("head succeeds");
     let options = UfsCopyOptions {
-        source_version: empty.expect("it is there").version,
+        source_version: empty.expect("the object exists").version,
         mode: WriteMode::CreateOnly,
         write_id: fixture.write_id(),
         deadline: DEADLINE,
@@ -614,7 +635,7 @@ pub async fn renames_enforce_both_preconditions(fixture: &StoreUnderTest) {
     assert_kind(rename("rename/taken").await, ErrorKind::AlreadyExists);
     let renamed = rename("rename/target")
         .await
-        .expect("the target is free")
+        .expect("the target does not exist yet")
         .version;
     assert_eq!(fixture.read_all("rename/source").await, None);
     assert_eq!(
@@ -626,10 +647,14 @@ pub async fn renames_enforce_both_preconditions(fixture: &StoreUnderTest) {
         .head(&fixture.key("rename/target"))
         .await
         .expect("head succeeds");
-    let head = head.expect("it is there");
+    let head = head.expect("the object exists");
     assert_eq!(head.version, renamed);
     if fixture.ufs.capabilities().write_id {
-        assert_eq!(head.write_id, Some(id), "it carries the id of the move");
+        assert_eq!(
+            head.write_id,
+            Some(id),
+            "the object has the write ID of the rename"
+        );
     }
     assert_kind(rename("rename/other").await, ErrorKind::Stale);
 }
@@ -669,21 +694,25 @@ pub async fn listings_are_complete_and_in_order(fixture: &StoreUnderTest) {
     );
     assert_eq!(below, ["list/a/b", "list/a/é"]);
     let by_text = fixture.list_keys("list/a.", |_| ()).await;
-    assert_eq!(by_text, ["list/a.txt"], "a prefix is text, not a directory");
+    assert_eq!(
+        by_text,
+        ["list/a.txt"],
+        "a prefix need not end at a directory"
+    );
     assert!(fixture.list_keys("list/absent/", |_| ()).await.is_empty());
     assert!(
         fixture
             .ufs
             .has_keys_with_prefix(&fixture.key("list/a/"))
             .await
-            .expect("lists")
+            .expect("listing succeeds")
     );
     assert!(
         !fixture
             .ufs
             .has_keys_with_prefix(&fixture.key("list/absent/"))
             .await
-            .expect("lists")
+            .expect("listing succeeds")
     );
 }
 
@@ -706,7 +735,7 @@ pub async fn listings_resume_where_a_page_ended(fixture: &StoreUnderTest) {
             options.start_after = from;
         });
         for page in pages.await {
-            assert!(page.key_count() <= 1, "the limit is kept");
+            assert!(page.key_count() <= 1, "the page respects the limit");
             let entries = page.entries.iter().map(|entry| &entry.key);
             found.extend(entries.chain(&page.common_prefixes).cloned());
             after = page.next;
@@ -740,13 +769,13 @@ pub async fn markers_are_directories(fixture: &StoreUnderTest) {
     let marker = fixture
         .write("marker/dir/", "", WriteMode::CreateOnly)
         .await;
-    let version = marker.expect("nothing is there").version;
+    let version = marker.expect("the key does not exist yet").version;
     let head = fixture
         .ufs
         .head(&fixture.key("marker/dir/"))
         .await
         .expect("head succeeds");
-    let head = head.expect("it is there");
+    let head = head.expect("the marker exists");
     assert_eq!((head.kind, head.size), (EntryKind::Marker, 0));
     assert_eq!(head.version, version);
     assert_kind(
@@ -764,12 +793,12 @@ pub async fn markers_are_directories(fixture: &StoreUnderTest) {
             .ufs
             .has_keys_with_prefix(&fixture.key("marker/dir/"))
             .await
-            .expect("lists")
+            .expect("listing succeeds")
     );
     fixture
         .delete("marker/dir/", Some(version))
         .await
-        .expect("this version");
+        .expect("the version matches");
     let head = fixture
         .ufs
         .head(&fixture.key("marker/dir/"))
@@ -799,7 +828,7 @@ pub async fn racing_creators_have_one_winner(fixture: &StoreUnderTest) {
         .head(&fixture.key("race/file"))
         .await
         .expect("head succeeds");
-    assert_eq!(head.expect("it is there").version, winners[0].version);
+    assert_eq!(head.expect("the object exists").version, winners[0].version);
 }
 
 /// Checks that keys that are not valid paths are stored as distinct objects and do not affect other
@@ -834,11 +863,11 @@ pub async fn unusual_keys_do_not_affect_other_keys(fixture: &StoreUnderTest) {
             .head(&fixture.key(&name))
             .await
             .expect("head succeeds");
-        let version = head.expect("it is there").version;
+        let version = head.expect("the object exists").version;
         fixture
             .delete(&name, Some(version))
             .await
-            .expect("this version");
+            .expect("the version matches");
         assert_eq!(fixture.read_all(&name).await, None, "{name:?}");
     }
 }

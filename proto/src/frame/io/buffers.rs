@@ -49,8 +49,8 @@ struct IdleBuffers {
 
 impl fmt::Debug for PoolInner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shelves")
-            .field("most", &self.max_idle_bytes)
+        f.debug_struct("PoolInner")
+            .field("max_idle_bytes", &self.max_idle_bytes)
             .field("idle", &self.idle.lock().bytes)
             .finish()
     }
@@ -223,7 +223,11 @@ mod tests {
         drop(first);
         assert_eq!(buffers.idle_bytes(), 0);
         let second = filled_buffer(&buffers, MIB, 2);
-        assert_ne!(second.as_ptr(), address, "somebody still reads it");
+        assert_ne!(
+            second.as_ptr(),
+            address,
+            "the first buffer is still referenced"
+        );
         assert!(part.iter().all(|byte| *byte == 1));
         drop(part);
         assert_eq!(buffers.idle_bytes(), allocation_size);

@@ -45,7 +45,7 @@ impl ReceivedFds {
         queue.extend(fds);
         if queue.len() > MAX_QUEUED_FDS {
             Err(io::Error::other(
-                "it sent descriptors that nobody asked for",
+                "the peer sent too many unexpected file descriptors",
             ))
         } else {
             Ok(())

@@ -531,9 +531,12 @@ mod tests {
         }
         assert!(
             sender.queued_bytes() > 1 << 20,
-            "the socket took everything"
+            "the test requires more data than the socket buffer holds"
         );
-        assert!(budget.available_permits() < 50, "given back too early");
+        assert!(
+            budget.available_permits() < 50,
+            "permits were released too early"
+        );
         let length = 70_006;
         for frame in 0..100 {
             let mut bytes = vec![0; HEADER_LEN + length];
@@ -587,7 +590,7 @@ mod tests {
         (0..20).for_each(|at| send(at).unwrap());
         assert!(
             sender.queued_bytes() > 1 << 20,
-            "the socket took everything"
+            "the test requires more data than the socket buffer holds"
         );
         let receive = async {
             for at in 0..20 {
@@ -669,10 +672,18 @@ mod tests {
         sender.send(&ping, [], Vec::new()).unwrap();
         let queued = sender.queued_bytes();
         sender.cancel_read(7);
-        assert_eq!(sender.queued_bytes(), queued, "nobody asked for that");
+        assert_eq!(
+            sender.queued_bytes(),
+            queued,
+            "cancelling an unknown request must have no effect"
+        );
         sender.cancel_read(0);
         assert_eq!(sender.queued_bytes(), queued - 2 * (HEADER_LEN + LARGE));
-        assert_eq!(budget.available_permits(), 0, "the first is not sent yet");
+        assert_eq!(
+            budget.available_permits(),
+            0,
+            "the first frame is still being sent"
+        );
         let receive = async {
             for (frame, request) in [(0, 0), (3, 1), (4, 1), (5, 1)] {
                 let mut bytes = vec![0; HEADER_LEN + LARGE];

@@ -41,7 +41,7 @@ const TABLE: &str = r#"
 "#;
 
 fn check(facts: Facts, expected: &[&str]) {
-    let table = table::parse(TABLE).expect("the table of this test is valid");
+    let table = table::parse(TABLE).expect("the test table should be valid");
     assert_eq!(all(&table, &facts), expected);
 }
 
@@ -120,8 +120,8 @@ fn a_development_dependency_follows_the_same_table() {
 #[test]
 fn a_package_missing_from_the_table_is_reported() {
     check(
-        member("stranger", &[], &[]),
-        &["stranger has no line in the table"],
+        member("unlisted", &[], &[]),
+        &["unlisted has no entry in the table"],
     );
 }
 
@@ -133,7 +133,7 @@ fn an_unlisted_feature_is_reported_except_in_dev_dependencies() {
     };
     check(
         member("engine", std::slice::from_ref(&server), &[]),
-        &["engine must not switch on the feature server of wire"],
+        &["engine must not enable the feature server of wire"],
     );
     check(
         member(
@@ -153,7 +153,7 @@ fn a_forbidden_transitive_dependency_is_reported() {
     check(
         member("engine", &[], &["hyper", "tonic"]),
         &[
-            "engine has tonic in its tree (see: cargo tree -p engine --all-features -e normal -i tonic)",
+            "engine must not have tonic in its dependency tree (see: cargo tree -p engine --all-features -e normal -i tonic)",
         ],
     );
 }
@@ -162,11 +162,11 @@ fn a_forbidden_transitive_dependency_is_reported() {
 fn restricted_and_unlisted_external_dependencies_are_reported() {
     check(
         member("wire", &[crates_io("raft")], &[]),
-        &["wire must not name raft: that is for engine"],
+        &["wire must not depend on raft, which is reserved for engine"],
     );
     check(
         member("nouns", &[crates_io("rand")], &[]),
-        &["nouns must stay small: rand is not among what it may name"],
+        &["nouns must stay small: rand is not among its allowed external dependencies"],
     );
 }
 
@@ -181,7 +181,7 @@ fn banned_packages_and_unlisted_dependents_are_reported() {
         },
         &[
             "openssl is banned: a second TLS stack (see: cargo tree --workspace --all-features -i openssl)",
-            "prometheus brings protobuf, which is borne only from raft",
+            "prometheus depends on protobuf, which is allowed only through raft",
         ],
     );
 }
@@ -204,7 +204,7 @@ fn an_external_package_may_be_used_only_in_its_listed_files() {
             mentions: paths.map(mention).to_vec(),
             ..Facts::default()
         },
-        &["engine/src/store.rs:7: raft is named only in engine/src/consensus/"],
+        &["engine/src/store.rs:7: raft may be used only in engine/src/consensus/"],
     );
 }
 
@@ -232,26 +232,29 @@ fn only_paths_that_start_with_the_package_refer_to_it() {
 #[test]
 fn the_shipped_table_is_consistent() {
     let table =
-        table::parse(include_str!("../../../layers.toml")).expect("the shipped table is valid");
+        table::parse(include_str!("../../../layers.toml")).expect("layers.toml should be valid");
     let known = |name: &String| table.packages.contains_key(name);
     for (name, rule) in &table.packages {
         assert!(
             rule.internal.iter().all(known),
-            "{name} names an unknown package"
+            "{name} lists an unknown package"
         );
         for dependency in &rule.internal {
             let lower = table
                 .layered(dependency)
                 .is_some_and(|other| other.layer < rule.layer);
-            assert!(lower, "{name} -> {dependency} does not point downward");
+            assert!(
+                lower,
+                "{name} -> {dependency} does not point to a lower layer"
+            );
         }
     }
     assert!(
         table.owners.values().flatten().all(known),
-        "an owner is unknown"
+        "`owners` lists an unknown package"
     );
     assert!(
         table.named.iter().all(|rule| known(&rule.package)),
-        "a place is in an unknown package"
+        "a `named` rule refers to an unknown package"
     );
 }

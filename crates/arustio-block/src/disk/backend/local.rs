@@ -52,9 +52,9 @@ impl LocalDisk {
         let temporary = root.join(TEMP_DIR);
         create_private_dir(&temporary).map_err(failed("creating it"))?;
         let lock = lock(root)?;
-        for entry in fs::read_dir(&temporary).map_err(failed("listing its tmp folder"))? {
-            let path = entry.map_err(failed("listing its tmp folder"))?.path();
-            fs::remove_file(path).map_err(failed("clearing its tmp folder"))?;
+        for entry in fs::read_dir(&temporary).map_err(failed("listing its tmp directory"))? {
+            let path = entry.map_err(failed("listing its tmp directory"))?.path();
+            fs::remove_file(path).map_err(failed("clearing its tmp directory"))?;
         }
         Ok(Self {
             root: root.to_owned(),
@@ -183,7 +183,9 @@ impl DiskBackend for LocalDisk {
             fs::metadata(self.root.join(LOCK_FILE))?,
         );
         if (held.dev(), held.ino()) != (current.dev(), current.ino()) {
-            return Err(io::Error::other("another directory is in its place"));
+            return Err(io::Error::other(
+                "the cache directory was replaced by another directory",
+            ));
         }
         fs::read_dir(self.root.join(TEMP_DIR))?.next().transpose()?;
         Ok(())
@@ -248,7 +250,7 @@ mod tests {
         disk.put_atomic("07/x", &parts, true).unwrap();
         for (name, mode) in [("07", 0o700), ("07/x", 0o600)] {
             let found = fs::metadata(dir.path().join(name)).unwrap().mode();
-            assert_eq!(found & 0o777, mode, "{name} is for nobody else");
+            assert_eq!(found & 0o777, mode, "{name} must be private to its owner");
         }
         let file = disk.open("07/x").unwrap();
         disk.put_atomic("07/x", &[Bytes::from_static(b"other")], false)

@@ -60,7 +60,7 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
         }
     };
     let waited = tokio::time::timeout(Duration::from_secs(60), waiting).await;
-    waited.unwrap_or_else(|_| unreachable!("it did not happen: {description}"));
+    waited.unwrap_or_else(|_| unreachable!("timed out waiting for: {description}"));
 }
 
 fn two_dirs(root: &Path) -> CheckedDisk {
@@ -98,8 +98,15 @@ async fn blocks_are_spread_by_capacity_and_recovered_after_a_restart() {
         .iter()
         .map(|t| t.tier_usage().blocks)
         .collect();
-    assert_eq!(shares.iter().sum::<u64>(), 400, "each block once");
-    assert!((70..130).contains(&shares[0]), "a quarter: {shares:?}");
+    assert_eq!(
+        shares.iter().sum::<u64>(),
+        400,
+        "each block should be stored once"
+    );
+    assert!(
+        (70..130).contains(&shares[0]),
+        "the first directory should hold about 25%: {shares:?}"
+    );
     before.close().await;
     drop(before);
 
@@ -135,10 +142,16 @@ async fn a_missing_directory_goes_offline_and_is_reopened_when_it_returns() {
     for index in 0..100 {
         assert_eq!(is_cached(&disks, index).await, !in_a.contains(&index));
     }
-    wait_until("switched off", || disks.tier_usage().off == 1).await;
-    assert!(disks.tier_usage().writable, "the other one serves on");
+    wait_until("the directory to go offline", || {
+        disks.tier_usage().off == 1
+    })
+    .await;
+    assert!(
+        disks.tier_usage().writable,
+        "the other directory should still accept writes"
+    );
     assert_eq!(disks.tier_usage().capacity, 48 << 20);
-    assert!(!a.exists(), "nobody makes it");
+    assert!(!a.exists(), "the directory must not be recreated");
     for index in &in_a {
         assert_eq!(disks.put(image(*index)).await, WriteOutcome::Stored);
         assert!(is_cached(&disks, *index).await);
@@ -150,7 +163,10 @@ async fn a_missing_directory_goes_offline_and_is_reopened_when_it_returns() {
             .await;
     }
     fs::rename(&moved, &a).unwrap();
-    wait_until("taken back", || disks.tier_usage().off == 0).await;
+    wait_until("the directory to be reopened", || {
+        disks.tier_usage().off == 0
+    })
+    .await;
     disks.recovered().await;
     for index in 0..100 {
         assert!(is_cached(&disks, index).await, "block {index}");
@@ -159,7 +175,7 @@ async fn a_missing_directory_goes_offline_and_is_reopened_when_it_returns() {
     assert_eq!(
         stored,
         100 + in_a.len() as u64,
-        "nothing that was counted is lost"
+        "metrics should survive a directory going offline"
     );
     disks.close().await;
 }
@@ -175,7 +191,7 @@ async fn a_directory_missing_at_startup_is_opened_once_it_exists() {
         assert_eq!(disks.put(image(index)).await, WriteOutcome::Stored);
     }
     fs::create_dir(root.path().join("a")).unwrap();
-    wait_until("joined", || disks.tier_usage().off == 0).await;
+    wait_until("the directory to be opened", || disks.tier_usage().off == 0).await;
     disks.recovered().await;
     assert_eq!(disks.tier_usage().capacity, 64 << 20);
     for index in 0..20 {

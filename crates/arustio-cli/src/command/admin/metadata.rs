@@ -50,11 +50,12 @@ pub(super) async fn run(
 pub(super) fn online_restore_error(file: &Path) -> FsError {
     let file = printable(&file.to_string_lossy());
     let message = format!(
-        "servers, clients and caches that run would go on with a state that is gone, so a backup \
-         is restored as a new life of the cluster. Stop every metadata server; on one machine, \
-         with a data folder that does not exist or is empty, type: arustio-server --data-dir DIR \
-         metadata restore {file}; then start it: arustio-server --data-dir DIR; then add the \
-         others with empty data folders: arustio admin raft add N HOST:PORT"
+        "a running cluster cannot be restored, because its servers, clients and caches would \
+         continue to use the old state. Restore the backup as a new incarnation of the cluster. \
+         Stop every metadata server; on one machine, with a new or empty data directory, run: \
+         arustio-server --data-dir DIR metadata restore {file}; then start that server: \
+         arustio-server --data-dir DIR; then add the other servers, with empty data \
+         directories: arustio admin raft add N HOST:PORT"
     );
     FsError::new(ErrorKind::Unsupported, message).during("restore the metadata")
 }
@@ -66,7 +67,8 @@ async fn back_up(
     file: &Path,
 ) -> Result<(), FsError> {
     if file.symlink_metadata().is_ok() {
-        let message = "it exists; a backup never replaces a file";
+        let message =
+            "the file already exists, and a backup never overwrites a file; choose another path";
         return Err(FsError::new(ErrorKind::AlreadyExists, message)
             .during("write")
             .at_text(&file.to_string_lossy()));
@@ -86,8 +88,9 @@ async fn back_up(
         out.object(&backup_json(backup_info, file))
     } else {
         out.line(&format!(
-            "{}: cluster {} at entry {}, {} records, {}, made by member {}\ncredentials are not \
-             in it, nor is the cluster key (cluster.key): keep that apart",
+            "{}: cluster {} at log index {}, {} records, {}, created by member {}\nthe backup \
+             contains neither credentials nor the cluster key (cluster.key); back up the key \
+             separately",
             printable(&file.to_string_lossy()),
             backup_info.cluster,
             backup_info.index,
@@ -130,9 +133,11 @@ async fn verify(
     member: Option<NodeId>,
     problems: u32,
 ) -> Result<(), FsError> {
-    let progress = Progress::spinner(global.quiet, "checking");
+    let progress = Progress::spinner(global.quiet, "verifying");
     let on_progress = |member: NodeId, records: u64| {
-        progress.set_message(&format!("member {member} checks, {records} records read"));
+        progress.set_message(&format!(
+            "verifying member {member}: {records} records read"
+        ));
     };
     let verification = admin.verify(member, problems, on_progress).await;
     progress.finish();
@@ -221,13 +226,13 @@ fn print_text(out: &mut Output, verification: &Verification) -> Result<(), FsErr
 
 fn print_report(out: &mut Output, label: &str, report: &StateReport) -> Result<(), FsError> {
     let verdict = match report.problem_count() {
-        0 => "sound".to_owned(),
-        problem_count => format!("NOT SOUND, {problem_count} problems"),
+        0 => "consistent".to_owned(),
+        problem_count => format!("INCONSISTENT, {problem_count} problems"),
     };
-    out.line(&format!("{label}: {verdict} at entry {}", report.index))?;
+    out.line(&format!("{label}: {verdict} at log index {}", report.index))?;
     out.line(&format!(
-        "  {} records: {} files, {} directories, {} names, {} mounts, {} intents, {} effects, {} \
-         sessions, {} block nodes",
+        "  {} records: {} files, {} directories, {} directory entries, {} mounts, {} intents, \
+         {} effects, {} sessions, {} block nodes",
         report.records,
         report.files,
         report.directories,
@@ -238,7 +243,7 @@ fn print_report(out: &mut Output, label: &str, report: &StateReport) -> Result<(
         report.sessions,
         report.nodes
     ))?;
-    out.line(&format!("  state {}", hex(report.hash)))?;
+    out.line(&format!("  state hash {}", hex(report.hash)))?;
     for problem in &report.problems {
         out.line(&format!("  {}", printable(problem)))?;
     }
@@ -255,13 +260,17 @@ fn comparison_line(sums: &StateHashes) -> String {
         ids.join(", ")
     };
     match groups.as_slice() {
-        [all] => format!("members {} hold the same at entry {}", ids(all), sums.index),
+        [all] => format!(
+            "members {} have identical state at log index {}",
+            ids(all),
+            sums.index
+        ),
         _ => {
             let groups: Vec<_> = groups.iter().map(|group| ids(group)).collect();
             format!(
-                "members DIFFER at entry {}: {}",
+                "members DIFFER at log index {}: {}",
                 sums.index,
-                groups.join(" against ")
+                groups.join(" vs. ")
             )
         }
     }
@@ -288,9 +297,9 @@ mod tests {
             hashes: (1..).map(NodeId::new).zip(sums).collect(),
         };
         let same = comparison_line(&sums([5, 5, 5]));
-        assert_eq!(same, "members 1, 2, 3 hold the same at entry 9");
+        assert_eq!(same, "members 1, 2, 3 have identical state at log index 9");
         let differs = comparison_line(&sums([5, 6, 5]));
-        assert_eq!(differs, "members DIFFER at entry 9: 1, 3 against 2");
+        assert_eq!(differs, "members DIFFER at log index 9: 1, 3 vs. 2");
         assert_eq!(hashes_json(&sums([5, 6, 5]))["equal"], json!(false));
     }
 }

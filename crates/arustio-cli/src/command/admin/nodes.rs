@@ -42,7 +42,8 @@ pub(super) async fn report(admin: &Admin, out: &mut Output) -> Result<(), FsErro
 /// Converts a command-line argument to a node ID, rejecting 0.
 fn node_id(node_id: u64) -> Result<NodeId, FsError> {
     if node_id == 0 {
-        let message = "0 is no number of a block node; see: arustio admin node list";
+        let message =
+            "0 is not a valid block node ID; list the nodes with: arustio admin node list";
         return Err(FsError::new(ErrorKind::InvalidArgument, message));
     }
     Ok(NodeId::new(node_id))
@@ -51,17 +52,19 @@ fn node_id(node_id: u64) -> Result<NodeId, FsError> {
 fn confirmation(id: NodeId, change: NodeChange) -> String {
     match change {
         NodeChange::Draining(true) => format!(
-            "block node {id} gets no new blocks and is still read; when others have what is \
-             wanted, stop it and: arustio admin node remove {id}"
+            "block node {id} is draining: it receives no new blocks but still serves reads; \
+             once other nodes have cached the data you need, stop it and run: arustio admin \
+             node remove {id}"
         ),
-        NodeChange::Draining(false) => format!("block node {id} gets new blocks again"),
+        NodeChange::Draining(false) => format!("block node {id} receives new blocks again"),
         NodeChange::Weight(0) => format!(
-            "block node {id} has weight 0: it owns no blocks, and is not asked for those it has"
+            "block node {id} has weight 0: it owns no blocks, and clients no longer read its \
+             cached blocks"
         ),
         NodeChange::Weight(weight) => format!("block node {id} has weight {weight}"),
         NodeChange::Remove => format!(
-            "block node {id} was removed, and its number never comes back; its server may be \
-             stopped for good"
+            "block node {id} was removed, and its ID cannot be reused; its server can be shut \
+             down permanently"
         ),
     }
 }
@@ -104,7 +107,13 @@ fn sum(node: &BlockNode, field: impl Fn(&NodeTier) -> u64) -> u64 {
 
 fn table(nodes: &BlockNodes) -> Vec<String> {
     let header = [
-        "ID", "ADDRESS", "STATE", "WEIGHT", "HEARD", "CAPACITY", "USED",
+        "ID",
+        "ADDRESS",
+        "STATE",
+        "WEIGHT",
+        "HEARTBEAT",
+        "CAPACITY",
+        "USED",
     ];
     let mut rows = vec![header.map(str::to_owned)];
     for node in &nodes.nodes {
@@ -161,7 +170,7 @@ fn tier_object(node: &BlockNode, tier: &NodeTier) -> Value {
 /// Returns the lines of the capacity table: one per tier of each live node, and a total.
 fn capacity(nodes: &BlockNodes) -> Vec<String> {
     let header = [
-        "NODE", "TIER", "CAPACITY", "USED", "FULL", "BLOCKS", "PINNED", "HITS", "WRITES",
+        "NODE", "TIER", "CAPACITY", "USED", "USE%", "BLOCKS", "PINNED", "HIT%", "WRITABLE",
     ];
     let mut rows = vec![header.map(str::to_owned)];
     let (mut total, mut used, mut blocks, mut pinned) = (0u64, 0u64, 0u64, 0u64);
@@ -259,11 +268,11 @@ mod tests {
         assert_eq!(
             table(&nodes()),
             [
-                "ID  ADDRESS     STATE     WEIGHT  HEARD    CAPACITY  USED",
-                "1   node1:7411  serves    100     1s ago   2 GiB     512 MiB",
-                "2   node2:7411  draining  100     now      2 GiB     512 MiB",
-                "3   node3:7411  removed   100     90s ago  2 GiB     512 MiB",
-                "4   node4:7411  down      100     -        -         -",
+                "ID  ADDRESS     STATE     WEIGHT  HEARTBEAT  CAPACITY  USED",
+                "1   node1:7411  serves    100     1s ago     2 GiB     512 MiB",
+                "2   node2:7411  draining  100     now        2 GiB     512 MiB",
+                "3   node3:7411  removed   100     90s ago    2 GiB     512 MiB",
+                "4   node4:7411  down      100     -          -         -",
             ]
         );
     }

@@ -26,7 +26,10 @@ fn lines(
     summary: &ClusterSummary,
 ) -> Vec<(&'static str, String)> {
     let since = std::time::Duration::from_secs(summary.leader_uptime.as_secs().max(1));
-    let since = format!("told by clients in the last {}", format_duration(since));
+    let since = format!(
+        "as reported by clients in the last {}",
+        format_duration(since)
+    );
     vec![
         ("metadata", metadata(group)),
         ("blocks", states(nodes)),
@@ -49,14 +52,14 @@ fn metadata(group: &MetadataGroup) -> String {
     };
     let unresponsive = group.members.iter().filter(unresponsive).count();
     let leader = match group.leader {
-        Some(leader) => format!("member {leader} leads in term {}", group.term),
-        None => "nobody leads".to_owned(),
+        Some(leader) => format!("member {leader} is the leader in term {}", group.term),
+        None => "no leader".to_owned(),
     };
     let count = counted(group.members.len() as u64, "server");
     match unresponsive {
         0 => format!("{count}, {leader}"),
         unresponsive => {
-            format!("{count}, {leader}, {unresponsive} silent (arustio admin raft list)")
+            format!("{count}, {leader}, {unresponsive} not responding (arustio admin raft list)")
         }
     }
 }
@@ -76,7 +79,7 @@ fn states(nodes: &BlockNodes) -> String {
         }
     }
     if texts.is_empty() {
-        "no nodes: everything is read from the stores".to_owned()
+        "no nodes: all reads go to the stores".to_owned()
     } else {
         texts.join(", ")
     }
@@ -126,7 +129,7 @@ fn stores(used: &ClientUsage) -> String {
         0 => String::new(),
         // The count includes failed preconditions, which is how a store reports a concurrent
         // writer.
-        errors => format!(", {errors} failed or refused"),
+        errors => format!(", {errors} failed or rejected"),
     };
     format!(
         "{}{breakdown}{failed}, {} read, {} written",
@@ -138,9 +141,9 @@ fn stores(used: &ClientUsage) -> String {
 
 fn pending(summary: &ClusterSummary) -> String {
     match (summary.pending, summary.has_more_pending) {
-        (0, _) => "nothing".to_owned(),
-        (count, false) => format!("{} (arustio fs pending)", counted(count, "change")),
-        (count, true) => format!("more than {count} changes (arustio fs pending)"),
+        (0, _) => "none".to_owned(),
+        (count, false) => format!("{} (arustio fs pending)", counted(count, "operation")),
+        (count, true) => format!("more than {count} operations (arustio fs pending)"),
     }
 }
 
@@ -199,11 +202,11 @@ mod tests {
         assert_eq!(reads(&summary.client_usage), "75% of 4 MiB from the cache");
         assert_eq!(
             stores(&summary.client_usage),
-            "6 requests (4 read, 2 list), 1 failed or refused, 1 MiB read, 0 B written"
+            "6 requests (4 read, 2 list), 1 failed or rejected, 1 MiB read, 0 B written"
         );
-        assert_eq!(pending(&summary), "nothing");
+        assert_eq!(pending(&summary), "none");
         summary.pending = 1;
-        assert_eq!(pending(&summary), "1 change (arustio fs pending)");
+        assert_eq!(pending(&summary), "1 operation (arustio fs pending)");
         summary.has_more_pending = true;
         assert!(pending(&summary).starts_with("more than 1 "));
         assert_eq!(

@@ -70,7 +70,7 @@ impl Baseline {
         let percent = self.percent(rate);
         // Show one decimal below 10%, so that a small ratio is not rounded to zero.
         let digits = usize::from(percent < 10.0);
-        format!("limit: {} {shown} ({percent:.digits$} %)", self.name)
+        format!("baseline: {} {shown} ({percent:.digits$}%)", self.name)
     }
 }
 
@@ -101,8 +101,7 @@ impl Baselines {
             return Ok(Some(*baseline));
         }
         let baseline = measure(get_or_measure).await.map_err(|error| {
-            let message =
-                format!("the limit cannot be measured: {error}; leave it out with --no-limit");
+            let message = format!("cannot measure the baseline: {error}; skip it with --no-limit");
             FsError::new(ErrorKind::Unavailable, message)
         })?;
         self.cache.insert(get_or_measure, baseline);
@@ -117,7 +116,7 @@ async fn measure(kind: BaselineKind) -> std::io::Result<Baseline> {
             let copied =
                 tokio::task::spawn_blocking(move || baseline::copy(request, BASELINE_DURATION));
             let rate = copied.await.map_err(std::io::Error::other)?;
-            Ok(baseline("memory copy by one thread", true, rate))
+            Ok(baseline("single-threaded memory copy", true, rate))
         }
         BaselineKind::Loopback { streams } => {
             let rate = baseline::loopback(streams.min(MAX_CONNECTIONS), BASELINE_DURATION).await?;
@@ -133,7 +132,7 @@ async fn measure(kind: BaselineKind) -> std::io::Result<Baseline> {
         }
         BaselineKind::Requests { streams, request } => {
             let rate = baseline::ping_pong(streams.min(MAX_CONNECTIONS), BASELINE_DURATION).await?;
-            let name = "64-byte TCP ping-pong on this machine, one for each request,";
+            let name = "64-byte TCP ping-pong on this machine, one round trip per request,";
             Ok(baseline(name, true, rate * request as f64))
         }
     }
@@ -152,14 +151,14 @@ mod tests {
         };
         assert_eq!(
             bytes.text(2e9),
-            "limit: loopback TCP on this machine 3.7 GiB/s (50 %)"
+            "baseline: loopback TCP on this machine 3.7 GiB/s (50%)"
         );
         let round_trips = Baseline {
             name: "ping-pong",
             rate: 1000.0,
             bytes: false,
         };
-        assert_eq!(round_trips.text(15.0), "limit: ping-pong 1000/s (1.5 %)");
+        assert_eq!(round_trips.text(15.0), "baseline: ping-pong 1000/s (1.5%)");
         assert_eq!(round_trips.json(500.0)["ratio"], 0.5);
     }
 }

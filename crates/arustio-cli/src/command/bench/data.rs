@@ -151,7 +151,8 @@ pub(super) async fn read(connection: &Connection, plan: ReadPlan) -> Result<Meas
     let stat = connection.fs().stat(&plan.path, StatOptions::default());
     let status = stat.await?;
     if status.size < plan.request.max(1) {
-        let message = "the file is smaller than one request";
+        let message =
+            "the file is smaller than one request; use a larger file or a smaller --request";
         return Err(FsError::on(ErrorKind::InvalidArgument, &plan.path, message));
     }
     let mut totals = PassTotals::default();

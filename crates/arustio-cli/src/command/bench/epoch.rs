@@ -46,7 +46,7 @@ pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measu
     let files = listing.try_filter(|entry| std::future::ready(!entry.is_dir()));
     let mut files: Vec<FsPath> = files.map_ok(|entry| entry.path).try_collect().await?;
     if files.is_empty() {
-        let message = "there are no files below it";
+        let message = "the directory contains no files to read";
         let path = &plan.directory;
         return Err(FsError::on(ErrorKind::InvalidArgument, path, message));
     }
@@ -76,9 +76,12 @@ async fn epoch(
         let (fs, batch) = (fs.clone(), batch.to_vec());
         tokio::spawn(async move { read_all(&fs, &batch).await })
     });
-    let totals = try_join_all(readers)
-        .await
-        .map_err(|error| FsError::new(ErrorKind::Internal, format!("a reader ended: {error}")))?;
+    let totals = try_join_all(readers).await.map_err(|error| {
+        FsError::new(
+            ErrorKind::Internal,
+            format!("a reader task failed: {error}"),
+        )
+    })?;
     let elapsed = started.elapsed();
     let totals = totals
         .into_iter()

@@ -48,10 +48,12 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measurement>, FsError> {
     let reject = |message: &str| Err(FsError::new(ErrorKind::InvalidArgument, message));
     if plan.bytes > MAX_FILE_BYTES {
-        return reject("--size must be at most 64MiB: each file is one buffer");
+        return reject(
+            "--size must be at most 64MiB, because each file is written from a single buffer",
+        );
     }
     let Ok(weights) = WeightedIndex::new(plan.weights) else {
-        return reject("one of --read, --write and --stat must be above 0");
+        return reject("at least one of --read, --write and --stat must be greater than 0");
     };
     let fs = connection.fs();
     scratch::within(fs, &plan.directory, plan.keep, async |scratch| {

@@ -328,7 +328,7 @@ impl Connection {
         let last_received =
             Duration::from_millis(self.shared.last_received_ms.load(Ordering::Relaxed));
         if self.shared.opened + last_received < sent_at {
-            self.shared.close("the node says nothing any more");
+            self.shared.close("the node stopped responding");
         }
     }
 }
@@ -496,7 +496,8 @@ impl Shared {
             return Ok(None);
         }
         let fd = self.descriptors.take();
-        let fd = fd.ok_or_else(|| io::Error::other("it passed no descriptor"))?;
+        let fd =
+            fd.ok_or_else(|| io::Error::other("the node's response has no file descriptor"))?;
         let release_guard = ReleaseGuard {
             shared: Arc::downgrade(self),
             request: header.request_id,
@@ -527,7 +528,9 @@ impl Shared {
                 PayloadAction::Whole => {
                     let payload = receiver.payload(&header, || self.record_activity()).await?;
                     if payload.crc32c != header.payload_crc32c {
-                        return Err(io::Error::other("its answer is damaged"));
+                        return Err(io::Error::other(
+                            "the node's response does not match its checksum",
+                        ));
                     }
                     self.on_final_frame(header, payload.bytes, received_file);
                 }
@@ -539,14 +542,16 @@ impl Shared {
     fn payload_action(&self, header: &Header, buffers: &BufferPool) -> io::Result<PayloadAction> {
         let has_unknown_flags = header.flags.unsupported() != Flags::NONE;
         if has_unknown_flags || !header.is_response() {
-            return Err(io::Error::other("it sent what is no answer"));
+            return Err(io::Error::other(
+                "the node sent a frame that is not a valid response",
+            ));
         }
         let mut in_flight = self.in_flight.lock();
         let Some(entry) = in_flight.entries.get_mut(&header.request_id) else {
             return match header.request_id {
                 // Request id 0 marks an error that applies to the whole connection.
                 0 => Err(io::Error::other(format!(
-                    "it ends the connection: {:?}",
+                    "the node closed the connection with status {:?}",
                     header.status
                 ))),
                 _ => Ok(PayloadAction::Discard),
@@ -554,13 +559,17 @@ impl Shared {
         };
         let is_ok = header.status == Status::Ok;
         if is_ok && header.operation != entry.operation {
-            return Err(io::Error::other("it answers what was not asked"));
+            return Err(io::Error::other(
+                "the node's response is for a different operation than the request",
+            ));
         }
         match is_ok && entry.operation == FrameOperation::Read {
             true if entry.accepts_part(header) => {
                 Ok(PayloadAction::Part(entry.receive_buffer(header, buffers)))
             }
-            true => Err(io::Error::other("it sent bytes that were not asked for")),
+            true => Err(io::Error::other(
+                "the node sent bytes that were not requested",
+            )),
             false => Ok(PayloadAction::Whole),
         }
     }
@@ -632,12 +641,15 @@ async fn exchange_hello<R: AsyncRead + Unpin>(
     let sent = sender.send(&header, [Bytes::from(payload)], Vec::new());
     sent.map_err(|broken| ConnectError::Unreachable(broken.to_string()))?;
     let header = receiver.header().await?;
-    let header = header.ok_or_else(|| unreachable("it closed the connection"))?;
+    let header =
+        header.ok_or_else(|| unreachable("the node closed the connection during the handshake"))?;
     // An undecodable header means another protocol version, or a peer that is not a block node.
     let header = Header::decode(&header)
         .map_err(|error| ConnectError::IncompatibleVersion(error.to_string()))?;
     if header.status == Status::Ok && header.operation != FrameOperation::Hello {
-        return Err(unreachable("it answers what was not asked"));
+        return Err(unreachable(
+            "the node did not respond to the handshake with a hello frame",
+        ));
     }
     let payload = receiver.payload(&header, || {}).await?.bytes;
     match header.status {
@@ -648,7 +660,11 @@ async fn exchange_hello<R: AsyncRead + Unpin>(
                 header.status
             )));
         }
-        other => return Err(ConnectError::Unreachable(format!("it says {other:?}"))),
+        other => {
+            return Err(ConnectError::Unreachable(format!(
+                "the handshake failed with status {other:?}"
+            )));
+        }
     }
     let peer_hello = Hello::decode(&payload);
     let peer_hello =
@@ -659,7 +675,9 @@ async fn exchange_hello<R: AsyncRead + Unpin>(
     }
     let unknown = NodeId::default();
     if peer_hello.node != unknown && hello.node != unknown && peer_hello.node != hello.node {
-        return Err(unreachable("another node answers there"));
+        return Err(unreachable(
+            "a different block node is listening at this address",
+        ));
     }
     Ok(peer_hello.features)
 }

@@ -146,7 +146,7 @@ async fn write_to_memfd(write: &NodeWrite) -> Option<File> {
     match written.await {
         Ok(Ok(file)) => Some(file),
         Ok(Err(error)) => {
-            tracing::debug!(%error, "no memory file for a block, which goes as bytes");
+            tracing::debug!(%error, "failed to write a block to a memfd; sending it over the socket instead");
             None
         }
         Err(_) => None,

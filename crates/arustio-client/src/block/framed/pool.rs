@@ -21,7 +21,7 @@ use super::connection::{ConnectError, Connection, NodeEndpoint};
 use crate::metadata::ClusterIdentity;
 
 /// The error message for a connection attempt that timed out.
-const CONNECT_TIMEOUT_MESSAGE: &str = "it does not answer";
+const CONNECT_TIMEOUT_MESSAGE: &str = "the connection attempt timed out";
 /// The maximum number of connections to one node. Each connection receives and checksums data on
 /// one CPU core.
 const MAX_CONNECTIONS_PER_NODE: usize = 4;
@@ -179,7 +179,7 @@ impl Pool {
             }
             Err(reason) => {
                 let endpoint = &self.place;
-                tracing::debug!(%endpoint, ?reason, "a block node cannot be reached");
+                tracing::debug!(%endpoint, ?reason, "failed to connect to a block node");
                 let reason = self.state.lock().record_failure(reason, Instant::now());
                 fallback.ok_or(reason)
             }

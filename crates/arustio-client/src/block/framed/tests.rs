@@ -199,7 +199,7 @@ async fn r4_bytes_that_do_not_match_their_checksum_are_never_returned() {
         let corrupt = client.read(&node, read(0..8), TEST_TIMEOUT).await;
         assert!(
             matches!(corrupt, Err(NodeError::Corrupt { .. })),
-            "wrong answer"
+            "expected a checksum error"
         );
         let fine = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
         assert_eq!(offsets_and_bytes(&fine), [(0, &b"fine"[..])]);
@@ -245,7 +245,7 @@ async fn r4_unrequested_parts_close_the_connection() {
             let error = client.read(&node, read(10..20), TEST_TIMEOUT).await;
             assert!(
                 matches!(error, Err(NodeError::Unreachable { .. })),
-                "wrong answer"
+                "expected the node to be reported as unreachable"
             );
         };
         tokio::join!(server_side, client_side);
@@ -325,7 +325,7 @@ async fn unresponsive_node_times_out_and_its_connection_is_closed() {
         let late = client.read(&node, read(0..4), short).await;
         assert!(
             matches!(late, Err(NodeError::Timeout { .. })),
-            "wrong answer"
+            "expected a timeout"
         );
         let fine = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
         assert_eq!(offsets_and_bytes(&fine), [(0, &b"fine"[..])]);
@@ -431,7 +431,10 @@ async fn unresponsive_node_is_retried_with_exponential_backoff() {
     // The listener is non-blocking, so this counts the connections in its accept queue.
     let listener = listener.into_std().unwrap();
     let attempts = std::iter::from_fn(|| listener.accept().ok()).count();
-    assert!((4..10).contains(&attempts), "{attempts} tries in a minute");
+    assert!(
+        (4..10).contains(&attempts),
+        "{attempts} connection attempts in a minute"
+    );
 }
 
 #[tokio::test]
@@ -625,7 +628,7 @@ async fn cancel_once_received<T>(
     receiver: tokio::sync::oneshot::Receiver<()>,
 ) {
     tokio::select! {
-        _ = request_future => panic!("it was answered"),
+        _ = request_future => panic!("the request completed before it was canceled"),
         receiver = receiver => receiver.unwrap(),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Only memfds that are sealed against writing and shrinking are mapped. Their bytes are therefore
 //! immutable, as a slice requires, and no access can fault.
-#![expect(unsafe_code, reason = "memory is mapped here and nowhere else")]
+#![expect(unsafe_code, reason = "this is the only module that maps memory")]
 
 use std::ptr::{self, NonNull};
 use std::slice;

@@ -264,7 +264,7 @@ async fn sequential_reads_prefetch_the_next_descriptor() {
         assert_eq!(
             client.cached_block_count(),
             1,
-            "one block says nothing of an order"
+            "a single read must not trigger a prefetch"
         );
         client
             .read(&info, read(1, 0..10), TEST_TIMEOUT)
@@ -298,7 +298,7 @@ async fn descriptor_for_a_canceled_request_is_released() {
     };
     let client_side = async {
         tokio::select! {
-            _ = client.open_shared_file(&info, key(0), TEST_TIMEOUT) => panic!("it was answered"),
+            _ = client.open_shared_file(&info, key(0), TEST_TIMEOUT) => panic!("the request completed before it was canceled"),
             receiver = receiver => receiver.unwrap(),
         }
         canceled_tx.send(()).unwrap();
@@ -431,7 +431,7 @@ fn missing_blocks_and_node_errors_start_a_backoff() {
     ));
     assert!(
         !should_request(&mut fd_cache, key(0), now),
-        "somebody asks already"
+        "a request for this block is already in flight"
     );
     fd_cache.finish_request(key(0));
     assert!(!matches!(
@@ -469,15 +469,18 @@ fn fd_cache_evicts_in_lru_order_at_its_descriptor_and_byte_limits() {
     assert_eq!(
         fd_cache.insert(key(3), file(), 10).len(),
         1,
-        "one file too many"
+        "exceeding the descriptor limit evicts one file"
     );
     assert!(is_cached(&mut fd_cache, 0) && !is_cached(&mut fd_cache, 1));
-    assert!(is_cached(&mut fd_cache, 10), "mapped, so no descriptor");
+    assert!(
+        is_cached(&mut fd_cache, 10),
+        "a mapped block does not count as a descriptor"
+    );
     assert_eq!(fd_cache.len(), 7);
     assert_eq!(
         fd_cache.insert(key(4), mapped(), 70).len(),
         4,
-        "the oldest first"
+        "the least recently used blocks are evicted first"
     );
     assert!(
         is_cached(&mut fd_cache, 0) && is_cached(&mut fd_cache, 3) && is_cached(&mut fd_cache, 10)
@@ -485,7 +488,7 @@ fn fd_cache_evicts_in_lru_order_at_its_descriptor_and_byte_limits() {
     assert_eq!(
         fd_cache.insert(key(5), file(), 101).len(),
         1,
-        "larger than all"
+        "a block larger than the cache is not inserted"
     );
     assert_eq!(fd_cache.remove_matching(|_| true).len(), 4);
     assert!(fd_cache.insert(key(6), mapped(), 100).is_empty());

@@ -23,7 +23,7 @@ async fn after(wait: Duration, value: u32) -> Result<u32, &'static str> {
 }
 
 async fn unexpected_backup() -> Option<u32> {
-    panic!("nobody else was to be asked")
+    panic!("no backup request was expected")
 }
 
 /// Returns hedging state that has recorded `reads` requests to `NODE`, each with latency `wait`.
@@ -121,7 +121,10 @@ async fn at_most_2_percent_of_requests_are_hedged() {
     }
     let stats = hedges.stats();
     assert_eq!(stats.requests, 5_000);
-    assert!(stats.hedges > 90, "the budget is used: {stats:?}");
+    assert!(
+        stats.hedges > 90,
+        "the hedge budget should be nearly used up: {stats:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,7 +141,7 @@ async fn hedge_delay_tracks_node_latency_within_its_bounds() {
     assert_eq!(
         hedges.start_request(NodeId::new(2)),
         MAX_HEDGE_DELAY,
-        "each node for itself"
+        "latency is tracked per node"
     );
     // The node becomes fast, and the old samples decay.
     for _ in 0..20_000 {

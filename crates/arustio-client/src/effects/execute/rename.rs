@@ -83,7 +83,7 @@ impl EffectExecutor {
                 match self.check_destination(params).await? {
                     Destination::Ours(version) => return self.record_copy(version).await,
                     Destination::Foreign => {
-                        let message = "somebody put another object there";
+                        let message = "another writer has created an object at the destination";
                         let cause = FsError::on(ErrorKind::Conflict, params.new_path, message);
                         return self.undo(params, cause).await;
                     }
@@ -249,8 +249,8 @@ impl EffectExecutor {
             return Ok(None);
         }
         let message = format!(
-            "the object of {} was replaced or deleted in the under file system before it could be \
-             moved; the name is gone (`arustio fs pending` lists all such files)",
+            "the object of {} was replaced or deleted in the store before it could be moved; \
+             the file no longer exists (`arustio fs pending` lists all such files)",
             params.old_path
         );
         let error = FsError::on(ErrorKind::Conflict, params.new_path, message);
@@ -280,7 +280,7 @@ impl EffectExecutor {
     async fn undo<T>(&self, params: &RenameParams<'_>, cause: FsError) -> StepResult<T> {
         if !self.origin.awaited {
             let message = format!(
-                "{}; the object stays at {} until `arustio fs pending --settle`",
+                "{}; the object stays at {} until you run `arustio fs pending --settle`",
                 cause.message(),
                 params.from
             );
@@ -289,7 +289,7 @@ impl EffectExecutor {
         let effect = self.effect;
         self.record(Command::UndoRename { effect }).await?;
         let message = format!(
-            "{}; {} has its name again",
+            "{}; the old path {} was restored",
             cause.message(),
             params.old_path
         );

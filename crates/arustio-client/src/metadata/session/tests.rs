@@ -62,7 +62,7 @@ impl MetadataClient for FakeService {
     async fn propose(&self, _: &RequestContext, command: &Command) -> Result<CommandReply> {
         let mut lease = self.lease.lock();
         if lease.unreachable {
-            return Err(FsError::new(ErrorKind::Unavailable, "out of reach"));
+            return Err(FsError::new(ErrorKind::Unavailable, "unreachable"));
         }
         let outcome = match command {
             Command::OpenSession { ttl, .. } => {
@@ -83,14 +83,14 @@ impl MetadataClient for FakeService {
     async fn query(&self, _: Query, _: Consistency) -> Result<QueryResponse> {
         Err(FsError::new(
             ErrorKind::Unsupported,
-            "nothing is asked here",
+            "not used in these tests",
         ))
     }
 
     async fn begin_sync(&self, _: SyncRequest) -> Result<SyncLockResult> {
         Err(FsError::new(
             ErrorKind::Unsupported,
-            "nothing is asked here",
+            "not used in these tests",
         ))
     }
 
@@ -149,7 +149,7 @@ async fn p4_no_request_outlives_the_lease_on_the_service_clock() {
             tokio::time::advance(Duration::from_secs(1)).await;
             seconds += 1;
         }
-        assert!(seconds > 50, "only {seconds} s of the lease are used");
+        assert!(seconds > 50, "only {seconds} s of the lease were usable");
     }
 }
 
@@ -200,7 +200,10 @@ async fn w3_work_outlasts_lease_renewals_and_stops_when_the_lease_expires() {
     let ended = fixture.sessions.run_under_lease(session, never).await;
     assert_eq!(ended.unwrap_err().kind(), ErrorKind::Unknown);
     let lease = fixture.service.lease_until();
-    assert!(fixture.service.now() <= lease, "it went on after its lease");
+    assert!(
+        fixture.service.now() <= lease,
+        "the work continued after the lease expired"
+    );
 }
 
 #[test]

@@ -127,7 +127,7 @@ impl Loader<'_> {
             return Ok(());
         }
         let message = format!(
-            "{} of its blocks are not on all {} nodes where they belong; see: arustio fs location",
+            "{} of its blocks could not be replicated to all {} nodes; see: arustio fs location",
             rest.len(),
             self.job.replicas
         );
@@ -208,7 +208,7 @@ impl Loader<'_> {
                 counts
             }
             Err(error) => {
-                tracing::debug!(%error, "a block node does not count");
+                tracing::debug!(%error, "failed to query a block node for its cached bytes");
                 read_path
                     .cache
                     .selection
@@ -343,8 +343,8 @@ impl Loader<'_> {
             return Ok(());
         }
         let message = format!(
-            "{} of its blocks are missing or damaged on block nodes again, right after they were \
-             brought there: the cache is too small, or a node is not sound",
+            "{} of its blocks are missing or corrupt again right after being reloaded: the \
+             cache is too small, or a block node is faulty",
             still_invalid.len()
         );
         Err(FsError::new(ErrorKind::NoSpace, message))
@@ -437,13 +437,16 @@ pub(super) async fn write_to_node(
         }
         Ok(BlockWriteResult::Rejected(reason)) => {
             let message = format!(
-                "the block node at {} does not keep it: {reason}",
+                "the block node at {} rejected a block: {reason}",
                 node.address
             );
             Err(FsError::new(ErrorKind::NoSpace, message))
         }
         Ok(BlockWriteResult::LeaseLost) => {
-            let message = format!("the block node at {} gave the lease away", node.address);
+            let message = format!(
+                "the fill lease at the block node at {} was lost",
+                node.address
+            );
             Err(FsError::new(ErrorKind::Timeout, message))
         }
         Err(error) => {

@@ -51,8 +51,8 @@ struct RoundResult {
 impl RoundResult {
     /// Records that the object was modified too recently to be cached (U8).
     fn mark_uncacheable(&mut self) {
-        let message = "it changed just now, and its version cannot be told from the next one \
-                       yet; load it again";
+        let message = "it was modified too recently to be cached, because its version cannot \
+                       yet be distinguished from the next one; load it again";
         self.error = Some(FsError::new(ErrorKind::Conflict, message));
         self.retry_delay = UNCACHEABLE_RETRY_DELAY;
     }
@@ -126,7 +126,7 @@ impl Loader<'_> {
     fn final_error(&self, error: Option<FsError>) -> FsError {
         let timeout_error = || {
             let message = format!(
-                "another read_path brings some of its bytes to a block node, and none came for \
+                "another client holds a fill lease on part of it but sent no data for \
                  {NO_PROGRESS_TIMEOUT:?}; load it again"
             );
             FsError::new(ErrorKind::Timeout, message)
@@ -198,7 +198,7 @@ impl Loader<'_> {
                 .write_targets(view, &block.key, replicas, Instant::now());
         let targets: Vec<NodeInfo> = targets.into_iter().cloned().collect();
         let (Some(node), Some(missing)) = (targets.first(), block.missing.first()) else {
-            let message = "no block node answers; see: arustio admin node list";
+            let message = "no block node is responding; see: arustio admin node list";
             return Err(FsError::new(ErrorKind::Unavailable, message));
         };
         let start = block.key.start();
@@ -254,7 +254,7 @@ impl Loader<'_> {
                 tasks.extend(rest.and_then(|rest| self.new_task(&targets, rest, None)));
             }
             Some(CacheBypassReason::Busy) => {
-                let message = "the block node has no room for more at the moment";
+                let message = "the block node is currently too busy to accept more data";
                 round.error = Some(FsError::new(ErrorKind::Unavailable, message));
             }
             None => {}

@@ -153,8 +153,8 @@ impl ReadState {
         if same && !replaced {
             return Ok(());
         }
-        let message = "somebody changed it while it was read, and nothing was written; copy it again \
-                       when it is complete";
+        let message = "it was modified while it was being read, so nothing was written; copy it \
+                       again when it is complete";
         Err(FsError::new(ErrorKind::Conflict, message)
             .during("copy")
             .at_text(&self.path.to_string_lossy()))

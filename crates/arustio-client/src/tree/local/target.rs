@@ -71,7 +71,7 @@ pub(in crate::tree) fn create_link(path: &Path, target: &str, overwrite: bool) -
 }
 
 fn already_exists(path: &Path) -> FsError {
-    let message = "the local file exists; use -f to replace it";
+    let message = "the local file already exists; use -f to replace it";
     FsError::new(ErrorKind::AlreadyExists, message)
         .during("write")
         .at_text(&path.to_string_lossy())
@@ -111,7 +111,7 @@ impl LocalTarget {
         let metadata = match metadata {
             Ok(metadata) => metadata,
             Err(_) if path.is_symlink() => {
-                let message = "it is a link that leads nowhere; remove it first";
+                let message = "it is a dangling symbolic link; remove it first";
                 return reject(ErrorKind::NotFound, message);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -126,7 +126,7 @@ impl LocalTarget {
             Err(error) => return Err(local_error("write", path, &error)),
         };
         if metadata.is_dir() {
-            let message = "a local directory of this name is in the way";
+            let message = "a local directory with this name already exists";
             return reject(ErrorKind::IsADirectory, message);
         }
         if !metadata.is_file() && !metadata.is_symlink() {
@@ -407,7 +407,7 @@ mod tests {
         let link = dir.path().join("link");
         symlink("f", &link).unwrap();
         write(&link, 0o755).await;
-        assert!(link.is_symlink(), "the link stays");
+        assert!(link.is_symlink(), "the link must not be replaced");
         assert_eq!(fs::metadata(&target).unwrap().mode() & 0o7777, 0o600);
     }
 

@@ -118,15 +118,17 @@ impl LocalWalk {
             TreeKind::Directory if leaves_scope || self.filter.prunes(&entry.path) => {}
             TreeKind::Stream if !self.filter.selects(&entry.path) => {}
             TreeKind::Stream => {
-                let message = "it is a pipe, a socket or a device; exclude it from a mirror, or copy it \
-                               by itself to read from it";
+                let message = "it is a pipe, a socket or a device; exclude it from a mirror, or \
+                               copy it separately to read from it";
                 return reject(ErrorKind::Unsupported, message.to_owned());
             }
             TreeKind::Directory => {
                 let id = Some(id(&metadata));
                 if let Some(ancestor) = self.open.iter().find(|open| open.id == id) {
                     let ancestor = ancestor.path.display();
-                    let message = format!("the link leads back to {ancestor}, which it is in");
+                    let message = format!(
+                        "the symbolic link forms a cycle: it points to its ancestor {ancestor}"
+                    );
                     return reject(ErrorKind::InvalidArgument, message);
                 }
                 self.open.push(OpenDir::new(path, id, mount));
@@ -251,10 +253,7 @@ mod tests {
         let links = kept.filter_map(|entry| Some((entry.path, entry.target?)));
         let expected = [("a/up", ".."), ("dangling", "nowhere"), ("link", "a.b")];
         let expected = expected.map(|(path, target)| (path.to_owned(), target.to_owned()));
-        assert!(
-            links.eq(expected),
-            "links that are kept are followed nowhere"
-        );
+        assert!(links.eq(expected), "preserved links must not be followed");
     }
 
     #[test]

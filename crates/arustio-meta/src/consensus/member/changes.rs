@@ -94,7 +94,7 @@ impl<S: StateMachine> Member<S> {
             voters = ?members.voters,
             outgoing = ?members.outgoing,
             learners = ?members.learners,
-            "the members of the group have changed"
+            "the Raft group's membership changed"
         );
         self.transport.members(members);
         self.removed |= members.removed.contains(&self.peer.status().member);
@@ -134,8 +134,9 @@ impl<S: StateMachine> Member<S> {
             _ => Err(StoreError::ChangeRejected {
                 kind: ErrorKind::Unavailable,
                 reason: format!(
-                    "member {to} did not take over in time, so member {} still leads; is {to} \
-                     reachable and close to the end of the log? See: arustio admin raft list",
+                    "member {to} did not take over in time, so member {} is still the leader; \
+                     check that member {to} is reachable and caught up with: arustio admin raft \
+                     list",
                     status.member
                 ),
             }),

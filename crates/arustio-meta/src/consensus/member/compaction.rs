@@ -66,10 +66,10 @@ impl<S: StateMachine> Member<S> {
         if up_to.get() < first.get() + cmp::max(self.config.compact_keep, 1) {
             return Ok(());
         }
-        tracing::debug!(applied = %self.applied, %up_to, "compacting the log");
+        tracing::debug!(applied = %self.applied, %up_to, "compacting the Raft log");
         match self.snapshots.preparer.start_sync() {
             Ok(()) => self.compaction.up_to = Some(up_to),
-            Err(error) => tracing::warn!("cannot compact the log for now: {error}"),
+            Err(error) => tracing::warn!("postponed log compaction: {error}"),
         }
         self.finish_compaction()
     }

@@ -141,7 +141,7 @@ impl<S: StateMachine> Member<S> {
             Ok(None) => Ok(()),
             // A full disk must not stop a member that can keep running without a snapshot.
             Err(error) => {
-                tracing::warn!("cannot make a snapshot: {error}");
+                tracing::warn!("failed to create a snapshot: {error}");
                 let failed = StoreError::Query(Arc::new(error));
                 self.snapshots.fail_all(&failed);
                 Ok(())
@@ -153,7 +153,7 @@ impl<S: StateMachine> Member<S> {
         let path = self.snapshots.next_dir("made");
         let dir = Arc::new(SnapshotDir::new(path));
         let position = self.machine.read().snapshot(dir.path())?.position;
-        tracing::info!(index = %position.index, "made a snapshot");
+        tracing::info!(index = %position.index, "created a snapshot");
         self.snapshots.current = Some((position, dir));
         self.snapshots.idle_ticks = 0;
         self.peer.offer_snapshot(Some(position));
@@ -172,7 +172,7 @@ impl<S: StateMachine> Member<S> {
         let created = self.machine.read().snapshot(dir.path());
         let copy = created.map(|applied| StateCopy { dir, applied });
         let copy = copy.map_err(|error| {
-            tracing::warn!("cannot make a copy of the state: {error}");
+            tracing::warn!("failed to create a copy of the state: {error}");
             StoreError::Query(Arc::new(error))
         });
         for reply in waiting {

@@ -36,7 +36,8 @@ impl Peer {
                 result.map_err(|_| ProposeError::Busy)
             }
         };
-        let busy = "leadership is being handed over, or too much waits for a majority; repeat";
+        let busy = "a leadership transfer is in progress, or too many entries are waiting for a \
+                    quorum; retry later";
         result.map_err(|_| Rejection::new(ErrorKind::Unavailable, busy))
     }
 
@@ -45,7 +46,7 @@ impl Peer {
     fn check_change(&self, change: &MembershipChange) -> Result<(), Rejection> {
         let raft = &self.node.raft;
         if !raft.apply_to_current_term() || raft.has_pending_conf() || self.members.is_joint() {
-            let reason = "another change of the group is under way; repeat when it is done";
+            let reason = "another membership change is in progress; retry when it has finished";
             return Err(Rejection::new(ErrorKind::Unavailable, reason));
         }
         match change {
@@ -67,7 +68,7 @@ impl Peer {
             return Ok(());
         }
         let reason = format!(
-            "member {} leads the group; hand leadership over first: arustio admin raft transfer",
+            "member {} is the leader; transfer leadership first: arustio admin raft transfer",
             self.identity.member
         );
         Err(Rejection::new(ErrorKind::Conflict, reason))
@@ -82,10 +83,10 @@ impl Peer {
             return Ok(());
         }
         let reason = match (active, matched) {
-            (false, _) => format!("member {id} does not answer; is its server running?"),
-            (true, 0) => format!("member {id} is still being sent its first snapshot; repeat"),
+            (false, _) => format!("member {id} is not responding; is its server running?"),
+            (true, 0) => format!("member {id} is still receiving its first snapshot; retry later"),
             (true, _) => format!(
-                "member {id} is {} entries behind, at most {} are allowed; repeat in a while",
+                "member {id} is {} entries behind, but at most {} are allowed; retry later",
                 last - matched,
                 self.promote_lag
             ),
@@ -111,8 +112,8 @@ impl Peer {
             return Ok(());
         }
         let reason = format!(
-            "only {active} of the {all} voters that would be left answer, so nothing could be \
-             decided any more; bring others back or add new ones first"
+            "only {active} of the {all} remaining voters are responding, so the Raft group \
+             would lose its quorum; restart the others or add new members first"
         );
         Err(Rejection::new(ErrorKind::Conflict, reason))
     }
@@ -127,12 +128,12 @@ impl Peer {
         let local_id = self.identity.member;
         let to = match to {
             Some(to) if !self.members.voters.contains(&to) => {
-                let reason = format!("member {to} is no voter, so it cannot lead");
+                let reason = format!("member {to} is not a voter, so it cannot become the leader");
                 return Err(Rejection::new(ErrorKind::InvalidArgument, reason));
             }
             Some(to) => to,
             None => self.most_up_to_date_voter().ok_or_else(|| {
-                let reason = "no other voter answers, so there is nobody to lead";
+                let reason = "cannot transfer leadership because no other voter is responding";
                 Rejection::new(ErrorKind::Conflict, reason)
             })?,
         };
@@ -210,7 +211,7 @@ impl Peer {
         let state = self
             .node
             .apply_conf_change(&change_v2)
-            .map_err(|error| raft_error("change the members", &error))?;
+            .map_err(|error| raft_error("apply a membership change", &error))?;
         Arc::make_mut(&mut self.members).apply_conf_state(&state, change.as_ref());
         Ok(Arc::clone(&self.members))
     }

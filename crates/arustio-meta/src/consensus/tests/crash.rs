@@ -76,7 +76,7 @@ fn run_workload(
             };
             assert_eq!(
                 proposed.outcome, sequence,
-                "the list is as long as its last number"
+                "the list's length should equal its last number"
             );
             progress.acknowledged = sequence;
             progress.trace = progress.trace.rotate_left(5) ^ proposed.position.index.get();
@@ -94,7 +94,7 @@ fn check(disk: &Disk) {
     let machine = disk.open().unwrap();
     let list = machine.read().query(0).unwrap();
     let expected: Vec<u64> = (1..=BATCHES * BATCH_SIZE).collect();
-    assert_eq!(list, expected, "everything once and in order");
+    assert_eq!(list, expected, "every number should appear once, in order");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn crash_never_loses_or_duplicates_an_acknowledged_write() {
             crashes += crash_at(write, fault);
         }
     }
-    assert!(crashes > 200, "only {crashes} crashes were tried");
+    assert!(crashes > 200, "only {crashes} crashes were tested");
 }
 
 /// Crashes at the given write, then resumes from each state that the disk may have kept. Returns

@@ -111,7 +111,7 @@ fn start_snapshot_transfer(seed: u64) -> (World, usize, usize) {
             return (world, leader, lagging);
         }
     }
-    panic!("no copy is sent");
+    panic!("the leader did not send a snapshot");
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn learner_catches_up_and_replaces_a_voter() {
     // The removed member's ID can never be reused.
     let (kind, reason) = rejection_of(change(&mut world, add(old)));
     assert_eq!(kind, ErrorKind::InvalidArgument);
-    assert!(reason.contains("never comes back"), "{reason}");
+    assert!(reason.contains("ID cannot be reused"), "{reason}");
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn changes_that_would_stall_the_group_are_rejected() {
     change(&mut world, add(new)).try_recv().unwrap().unwrap();
     let (kind, reason) = rejection_of(change(&mut world, promote(new, None)));
     assert_eq!(kind, ErrorKind::Unavailable);
-    assert!(reason.contains("does not answer"), "{reason}");
+    assert!(reason.contains("is not responding"), "{reason}");
 }
 
 /// Returns the number of members that the leader reports as active.
@@ -387,5 +387,5 @@ fn feature_level_rises_at_the_entry_where_all_members_support_it() {
     // Downgrading a member to the previous release is rejected.
     let (kind, reason) = rejection_of(change(&mut world, bind(2, FeatureLevel::FIRST)));
     assert_eq!(kind, ErrorKind::Conflict);
-    assert!(reason.contains("install on it"), "{reason}");
+    assert!(reason.contains("upgrade it to the release"), "{reason}");
 }

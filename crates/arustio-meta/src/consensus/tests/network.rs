@@ -252,7 +252,7 @@ impl World {
             }
             self.tick();
         }
-        panic!("no leader in 20 seconds");
+        panic!("no leader was elected within 20 seconds");
     }
 
     pub(super) fn lists(&self) -> Vec<Vec<u64>> {

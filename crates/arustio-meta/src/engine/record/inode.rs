@@ -26,7 +26,7 @@ pub struct DentryRecord {
 }
 
 impl Record for DentryRecord {
-    const WHAT: &'static str = "a name of a directory";
+    const WHAT: &'static str = "a directory entry";
 
     fn write(&self, to: &mut Writer) {
         to.byte(match self.kind {
@@ -41,7 +41,7 @@ impl Record for DentryRecord {
         let kind = match from.byte()? {
             0 => FileKind::File,
             1 => FileKind::Directory,
-            _ => return Err(RecordError::Range("the kind of a name")),
+            _ => return Err(RecordError::Range("the kind of a directory entry")),
         };
         Ok(Self {
             kind,
@@ -492,7 +492,7 @@ pub(super) fn read_version(from: &mut Reader<'_>) -> Result<ObjectVersion, Recor
 
 fn view_version<'a>(from: &mut Reader<'a>) -> Result<VersionView<'a>, RecordError> {
     Ok(VersionView {
-        identity: from.text("an identity")?,
+        identity: from.text("an object identity")?,
         version_id: from.option(|from| from.text("a version id"))?,
     })
 }
@@ -549,10 +549,10 @@ fn read_file<'a>(flags: u64, from: &mut Reader<'a>) -> Result<FileView<'a>, Reco
         None => Persistence::Persisted,
         Some(1) => Persistence::ToBePersisted,
         Some(2) => Persistence::NotPersisted,
-        Some(_) => return Err(RecordError::Range("a state of persistence")),
+        Some(_) => return Err(RecordError::Range("a persistence state")),
     };
     let target = has(bit::TARGET)
-        .then(|| from.text("a target"))
+        .then(|| from.text("a link target"))
         .transpose()?;
     let id = has(bit::ID).then(|| from.varint()).transpose()?;
     Ok(FileView {
@@ -617,7 +617,7 @@ fn read_dir(flags: u64, from: &mut Reader<'_>) -> Result<DirRecord, RecordError>
     let listed_since = LogIndex::new(from.varint()?);
     let loaded = match (has(bit::LOADED), has(bit::BELOW)) {
         (true, _) => Loaded::Complete,
-        (false, true) => Loaded::Below(from.text("a bound")?.to_owned()),
+        (false, true) => Loaded::Below(from.text("a listing bound")?.to_owned()),
         (false, false) => Loaded::None,
     };
     let origin = has(bit::ORIGIN)

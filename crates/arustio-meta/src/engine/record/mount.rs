@@ -102,7 +102,7 @@ fn read_capabilities(from: &mut Reader<'_>) -> Result<MountCapabilities, RecordE
 }
 
 impl Record for PathConf {
-    const WHAT: &'static str = "settings of a path";
+    const WHAT: &'static str = "the settings of a path";
     const VERSION: u8 = 3;
 
     /// Format 2 added `names.ttl`, and format 3 added `append.delay`.
@@ -274,7 +274,7 @@ impl Record for NodeRecord {
 fn read_endpoints(from: &mut Reader<'_>) -> Result<DataEndpoints, RecordError> {
     let mut endpoint = |what| from.option(|from| from.text(what).map(str::to_owned));
     Ok(DataEndpoints {
-        frames: endpoint("an address of frames")?,
+        frames: endpoint("a frame protocol address")?,
         socket: endpoint("a socket")?,
         host: endpoint("a host")?,
     })

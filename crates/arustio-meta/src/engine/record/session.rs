@@ -79,7 +79,7 @@ impl Default for Counters {
 }
 
 impl Record for Counters {
-    const WHAT: &'static str = "the counters";
+    const WHAT: &'static str = "the ID counters";
 
     fn write(&self, to: &mut Writer) {
         for value in [
@@ -118,7 +118,7 @@ pub struct IdentityRecord {
 }
 
 impl Record for IdentityRecord {
-    const WHAT: &'static str = "the identity of the cluster";
+    const WHAT: &'static str = "the cluster identity";
 
     fn write(&self, to: &mut Writer) {
         to.fixed128(self.cluster.get());

@@ -66,7 +66,7 @@ fn moved_file() -> InodeRecord {
 
 fn link() -> InodeRecord {
     let InodeRecord::File(file) = file() else {
-        unreachable!("it is a file");
+        unreachable!("the sample is a file");
     };
     let target = Some("../b".to_owned());
     InodeRecord::File(FileRecord { target, ..file })
@@ -88,7 +88,7 @@ fn dir() -> InodeRecord {
 
 fn counted_dir() -> InodeRecord {
     let InodeRecord::Dir(dir) = dir() else {
-        unreachable!("it is a directory");
+        unreachable!("the sample is a directory");
     };
     let direct = Some(ChildTotals {
         directories: 40,
@@ -207,17 +207,17 @@ fn golden<R: Record + PartialEq + std::fmt::Debug>(name: &str, record: &R) {
         .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap())
         .collect();
     assert_eq!(&R::decode(&stored).unwrap(), record, "{name}");
-    assert_eq!(hex, sample.trim(), "{name} is written in another form");
+    assert_eq!(hex, sample.trim(), "the encoding of {name} has changed");
     for length in 0..bytes.len() {
         assert!(
             R::decode(&bytes[..length]).is_err(),
-            "{name} cut at {length}"
+            "{name} truncated to {length} bytes"
         );
     }
     let newer = [&[R::VERSION + 1], &bytes[1..]].concat();
     assert_eq!(R::decode(&newer), Err(RecordError::Newer(R::VERSION + 1)));
     let longer = [&bytes[..], &[0]].concat();
-    assert!(R::decode(&longer).is_err(), "{name} with a byte too many");
+    assert!(R::decode(&longer).is_err(), "{name} with a trailing byte");
 }
 
 #[test]

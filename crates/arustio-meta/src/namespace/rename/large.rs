@@ -124,7 +124,7 @@ fn as_tree_rename(effect: &Effect) -> Step<TreeRename> {
     match &effect.kind {
         EffectKind::RenameTree(tree_rename) => Ok(tree_rename.clone()),
         other => {
-            let message = format!("this effect is a {} and moves no directory", other.name());
+            let message = format!("this effect is a {} and not a directory move", other.name());
             Err(Rejection::new(ErrorKind::InvalidArgument, message).into())
         }
     }
@@ -201,7 +201,7 @@ fn await_dir_emptied(
             if other.recorded_at < ctx.log_index && other.last_error.is_none() && is_recent {
                 let pending = PendingOn {
                     on: from.to_string(),
-                    what: "a file that leaves the directory".to_owned(),
+                    what: "a file that is being moved out of the directory".to_owned(),
                     pending_op: PendingOp::Effect(other.id),
                     claimable_in: Duration::ZERO,
                 };

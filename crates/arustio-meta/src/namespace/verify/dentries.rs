@@ -49,7 +49,8 @@ impl Verifier<'_> {
         )?;
         self.check_id_issued("inode", last, self.counters.inode);
         if self.txn.inode(self.root)?.is_none() {
-            self.report.add_inode_problem(self.root, "the root is gone");
+            self.report
+                .add_inode_problem(self.root, "the root inode is missing");
         }
         Ok(())
     }
@@ -65,7 +66,7 @@ impl Verifier<'_> {
         };
         if has_origin != self.moving_trees.contains(&id) {
             let description =
-                "its objects have another prefix, and no rename says so (or the reverse)";
+                "it has an origin prefix but no pending directory move, or the reverse";
             self.defer_problem(id, description.to_owned());
         }
         match (explicit_key, self.moving.contains(&id)) {
@@ -77,15 +78,14 @@ impl Verifier<'_> {
             }
             (Some(_), false) => {}
             (None, true) => {
-                let description =
-                    "its object is being moved, and its record does not say from where";
+                let description = "its object is being moved, but its record has no source key";
                 self.defer_problem(id, description.to_owned());
             }
         }
         if let Some(mount) = mount.filter(|mount| !self.mounts.contains_key(mount)) {
             self.defer_problem(
                 id,
-                format!("it is the mount point of {mount}, which is gone"),
+                format!("it is the mount point of {mount}, which does not exist"),
             );
         }
     }
@@ -107,20 +107,24 @@ impl Verifier<'_> {
         let actual = self.scan_entries(id)?;
         if dir.children != actual.names {
             let (stored, found) = (dir.children, actual.names);
-            self.defer_problem(id, format!("it counts {stored} names and holds {found}"));
+            self.defer_problem(
+                id,
+                format!("its stored entry count is {stored}, but it has {found} entries"),
+            );
         }
         if let Some(stored) = dir.child_totals.filter(|stored| *stored != actual.direct) {
             let found = actual.direct;
             self.defer_problem(
                 id,
                 format!(
-                    "it counts {} directories and {} bytes and holds {} and {}",
+                    "its stored totals are {} directories and {} bytes, but the actual totals \
+                     are {} and {}",
                     stored.directories, stored.bytes, found.directories, found.bytes
                 ),
             );
         }
         if dir.listed_since > self.applied.position.index {
-            let description = "it was born later than anything was applied";
+            let description = "it was created after the last applied log entry";
             self.report.add_inode_problem(id, description);
         }
         Ok(())
@@ -140,7 +144,7 @@ impl Verifier<'_> {
                 totals.names += 1;
                 if entry.changed_at > self.applied.position.index {
                     let description =
-                        format!("its name {name:?} changed later than anything was applied");
+                        format!("its entry {name:?} changed after the last applied log entry");
                     self.report.add_inode_problem(dir, description);
                 }
                 match self.txn.inode(entry.child)? {
@@ -159,13 +163,15 @@ impl Verifier<'_> {
                             }
                         }
                         if child.kind() != entry.kind {
-                            let description =
-                                format!("its name {name:?} is of another kind than the inode");
+                            let description = format!(
+                                "its entry {name:?} has a different kind than the \
+                            inode that it refers to"
+                            );
                             self.report.add_inode_problem(dir, description);
                         }
                     }
                     None => {
-                        let description = format!("its name {name:?} leads nowhere");
+                        let description = format!("its entry {name:?} refers to a missing inode");
                         self.report.add_inode_problem(dir, description);
                     }
                 }
@@ -218,13 +224,18 @@ impl Verifier<'_> {
             let is_root = id == self.root || self.detached.contains(&id);
             match (is_root, links) {
                 (true, 0) | (false, 1) => {}
-                (true, _) => self
+                (true, _) => self.report.add_inode_problem(
+                    id,
+                    "it is the root of a tree, but a directory entry refers to it",
+                ),
+                (false, 0) => self
                     .report
-                    .add_inode_problem(id, "a name leads to it, and it is a top"),
-                (false, 0) => self.report.add_inode_problem(id, "no name leads to it"),
+                    .add_inode_problem(id, "no directory entry refers to it"),
                 (false, count) => {
-                    self.report
-                        .add_inode_problem(id, format!("{count} names lead to it instead of one"));
+                    self.report.add_inode_problem(
+                        id,
+                        format!("{count} directory entries refer to it instead of one"),
+                    );
                 }
             }
         }
@@ -244,7 +255,7 @@ impl Verifier<'_> {
             last_parent = Some(parent);
             let kind = self.txn.inode(parent)?.map(|inode| inode.kind());
             if kind != Some(FileKind::Directory) {
-                let description = "it holds names and is no directory";
+                let description = "it has entries but is not a directory";
                 self.report.add_inode_problem(parent, description);
             }
             Ok(())

@@ -24,12 +24,14 @@ impl Verifier<'_> {
             };
             let found = mount_table::resolve_ignoring_mounts(&self.txn, path)?;
             if mounted_id != Some(id) || found.map(|(inode, _)| inode) != Some(mount.root) {
-                let description = format!("mount {id} of {path} does not stand on its directory");
+                let description =
+                    format!("mount {id} at {path} does not match the directory at that path");
                 self.report.add_problem(description);
             }
             if let Some(other) = paths.insert(path.clone(), id) {
-                self.report
-                    .add_problem(format!("{path} is the mount point of {other} and of {id}"));
+                self.report.add_problem(format!(
+                    "{path} is the mount point of both {other} and {id}"
+                ));
             }
             self.mounts.insert(id, mount);
         }
@@ -44,7 +46,8 @@ impl Verifier<'_> {
             &mut |record_key, _| {
                 let id = key::number(record_key).map(MountId::new);
                 if id.is_none_or(|id| !self.mounts.contains_key(&id)) {
-                    self.report.add_problem("a credential belongs to no mount");
+                    self.report
+                        .add_problem("a credential belongs to a mount that does not exist");
                 }
                 Ok(())
             },
@@ -63,7 +66,7 @@ impl Verifier<'_> {
                 let path = path.ok_or_else(|| malformed_key(Family::Settings))?;
                 if PathConf::decode_stored(value)?.is_empty() {
                     self.report
-                        .add_problem(format!("the settings of {path} are stored and empty"));
+                        .add_problem(format!("the settings record of {path} is empty"));
                 }
                 Ok(())
             },
@@ -90,7 +93,8 @@ impl Verifier<'_> {
                         let known = self.session_record(id)?;
                         if known.is_none_or(|record| sequence < record.first_unacked) {
                             self.report.add_problem(format!(
-                            "the outcome of request {sequence} of session {id} is kept for nobody"
+                            "the outcome of request {sequence} of session {id} is still stored, \
+                             but it was acknowledged or the session does not exist"
                         ));
                         }
                         Ok(())
@@ -101,7 +105,7 @@ impl Verifier<'_> {
                         let id = SessionId::new(id);
                         if self.session_record(id)?.is_none() {
                             self.report.add_problem(format!(
-                                "a nonce leads to session {id}, which is gone"
+                                "a nonce refers to session {id}, which does not exist"
                             ));
                         }
                         Ok(())
@@ -110,7 +114,8 @@ impl Verifier<'_> {
                         let known = self.session_record(id)?;
                         if known.is_none_or(|record| record.expires_at != expires_at) {
                             self.report.add_problem(format!(
-                                "session {id} does not expire at {expires_at}"
+                                "the expiry index has session {id} at {expires_at}, \
+                                which does not match its record"
                             ));
                         }
                         Ok(())
@@ -131,7 +136,7 @@ impl Verifier<'_> {
         for (record_key, description) in [(expiry, "its expiry"), (nonce, "its nonce")] {
             if self.txn.raw(Family::Sessions, &record_key)?.is_none() {
                 self.report
-                    .add_problem(format!("session {id} is not found by {description}"));
+                    .add_problem(format!("session {id} is not indexed by {description}"));
             }
         }
         Ok(())
@@ -153,14 +158,15 @@ impl Verifier<'_> {
                 .raw(Family::Nodes, &key::node_instance(node.instance))?;
             if by_instance.as_deref() != Some(&id_bytes[..]) {
                 let id = node.id;
-                self.report
-                    .add_problem(format!("block node {id} is not found by its data folder"));
+                self.report.add_problem(format!(
+                    "block node {id} is not indexed by its data directory"
+                ));
             }
             Ok(())
         })?;
         if index_entries != self.report.nodes {
             self.report.add_problem(format!(
-                "{index_entries} data folders lead to {} block nodes",
+                "the index has {index_entries} data directories for {} block nodes",
                 self.report.nodes
             ));
         }

@@ -35,20 +35,22 @@ impl Verifier<'_> {
 
     fn check_mount_and_holder(&mut self, kind: &str, id: u64, mount: MountId, session: SessionId) {
         if !self.mounts.contains_key(&mount) {
-            self.report
-                .add_problem(format!("{kind} {id} is of mount {mount}, which is gone"));
+            self.report.add_problem(format!(
+                "{kind} {id} belongs to mount {mount}, which does not exist"
+            ));
         }
         if session.get() >= self.counters.session {
             self.report.add_problem(format!(
-                "{kind} {id} is held by session {session}, which never was"
+                "{kind} {id} is held by session {session}, which was never opened"
             ));
         }
     }
 
     fn check_indexed(&mut self, family: Family, record_key: &[u8], id: u64) -> Read<()> {
         if self.txn.raw(family, record_key)?.is_none() {
-            self.report
-                .add_problem(format!("{id} of {family} is not in the index of its keys"));
+            self.report.add_problem(format!(
+                "record {id} of {family} is missing from the key index"
+            ));
         }
         Ok(())
     }
@@ -65,7 +67,7 @@ impl Verifier<'_> {
                 let id =
                     key::last_number(record_key).ok_or_else(|| malformed_key(Family::Intents))?;
                 self.report
-                    .add_problem(format!("intent {id} lies on the key of another one"));
+                    .add_problem(format!("intent {id} has the same key as another intent"));
             }
             previous = key_prefix.to_vec();
             Ok(())
@@ -82,7 +84,8 @@ impl Verifier<'_> {
         })?;
         if actual != records + entries {
             self.report.add_problem(format!(
-                "{family} has {actual} entries instead of {records} records and {entries} of the index"
+                "{family} has {actual} keys, but {records} records and {entries} index entries \
+                 were expected"
             ));
         }
         Ok(())
@@ -129,7 +132,7 @@ impl Verifier<'_> {
             EffectKind::PutMarker { dir, .. } => *dir,
         };
         if self.txn.inode(inode)?.is_none() {
-            let description = format!("effect {} refers to it, and it is gone", effect.id);
+            let description = format!("effect {} refers to it, but it does not exist", effect.id);
             self.report.add_inode_problem(inode, description);
         }
         Ok(())
@@ -145,11 +148,12 @@ impl Verifier<'_> {
                     JobEntry::Removal | JobEntry::Detached(_) => return Ok(()),
                 };
             if !self.detached.insert(root) {
-                let description = "the tree below it is to be freed and to be removed";
+                let description =
+                    "its tree is queued for freeing but also has a pending delete effect";
                 self.report.add_inode_problem(root, description);
             }
             if self.txn.inode(root)?.is_none() {
-                let description = "the tree below it is to be freed, and it is gone";
+                let description = "its tree is queued for freeing, but it does not exist";
                 self.report.add_inode_problem(root, description);
             }
             Ok(())

@@ -6,7 +6,7 @@ macro_rules! faults {
     ($($name:ident: $scheduled:expr, $text:expr;)*) => {
         /// A kind of fault that the simulation injects.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        #[expect(missing_docs, reason = "each is said in words by `name`")]
+        #[expect(missing_docs, reason = "`name` describes each variant")]
         pub enum Fault { $($name,)* }
 
         impl Fault {
@@ -29,25 +29,25 @@ macro_rules! faults {
 
 faults! {
     Lost: false, "messages lost";
-    Duplicated: false, "messages doubled";
-    Delayed: false, "messages late";
-    Blocked: false, "messages into a partition";
+    Duplicated: false, "messages duplicated";
+    Delayed: false, "messages delayed";
+    Blocked: false, "messages dropped by a partition";
     OneWay: true, "one-way partitions";
     Partition: true, "partitions";
     Crash: true, "crashes";
     CrashInRound: true, "crashes between two writes";
-    CrashInInstall: true, "crashes in an installation";
+    CrashInInstall: true, "crashes during snapshot install";
     SlowDisk: true, "slow disks";
-    Clock: true, "clocks changed";
-    Transfer: true, "leadership handed over";
-    Members: true, "changes of members";
-    Snapshot: true, "snapshots asked for";
-    SnapshotLost: false, "snapshots lost on the way";
-    ClientDied: true, "clients died";
-    ClientFroze: true, "clients frozen";
-    NoStoreResponse: false, "store requests without answer";
-    StoreRequestDelayed: false, "store requests that travelled on";
-    ExternalWrite: true, "objects changed by outsiders";
+    Clock: true, "clock changes";
+    Transfer: true, "leadership transfers";
+    Members: true, "membership changes";
+    Snapshot: true, "snapshots requested";
+    SnapshotLost: false, "snapshots lost in transit";
+    ClientDied: true, "client crashes";
+    ClientFroze: true, "client freezes";
+    NoStoreResponse: false, "store requests without a response";
+    StoreRequestDelayed: false, "store requests delayed in flight";
+    ExternalWrite: true, "objects changed by external writers";
 }
 
 /// The number of injected faults of each kind.

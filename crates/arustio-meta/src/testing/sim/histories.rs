@@ -84,8 +84,10 @@ impl Histories {
                 Verdict::NotLinearizable => {
                     let events: Vec<_> =
                         events.iter().map(|event| format!("  {event:?}")).collect();
-                    let detail =
-                        format!("no order explains history {number}:\n{}", events.join("\n"));
+                    let detail = format!(
+                        "no sequential order explains history {number}:\n{}",
+                        events.join("\n")
+                    );
                     return Err(InvariantViolation::new(
                         "what clients saw is linearizable",
                         detail,

@@ -61,7 +61,7 @@ impl Profile {
             check_every: rng.random_range(10..60),
             ..MetaConfig::default()
         };
-        config.validate().expect("these settings work together")
+        config.validate().expect("the generated settings are valid")
     }
 
     pub(super) fn users(self) -> usize {

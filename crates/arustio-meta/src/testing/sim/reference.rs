@@ -65,7 +65,7 @@ pub(super) fn open(
 impl ReferenceReplica {
     pub(super) fn new(mutation: Option<Mutation>) -> Self {
         let engine = Arc::new(MemEngine::new(EngineKind::State));
-        let namespace = open(engine, mutation).expect("an engine in memory does not fail");
+        let namespace = open(engine, mutation).expect("an in-memory engine does not fail");
         Self {
             namespace,
             records: Vec::new(),
@@ -162,7 +162,7 @@ fn check_same_entry(known: &ObservedEntry, observed: &ObservedEntry) -> Checked<
         return Ok(());
     }
     let detail = format!(
-        "entry {} is of term {} for member {} and of term {} for member {}, or differs",
+        "entry {} differs between members: term {} on member {}, term {} on member {}",
         observed.position.index,
         known.position.term,
         known.member,

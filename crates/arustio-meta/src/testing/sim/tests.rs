@@ -23,7 +23,7 @@ fn regression_seeds_pass() {
         let (seed, description) = line.split_once(' ').unwrap();
         assert!(
             !description.trim().is_empty(),
-            "seed {seed} does not say what it has found"
+            "seed {seed} has no description of the bug that it found"
         );
         let seed = seed.parse().unwrap();
         run(seed, Setup::default()).unwrap_or_else(|failure| panic!("{failure}"));
@@ -39,7 +39,7 @@ fn assert_detected(mutation: Mutation, first_seed: u64, invariants: &[&str]) {
         ..Setup::default()
     };
     let failed = (first_seed..first_seed + SEEDS).find_map(|seed| run(seed, setup).err());
-    let failed = failed.unwrap_or_else(|| panic!("nobody notices {}", mutation.name()));
+    let failed = failed.unwrap_or_else(|| panic!("no invariant detects {}", mutation.name()));
     let invariant = failed.violation.invariant;
     assert!(
         invariants.contains(&invariant),

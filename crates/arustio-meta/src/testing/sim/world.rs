@@ -43,7 +43,7 @@ const VERIFY_EVERY: u64 = 100;
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "answers are large and few: a box for each would say nothing"
+    reason = "large responses are rare, so boxing them would gain nothing"
 )]
 pub(super) enum Event {
     /// A server's Raft clock ticks.
@@ -212,8 +212,8 @@ impl<'t> World<'t> {
     fn step(&mut self) -> Checked<()> {
         let Some(event) = self.queue.next() else {
             return Err(InvariantViolation::new(
-                "everything heals",
-                "nothing happens any more".to_owned(),
+                "the system recovers after faults stop",
+                "the event queue is empty".to_owned(),
             ));
         };
         self.steps += 1;
@@ -246,7 +246,7 @@ impl<'t> World<'t> {
             Event::StoreRead(requester, key) => self.serve_store_read(requester, key),
             Event::Fault => return self.inject_fault(),
             Event::HealNetwork => {
-                self.log(|| "the network is whole".to_owned());
+                self.log(|| "all network partitions healed".to_owned());
                 self.network.heal();
             }
         }
@@ -266,8 +266,10 @@ impl<'t> World<'t> {
                 } => {
                     let known = self.reference.record(index);
                     if known.is_some_and(|record| record.outcome.as_ref() != outcome.as_deref()) {
-                        let detail =
-                            format!("entry {index} came to {outcome:?} at member {member}");
+                        let detail = format!(
+                            "entry {index} had a different outcome on member \
+                            {member}: {outcome:?}"
+                        );
                         return Err(InvariantViolation::new(
                             "replicas have equal states",
                             detail,
@@ -279,7 +281,7 @@ impl<'t> World<'t> {
                 }
                 Observation::Installed { member, applied } => {
                     let index = applied.position.index;
-                    self.log(|| format!("member {member} installed a snapshot at {index}"));
+                    self.log(|| format!("member {member} installed a snapshot at index {index}"));
                 }
             }
         }
@@ -300,8 +302,8 @@ impl<'t> World<'t> {
                 self.log(|| {
                     let id = context.id;
                     format!(
-                        "entry {index} (term {}, first at member {member}): session {} request {}: \
-                         {command:?} => {outcome:?}",
+                        "entry {index} (term {}, first applied by member {member}): session {} \
+                         request {}: {command:?} => {outcome:?}",
                         position.term, id.session, id.sequence
                     )
                 });
@@ -315,7 +317,8 @@ impl<'t> World<'t> {
     }
 
     fn verify(&self) -> Checked<()> {
-        let to_violation = |detail: String| InvariantViolation::new("the state is sound", detail);
+        let to_violation =
+            |detail: String| InvariantViolation::new("the namespace is consistent", detail);
         let report = self
             .reference
             .namespace
@@ -378,10 +381,9 @@ impl<'t> World<'t> {
                 self.stop_faults();
             } else if now > MAX_FAULT_PHASE {
                 let calls = self.calls();
-                let detail =
-                    format!("{calls} calls in {MAX_FAULT_PHASE:?}: faults stop everything");
+                let detail = format!("only {calls} calls completed in {MAX_FAULT_PHASE:?}");
                 return Err(InvariantViolation::new(
-                    "faults leave room for progress",
+                    "the system makes progress despite faults",
                     detail,
                 ));
             }
@@ -392,7 +394,7 @@ impl<'t> World<'t> {
         }
         if now > since + RECOVERY_TIMEOUT {
             Err(InvariantViolation::new(
-                "everything heals",
+                "the system recovers after faults stop",
                 self.describe_stall(),
             ))
         } else {
@@ -403,7 +405,7 @@ impl<'t> World<'t> {
     /// Stops fault injection, and heals the network, disks, clocks and frozen clients.
     fn stop_faults(&mut self) {
         let now = self.queue.now();
-        self.log(|| "no more faults".to_owned());
+        self.log(|| "fault injection stopped".to_owned());
         self.recovery_start = Some(now);
         self.client_state.stopping.set(true);
         self.network.conditions = NetworkConditions::RELIABLE;
@@ -484,8 +486,8 @@ impl<'t> World<'t> {
         let servers: Vec<_> = self.servers.iter().map(server).collect();
         let (intents, effects) = self.pending();
         format!(
-            "after {RECOVERY_TIMEOUT:?} {running} clients are still at work, {} announced, {} owed, group \
-             {:?}; {}",
+            "after {RECOVERY_TIMEOUT:?}, {running} client tasks are still running; {} pending \
+             intents, {} pending effects, membership {:?}; {}",
             intents.len(),
             effects.len(),
             self.membership(),
@@ -512,7 +514,10 @@ impl<'t> World<'t> {
         let (intents, effects) = self.pending();
         if !intents.is_empty() || !effects.is_empty() {
             let detail = format!("{intents:?} {effects:?}");
-            return Err(InvariantViolation::new("what is owed is done", detail));
+            return Err(InvariantViolation::new(
+                "all pending operations complete",
+                detail,
+            ));
         }
         self.check_objects()?;
         self.compare_store()

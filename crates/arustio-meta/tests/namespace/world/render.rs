@@ -118,7 +118,7 @@ pub(super) fn render_outcome(outcome: &Outcome) -> String {
             let expected = grant.expected.as_ref();
             let expected = expected.map_or("nothing".to_owned(), |e| format!("@{}", e.identity));
             format!(
-                "begun i{} on {} expecting {expected}",
+                "started i{} on {} expecting {expected}",
                 grant.intent, grant.key
             )
         }

@@ -94,7 +94,9 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
     fn decode_request(&mut self, bytes: &[u8; HEADER_LEN]) -> Result<Request, ProtocolError> {
         let header = match Header::decode(bytes) {
             Ok(header) if header.is_response() => {
-                return Err(ProtocolError::UnexpectedFrame("a peer sent an answer"));
+                return Err(ProtocolError::UnexpectedFrame(
+                    "the peer sent a response instead of a request",
+                ));
             }
             Ok(header) => header,
             Err(error) => return Err(error.into()),
@@ -108,7 +110,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         // request.
         if self.receiver.is_drained() && !self.descriptors.is_empty() {
             return Err(ProtocolError::UnexpectedFrame(
-                "a peer sent a descriptor that nobody asked for",
+                "the peer sent an unexpected file descriptor",
             ));
         }
         Ok(Request { header, file })

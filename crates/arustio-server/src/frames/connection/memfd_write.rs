@@ -33,8 +33,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
     pub(super) async fn write_from_memfd(&mut self, request: Request) -> Result<(), ProtocolError> {
         let header = request.header;
         if !self.accepts_memfds() {
-            let message = "descriptors are taken over the UNIX socket, from the user that the \
-                         server runs as";
+            let message = "descriptors are only accepted over the UNIX socket, from the user that \
+                         the server runs as";
             return self.unsupported(&header, message).await;
         }
         let file = match validate_request(&header, request.file) {
@@ -67,13 +67,16 @@ fn validate_request(header: &Header, file: Option<OwnedFd>) -> Result<File, Fail
         header.operation,
         FrameOperation::Write | FrameOperation::Fill
     ) {
-        return Err(invalid("only bytes to keep come in a file"));
+        return Err(invalid(
+            "only Write and Fill requests can pass their data in a file",
+        ));
     }
     if header.payload_length > 0 {
-        return Err(invalid("the bytes come twice"));
+        return Err(invalid("the request has both a payload and a file"));
     }
     request::validate_range(header, header.length)?;
-    let file = file.ok_or_else(|| invalid("no descriptor came with it"))?;
+    let file =
+        file.ok_or_else(|| invalid("the request has the IN_FILE flag but no file descriptor"))?;
     Ok(File::from(file))
 }
 
@@ -84,7 +87,8 @@ async fn seal_and_store(
 ) -> Result<Reply, Failure> {
     let length = header.length;
     let sealed = spawn_blocking(move || SealedMemfd::from_untrusted(&file, length)).await;
-    let sealed = sealed.map_err(|_| Failure::new(ErrorKind::Internal, "sealing has failed"))?;
+    let sealed =
+        sealed.map_err(|_| Failure::new(ErrorKind::Internal, "failed to seal the memfd"))?;
     match sealed {
         Ok(sealed) => store_payload(endpoint, header, sealed.bytes(), Some(sealed)).await,
         Err(reason) => {

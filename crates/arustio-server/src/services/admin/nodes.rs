@@ -28,7 +28,7 @@ impl AdminHandler {
         let term = require_leader(store)?.term;
         let latest = store.query(Query::Nodes, Consistency::Linearizable.into());
         let QueryResponse::Nodes(entries) = map_store_result(store, latest.await)? else {
-            let message = "the block nodes were answered with something else";
+            let message = "unexpected response type for the block node query";
             return Err(Failure::new(ErrorKind::Internal, message));
         };
         let view = liveness.live_view(term, node::registered_view(store).await?);
@@ -60,7 +60,7 @@ impl AdminHandler {
             }),
             Outcome::Rejected(rejection) => Err(Failure::new(rejection.kind, rejection.message)),
             other => {
-                let message = format!("changing a block node was answered with {other:?}");
+                let message = format!("unexpected outcome of a block node change: {other:?}");
                 Err(Failure::new(ErrorKind::Internal, message))
             }
         }

@@ -77,8 +77,8 @@ impl StateScanner {
         job: impl FnOnce(&dyn KvEngine, &ScanSink<T>) -> Result<T, Failure> + Send + 'static,
     ) -> Result<ResponseStream<T>, Failure> {
         let Ok(guard) = Arc::clone(&self.lock).try_lock_owned() else {
-            let message = "another backup, dump or check of the metadata is under way on this \
-                           server: repeat when it has ended";
+            let message = "another backup, dump or check of the metadata is in progress on this \
+                           server; retry when it has finished";
             return Err(Failure::new(ErrorKind::Conflict, message));
         };
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
@@ -91,11 +91,11 @@ impl StateScanner {
         };
         let (store, state) = (Arc::clone(&node.store), Arc::clone(&node.state));
         let job_watch = Arc::clone(&watch);
-        self.tasks.spawn("look into a copy", async move {
+        self.tasks.spawn("state scan", async move {
             let result = scan_copy(store, state, &job_watch, &sink, job).await;
             drop(guard);
             if let Err(failure) = &result {
-                tracing::debug!("a look into a copy of the state failed: {failure}");
+                tracing::debug!("failed to scan a copy of the metadata state: {failure}");
             }
             // Best effort: the caller may have disconnected or stalled.
             let last = sink.sender.send(result.map_err(Status::from));
@@ -171,7 +171,7 @@ impl<T> ScanSink<T> {
         tokio::select! {
             () = self.stop.cancelled() => stopping_error(),
             () = self.sender.closed() => {
-                Failure::new(ErrorKind::Unavailable, "whoever asked has gone")
+                Failure::new(ErrorKind::Unavailable, "the caller disconnected")
             }
         }
     }
@@ -191,8 +191,10 @@ impl<T> ScanSink<T> {
                 Ok(Ok(())) => Ok(()),
                 Ok(Err(_)) => Err(broken_pipe(self.cancelled().await)),
                 Err(_) => {
-                    let message =
-                        format!("the caller took nothing for {} s", STALL_TIMEOUT.as_secs());
+                    let message = format!(
+                        "the caller did not read any data for {} s",
+                        STALL_TIMEOUT.as_secs()
+                    );
                     Err(io::Error::new(io::ErrorKind::TimedOut, message))
                 }
             }

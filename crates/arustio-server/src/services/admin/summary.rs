@@ -28,7 +28,7 @@ impl AdminHandler {
             ..
         } = map_store_result(store, result)?
         else {
-            let message = "what is pending was answered with something else";
+            let message = "unexpected response type for the pending operations query";
             return Err(Failure::new(ErrorKind::Internal, message));
         };
         let (usage, since) = self.metrics.clients().total();

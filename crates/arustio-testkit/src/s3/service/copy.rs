@@ -77,7 +77,7 @@ fn find_source(
     else {
         return Err(s3_error!(
             NotImplemented,
-            "the source is not a bucket and a key"
+            "the copy source must be a bucket and a key"
         ));
     };
     check_version(version_id.as_deref())?;
@@ -93,7 +93,7 @@ pub(super) async fn part(
     let exchange = exchange(&request)?;
     let behavior = store.profile().behavior();
     if !behavior.copies_parts {
-        return Err(s3_error!(NotImplemented, "parts cannot be copied"));
+        return Err(s3_error!(NotImplemented, "UploadPartCopy is not supported"));
     }
     behavior.check_source(&request.headers)?;
     let input = request.input;

@@ -17,9 +17,8 @@ pub(super) async fn objects_v2(
 ) -> S3Result<ListObjectsV2Output> {
     let input = request.input;
     let resume = match (&input.continuation_token, &input.start_after) {
-        (Some(token), _) => decode_token(token).ok_or_else(|| {
-            s3_error!(InvalidArgument, "the continuation token is not one of ours")
-        })?,
+        (Some(token), _) => decode_token(token)
+            .ok_or_else(|| s3_error!(InvalidArgument, "the continuation token is invalid"))?,
         (None, Some(key)) => start_after(store, key),
         (None, None) => Resume::Start,
     };
@@ -106,7 +105,8 @@ pub(super) async fn objects_v1(
 fn page_size(store: &Store, requested: Option<i32>) -> S3Result<usize> {
     let requested = requested.unwrap_or(MAX_PAGE_SIZE).min(MAX_PAGE_SIZE);
     let requested = usize::try_from(requested);
-    let requested = requested.map_err(|_| s3_error!(InvalidArgument, "a page size below zero"))?;
+    let requested =
+        requested.map_err(|_| s3_error!(InvalidArgument, "the page size must not be negative"))?;
     Ok(requested.min(store.page_size()))
 }
 
@@ -170,7 +170,7 @@ pub(super) async fn uploads(
     {
         return Err(s3_error!(
             NotImplemented,
-            "uploads are listed without a delimiter"
+            "listing uploads with a delimiter is not supported"
         ));
     }
     let encoder = KeyEncoder::new(input.encoding_type.as_ref());

@@ -20,7 +20,7 @@ pub(super) async fn create(
     if !store.profile().behavior().allows_dir_key_uploads && input.key.ends_with('/') {
         return Err(s3_error!(
             InvalidArgument,
-            "this store begins no uploads under the keys of directories"
+            "this store does not support multipart uploads to keys that end with a slash"
         ));
     }
     let attributes = ObjectAttributes {

@@ -184,7 +184,7 @@ fn map_body_error(error: &StdError) -> S3Error {
     let text = error.to_string();
     if text.contains("Sha256Mismatch") {
         let code = S3ErrorCode::Custom("XAmzContentSHA256Mismatch".into());
-        let mut error = S3Error::with_message(code, "the body is not the one that was signed");
+        let mut error = S3Error::with_message(code, "the body does not match its signed SHA-256");
         error.set_status_code(http::StatusCode::BAD_REQUEST);
         return error;
     }

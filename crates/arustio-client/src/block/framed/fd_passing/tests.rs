@@ -229,7 +229,7 @@ async fn falls_back_to_a_payload_if_the_file_is_rejected_or_the_socket_is_down()
     let (node, client) = (Node::start().await, client());
     let info = node.info();
     let mut unreachable_node = node.info();
-    unreachable_node.data.socket = Some("/nobody/listens/here".to_owned());
+    unreachable_node.data.socket = Some("/no/listener/here".to_owned());
     let server_side = async {
         let mut local = node.accept_local(body::FILES).await;
         let request = local.respond(Status::Unsupported).await;

@@ -20,7 +20,7 @@ fn name(history: usize, index: usize) -> FsPath {
 }
 
 pub(super) fn path(text: &str) -> FsPath {
-    FsPath::new(text).expect("names of the simulation are valid")
+    FsPath::new(text).expect("simulation paths are valid")
 }
 
 /// Converts a rejection to a history outcome. Most rejections reveal nothing about the names.

@@ -42,8 +42,8 @@ impl AppliedOnce {
             return Ok(());
         }
         let detail = format!(
-            "request {sequence} of session {session} ({command:?}) came to {first_outcome:?} at {first_index} and \
-             to {:?} at {index}",
+            "request {sequence} of session {session} ({command:?}) had outcome \
+             {first_outcome:?} at index {first_index} and {:?} at index {index}",
             record.outcome
         );
         Err(InvariantViolation::new(

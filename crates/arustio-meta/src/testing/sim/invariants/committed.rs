@@ -69,7 +69,7 @@ impl Committed {
         observed_term: Option<u64>,
     ) -> Checked<()> {
         let Some(entry) = peer.stored_entry(index) else {
-            let detail = format!("member {id} lacks the committed entry {index}");
+            let detail = format!("member {id} is missing committed entry {index}");
             return Err(InvariantViolation::new(NAME, detail));
         };
         let known = match observed_term {
@@ -80,7 +80,7 @@ impl Committed {
             return Ok(());
         }
         let detail = format!(
-            "entry {index} was committed in term {} and is of term {} in the log of member {id}",
+            "entry {index} was committed with term {} but has term {} in the log of member {id}",
             known.0, entry.0
         );
         Err(InvariantViolation::new(NAME, detail))

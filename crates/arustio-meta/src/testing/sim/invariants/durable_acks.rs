@@ -28,8 +28,8 @@ impl DurableAcks {
             return Ok(());
         }
         let detail = format!(
-            "member {id} acknowledged entry {index} in term {term} and came back in term {} with \
-             a log that ends at {last}",
+            "member {id} acknowledged entry {index} in term {term} but restarted in term {} \
+             with a log that ends at {last}",
             state.stored_term
         );
         Err(InvariantViolation::new(

@@ -45,7 +45,10 @@ impl LogMatching {
             let link = (checksum, previous_term);
             let known = *self.links.entry((index, term)).or_insert(link);
             if known != link {
-                let detail = format!("entry {index} of term {term} of member {id} differs");
+                let detail = format!(
+                    "entry {index} (term {term}) on member {id} differs from \
+                                    another copy of that entry"
+                );
                 return Err(InvariantViolation::new("logs match", detail));
             }
         }
@@ -57,7 +60,7 @@ fn entry(id: NodeId, peer: &Peer, index: u64) -> Checked<(u64, u32)> {
     peer.stored_entry(index).ok_or_else(|| {
         InvariantViolation::new(
             "logs match",
-            format!("member {id} lacks entry {index} of its log"),
+            format!("member {id} is missing entry {index} of its log"),
         )
     })
 }

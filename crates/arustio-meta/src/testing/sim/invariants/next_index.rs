@@ -9,8 +9,11 @@ use crate::consensus::test_access::PeerState;
 pub(super) fn check(id: NodeId, state: &PeerState) -> Checked<()> {
     if state.next_too_low {
         Err(InvariantViolation::new(
-            "the next entry lies above what is matched",
-            format!("not for the leader {id} in term {}", state.term),
+            "the next index is above the match index",
+            format!(
+                "the next index is too low on leader {id} in term {}",
+                state.term
+            ),
         ))
     } else {
         Ok(())

@@ -47,7 +47,7 @@ pub(in crate::testing::sim) fn check<'p>(
             continue;
         }
         let detail = format!(
-            "{path} lies at {:?} in version {}, and there is {object:?}",
+            "{path} refers to {:?} at version {}, but the store has {object:?}",
             source.key, source.version.identity
         );
         return Err(InvariantViolation::new("a file has its bytes", detail));
@@ -77,8 +77,8 @@ impl SeenVersions {
         match lost.filter(|object| !self.0.contains(&object.version.identity)) {
             None => Ok(()),
             Some(object) => Err(InvariantViolation::new(
-                "objects of others stay",
-                format!("{object:?} was replaced or removed, and nobody had looked at it"),
+                "unseen external objects are preserved",
+                format!("{object:?} was replaced or deleted before any sync had seen it"),
             )),
         }
     }

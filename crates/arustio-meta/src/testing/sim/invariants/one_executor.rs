@@ -32,7 +32,7 @@ pub(in crate::testing::sim) fn check(
         None => Err(InvariantViolation::new(
             "nothing lands that was given up",
             format!(
-                "{:?} has ended, and {request:?} is carried out",
+                "{:?} has already ended, but the store executed {request:?}",
                 request.pending_op
             ),
         )),
@@ -45,7 +45,7 @@ fn check_holder(request: &Request, holder: SessionId) -> Checked<()> {
         return Ok(());
     }
     let detail = format!(
-        "{:?} belongs to session {holder}, and session {} has {request:?} carried out",
+        "{:?} is held by session {holder}, but session {} executed {request:?}",
         request.pending_op, request.session
     );
     Err(InvariantViolation::new("one executor at a time", detail))

@@ -22,7 +22,10 @@ impl OneLeader {
         } else {
             Err(InvariantViolation::new(
                 "one leader per term",
-                format!("members {leader} and {id} lead in term {}", state.term),
+                format!(
+                    "members {leader} and {id} are both leaders in term {}",
+                    state.term
+                ),
             ))
         }
     }

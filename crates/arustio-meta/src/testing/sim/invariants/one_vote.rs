@@ -35,8 +35,8 @@ impl OneVote {
             return Ok(());
         }
         let detail = format!(
-            "member {id} voted for {candidate} in term {term} and came back in term {stored} with \
-             a vote for {vote}"
+            "member {id} voted for {candidate} in term {term} but restarted in term {stored} \
+             with a vote for {vote}"
         );
         Err(InvariantViolation::new(NAME, detail))
     }

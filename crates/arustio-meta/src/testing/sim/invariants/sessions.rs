@@ -57,12 +57,12 @@ impl Sessions {
             return Ok(());
         }
         let detail = format!(
-            "session {session} {} at {now} ms, and {command:?} came to {:?}",
-            if is_valid { "lives" } else { "is over" },
+            "session {session} {} at {now} ms, but {command:?} had outcome {:?}",
+            if is_valid { "is valid" } else { "has expired" },
             record.outcome
         );
         Err(InvariantViolation::new(
-            "a session lives as long as its lease",
+            "a session is valid exactly as long as its lease",
             detail,
         ))
     }

@@ -292,7 +292,7 @@ impl World<'_> {
         if self.queue.now() >= request.until {
             return Ok(());
         }
-        self.log(|| format!("the store is asked: {request:?}"));
+        self.log(|| format!("the store executes {request:?}"));
         let (intents, effects) = self.pending();
         let before = self.store.head(&request.key).cloned();
         let reply = self.store.execute(request);
@@ -345,7 +345,7 @@ impl World<'_> {
         let key =
             UfsKey::new(files::SHARED_NAMES[self.rng.random_range(0..files::SHARED_NAMES.len())]);
         let bytes = (self.rng.random_range(0..3) != 0).then(|| self.rng.random());
-        self.log(|| format!("an outsider changes {key}"));
+        self.log(|| format!("an external writer changes {key}"));
         self.store.write_externally(&key, bytes);
     }
 
@@ -385,7 +385,7 @@ impl World<'_> {
     pub(super) fn compare_store(&self) -> Checked<()> {
         let violation = |detail: String| {
             Err(InvariantViolation::new(
-                "namespace and store agree at rest",
+                "the namespace matches the store after recovery",
                 detail,
             ))
         };
@@ -407,7 +407,7 @@ impl World<'_> {
             let shown = source.as_ref().map(|source| &source.version);
             if shown != object {
                 return violation(format!(
-                    "{path} is {source:?}, and the store has {object:?}"
+                    "{path} refers to {source:?}, but the store has {object:?}"
                 ));
             }
         }

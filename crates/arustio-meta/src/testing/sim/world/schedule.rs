@@ -124,12 +124,7 @@ impl World<'_> {
                 }
             }
         }
-        self.log(|| {
-            format!(
-                "{}: {senders:?} no longer reaches {receivers:?}",
-                fault.name()
-            )
-        });
+        self.log(|| format!("{}: {senders:?} cannot reach {receivers:?}", fault.name()));
         self.fault_counts.record(fault);
         let time = Duration::from_millis(self.rng.random_range(200..2_500));
         self.queue.schedule_after(time, Event::HealNetwork);
@@ -175,7 +170,7 @@ impl World<'_> {
         let Some(change) = self.draw_change(&members)? else {
             return Ok(());
         };
-        self.log(|| format!("asked for: {change:?}"));
+        self.log(|| format!("membership change requested: {change:?}"));
         self.fault_counts.record(Fault::Members);
         let (reply, _) = oneshot::channel();
         self.input(leader, Input::MembershipChange(change, reply));

@@ -59,7 +59,7 @@ impl World<'_> {
             } else {
                 Err(InvariantViolation::new(
                     "a member starts again",
-                    format!("member {id} does not: {error}"),
+                    format!("member {id} failed to start: {error}"),
                 ))
             };
         }
@@ -79,7 +79,7 @@ impl World<'_> {
             return Ok(());
         }
         let id = self.servers[index].id;
-        self.log(|| format!("member {id} starts again"));
+        self.log(|| format!("member {id} restarts"));
         let faults = FaultPlan::default();
         if self.recovery_start.is_none() && self.rng.random_range(0..12) == 0 {
             faults.fail_at(self.rng.random_range(1..6), WriteFault::After);
@@ -189,7 +189,7 @@ impl World<'_> {
         }
         let removed = matches!(error, FatalError::Removed { .. });
         if removed && self.was_removed(id) {
-            self.log(|| format!("member {id} ends: it was removed"));
+            self.log(|| format!("member {id} stops because it was removed"));
             let server = &mut self.servers[index];
             server.process = None;
             server.removed = true;
@@ -199,8 +199,11 @@ impl World<'_> {
                 .retain(|known| *known != id);
             return Ok(());
         }
-        let detail = format!("member {id} ends in its life {boot_count}: {error}");
-        Err(InvariantViolation::new("a member goes on", detail))
+        let detail = format!("member {id} failed after start number {boot_count}: {error}");
+        Err(InvariantViolation::new(
+            "a member does not fail unexpectedly",
+            detail,
+        ))
     }
 
     /// Returns `true` if any replica has applied the removal of member `id`. The member may have
@@ -316,7 +319,7 @@ impl World<'_> {
                 .join(format!("staged-{}", self.staged_snapshots));
             arrived = self.env.files.copy(snapshot.dir.path(), &staged);
             if arrived {
-                self.log(|| format!("a snapshot of member {from} has arrived at member {to}"));
+                self.log(|| format!("member {to} received a snapshot from member {from}"));
                 self.maybe_crash_during_install(index);
                 let bytes = snapshot.envelope.bytes.clone();
                 self.input(
