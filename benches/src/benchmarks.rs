@@ -286,7 +286,8 @@ async fn measure(
     Ok(lines)
 }
 
-/// Measures same-host reads from the memory tier and from the disk tier, each with its own fixture.
+/// Measures cached reads by a client on the cache server's host, from the memory tier and from the
+/// disk tier. Each tier is measured with its own set of servers.
 async fn measure_same_host_reads(bin_dir: &Path, options: RunOptions) -> Result<Vec<ReportLine>> {
     let mut lines = Vec::new();
     let tiers: [(&str, &[_]); 2] = [("memory", &[]), ("disk", &blocks::DISK_TIER_SETTINGS)];

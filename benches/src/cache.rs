@@ -21,7 +21,8 @@ use rand::{Rng, SeedableRng};
 
 /// The exponent of the Zipf distribution of block popularity.
 const SKEW: f64 = 0.8;
-/// The number of requests between two scans.
+/// The number of regular requests in a generated trace between two scans (bursts of blocks that are
+/// each read once).
 const REQUESTS_BETWEEN_SCANS: usize = 20_000;
 /// The number of blocks in one scan. They are never requested again.
 const BLOCKS_PER_SCAN: usize = 5000;
@@ -43,7 +44,8 @@ pub(crate) struct Score {
     pub(crate) rate: f64,
 }
 
-/// The names of foyer's eviction policies. Each runs with its default configuration.
+/// The names of the eviction policies of foyer, the cache library that Arustio is compared with.
+/// Each runs with its default configuration.
 pub(crate) const FOYER_POLICIES: [&str; 5] = ["s3fifo", "lfu", "lru", "sieve", "fifo"];
 
 impl Trace {

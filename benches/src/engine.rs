@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::load_generator;
 
-/// An operation on a state engine.
+/// An operation on the key-value database (state engine) of a stopped metadata server.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Engine {
     /// Read every entry of a directory and the inode records that they refer to
@@ -125,8 +125,8 @@ fn scan_inode_range(engine: &dyn KvEngine, directory: u64) -> Result<InodeRange>
     }
 }
 
-/// Reads and counts the inode records in `first..=last`. Merges allocate consecutive IDs, so one
-/// range scan covers a directory.
+/// Reads and counts the inode records in `first..=last`. The entries that are imported from a store
+/// listing get consecutive IDs, so one range scan covers a directory.
 fn count_inodes(engine: &dyn KvEngine, (first, last): (u64, u64)) -> Result<u64> {
     count(engine, Family::Inodes, first..last.saturating_add(1))
 }

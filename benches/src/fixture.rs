@@ -165,12 +165,13 @@ impl Fixture {
         &self.bin_dir
     }
 
-    /// Connects a client that populates the namespace without the store.
+    /// Connects a client that adds generated entries to the namespace without creating objects in
+    /// the store.
     pub(crate) async fn loader(&self) -> Result<NamespaceLoader> {
         NamespaceLoader::connect(self.cli.server()).await
     }
 
-    /// Returns the data directory of the server's state engine.
+    /// Returns the directory of the key-value database that holds the server's metadata.
     pub(crate) fn state_dir(&self) -> PathBuf {
         self.path("server").join("meta").join("state")
     }
@@ -228,8 +229,9 @@ impl Fixture {
         }
     }
 
-    /// Runs a plain S3 operation in a child process. Returns bytes per second, or objects per
-    /// second for `fill`.
+    /// Runs an S3 operation directly against the store, bypassing Arustio, in a child process.
+    /// Returns bytes per second, or objects per second for `fill`, which creates many small
+    /// objects.
     pub(crate) async fn plain(&self, operation: &str, extra_args: &[&str]) -> Result<f64> {
         let program = std::env::current_exe()?;
         let output = Command::new(program)

@@ -12,11 +12,14 @@ use tokio::time::sleep;
 /// How long the machine must be idle. This exceeds a block node's delay before it writes blocks to
 /// disk.
 const IDLE_WINDOW: Duration = Duration::from_millis(1_250);
-/// The maximum CPU time of all cores during an idle window, in 10 ms ticks.
+/// The maximum CPU time of all cores during one `IDLE_WINDOW` for the machine to count as idle, in
+/// 10 ms ticks.
 const MAX_BUSY_TICKS: u64 = 15;
-/// The maximum number of pages that may be dirtied during an idle window.
+/// The maximum number of pages that may be dirtied during one `IDLE_WINDOW` for the machine to
+/// count as idle.
 const MAX_DIRTIED_PAGES: u64 = 1_024;
-/// The maximum number of windows to wait, because a machine with other work never becomes idle.
+/// The maximum number of `IDLE_WINDOW` periods to wait for an idle machine, because a machine with
+/// other work never becomes idle.
 const MAX_IDLE_CHECKS: usize = 10;
 
 /// Waits until the machine is idle, for at most [`MAX_IDLE_CHECKS`] windows. Returns the start time

@@ -24,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct MetadataGroup {
     pub(crate) cluster: LocalCluster,
     cli: ArustioCommand,
-    /// Declared last, so that it is deleted after the processes that write to it are dropped.
+    /// The servers' temporary directory. It is declared last, so that it is deleted after the
+    /// processes that write to it are dropped.
     _temp_dir: tempfile::TempDir,
 }
 

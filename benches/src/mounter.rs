@@ -29,12 +29,15 @@ pub(crate) enum Mounter {
     S3fs(PathBuf),
 }
 
-/// Where an Arustio mount appears to run. rclone and s3fs have no shared cache and ignore it.
+/// The host on which an Arustio FUSE mount is simulated to run, relative to the block node (cache
+/// server). rclone and s3fs have no shared cache and ignore it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Host {
-    /// On the block node's host, with the UNIX socket and passed descriptors.
+    /// The mount runs on the block node's host, and reads blocks through a UNIX socket and passed
+    /// file descriptors.
     BlockNode,
-    /// On another host: all blocks travel over TCP.
+    /// The mount behaves as if it ran on another host than the block node: all blocks travel over
+    /// TCP.
     Remote,
 }
 

@@ -31,9 +31,11 @@ use rand::{Rng, SeedableRng};
 
 use crate::echo::MessageSizes;
 
-/// The number of merges in flight at a time.
+/// The number of merges (commands that add a listing of entries to the namespace) in flight at a
+/// time.
 const MERGE_CONCURRENCY: usize = 8;
-/// The timeout for one merge, including retries.
+/// The timeout for one merge (a command that adds a listing of entries to the namespace), including
+/// retries.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The session's time to live. It exceeds the duration of any load, so the session is never
@@ -188,8 +190,8 @@ impl NamespaceLoader {
         }
     }
 
-    /// Adds the files numbered `files` to `dir`, which must be under a mount. Afterward the
-    /// directory counts as completely listed.
+    /// Adds one generated file to `dir` for each number in the range. `dir` must be under a mount.
+    /// Afterward the namespace treats the directory as completely listed from the store.
     pub(crate) async fn add_files(&self, dir: &FsPath, add_files: Range<u64>) -> Result<()> {
         let mut session = self.session().await?;
         self.add_files_in_session(&mut session, dir, add_files)
@@ -309,7 +311,7 @@ impl NamespaceLoader {
     }
 }
 
-/// A metadata session that proposes commands sequentially.
+/// A client session with the metadata service, which submits one command at a time.
 #[derive(Debug)]
 struct Session<'a> {
     loader: &'a NamespaceLoader,

@@ -40,7 +40,8 @@ pub(crate) struct ReportLine {
     pub(crate) floor: Option<f64>,
     /// The target for `ratio`. Missing it is not a failure.
     pub(crate) goal: Option<f64>,
-    /// The spread is above [`MAX_SPREAD`]. This is reported, but does not fail the line.
+    /// Whether the variation between rounds (`spread`) is above [`MAX_SPREAD`]. This is reported,
+    /// but does not fail the benchmark.
     pub(crate) unmeasurable: bool,
     /// The store traffic of one run, if it was measured.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -81,7 +82,8 @@ impl fmt::Display for StoreTraffic {
     }
 }
 
-/// The spread above which a ratio is too noisy to be meaningful.
+/// The variation between rounds (half the interquartile range, divided by the median) above which a
+/// ratio to the baseline is too noisy to be meaningful.
 const MAX_SPREAD: f64 = 0.15;
 
 impl ReportLine {
@@ -130,14 +132,16 @@ impl ReportLine {
         Ok(self)
     }
 
-    /// Sets the threshold and the goal for the ratio.
+    /// Sets the limits for this result's ratio to the baseline: the benchmark fails below
+    /// `threshold`, whereas `goal` is only reported.
     pub(crate) fn with_threshold(mut self, threshold: f64, goal: f64) -> Self {
         self.floor = Some(threshold);
         self.goal = Some(goal);
         self
     }
 
-    /// Returns whether the ratio is below its threshold by more than the spread.
+    /// Returns whether the ratio to the baseline is below its threshold by more than the
+    /// measurement noise (`spread`).
     pub(crate) fn failed(&self) -> bool {
         match (self.ratio, self.floor) {
             (Some(ratio), Some(threshold)) => ratio < threshold * (1.0 - self.spread),

@@ -15,8 +15,8 @@ use serde_json::json;
 
 use crate::load_generator;
 
-/// Arguments of the local epoch baseline, which reads all files of a directory twice and times the
-/// second pass.
+/// Arguments of the local-disk baseline for a training epoch, which reads all files of a directory
+/// twice and times the second time.
 #[derive(Debug, Args)]
 pub(crate) struct Tree {
     /// The directory that contains the files
@@ -48,7 +48,8 @@ pub(crate) fn generate(
     Ok(())
 }
 
-/// Runs the local epoch baseline in a child process and returns bytes per second.
+/// Measures, in a child process, how fast `readers` concurrent readers read all files of the local
+/// directory `dir`. Returns bytes per second.
 pub(crate) async fn rate(dir: &Path, readers: usize) -> Result<f64> {
     let dir = dir
         .to_str()
@@ -61,7 +62,8 @@ pub(crate) async fn rate(dir: &Path, readers: usize) -> Result<f64> {
         .context("the helper's output has no `rate`")
 }
 
-/// Runs the local epoch baseline in this process and prints bytes per second as JSON.
+/// Measures, in this process, how fast all files of a local directory are read, and prints bytes
+/// per second as JSON.
 pub(crate) fn run(tree: &Tree) -> Result<()> {
     let entries = std::fs::read_dir(&tree.dir)?;
     let mut files = entries

@@ -15,7 +15,8 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 const SCRIPT: &str = include_str!("workloads.py");
-/// Only detects a hung mount: the slowest run takes a few minutes.
+/// The timeout for one run of the workload script. It only detects a hung mount: the slowest run
+/// takes a few minutes.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// An application that the `workloads` benchmark runs.
@@ -38,7 +39,7 @@ pub(crate) struct Input {
     pub(crate) manifest: Manifest,
 }
 
-/// What the script reports about an input that it generated.
+/// The workload script's description of the input files that it generated.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     /// The bytes that one run has to read or write.
@@ -61,7 +62,7 @@ impl Workload {
         Self::Checkpoint,
     ];
 
-    /// Returns the name that `--only` and the script use.
+    /// Returns the workload's name, as passed to the `--only` option and to the workload script.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Model => "model",
@@ -106,12 +107,13 @@ impl Input {
         self.root.join(&self.name)
     }
 
-    /// Runs a read workload on the copy of this input under `root`. Returns the seconds.
+    /// Runs a read workload on the copy of this input under `root`. Returns the elapsed seconds.
     pub(crate) async fn read_from(&self, root: &Path) -> Result<f64> {
         self.run(&root.join(&self.name), None).await
     }
 
-    /// Saves the checkpoint as `target`. Returns the seconds.
+    /// Runs the checkpoint workload, which saves a model to the file `target`. Returns the elapsed
+    /// seconds.
     pub(crate) async fn save_to(&self, target: &Path) -> Result<f64> {
         self.run(&self.directory(), Some(target.as_ref())).await
     }

@@ -47,15 +47,15 @@ pub use node::{decode_node_change, encode_node_change};
 pub use page::{PACKED_FORMAT, packed_format, plain_page};
 
 /// Maximum number of queries or commands in one batched request, counting the first one and those
-/// in `more`.
+/// in the request's `more` field.
 pub const MAX_REQUESTS_PER_BATCH: usize = 64;
 
 /// The newest format version of commands and outcomes that this release can read and write.
 pub const COMMAND_FORMAT: u32 = 2;
-/// The format version that every release can read.
+/// The oldest format version of encoded commands and outcomes, which every release can read.
 ///
-/// A command is encoded in the oldest format that supports it, so that members running the previous
-/// release keep working until a newer command is used.
+/// A command is encoded in the oldest format that supports it, so that Raft members running the
+/// previous release keep working until a newer command is used.
 const FIRST_FORMAT: u32 = 1;
 /// Maximum size of an encoded command or log entry, in bytes.
 pub const MAX_COMMAND_BYTES: usize = 4 << 20;
@@ -110,7 +110,7 @@ pub enum ConvertError {
         /// The maximum allowed length.
         limit: usize,
     },
-    /// The packed entries of a directory page are malformed.
+    /// The compactly encoded (packed) entries of a directory listing page are malformed.
     #[error("cannot decode {field} at entry {entry}: {reason}")]
     Packed {
         /// The name of the field that contains the packed entries.

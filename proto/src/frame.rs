@@ -17,21 +17,23 @@ mod tests;
 
 pub use header::{Flags, FrameError, FrameOperation, Header, Status};
 
-/// The magic bytes at the start of every frame.
+/// The magic bytes at the start of every frame (a message of the block data protocol).
 pub const MAGIC: [u8; 4] = *b"ARFR";
 /// The newest protocol version that this release supports.
 pub const VERSION: u8 = 1;
 /// The oldest protocol version that this release supports.
 pub const MIN_VERSION: u8 = 1;
-/// The size of a frame header, in bytes.
+/// The size in bytes of the header of a frame (a message of the block data protocol).
 pub const HEADER_LEN: usize = 96;
 /// Maximum payload size in bytes, which equals the largest block size.
 pub const MAX_PAYLOAD_LEN: u32 = 256 << 20;
 /// Maximum payload size of a response whose status is not `Ok`, such as an error message, in bytes.
 pub const MAX_TEXT_LEN: usize = 1024;
-/// Maximum number of block extents in one `Stat` request.
+/// Maximum number of extents (ranges of consecutive blocks) in one `Stat` request, which queries
+/// how much of each is cached.
 pub const MAX_EXTENTS: usize = 1 << 16;
-/// Maximum number of fill leases in one response.
+/// Maximum number of fill leases (each the right to fetch one missing range from the store) in one
+/// response.
 pub const MAX_GRANTS: usize = 32;
 /// Maximum length of an access token, in bytes.
 pub const MAX_TOKEN_LEN: usize = 4096;

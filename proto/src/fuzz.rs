@@ -105,8 +105,8 @@ mod tests {
         files.iter().map(|file| fs::read(file).unwrap()).collect()
     }
 
-    /// Generates a corpus seed with a few bytes changed, and optionally truncated or with its tail
-    /// duplicated.
+    /// Generates a mutated input from the corpus of the fuzz target `target`: a seed with a few
+    /// bytes changed, and optionally truncated or with its tail duplicated.
     fn mutated_seed(target: &'static str) -> impl Strategy<Value = Vec<u8>> {
         let bytes = vec((any::<Index>(), any::<u8>()), 0..8);
         let ends = (any::<Index>(), any::<bool>(), any::<bool>());

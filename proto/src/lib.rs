@@ -50,7 +50,8 @@ macro_rules! package {
         generated! {
             $(#[$doc])*
             pub mod $name {
-                /// Version 1 of this package, currently the only one.
+                /// The generated code for version 1 of the enclosing protobuf package, currently
+                /// its only version.
                 pub mod v1 {
                     include!(concat!(env!("OUT_DIR"), "/arustio.", stringify!($name), ".v1.rs"));
                 }

@@ -135,7 +135,8 @@ fn file_id() -> impl Strategy<Value = FileId> {
         .boxed()
 }
 
-/// Mostly no guards, so that most generated commands get past the guard check.
+/// Generates a command's guards (preconditions that a path resolves to a given file ID). The list
+/// is usually empty, so that most generated commands get past the guard check.
 fn guards() -> impl Strategy<Value = Vec<Guard>> {
     let guard = (path(), file_id()).prop_map(|(path, id)| Guard { path, id });
     prop_oneof![3 => Just(Vec::new()), 1 => vec(guard, 1..3)].boxed()
@@ -284,7 +285,8 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
         .boxed()
 }
 
-/// Generates freshness information with durations of whole milliseconds, as on the wire.
+/// Generates a `Freshness` (the age of cached metadata and its caching settings) with durations of
+/// whole milliseconds, as on the wire.
 pub fn freshness() -> impl Strategy<Value = Freshness> {
     let millis = || any::<u32>().prop_map(|millis| Duration::from_millis(millis.into()));
     let interval = prop_oneof![
@@ -305,7 +307,7 @@ pub fn freshness() -> impl Strategy<Value = Freshness> {
     })
 }
 
-/// Generates an arbitrary write intent.
+/// Generates an arbitrary write intent (the record of a write in progress).
 pub fn intent() -> impl Strategy<Value = Intent> {
     (
         (intent_id(), mount_id(), path(), key(), of(version())),
@@ -387,7 +389,7 @@ fn effect_kind() -> impl Strategy<Value = EffectKind> {
     ]
 }
 
-/// Generates an arbitrary effect.
+/// Generates an arbitrary effect (the record of a change that the object store still needs).
 pub fn effect() -> impl Strategy<Value = Effect> {
     (
         (effect_id(), mount_id(), effect_kind(), any::<u64>()),

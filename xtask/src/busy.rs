@@ -22,7 +22,8 @@ use crate::shell::{Cmd, find_program, human_time};
 use crate::{setup, suite, workspace};
 
 const STRESS_TOOL: &str = "stress-ng";
-/// The integration test target that is skipped because it does not depend on real time.
+/// The integration test target that is not run under CPU and disk load, because it does not depend
+/// on real time.
 const SKIPPED_TARGET: &str = "namespace";
 const MAX_STRESS_DURATION: Duration = Duration::from_secs(4 * 60);
 /// The number of `stress-ng` CPU workers per core.

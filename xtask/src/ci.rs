@@ -288,8 +288,8 @@ fn benches(metadata: &Metadata) -> Step {
     Step::commands("benches", vec![command])
 }
 
-/// Runs the simulation and two minutes of chaos concurrently. Chaos mostly waits, and the simulation
-/// only computes and does not depend on real time.
+/// Runs the Raft simulation and two minutes of the fault injection (chaos) test concurrently. The
+/// chaos test mostly waits, and the simulation only computes and does not depend on real time.
 fn sim_and_chaos() -> Result<()> {
     let sim = || {
         let command = Cmd::cargo("xtask sim --seeds 300 --seed 1");

@@ -27,9 +27,9 @@ const MIN_PROGRESS_FOR_ESTIMATE: f64 = 0.02;
 /// Only the proportions matter. External packages are listed by name, and workspace packages by
 /// package and target.
 const WEIGHTS: &str = include_str!("progress/weights.txt");
-/// The weight of a build unit that is not in [`WEIGHTS`].
+/// The estimated compile time, in CPU seconds, of a build unit that is not in [`WEIGHTS`].
 const DEFAULT_WEIGHT: f64 = 0.7;
-/// The weight of link-time optimization of one binary with all its libraries.
+/// The estimated CPU seconds for link-time optimization of one binary with all its libraries.
 const LTO_WEIGHT: f64 = 130.0;
 /// The package that compiles RocksDB from source, which takes longer than all other packages
 /// combined.
@@ -41,13 +41,13 @@ const ROCKSDB_FILES: f64 = 329.0;
 /// The workspace targets that a command builds. Their dependencies are derived from them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Targets<'a> {
-    /// The named binaries.
+    /// Builds the named binaries.
     Programs(&'a [&'a str]),
-    /// The named binaries, each with link-time optimization.
+    /// Builds the named binaries, each with link-time optimization.
     Released(&'a [&'a str]),
-    /// All binaries and examples.
+    /// Builds all binaries and examples.
     AllPrograms,
-    /// All tests.
+    /// Builds all tests.
     Tests,
 }
 
@@ -90,7 +90,8 @@ pub(crate) fn build(
     }
 }
 
-/// An external package (with `None`), or a workspace package with the name of one of its targets.
+/// One unit of compilation: an external package (with `None`), or a workspace package with the name
+/// of one of its targets.
 type BuildUnit = (PackageId, Option<String>);
 
 /// The remaining and completed work of a build.

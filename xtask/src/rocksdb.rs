@@ -39,11 +39,11 @@ impl RocksDb {
 /// A RocksDB version as `(major, minor)`.
 type Version = (u32, u32);
 
-/// The oldest release whose C API has the functions that the bindings call.
+/// The oldest RocksDB release whose C API has the functions that the Rust bindings call.
 const MIN_VERSION: Version = (7, 8);
-/// The release whose header the bindings are generated from.
+/// The RocksDB release from whose header the Rust bindings are generated.
 const BUNDLED_VERSION: Version = (10, 4);
-/// The name of the Debian and Ubuntu package.
+/// The name of the Debian and Ubuntu package that provides RocksDB.
 const PACKAGE: &str = "librocksdb-dev";
 /// The static libraries to link: RocksDB and the codecs that the distribution built it with. zstd
 /// is omitted, because cargo already compiles it for another package.
@@ -125,8 +125,9 @@ pub(crate) fn config_path() -> Result<PathBuf> {
     Ok(workspace::root()?.join(".cargo").join("rocksdb.toml"))
 }
 
-/// Returns whether a choice is stored and the archive that it refers to, if any, still exists. The
-/// cache directory may be emptied at any time.
+/// Returns whether the file `settings` stores a choice of RocksDB library, and the static archive
+/// that it refers to, if any, still exists. The cache directory that holds the archive may be
+/// emptied at any time.
 fn is_configured(settings: &Path) -> bool {
     let Ok(text) = fs::read_to_string(settings) else {
         return false;

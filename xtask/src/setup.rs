@@ -35,11 +35,13 @@ struct Tool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
     Required,
-    /// Speeds up builds or checks. Installed only together with other missing tools.
+    /// The tool only speeds up builds or checks. It is installed only together with other missing
+    /// tools.
     Faster,
-    /// Installed by `cargo xtask chaos`, and by `cargo xtask setup` as root.
+    /// The tool is needed for the fault injection test. It is installed by `cargo xtask chaos`, and
+    /// by `cargo xtask setup` as root.
     Chaos,
-    /// Listed by `cargo xtask setup`, but never installed.
+    /// The tool is optional. `cargo xtask setup` lists it, but never installs it.
     Optional,
 }
 

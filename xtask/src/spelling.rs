@@ -23,7 +23,7 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Returns the path of the binary, and installs it first if it is missing.
+/// Returns the path of the `typos` spell checker, and installs it first if it is missing.
 fn install_typos() -> Result<PathBuf> {
     let build_dir = workspace::build_dir(&workspace::members()?);
     let prefix = build_dir.join(format!("typos-{TYPOS_VERSION}"));

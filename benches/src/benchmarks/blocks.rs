@@ -23,8 +23,8 @@ const PATH: &str = "/data/warm";
 pub(crate) const DISK_TIER_SETTINGS: [(&str, &str); 1] =
     [("ARUSTIO_BLOCK__MEMORY__CAPACITY", "32MiB")];
 
-/// Creates the test file and reads it until it is fully cached. Later passes fill the blocks that
-/// earlier ones dropped.
+/// Creates the test file and reads it repeatedly until it is fully cached, because one read may
+/// leave some blocks uncached.
 async fn warm_cache(fixture: &Fixture) -> Result<()> {
     fixture
         .plain("put", &["warm", &WARM_FILE_BYTES.to_string()])

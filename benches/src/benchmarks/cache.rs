@@ -12,7 +12,8 @@ const BLOCKS: u32 = 100_000;
 /// The number of requests in one measurement.
 const REQUESTS: usize = 1_000_000;
 
-/// Replays the traces with and without scans, with caches that hold 10% and 1% of the working set.
+/// Compares eviction policies by replaying generated block requests, with and without one-time
+/// scans, against caches that hold 10% and 1% of the working set.
 pub(crate) fn measure(options: RunOptions) -> Result<Vec<ReportLine>> {
     let mut lines = Vec::new();
     for (name, scans) in [("zipf 0.8", false), ("zipf with scans", true)] {

@@ -34,7 +34,8 @@ const WRITERS: usize = 8;
 const KILL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a successful write before treating the service as down.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum and the target failover time, in seconds.
+/// The time from killing the leader to the next successful write, in seconds: `(maximum allowed,
+/// target)`.
 const FAILOVER_SECONDS: (f64, f64) = (3.0, 1.5);
 
 /// The state that all writers share.
@@ -97,7 +98,8 @@ async fn kill(cluster: &mut LocalCluster, leader: &str, load: &WriterState) -> R
     Ok(killed.elapsed())
 }
 
-/// Creates directories until `stopping` is set, and returns the names that were acknowledged.
+/// Creates directories until `load.stopping` is set, and returns the names of those whose creation
+/// was acknowledged. `writer` is this writer's index.
 async fn write(load: &WriterState, writer: usize) -> Result<Vec<String>> {
     let mut names = Vec::new();
     while !load.stopping.load(Ordering::Acquire) {

@@ -18,7 +18,8 @@ use crate::metadata_group::MetadataGroup;
 use crate::report::{ReportLine, median};
 use crate::service::Service;
 
-/// The duration of one synced-append measurement, in seconds.
+/// How long to measure the disk's rate of appends that are each followed by `fdatasync`, in
+/// seconds.
 const DISK_SECONDS: f64 = 0.5;
 
 /// The systems that the stat and create benchmarks compare Arustio with.
@@ -52,7 +53,7 @@ struct BenchmarkSpec {
     verb: EtcdOperation,
     baseline: &'static str,
     peer: &'static str,
-    /// The threshold and the goal for the ratio to the baseline.
+    /// The ratio of Arustio's result to the baseline's: `(minimum to pass, goal)`.
     baseline_thresholds: (f64, f64),
 }
 
@@ -74,7 +75,8 @@ const CREATE: BenchmarkSpec = BenchmarkSpec {
     baseline_thresholds: (0.4, 0.7),
 };
 
-/// The threshold and the goal for the ratio to etcd, in both benchmarks.
+/// The ratio of Arustio's throughput to etcd's in the stat and create benchmarks: `(minimum to
+/// pass, goal)`.
 const ETCD_THRESHOLDS: (f64, f64) = (1.0, 1.5);
 
 /// Measures the throughput of linearizable stats.

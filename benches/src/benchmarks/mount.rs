@@ -31,7 +31,8 @@ const MIB: u64 = 1 << 20;
 const DEFAULT_LARGE_MIB: u64 = 1_024;
 const SMALL_FILE_BYTES: usize = 100 << 10;
 const THREADS: u64 = 8;
-/// The create job creates one file for this many files that the read jobs use.
+/// The ratio of small files that are read to files that are created: the create job writes one file
+/// for every this many input files.
 const FILES_PER_CREATED_FILE: u64 = 10;
 /// The maximum memory of Arustio's FUSE process, in bytes.
 const MAX_MEMORY_BYTES: f64 = 512.0 * MIB as f64;
@@ -225,8 +226,8 @@ fn prepare_input(fixture: &Fixture, sizes: Sizes, selection: &Selection) -> Resu
     Ok(input)
 }
 
-/// Runs one case under `root` and returns bytes per second for large files, or files per second for
-/// small ones.
+/// Runs one benchmark case in the directory `root`. Returns bytes per second for large files, or
+/// files per second for small ones.
 async fn run_case(root: &Path, case: &Case, sizes: Sizes, round: usize) -> Result<f64> {
     if case.cold {
         drop_page_cache()?;

@@ -178,7 +178,8 @@ pub(crate) async fn metadata_size(
     ])
 }
 
-/// Creates a directory under the mount that is never synced with the store.
+/// Creates the directory `dir` under the mount, and configures it so that its metadata is never
+/// refreshed from the object store.
 async fn create_unsynced_dir(fixture: &Fixture, dir: &str) -> Result<()> {
     let commands: [&[&str]; 2] = [
         &["fs", "mkdir", dir],

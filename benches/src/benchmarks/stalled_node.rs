@@ -39,24 +39,25 @@ const REQUEST_BYTES: u64 = 4 << 10;
 /// The duration of a run, in seconds.
 const RUN_SECONDS: u64 = 12;
 const STOP_AFTER: Duration = Duration::from_secs(6);
-/// The number of whole seconds that are compared on each side of the stop. The first second of the
-/// run and the first second after the stop are excluded.
+/// The number of whole seconds of read latency that are compared before and after a block node is
+/// paused. The first second of the run and the first second of the pause are excluded.
 const COMPARED_SECONDS: usize = 4;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The maximum ratio of the p99 latency after the stop to that before it.
+/// The maximum ratio of the p99 read latency after a block node is paused to that before the pause.
 const MAX_SLOWDOWN: f64 = 3.0;
 
 struct Nodes {
     cluster: LocalCluster,
     cli: ArustioCommand,
     s3: Process,
-    /// Declared last, so that it is deleted after the processes that write to it are dropped.
+    /// The processes' temporary directory. It is declared last, so that it is deleted after the
+    /// processes that write to it are dropped.
     temp_dir: tempfile::TempDir,
 }
 
-/// The worst per-second p99 latency before and after the stop in microseconds, and the number of
-/// hedged reads.
+/// The result of one run in which a block node is paused: the worst per-second p99 latency before
+/// and after the pause in microseconds, and the number of hedged reads.
 struct StallResult {
     healthy: f64,
     after: f64,
@@ -65,7 +66,8 @@ struct StallResult {
     seconds: Vec<f64>,
 }
 
-/// Stops a different node in each round and reports the p99 read latency of the worst round.
+/// Pauses a different block node in each round while a client reads, and reports the p99 read
+/// latency of the worst round.
 pub(crate) async fn measure(bin_dir: &Path, options: RunOptions) -> Result<Vec<ReportLine>> {
     let mut nodes = Nodes::start(bin_dir).await?;
     let (mut baselines, mut after, mut ratios) = (vec![], vec![], vec![]);
@@ -186,7 +188,8 @@ impl Nodes {
         joined.context("timed out waiting for all block nodes to join")?
     }
 
-    /// Returns the closed-loop throughput in requests per second.
+    /// Returns the peak read throughput in requests per second, with each request sent as soon as
+    /// the previous one completes.
     async fn peak_rate(&self) -> Result<f64> {
         let output = self.bench(&["--total", "128MiB"]).await?;
         Ok(number(&output, "rate")? / REQUEST_BYTES as f64)
@@ -238,8 +241,9 @@ impl Nodes {
     }
 }
 
-/// Returns the worst per-second p99 latency before and after the stop, skipping the first second
-/// after it. `stopped` is the time of the stop since the Unix epoch.
+/// Returns the worst per-second p99 latency in the read benchmark's JSON `output` before and after
+/// a node was paused, skipping the first second of the pause. `stopped` is the start of the pause,
+/// since the Unix epoch.
 fn compare(output: &Value, stopped: Duration) -> Result<StallResult> {
     let paced = &output["params"]["paced"][0];
     let started = paced["began_unix_ms"]

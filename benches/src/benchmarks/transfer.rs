@@ -14,8 +14,8 @@ pub(super) fn number(value: &Value, key: &str) -> Result<f64> {
         .with_context(|| format!("no {key} in {value}"))
 }
 
-/// Measures 1 GiB writes. `THROUGH` is compared with a plain multipart upload, and `CACHE_THROUGH`
-/// is only reported.
+/// Measures 1 GiB writes. The write type `THROUGH` (to the store only) is compared with a plain
+/// multipart upload, and `CACHE_THROUGH` (to the store and the cache) is only reported.
 pub(crate) async fn write(fixture: &Fixture, rounds: usize) -> Result<Vec<ReportLine>> {
     let (mut through, mut cached) = (Series::default(), Series::default());
     let (mut baselines, mut ratios) = (vec![], vec![]);

@@ -29,7 +29,8 @@ use crate::idle::wait_for_idle;
 use crate::report::{ReportLine, median};
 use crate::tree;
 
-/// The default number of files to copy. The count job uses 46/3 times as many.
+/// The default number of files to copy. The job that counts files uses a tree with 46/3 times as
+/// many.
 const DEFAULT_FILES: u64 = 3000;
 const FILE_SIZES: RangeInclusive<usize> = 1 << 10..=100 << 10;
 /// The number of files per local directory.
@@ -284,7 +285,7 @@ struct RemovalTimes {
     finished: Times,
 }
 
-/// The duration of one job in seconds, per tool and round.
+/// The durations of one job, such as an upload, in seconds, for each compared tool and each round.
 #[derive(Debug, Default)]
 struct Times {
     ours: Vec<f64>,

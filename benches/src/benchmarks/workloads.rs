@@ -32,15 +32,18 @@ const STORE_BYTES_PER_SECOND: u64 = 90_000_000;
 const MODEL_MIB: u64 = 512;
 const EPOCH_FILES: u64 = 2_000;
 
-/// The minimum speed of a read workload on the second host, relative to the local disk.
+/// The minimum speed of a read workload, relative to the local disk, on a simulated second host
+/// that finds the data in the shared cache.
 const MIN_SECOND_HOST_RATIO: f64 = 0.5;
-/// The maximum that the cold query may fetch, relative to the bytes that it needs.
+/// The maximum ratio of the bytes that the query workload fetches from the store with empty caches
+/// to the bytes that it needs.
 const MAX_QUERY_AMPLIFICATION: f64 = 1.5;
 
 /// How long a saved checkpoint may take to appear in the store.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A stored checkpoint is read back in parallel ranges, because each connection is throttled.
+/// The size in bytes of the ranges in which an uploaded model checkpoint is read back for
+/// verification. They are read in parallel, because each connection is throttled.
 const VERIFY_RANGE_BYTES: u64 = 8 << 20;
 const VERIFY_CONCURRENCY: usize = 16;
 
@@ -49,9 +52,10 @@ const VERIFY_CONCURRENCY: usize = 16;
 enum Phase {
     /// A new mount, no cached blocks or metadata, and an empty page cache.
     Cold,
-    /// Another new mount and an empty page cache. Only the shared cache has what the cold run read.
+    /// A run on a simulated second host, with a new mount and an empty page cache. Only the shared
+    /// cache has what the first, cold run read.
     SecondHost,
-    /// The second host's mount again, with its page cache.
+    /// A repeat of the run on the simulated second host, with the same mount and a warm page cache.
     Repeated,
 }
 
@@ -66,7 +70,8 @@ impl Phase {
         }
     }
 
-    /// Returns the name of the checkpoint that this phase writes.
+    /// Returns the file name of the model checkpoint that the checkpoint workload writes in this
+    /// phase.
     fn checkpoint(self) -> String {
         format!("step-{}.safetensors", self as u8)
     }
@@ -82,7 +87,7 @@ struct Run {
 /// The runs of one workload by phase and file system, one per round.
 type Runs = BTreeMap<(Phase, &'static str), Vec<Run>>;
 
-/// Runs the selected workloads and returns their lines.
+/// Runs the selected application workloads and returns their results as report lines.
 pub(crate) async fn measure(
     bin_dir: &Path,
     options: RunOptions,
@@ -322,7 +327,9 @@ impl Benchmark<'_> {
     }
 }
 
-/// Returns one line per phase, and for the query also the lines that bound its store traffic.
+/// Returns a workload's report lines: one per cache state (`Phase`), and for the query workload
+/// also those that compare its store traffic with a limit. `needed_bytes` is what one run has to
+/// read or write.
 fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<ReportLine>> {
     let ours = |phase| &runs[&(phase, Mounter::Arustio.name())];
     let params = |phase: &str| json!({"phase": phase, "needed_bytes": needed_bytes});
@@ -377,7 +384,7 @@ fn seconds(runs: &[Run]) -> Vec<f64> {
     runs.iter().map(|run| run.seconds).collect()
 }
 
-/// Returns the highest value of each counter in any round.
+/// Returns the highest value of each store traffic counter (requests and bytes) among `runs`.
 fn max_traffic(runs: &[Run]) -> StoreTraffic {
     let max = |counter: fn(&Run) -> u64| runs.iter().map(counter).max().unwrap_or(0);
     StoreTraffic {
@@ -393,8 +400,8 @@ mod tests {
 
     const NEEDED_BYTES: u64 = 1_000;
 
-    /// Returns the failed lines of three rounds that exactly meet every threshold, after `change`
-    /// was applied to Arustio's runs in `phase`.
+    /// Builds three rounds of results that exactly meet every threshold, applies `change` to
+    /// Arustio's runs in `phase`, and returns the names of the report lines that then fail.
     fn failures(workload: Workload, phase: Phase, change: fn(&mut [Run])) -> Vec<&'static str> {
         let run = |seconds, requests, bytes_read| Run {
             seconds,

@@ -17,7 +17,7 @@ pub fn checksum(bytes: &[u8]) -> Checksum {
     Checksum(crc32c::crc32c(bytes))
 }
 
-/// Returns the number of chunks in a block of `block_len` bytes.
+/// Returns the number of chunks (the 32 KiB units of checksums) in a block of `block_len` bytes.
 pub(crate) fn count(block_len: u64) -> u32 {
     let chunks = block_len.div_ceil(CHUNK);
     u32::try_from(chunks).expect("a block is at most 256 MiB, so at most 8192 chunks")

@@ -35,12 +35,14 @@ pub const DEFAULT_WRITE_BEHIND: ByteSize = ByteSize::mib(64);
 /// and puts little load even on a slow disk.
 pub const DEFAULT_SCRUB_BANDWIDTH: ByteSize = ByteSize::mib(8);
 
-/// Default time after which a fill lease without progress expires. It is longer than a store's time
-/// to first byte, and shorter than the time that readers wait for a fill.
+/// Default time after which a fill lease (a reader's right to fetch a missing range from the store)
+/// expires without progress. It is longer than a store's time to first byte, and shorter than the
+/// time that other readers wait for the data.
 pub const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(3);
-/// Default limit on concurrent fill leases. Each uses about 250 bytes of memory.
+/// Default limit on concurrent fill leases (a reader's right to fetch a missing range from the
+/// store). Each uses about 250 bytes of memory.
 pub const DEFAULT_MAX_LEASES: usize = 16_384;
-/// Default limit on the readers that wait for another client's fill.
+/// Default limit on the readers that wait while another client fetches their data into the cache.
 pub const DEFAULT_MAX_WAITERS: usize = 4096;
 
 /// Settings of a block node.
@@ -142,15 +144,15 @@ impl Default for DiskConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FillConfig {
-    /// How long a fill lease lasts without progress. After that, the next reader that needs part of
-    /// its range takes it over.
+    /// How long a fill lease (a reader's right to fetch a missing range from the store) lasts
+    /// without progress. After that, the next reader that needs part of its range takes it over.
     #[serde(with = "arustio_types::unit::duration")]
     pub lease: Duration,
-    /// Maximum number of concurrent fill leases. Further readers read from the store without a
-    /// lease.
+    /// Maximum number of concurrent fill leases, each of which lets one reader fetch a missing
+    /// range for all others. Further readers read from the store without a lease.
     pub leases: usize,
-    /// Maximum number of readers that wait for a fill. Further readers read directly from the
-    /// store.
+    /// Maximum number of readers that wait while another client fetches their data into the cache.
+    /// Further readers read directly from the store.
     pub waiters: usize,
 }
 
@@ -164,8 +166,8 @@ impl Default for FillConfig {
     }
 }
 
-/// Upper bound on the `fill.lease` setting, which determines how long it takes to detect a dead
-/// lease holder.
+/// Upper bound on the `fill.lease` setting, which determines how long it takes to detect that a
+/// client died while fetching a range into the cache.
 const MAX_LEASE_DURATION: Duration = Duration::from_secs(60);
 
 /// Validated block cache settings, with all defaults resolved.
@@ -175,7 +177,7 @@ pub struct CheckedBlockConfig {
     pub memory: CheckedMemory,
     /// Settings of the disk tier, or `None` if it is disabled.
     pub disk: Option<CheckedDisk>,
-    /// Settings of fill leases.
+    /// Settings of fill leases, which let one client fetch missing data while others wait.
     pub fill: FillConfig,
 }
 

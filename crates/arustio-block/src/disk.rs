@@ -189,7 +189,8 @@ impl DiskTier {
             .unwrap_or(WriteOutcome::Rejected(WriteRejection::Closed))
     }
 
-    /// Returns how much of the block is cached according to the index, without disk I/O.
+    /// Returns how much of the block is cached according to the in-memory index, without disk I/O.
+    /// Returns `None` if the block is not in the index.
     pub(crate) fn cached_presence(&self, key: BlockKey) -> Option<Presence> {
         self.files.catalog.peek(key).map(|entry| entry.presence())
     }

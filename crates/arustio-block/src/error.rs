@@ -34,7 +34,8 @@ pub enum BlockError {
         /// Length of the block in bytes.
         block_len: u64,
     },
-    /// The range of a fill request is empty, outside the block, or not aligned to chunk boundaries.
+    /// The range that a reader offered to fetch into the cache is empty, outside the block, or not
+    /// aligned to chunk boundaries.
     #[error("invalid fill range {}..{} for block {key}: it must consist of whole chunks of the \
              block", range.start, range.end)]
     InvalidFillRange {

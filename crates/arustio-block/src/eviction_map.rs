@@ -23,7 +23,8 @@ pub struct EvictionMap<E> {
     table: HashTable<Slot>,
     slots: Vec<Option<(BlockKey, E)>>,
     policy: S3Fifo,
-    /// Randomly seeded to resist hash flooding, because clients choose the keys.
+    /// The hasher for block keys. It is randomly seeded to resist hash flooding, because clients
+    /// choose the keys.
     hasher: RandomState,
 }
 
@@ -295,8 +296,8 @@ mod tests {
         assert_eq!(all, model);
     }
 
-    /// Returns whether any reader is waiting for the block. If so, it is worthwhile for the lease
-    /// holder to spend time delivering its bytes.
+    /// Checks the memory per entry at every map size, just before and after tables and vectors
+    /// grow, including the records of evicted keys.
     #[test]
     fn an_entry_costs_about_the_same_at_any_size() {
         let mut map: EvictionMap<Entry> = EvictionMap::default();

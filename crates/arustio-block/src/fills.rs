@@ -44,8 +44,8 @@ use lease::{
 /// rejected as busy.
 const MAX_LOOKUP_ATTEMPTS: usize = 64;
 
-/// Coordinates fill leases for a [`BlockStore`], so that only one reader fetches each missing
-/// range.
+/// Coordinates cache misses on a [`BlockStore`]: one reader gets a fill lease (the right to fetch a
+/// missing range from the object store), and the others wait for its data.
 #[derive(Debug)]
 pub struct FillCoordinator {
     store: Arc<dyn BlockStore>,
@@ -61,49 +61,57 @@ pub struct FillQuery {
     pub range: Range<u64>,
     /// Length of the whole block in bytes.
     pub block_len: u64,
-    /// The requesting reader, which will hold any leases that are granted.
+    /// The requesting reader, which will hold any fill leases (rights to fetch missing ranges) that
+    /// are granted.
     pub holder: FillHolder,
 }
 
-/// The response to a [`FillQuery`]: cached bytes, and leases or a rejection for the missing ones.
+/// The response to a [`FillQuery`]: the cached bytes and, for the missing ones, either leases that
+/// tell the reader to fetch them or a rejection.
 #[derive(Debug, Default)]
 pub struct FillOffer {
     /// The parts of the requested range that are cached.
     pub parts: Parts,
     /// Leases on the ranges that the reader must fetch from the store.
     pub grants: Vec<FillGrant>,
-    /// If set, the reason why the reader gets no lease for the missing bytes and cannot wait for
-    /// them.
+    /// If set, the reason why the reader may neither fetch the missing bytes into the cache nor
+    /// wait for them, and must read them directly from the store.
     pub rejection: Option<FillRejection>,
 }
 
 /// The result of [`FillCoordinator::lookup`].
 #[derive(Debug)]
 pub enum FillLookup {
-    /// A response is ready: it has cached bytes, leases or a rejection.
+    /// A response is ready. It has cached bytes, leases that tell the reader to fetch missing
+    /// ranges, or a rejection.
     Offer(FillOffer),
     /// None of the range is cached yet and other readers are fetching all of it, so the reader
     /// should wait.
     Wait(FillWaiter),
 }
 
-/// The result of writing fetched bytes to the cache under a lease.
+/// The result of writing bytes to the cache under a fill lease (the right to fetch a missing range
+/// from the store).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FillOutcome {
     /// At least one new chunk was stored.
     Stored,
     /// Every chunk was already cached, with the same checksum.
     AlreadyPresent,
-    /// Nothing was stored, and the lease has ended.
+    /// The cache rejected the fetched bytes for this reason. Nothing was stored, and the sender's
+    /// lease on the range has ended.
     Rejected(WriteRejection),
-    /// The sender no longer holds the lease, so nothing was stored.
+    /// The sender no longer holds the fill lease (the right to fetch this range into the cache), so
+    /// nothing was stored.
     Late {
-        /// Whether the whole range is cached, with the same checksum as the late bytes.
+        /// Whether the whole range is already cached, with the same checksum as the bytes that
+        /// arrived after their lease was lost.
         matches_cache: bool,
     },
 }
 
-/// A reader that is waiting for another reader's fill. Dropping it unregisters the waiter.
+/// A reader that is waiting for another reader to fetch a range into the cache. Dropping it
+/// unregisters the waiter.
 #[derive(Debug)]
 pub struct FillWaiter {
     fills: Arc<FillCoordinator>,
@@ -140,8 +148,9 @@ impl FillCoordinator {
         })
     }
 
-    /// Returns the cached bytes and any new leases for `query`, or a waiter if other readers are
-    /// fetching the whole range. Cancel safe: dropping the future leaves no lease behind.
+    /// Returns the cached bytes for `query` and any new fill leases (rights to fetch missing
+    /// ranges), or a waiter if other readers are fetching the whole range. Cancel safe: dropping
+    /// the future leaves no lease behind.
     ///
     /// # Errors
     /// Returns [`BlockError::InvalidFillRange`] if the range does not consist of whole chunks of
@@ -209,8 +218,9 @@ impl FillCoordinator {
         })
     }
 
-    /// Reads the block again before returning new leases. If more bytes have arrived since the
-    /// first read, cancels the leases and returns `None` so that the caller retries.
+    /// Reads the block again before `offer` is returned with the new fill leases `grants` (rights
+    /// to fetch missing ranges). If more bytes have arrived since the first read, cancels the
+    /// leases and returns `None` so that the caller retries.
     async fn confirm(
         &self,
         query: &FillQuery,
@@ -231,8 +241,8 @@ impl FillCoordinator {
         })))
     }
 
-    /// Counts and returns a `Busy` rejection, for a block whose fill cannot be coordinated right
-    /// now.
+    /// Counts and returns a `Busy` rejection, which makes the reader fetch the missing bytes
+    /// directly from the store, without coordinating with other readers.
     fn reject_as_busy(&self) -> FillLookup {
         self.table.lock().reject(FillRejection::Busy);
         FillLookup::Offer(FillOffer {
@@ -275,8 +285,8 @@ impl FillCoordinator {
         })
     }
 
-    /// Compares bytes sent under a lost lease with the cached bytes, by checksum, without storing
-    /// them.
+    /// Compares the `checksum` of bytes whose sender has lost its fill lease (the right to fetch
+    /// them into the cache) with the cached bytes, without storing anything.
     async fn compare_late_fill(
         &self,
         key: BlockKey,
@@ -293,40 +303,44 @@ impl FillCoordinator {
         Ok(FillOutcome::Late { matches_cache })
     }
 
-    /// Renews a lease whose holder has no bytes to send yet. Returns `false` if the lease no longer
-    /// exists.
+    /// Renews a fill lease (the right to fetch a missing range) whose holder has no bytes to send
+    /// yet. Returns `false` if the lease no longer exists.
     pub fn renew(&self, lease: LeaseId) -> bool {
         self.table.lock().renew(lease, Instant::now())
     }
 
-    /// Ends a lease early, on behalf of its holder or the node. Returns `false` if the lease no
-    /// longer exists.
+    /// Ends a fill lease (the right to fetch a missing range) early, on behalf of its holder or the
+    /// node. Returns `false` if the lease no longer exists.
     pub fn end(&self, lease: LeaseId, reason: LeaseEndReason) -> bool {
         self.table.lock().end(lease, reason, Instant::now())
     }
 
-    /// Ends all leases of a holder that has disconnected.
+    /// Ends all fill leases (rights to fetch missing ranges) of a reader that has disconnected, so
+    /// that other readers can take over.
     pub fn abandon(&self, holder: FillHolder) {
         self.table.lock().abandon(holder, Instant::now());
     }
 
-    /// Wakes the readers that wait for the block, after bytes of it were written without a lease.
+    /// Wakes the readers that wait for missing bytes of the block, after a plain write, which needs
+    /// no lease, has stored some of it.
     pub fn notify_written(&self, key: &BlockKey) {
         self.table.lock().notify(key);
     }
 
-    /// Returns whether any reader is waiting for the block. If so, it is worthwhile for the lease
-    /// holder to spend time delivering its bytes.
+    /// Returns whether any reader is waiting for the block. If so, it is worthwhile for the client
+    /// that is fetching the block to spend time delivering its bytes.
     pub fn has_waiters(&self, key: &BlockKey) -> bool {
         self.table.lock().has_waiters(key)
     }
 
-    /// Returns a snapshot of the fill lease counters.
+    /// Returns a snapshot of the counters for fill leases (rights to fetch missing ranges into the
+    /// cache).
     pub fn metrics(&self) -> FillMetrics {
         self.table.lock().metrics()
     }
 
-    /// Returns the numbers of leases, cached rejections and waiters.
+    /// Returns the numbers of fill leases (ranges being fetched), of blocks with a remembered
+    /// rejection, and of waiting readers, in that order.
     #[cfg(test)]
     fn table_counts(&self) -> (usize, usize, usize) {
         self.table.lock().counts()
@@ -334,8 +348,8 @@ impl FillCoordinator {
 }
 
 impl FillWaiter {
-    /// Waits until the block changes, a lease on it expires, or `deadline` passes. Returns `false`
-    /// if the deadline has passed. Cancel safe.
+    /// Waits until the block's cached bytes change, another reader's lease to fetch them changes or
+    /// expires, or `deadline` passes. Returns `false` if the deadline has passed. Cancel safe.
     pub async fn changed(mut self, deadline: Instant) -> bool {
         let lease_expiry = self.lease_expiry.min(deadline);
         // The caller retries in every case: a closed channel will report no further changes, and an
@@ -345,7 +359,8 @@ impl FillWaiter {
     }
 }
 
-/// A guard that cancels newly granted leases on drop, unless they were delivered to the reader.
+/// A guard that cancels newly granted fill leases (rights to fetch missing ranges) on drop, unless
+/// they were delivered to the reader.
 struct UndeliveredGrants<'a> {
     table: &'a Mutex<LeaseTable>,
     grants: Vec<FillGrant>,
@@ -371,8 +386,8 @@ impl Drop for FillWaiter {
     }
 }
 
-/// Maps a rejected write to the reason for ending its lease, depending on whether another reader
-/// might succeed.
+/// Maps a rejected cache write to the reason for ending the writer's fill lease (its right to fetch
+/// the range), depending on whether another reader might succeed.
 fn end_reason(reason: WriteRejection) -> LeaseEndReason {
     match reason {
         // The bytes were bad or were corrupted in transit, so another reader may succeed.

@@ -179,8 +179,9 @@ impl BlockImage {
         }
     }
 
-    /// Returns the runs of `other` that this image lacks. Fails if the block lengths differ, or if
-    /// a chunk in both images has different checksums.
+    /// Returns the runs of consecutive chunks that `other`, a copy of the same block, has and
+    /// `self` lacks. Fails if the block lengths differ, or if a chunk in both has different
+    /// checksums.
     pub(crate) fn new_runs_in(&self, other: &BlockImage) -> Result<Vec<CachedRun>, WriteRejection> {
         if self.block_len != other.block_len {
             return Err(WriteRejection::Disagrees);
@@ -208,7 +209,8 @@ impl BlockImage {
         Ok(new_runs)
     }
 
-    /// Adds the runs returned by [`new_runs_in`](Self::new_runs_in).
+    /// Adds missing chunks to this in-memory block. `new_runs` must come from
+    /// [`new_runs_in`](Self::new_runs_in).
     pub(crate) fn add(&mut self, new_runs: Vec<CachedRun>) {
         self.runs.extend(new_runs);
         self.runs.sort_by_key(|run| run.first_chunk);
@@ -222,15 +224,16 @@ impl BlockImage {
                 .is_ok_and(|new_runs| new_runs.is_empty())
     }
 
-    /// Adds the chunks of `other` that are missing here. Does nothing if the two disagree.
+    /// Adds the chunks of `other` that are missing here. Does nothing if the two have different
+    /// block lengths, or different checksums for the same chunk.
     pub(crate) fn merge(&mut self, other: &BlockImage) {
         if let Ok(new_runs) = self.new_runs_in(other) {
             self.add(new_runs);
         }
     }
 
-    /// Returns an image with only the chunks that overlap `range`, so that they can be used after a
-    /// lock is released. Does not copy the data.
+    /// Returns a view of this block with only the chunks that overlap `range`, so that they can be
+    /// used after a lock is released. Does not copy the data.
     pub(crate) fn overlapping(&self, range: &Range<u64>) -> BlockImage {
         let chunks = chunk::overlapping(&clip(range, self.block_len));
         let runs = self
@@ -248,8 +251,8 @@ impl BlockImage {
         }
     }
 
-    /// Returns the parts of `range` that this image has, or `None` if a partially covered chunk
-    /// fails verification.
+    /// Returns the parts of the block's byte range `range` that are present, or `None` if a chunk
+    /// that `range` covers only partly fails its checksum.
     pub(crate) fn parts(&self, range: &Range<u64>) -> Option<Parts> {
         let range = clip(range, self.block_len);
         let mut parts = Vec::with_capacity(self.runs.len());

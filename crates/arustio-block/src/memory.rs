@@ -44,11 +44,12 @@ mod memfd;
 use budget::{Budget, Reservation};
 use memfd::{MemfdBlock, MemfdPool};
 
-/// Memory overhead per block in bytes, excluding its runs: the slot in the eviction map, its ghost
-/// entry, and the vector of runs.
+/// Fixed memory overhead per cached block, in bytes: its slot in the eviction map, its share of the
+/// table of recently evicted keys, and the vector that lists its data. The data itself is counted
+/// separately.
 const ENTRY_COST: u64 = 320;
-/// Memory overhead per run in bytes, excluding its data and checksums: allocations and their
-/// headers.
+/// Memory overhead per run (a group of consecutive chunks of a block) in bytes, excluding its data
+/// and checksums: allocations and their headers.
 const RUN_COST: u64 = 192;
 
 /// An in-memory block cache with an exact memory limit.
@@ -84,7 +85,8 @@ struct Entry {
     last_read_end: u32,
     /// Whether the block was read after its insertion, or was reinserted soon after an eviction.
     reused: bool,
-    /// Whether the block has the eviction hint [`EvictionHint::Wanted`].
+    /// Whether a client has marked the block as expected to be read, with the eviction hint
+    /// [`EvictionHint::Wanted`].
     wanted: bool,
 }
 
@@ -103,7 +105,8 @@ pub(crate) struct DirtyBlock {
     pub(crate) image: BlockImage,
     /// Whether the block was read after its insertion, or was reinserted soon after an eviction.
     pub(crate) reused: bool,
-    /// Whether the block has the eviction hint [`EvictionHint::Wanted`].
+    /// Whether a client has marked the block as expected to be read, with the eviction hint
+    /// [`EvictionHint::Wanted`].
     pub(crate) wanted: bool,
 }
 
@@ -159,8 +162,8 @@ impl MemoryTier {
         Some(image)
     }
 
-    /// Extracts `range` from `found`, the result of a lookup. If a chunk fails verification, drops
-    /// the block and returns a cache miss.
+    /// Extracts the byte range `range` from `found`, the cached chunks that a lookup returned. If a
+    /// chunk fails its checksum, drops the block and returns a cache miss.
     pub(crate) fn parts(&self, found: Option<&BlockImage>, range: &Range<u64>) -> Parts {
         let Some(image) = found else {
             return Parts::none();
@@ -175,10 +178,12 @@ impl MemoryTier {
         })
     }
 
-    /// Stores an image, and passes the dirty blocks that it evicts to `overflow`.
+    /// Stores chunks of a block in memory. Blocks that it evicts and that are not on disk yet are
+    /// passed to `on_dirty_eviction`.
     ///
-    /// Returns [`WriteRejection::Busy`] if the image will fit once the draining bytes are released. That
-    /// is not counted as a rejection, because the caller is expected to retry.
+    /// Returns [`WriteRejection::Busy`] if the chunks will fit once evicted blocks have been
+    /// written to disk and release their memory. That is not counted as a rejection, because the
+    /// caller is expected to retry.
     pub(crate) fn store_image(
         &self,
         image: &BlockImage,
@@ -274,9 +279,9 @@ impl MemoryTier {
         self.finish_move_to_memfd(&image, id, memfd);
     }
 
-    /// Pins the block, so that reserving memory for its memfd cannot evict it, and returns its
-    /// entry ID and image. Returns `None` if the block is missing or incomplete, has a memfd, or is
-    /// already being moved.
+    /// Starts moving a block from the heap to a memfd. Pins the block, so that reserving memory for
+    /// the memfd cannot evict it, and returns its entry ID and data. Returns `None` if the block is
+    /// missing or incomplete, has a memfd, or is already being moved.
     fn begin_move_to_memfd(&self, key: BlockKey) -> Option<(u64, BlockImage)> {
         let mut state = self.state.lock();
         let mut entry = state.blocks.entry_mut(key)?;
@@ -314,8 +319,9 @@ impl MemoryTier {
         }
     }
 
-    /// Adds runs that were copied outside the lock, or a whole block with its memfd. Checks again
-    /// for chunks that other writers added concurrently.
+    /// Adds the chunks `incoming`, which were copied outside the lock, to their block, or adds a
+    /// whole block with its `memfd`. `cost` is the memory reserved for them. Checks again for
+    /// chunks that other writers added concurrently.
     fn insert(
         &self,
         incoming: BlockImage,
@@ -560,8 +566,8 @@ impl BlockStore for MemoryTier {
         })
     }
 
-    /// Applies an eviction hint. An unwanted block is also marked clean, because it is not worth
-    /// writing to disk.
+    /// Applies an eviction hint. A block hinted as unwanted (its file was deleted or replaced) is
+    /// also marked clean, because it is not worth writing to disk.
     fn hint(&self, key: BlockKey, hint: EvictionHint) {
         let mut state = self.state.lock();
         let Some(mut entry) = state.blocks.entry_mut(key) else {

@@ -79,8 +79,8 @@ counters! {
     /// Blocks not written to disk because the limit on in-flight bytes (`write_behind`) was
     /// reached.
     spills_dropped = "arustio_block_spills_dropped_total";
-    /// Blocks not written to disk because they had not been read yet and would have exceeded half
-    /// of the limit on in-flight bytes.
+    /// Blocks not written to disk because they had not been read yet. Such blocks may use only half
+    /// of the limit on bytes in flight to disk, and would have exceeded it.
     not_admitted = "arustio_block_not_admitted_total";
 }
 

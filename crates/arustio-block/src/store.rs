@@ -110,13 +110,14 @@ pub struct BlockWrite {
     pub checksum: Checksum,
     /// Length of the whole block in bytes; shorter than the block size for a last block.
     pub block_len: u64,
-    /// The mount that the content belongs to, so that an unmount can remove its blocks.
+    /// The mount (attached bucket or directory) that the block's file belongs to, so that an
+    /// unmount can remove its blocks.
     pub mount: MountId,
     /// The memfd that backs `payload`, if the payload is the entire contents of one. For a whole
     /// block, the cache may keep this file instead of copying it.
     pub sealed: Option<SealedMemfd>,
-    /// Applies the eviction hint [`EvictionHint::Wanted`] together with the write, so that the block cannot
-    /// be dropped before a separate hint arrives.
+    /// Whether to mark the block as expected to be read ([`EvictionHint::Wanted`]) together with
+    /// the write, so that it cannot be dropped before a separate hint arrives.
     pub wanted: bool,
 }
 
@@ -219,7 +220,7 @@ pub struct SharedFile {
     pub file: Arc<File>,
     /// Byte offset in the file at which the range starts.
     pub offset: u64,
-    /// The byte range of the block that the region holds.
+    /// The byte range of the block that is stored in `file` at `offset`.
     pub range: Range<u64>,
     /// CRC32C that the range had when it arrived, or `None` if it is not aligned to chunk
     /// boundaries.

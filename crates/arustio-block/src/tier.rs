@@ -49,10 +49,12 @@ use crate::store::{
 
 use write_back_queue::{NextWrite, WriteBackQueue};
 
-/// The disk counts as stalled when a write has waited this long and no spill has completed.
+/// The disk counts as stalled when a cache write has waited this long for memory and no spill
+/// (write of a block from memory to disk) has completed.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a write competes for freed memory before it goes directly to disk. Together with
-/// [`DISK_STALL_TIMEOUT`] this does not exceed the default duration of a fill lease.
+/// How long a cache write competes for freed memory before it goes directly to disk. Together with
+/// [`DISK_STALL_TIMEOUT`] this does not exceed the default duration of a fill lease, so a client
+/// that is fetching the block does not lose its lease.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(1);
 
 /// A [`BlockStore`] that uses a memory tier as a write-back cache in front of a disk tier.
@@ -70,7 +72,8 @@ struct Inner {
     write_back_queue: Mutex<WriteBackQueue>,
     /// Wakes the write-back task when the queue is flushed or cleared.
     queue_wakeup: Notify,
-    /// Notified when a spill finishes, whether or not it reached the disk.
+    /// Notified when a spill (write of a block from memory to disk) finishes, whether or not it
+    /// succeeded.
     spill_completed: Notify,
     max_spill_bytes: u64,
     tasks: TaskTracker,
@@ -82,20 +85,23 @@ struct Inner {
 struct Spills {
     in_flight: HashMap<BlockKey, Spill>,
     bytes: u64,
-    /// The sum of [`Spill::draining`].
+    /// The bytes of memory that evicted blocks will release once they are on disk: the sum of
+    /// [`Spill::draining`].
     draining: u64,
-    /// A write timed out waiting for the disk, and no spill has completed since.
+    /// Whether a cache write timed out waiting for the disk, and no write from memory to disk has
+    /// completed since.
     stalled: bool,
 }
 
 impl Spills {
-    /// Reports the draining bytes to the memory tier. A stalled disk releases none.
+    /// Reports to the memory tier how many bytes evicted blocks will release once they are on disk.
+    /// Reports 0 while the disk is stalled.
     fn report_draining(&self, memory: &MemoryTier) {
         memory.set_draining(if self.stalled { 0 } else { self.draining });
     }
 
-    /// Returns whether `bytes` more stay within `max_bytes`. If nothing is in flight, a block of
-    /// any size fits.
+    /// Returns whether the bytes in flight to disk stay within `max_bytes` if `bytes` are added. If
+    /// nothing is in flight, a block of any size fits.
     fn fits(&self, bytes: u64, max_bytes: u64) -> bool {
         self.bytes == 0 || self.bytes.saturating_add(bytes) <= max_bytes
     }
@@ -103,20 +109,23 @@ impl Spills {
 
 #[derive(Debug)]
 struct Spill {
-    /// Grows if more of the block is evicted while the spill is in flight.
+    /// The chunks to write to disk. They grow if more of the block is evicted while the write is in
+    /// flight.
     image: BlockImage,
     wanted: bool,
-    /// Bytes of wanted, evicted chunks that are released when this spill completes.
+    /// Bytes of memory that are released when this disk write completes. They belong to evicted
+    /// chunks that must not be dropped, because the block has the `Wanted` hint.
     draining: u64,
     cancelled: bool,
-    /// Dropped with the spill, which notifies the tasks that wait for it to finish.
+    /// A sender that is dropped when this disk write finishes, which notifies the tasks that wait
+    /// for it.
     done: watch::Sender<()>,
 }
 
 /// The reason why a block is written to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SpillCause {
-    /// The block's write-back is due. It also stays in memory.
+    /// The block has reached its time in the background write-back queue. It also stays in memory.
     WriteBack,
     /// The block was evicted from the memory tier.
     Eviction,
@@ -163,7 +172,8 @@ impl Inner {
             .set_external_usage(bytes, &|victim| self.spill(victim, SpillCause::Eviction));
     }
 
-    /// Writes a block to disk in the background, if the spill limit admits it.
+    /// Writes a block from memory to disk in the background, unless that would exceed the limit on
+    /// bytes in flight to disk.
     fn spill(self: &Arc<Self>, block: DirtyBlock, cause: SpillCause) {
         if !self.admit_spill(&block, cause) {
             return;
@@ -201,8 +211,8 @@ impl Inner {
         }
     }
 
-    /// Spills queued blocks as they become due, within the spill limit. Returns when the queue is
-    /// empty.
+    /// Writes queued blocks to disk as they become due, within the limit on bytes in flight.
+    /// Returns when the queue is empty.
     async fn run_write_back(self: &Arc<Self>) {
         loop {
             let max_bytes = self.max_queued_bytes();
@@ -226,17 +236,17 @@ impl Inner {
         }
     }
 
-    /// Returns how many bytes may be queued before write-back must start. The oldest queued blocks
-    /// are evicted next and must be on disk by then, so it is enough to stay ahead of eviction by a
-    /// margin based on the spill limit.
+    /// Returns how many bytes may be queued before write-back to disk must start. The oldest queued
+    /// blocks are evicted next and must be on disk by then, so it is enough to stay ahead of
+    /// eviction by a margin based on the limit on bytes in flight to disk.
     fn max_queued_bytes(&self) -> u64 {
         let memory = self.memory.capacity();
         let headroom = self.max_spill_bytes.saturating_mul(2).max(memory / 8);
         memory.saturating_sub(headroom)
     }
 
-    /// Waits until the block fits in the half of the spill limit that is open to blocks that were
-    /// not reused.
+    /// Waits until the block can be written to disk within half of the limit on bytes in flight.
+    /// The other half is reserved for blocks that have been reused.
     async fn wait_for_spill_capacity(&self, key: BlockKey) {
         loop {
             let spill_completed = self.spill_completed.notified();
@@ -249,8 +259,9 @@ impl Inner {
         }
     }
 
-    /// Adds a block to the spills, if it is admitted. Returns `true` if no spill of the block was in
-    /// flight, in which case the caller must start one.
+    /// Registers a spill (a write of the block from memory to disk), if the limit on bytes in
+    /// flight allows it. Returns `true` if the block was accepted and no spill of it was in flight,
+    /// in which case the caller must start one.
     fn admit_spill(&self, block: &DirtyBlock, cause: SpillCause) -> bool {
         let image = &block.image;
         let reused = block.reused || block.wanted || self.disk.was_recently_evicted(image.key);
@@ -297,7 +308,8 @@ impl Inner {
         is_new
     }
 
-    /// Returns `image` extended by the chunks in `range` that are being written to disk.
+    /// Returns the block's cached chunks `image`, extended by the chunks in `range` that are being
+    /// written to disk. Returns `None` if neither has the block.
     fn with_spilled(
         &self,
         key: BlockKey,
@@ -322,8 +334,9 @@ impl Inner {
         spills.in_flight.get(&key).is_some_and(|s| s.cancelled)
     }
 
-    /// Completes a spill after `written` was offered to the disk. Returns the image to write next if
-    /// the spill has grown since. A block that was removed in flight is removed from disk again.
+    /// Completes a spill (a write from memory to disk) after the chunks `written` were offered to
+    /// the disk. Returns the chunks to write next if more were added since, or else `None`. A block
+    /// that was removed in flight is removed from disk again.
     async fn complete_spill(self: &Arc<Self>, written: BlockImage) -> Option<BlockImage> {
         let (key, chunks) = (written.key, written.present_chunks());
         drop(written);
@@ -351,8 +364,8 @@ impl Inner {
         None
     }
 
-    /// Cancels the in-flight spills of the selected blocks. Returns one receiver per spill, which
-    /// is closed when that spill finishes.
+    /// Cancels the in-flight disk writes of the selected blocks. Returns one receiver per write,
+    /// which is closed when that write finishes.
     fn cancel(&self, selector: BlockSelector) -> Vec<watch::Receiver<()>> {
         let mut spills = self.spills.lock();
         let mut completions = Vec::new();
@@ -405,8 +418,9 @@ impl Inner {
         self.disk.put(image).await
     }
 
-    /// Returns how much of a block the node has. A block that was evicted while it was being filled
-    /// is split between memory, a spill and the disk.
+    /// Returns how much of a block the node has, or `None` if it has nothing. A block that was
+    /// evicted while its data was still arriving may be split between memory, an in-flight disk
+    /// write and the disk.
     async fn presence(&self, key: BlockKey) -> Option<Presence> {
         let in_memory = self.memory.presence(key);
         if in_memory.is_some_and(|presence| presence.is_complete()) {
@@ -532,8 +546,8 @@ impl BlockStore for TieredStore {
         Ok(removed)
     }
 
-    /// Applies an eviction hint to both tiers. For an unwanted block, also cancels its in-flight
-    /// spill.
+    /// Applies an eviction hint to both tiers. For a block hinted as unwanted (its file was deleted
+    /// or replaced), also cancels its in-flight write to disk.
     fn hint(&self, key: BlockKey, hint: EvictionHint) {
         self.inner.memory.hint(key, hint);
         self.inner.disk.hint(key, hint);
@@ -564,8 +578,8 @@ impl BlockStore for TieredStore {
         Ok(crate::scan::page(all, after, limit))
     }
 
-    /// Rejects further writes, waits for in-flight spills, flushes dirty blocks, and closes both
-    /// tiers.
+    /// Rejects further writes, waits for in-flight disk writes, flushes dirty blocks, and closes
+    /// both tiers.
     async fn close(&self) {
         if self.inner.closed.swap(true, Ordering::AcqRel) {
             return;

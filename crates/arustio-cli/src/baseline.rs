@@ -195,8 +195,8 @@ pub fn copy(request: usize, max_duration: Duration) -> f64 {
 mod tests {
     use super::*;
 
-    /// The same duration as a real baseline. In a shorter time, a busy machine might make no
-    /// progress.
+    /// How long each test measures, which is as long as a real baseline measurement. In a shorter
+    /// time, a busy machine might make no progress.
     const TEST_DURATION: Duration = Duration::from_secs(1);
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,7 +15,8 @@ const MAX_SUGGESTION_DISTANCE: usize = 3;
 /// a warning; the next one will reject it.
 const DEPRECATED_KEY: &str = "transport";
 
-/// The maximum size of local blocks that stay memory-mapped when no block is read twice.
+/// The maximum total size of the blocks cached on this host that stay memory-mapped, for commands
+/// that read no block twice.
 const ONE_PASS_MAPPED_BYTES: ByteSize = ByteSize::mib(32);
 
 /// Loads the settings for a command that reads each byte once, or for a FUSE mount, whose data the

@@ -34,8 +34,8 @@ pub use state::{BackupStream, CompletedBackup, DumpStream};
 pub use summary::ClusterSummary;
 pub use verify::{MemberCheck, StateHashes, StateReport, Verification};
 
-/// The part of an `Unknown` error that tells the operator how to check whether a change was
-/// applied.
+/// The hint in the error for a Raft group change whose outcome is unknown. It tells the operator
+/// how to check whether the change was applied.
 const CHECK_GROUP_HINT: &str = "check with `arustio admin raft list`";
 
 /// A client for the administration API of the metadata servers.

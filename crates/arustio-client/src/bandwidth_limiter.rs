@@ -10,8 +10,8 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub struct BandwidthLimiter {
     bytes_per_second: u64,
-    /// The time at which all bytes reserved so far are within the limit. `None` before the first
-    /// call.
+    /// The time at which all bytes reserved so far will have been transferred at the allowed rate.
+    /// `None` before the first reservation.
     next_free: Mutex<Option<Instant>>,
 }
 
@@ -24,7 +24,8 @@ impl BandwidthLimiter {
         }
     }
 
-    /// Reserves `bytes`, and waits until all previously reserved bytes are within the limit.
+    /// Reserves `bytes`, and waits until the allowed rate has covered all bytes that were reserved
+    /// earlier.
     pub async fn acquire(&self, bytes: u64) {
         tokio::time::sleep_until(self.reserve(bytes, Instant::now())).await;
     }

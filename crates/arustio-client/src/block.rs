@@ -128,8 +128,8 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
         Ok(ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported))
     }
 
-    /// Sends bytes of a block to `node` under a fill lease. The default implementation ignores the
-    /// lease and does a plain write.
+    /// Sends bytes of a block to `node` under a fill lease (the right to fetch a missing range from
+    /// the store). The default implementation ignores the lease and does a plain write.
     async fn fill(
         &self,
         node: &NodeInfo,
@@ -144,7 +144,8 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
         })
     }
 
-    /// Renews or ends a fill lease. Returns `false` if the lease had already been lost.
+    /// Renews or ends a fill lease (the right to fetch a missing range from the store). Returns
+    /// `false` if the lease had already been lost.
     async fn update_lease(
         &self,
         _node: &NodeInfo,
@@ -217,11 +218,11 @@ pub struct BlockRead {
     pub key: BlockKey,
     /// The byte range to read, relative to the start of the block.
     pub range: Range<u64>,
-    /// The epoch of the cluster view from which the node was selected.
+    /// The version (epoch) of the client's list of block nodes from which the node was selected.
     pub epoch: u64,
-    /// Groups the reads of one sequential stream. Reads with the same lane should be served in
-    /// order, because the reader consumes the first bytes first. `None` means that order does not
-    /// matter.
+    /// An ID that the reads of one sequential stream share. Reads with the same ID should be served
+    /// in order, because the reader consumes the first bytes first. `None` means that order does
+    /// not matter.
     pub lane: Option<u32>,
 }
 
@@ -278,11 +279,13 @@ pub enum BlockWriteResult {
     AlreadyPresent,
     /// The node declined to cache the data for now, for the given reason.
     Rejected(String),
-    /// The data was sent under a fill lease that had been lost, and was not cached.
+    /// The data was not cached, because the sender had lost its fill lease (the right to fetch this
+    /// range into the cache).
     LeaseLost,
 }
 
-/// A block node's response to a write under a fill lease.
+/// A block node's response to a write under a fill lease (the right to fetch a missing range from
+/// the store).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockFillResult {
     /// Whether the node cached the data.

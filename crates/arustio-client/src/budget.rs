@@ -34,7 +34,8 @@ impl Budget {
         timeout(max_wait, self.acquire(bytes)).await.ok()?
     }
 
-    /// Reserves `bytes`, waiting without a timeout. Waiters are served in FIFO order.
+    /// Reserves `bytes` until the permit is dropped, waiting without a timeout. Waiters are served
+    /// in FIFO order. Returns `None` if `bytes` is too large for the semaphore to count.
     pub(crate) async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0)
             .acquire_many_owned(kib(bytes)?)

@@ -131,8 +131,8 @@ impl Builder {
         self
     }
 
-    /// Replaces the client for block nodes. The default uses the frame protocol and, for nodes on
-    /// this host, shared file descriptors.
+    /// Replaces the client for block nodes (cache servers). The default uses Arustio's binary block
+    /// protocol and, for nodes on this host, shared file descriptors.
     #[must_use]
     pub fn blocks(mut self, blocks: Arc<dyn BlockClient>) -> Self {
         self.blocks = Some(blocks);

@@ -84,8 +84,8 @@ impl BlockCache {
         self.metadata.cluster_view().await
     }
 
-    /// Returns a lane number for a new stream. Nodes use it to distinguish the streams that share a
-    /// connection and to serve them in rotation.
+    /// Returns a lane number (stream ID) for a new sequential read. Nodes use it to distinguish the
+    /// streams that share a connection and to serve them in rotation.
     pub(crate) fn next_lane(&self) -> u32 {
         self.next_lane.fetch_add(1, Ordering::Relaxed)
     }

@@ -20,7 +20,8 @@ use crate::metadata::session::Sessions;
 use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::tree::SyncDepth;
 
-/// Proposes commands, and performs the syncs and pending operations that block them.
+/// Submits namespace changes to the metadata service. If a command first needs fresh metadata from
+/// the store, or is blocked by an unfinished operation on the same keys, resolves that and retries.
 #[derive(Debug)]
 pub(crate) struct CommandRunner {
     pub(crate) sessions: Sessions,
@@ -32,16 +33,20 @@ pub(crate) struct CommandRunner {
 #[derive(Debug)]
 pub(crate) struct ExecutedCommand {
     pub(crate) outcome: Outcome,
-    /// The session that holds any intent or effect that the command created.
+    /// The session that holds any follow-up work that the command recorded: an intent (a write in
+    /// progress) or an effect (a change that the store still needs).
     pub(crate) session: SessionId,
-    /// Whether a directory that was synced for the command has keys that are not valid paths (U3).
+    /// Whether a store listing for this command found keys that are not valid paths, such as
+    /// `a//b`, and so cannot appear in the namespace (U3).
     pub(crate) saw_unusable_keys: bool,
 }
 
 impl CommandRunner {
-    /// Proposes a command until its outcome is final. `build_command` builds each attempt from the
-    /// proofs collected so far, and `depth` says how much of a directory to sync for a proof. A
-    /// rejection is returned as an error.
+    /// Submits a command to the metadata service, retrying until its outcome is final. A rejection
+    /// is returned as an error.
+    ///
+    /// `build_command` builds each attempt from the proofs collected so far (evidence that a path
+    /// was just checked in the store). `depth` says how much of a directory to list for a proof.
     pub(crate) async fn execute(
         &self,
         depth: SyncDepth,
@@ -115,7 +120,8 @@ impl CommandRunner {
     }
 }
 
-/// The sync proofs collected for one command, and how often the service has requested each.
+/// The proofs (evidence that a path was just checked in the store) collected for one command, and
+/// how often the metadata service has requested each.
 #[derive(Debug, Default)]
 struct Proofs {
     proven: BTreeMap<FsPath, LogIndex>,

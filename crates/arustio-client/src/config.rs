@@ -48,13 +48,13 @@ pub struct ClientConfig {
     /// deadline (P5). At most 15 minutes. Default: 20 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub late_request: Duration,
-    /// How long an operation waits for pending operations on the same store keys to finish (P2).
-    /// Default: 90 s.
+    /// How long an operation waits for earlier unfinished writes, renames or deletes of the same
+    /// store keys, which must finish first (P2). Default: 90 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub pending_wait: Duration,
     /// How long an operation waits for another client's unfinished write before it fails with an
     /// error for which [`FsError::is_busy`] is true. The default, `None`, uses `pending_wait`, as
-    /// do waits for effects and for this client's own writes.
+    /// do waits for unfinished renames and deletes and for this client's own writes.
     #[serde(with = "optional_duration", skip_serializing_if = "Option::is_none")]
     pub busy_timeout: Option<Duration>,
     /// How long a write, mkdir, rename or delete keeps retrying after the store starts to fail with
@@ -144,10 +144,11 @@ pub struct ReadConfig {
     /// The total buffer memory that all readers of the client share. Must be at least
     /// `whole_object` and at least `part`. Default: 128 MiB.
     pub buffer: ByteSize,
-    /// The maximum amount of data in flight to block nodes for background cache fills. Fills beyond
-    /// this are dropped and counted. Default: 32 MiB.
+    /// The maximum amount of data that is being sent to block nodes in the background to be cached.
+    /// Data beyond this is not cached, and is counted as dropped. Default: 32 MiB.
     pub fill_buffer: ByteSize,
-    /// How long closing the client waits for cache fills that are still in flight. Default: 5 s.
+    /// How long closing the client waits for data that is still being sent to the cache. Default: 5
+    /// s.
     #[serde(with = "arustio_types::unit::duration")]
     pub fill_linger: Duration,
     /// The timeout for a request to a block node, after which the read falls back to the store.
@@ -193,8 +194,9 @@ pub struct WriteConfig {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SyncConfig {
-    /// How many times one operation may sync the same path because the metadata service requires a
-    /// fresh sync, before the operation fails (L3). Default: 8.
+    /// How many times one operation may check the same path in the store because the metadata
+    /// service requires fresh metadata to decide it (L3). After that, the operation fails. Default:
+    /// 8.
     pub max_rounds: usize,
     /// The maximum number of concurrent store listings in a recursive sync. At least 1. Default: 8.
     pub parallel: usize,

@@ -36,7 +36,8 @@ use crate::tasks::ClientTasks;
 
 /// The maximum deadline of a mutating store request that transfers little or no data.
 pub(crate) const SMALL_REQUEST_DEADLINE: Duration = Duration::from_secs(20);
-/// The minimum delay between attempts to record that an intent or effect has completed.
+/// The minimum delay between attempts to record that a write or store change has completed. The
+/// metadata service defers that while a store request that got no response could still be executed.
 const MIN_QUIESCE_DELAY: Duration = Duration::from_millis(10);
 const MAX_QUIESCE_DELAY: Duration = Duration::from_secs(5);
 
@@ -55,8 +56,8 @@ pub(crate) fn has_attempt_in_doubt(result: &arustio_ufs::Result<Written>) -> boo
 /// application can show it to the user.
 pub type WaitNotifier = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Executes the effects that commands record, and completes pending operations that other clients
-/// left behind.
+/// Executes effects (recorded changes that the object store still needs, such as deleting objects),
+/// and completes the writes and effects that other clients left unfinished.
 pub(crate) struct EffectRunner {
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) sessions: Sessions,
@@ -66,13 +67,14 @@ pub(crate) struct EffectRunner {
     pub(crate) notice: WaitNotifier,
     pub(crate) tasks: ClientTasks,
     pub(crate) entropy: Arc<Entropy>,
-    /// How long a command waits for a pending operation that blocks it.
+    /// How long a command waits for an unfinished write or store change on the same keys.
     pub(crate) pending_wait: Duration,
-    /// How long a command waits for another client's write intent.
+    /// How long a command waits for another client's unfinished write to the same path.
     pub(crate) busy_timeout: Duration,
     /// How long an operation retries while the store fails.
     pub(crate) store_timeout: Option<Duration>,
-    /// One permit per abandoned intent or effect that is being retried in the background.
+    /// Limits background cleanup: one permit per abandoned write or store change that is being
+    /// retried.
     pub(crate) cleanup_permits: Arc<Semaphore>,
 }
 
@@ -84,20 +86,24 @@ impl std::fmt::Debug for EffectRunner {
     }
 }
 
-/// The intents and effects that tasks of this client are working on. Its tasks wait for each other
-/// here instead of taking over each other's work.
+/// The intents (writes in progress) and effects (changes that the store still needs) that tasks of
+/// this client are working on. Those tasks wait for each other here instead of taking over each
+/// other's work.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct InFlightEffects(Arc<Mutex<HashMap<PendingOp, InFlight>>>);
 
 #[derive(Debug)]
 struct InFlight {
-    /// Dropped when the work ends.
+    /// A sender that is dropped when the task stops working on the operation, which wakes the tasks
+    /// that wait for it.
     ended: watch::Sender<()>,
-    /// The work is a write that may still commit, as opposed to a cleanup or an effect.
+    /// Whether the task is a write that may still commit, as opposed to the cleanup of a write or
+    /// the execution of a recorded store change.
     is_writer: bool,
 }
 
-/// Marks a pending operation as in progress in this client until the guard is dropped.
+/// Marks a pending operation (an unfinished write or store change) as in progress in this client
+/// until the guard is dropped.
 #[derive(Debug)]
 pub(crate) struct RunningGuard {
     running: InFlightEffects,
@@ -105,8 +111,8 @@ pub(crate) struct RunningGuard {
 }
 
 impl InFlightEffects {
-    /// Marks `pending_op` as in progress. Returns `None` if another task of this client is already
-    /// working on it.
+    /// Marks `pending_op` (an unfinished write or store change) as in progress until the guard is
+    /// dropped. Returns `None` if another task of this client is already working on it.
     pub(crate) fn try_begin(&self, pending_op: PendingOp) -> Option<RunningGuard> {
         let mut running = self.0.lock();
         if running.contains_key(&pending_op) {
@@ -123,19 +129,21 @@ impl InFlightEffects {
         })
     }
 
-    /// Returns whether a task of this client is working on `pending_op`.
+    /// Returns whether a task of this client is working on `pending_op`, an unfinished write or
+    /// store change.
     pub(crate) fn contains(&self, pending_op: PendingOp) -> bool {
         self.0.lock().contains_key(&pending_op)
     }
 
-    /// Returns whether the task that works on `pending_op` is a writer, or `None` if there is no
-    /// task.
+    /// Returns whether the task that works on `pending_op` is a write that may still commit, as
+    /// opposed to a cleanup or a store change. Returns `None` if no task of this client works on
+    /// it.
     pub(crate) fn is_writer(&self, pending_op: PendingOp) -> Option<bool> {
         self.0.lock().get(&pending_op).map(|work| work.is_writer)
     }
 
-    /// Waits up to `max_wait` for the task of this client that is working on `pending_op`. Returns
-    /// `false` immediately if there is no such task.
+    /// Waits up to `max_wait` for the task of this client that is working on `pending_op`, an
+    /// unfinished write or store change. Returns `false` immediately if there is no such task.
     pub(crate) async fn wait(&self, pending_op: PendingOp, max_wait: Duration) -> bool {
         let subscribe = |work: &InFlight| work.ended.subscribe();
         let Some(mut ended) = self.0.lock().get(&pending_op).map(subscribe) else {
@@ -162,7 +170,8 @@ impl Drop for RunningGuard {
 }
 
 impl EffectRunner {
-    /// Returns the retry state for a new operation.
+    /// Returns the state with which a new operation retries failed store requests, for up to
+    /// `store_timeout`.
     pub(crate) fn store_retry(&self) -> StoreRetry {
         StoreRetry::new(self.store_timeout, Arc::clone(&self.entropy))
     }
@@ -206,8 +215,9 @@ impl EffectRunner {
         recorded
     }
 
-    /// Proposes a command that completes an intent or effect, and retries until every request in
-    /// doubt on its keys has expired by the metadata service's clock (P5).
+    /// Submits a command that marks a write or store change as complete. Retries until every store
+    /// request on its keys that got no response has expired by the metadata service's clock, and so
+    /// can no longer be executed (P5).
     pub(crate) async fn retry_until_quiesced(
         &self,
         session: SessionId,

@@ -28,12 +28,13 @@ impl Entropy {
         self.0.lock().random()
     }
 
-    /// Returns a new random write id.
+    /// Returns a new random write id, which identifies one write of a file.
     pub(crate) fn write_id(&self) -> WriteId {
         WriteId::new(self.bits())
     }
 
-    /// Returns a new random content id.
+    /// Returns a new random content id, which identifies the bytes of one version of a file in the
+    /// cache.
     pub(crate) fn content_id(&self) -> ContentId {
         ContentId::new(self.bits())
     }

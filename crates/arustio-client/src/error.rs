@@ -31,7 +31,7 @@ struct Inner {
     message: String,
     source: Option<Arc<dyn Error + Send + Sync>>,
     busy: bool,
-    /// The namespace change was applied before the operation failed.
+    /// Whether the change to the namespace was already applied when the operation failed.
     applied: bool,
 }
 
@@ -50,7 +50,7 @@ impl FsError {
         }))
     }
 
-    /// Creates the `Conflict` error for a wait for a pending operation that timed out.
+    /// Creates the `Conflict` error for a timed-out wait for an unfinished write or store change.
     /// [`is_busy`](Self::is_busy) returns `true` for it.
     pub fn busy(message: impl Into<String>) -> Self {
         let mut error = Self::new(ErrorKind::Conflict, message);
@@ -125,11 +125,12 @@ impl FsError {
         self
     }
 
-    /// Converts the error of a sync step that ran by path, without `guards`, during a guarded
-    /// request.
+    /// Converts the error of a metadata refresh that ran by path during a request with `guards`
+    /// (preconditions that certain paths still resolve to the same files or directories). The
+    /// refresh does not check the guards.
     ///
-    /// If the step found its directory missing or replaced, the guards may not have held at that
-    /// moment, so the error becomes `Moved`. Errors from the store are returned unchanged.
+    /// If it found its directory missing or replaced, the guards may not have held at that moment,
+    /// so the error becomes `Moved`. Errors from the store are returned unchanged.
     #[must_use]
     pub(crate) fn unguarded(self, guards: &[Guard]) -> Self {
         let is_about_path = matches!(

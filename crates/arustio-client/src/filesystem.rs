@@ -29,7 +29,8 @@ use crate::namespace::{NamespaceOps, SyncPolicy};
 use crate::read::{ReadPath, load};
 use crate::write::WritePath;
 
-/// The maximum number of files per cache usage query to the block nodes in `free`.
+/// The maximum number of files per cache usage query to the block nodes, when `free` evicts files
+/// from the cache.
 const MAX_FILES_PER_BATCH: usize = 256;
 
 /// A client of an Arustio cluster. Its operations are the methods of the [`FileSystem`] trait.
@@ -44,8 +45,8 @@ pub struct ArustioFileSystem {
 }
 
 impl ArustioFileSystem {
-    /// Takes over and finishes up to `limit` pending operations that dead clients have abandoned,
-    /// and reports the result.
+    /// Takes over and finishes up to `limit` pending operations (unfinished writes and store
+    /// changes) that dead clients have abandoned, and reports the result.
     ///
     /// This is meant for daemons that call it periodically. Pass the same `rounds` to every call:
     /// it tracks which operations are not due for another attempt yet.

@@ -50,10 +50,11 @@ use crate::error::Result;
 /// [`ErrorKind::Unknown`](arustio_types::ErrorKind::Unknown) means that the outcome could not be
 /// determined: check the path before retrying.
 ///
-/// *Guards.* A request with [`Guard`]s returns only results, including errors, that were reached
-/// while all of them held. Otherwise it fails with
-/// [`ErrorKind::Moved`](arustio_types::ErrorKind::Moved) and changes nothing. The guards may hold
-/// again by then, so the caller resolves its paths again and retries even if they are unchanged.
+/// *Guards.* A [`Guard`] requires that a path still resolves to a given file or directory. A
+/// request with guards returns only results, including errors, that were reached while all of them
+/// held. Otherwise it fails with [`ErrorKind::Moved`](arustio_types::ErrorKind::Moved) and changes
+/// nothing. The guards may hold again by then, so the caller resolves its paths again and retries
+/// even if they are unchanged.
 ///
 /// *Retries.* If a response is lost, the implementation retries with the same request ID. Callers
 /// do not need a retry loop.
@@ -168,9 +169,9 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
             .map(drop)
     }
 
-    /// Changes mode, owner, group or modification time, and returns the resulting status. Fails with
-    /// `Moved` unless all `guards` hold, and with `Conflict` unless the attributes that are set in
-    /// `expected` have those values.
+    /// Changes mode, owner, group or modification time, and returns the resulting status. Fails
+    /// with `Moved` unless each path in `guards` still resolves to its expected id, and with
+    /// `Conflict` unless the attributes that are set in `expected` have those values.
     async fn update_attributes(
         &self,
         path: &FsPath,
@@ -231,14 +232,17 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// first.
     async fn pending(&self) -> Result<Vec<PendingItem>>;
 
-    /// Completes all pending operations that no client is executing, and returns a report that
-    /// includes any failures. A rename that cannot be completed is rolled back to the old path.
+    /// Completes all unfinished writes and pending store operations that no client is executing,
+    /// and returns a report that includes any failures. A rename that cannot be completed is rolled
+    /// back to the old path.
     ///
-    /// Waits up to `pending_wait` for released work whose last request may still arrive (P5).
+    /// If a client gave up an operation after a request that got no response, the store may still
+    /// execute that request. This waits up to `pending_wait` for such requests to expire (P5).
     async fn settle_pending(&self) -> Result<PendingReport>;
 
-    /// Removes reports of lost files ([`PendingKind::LostFile`]) from the pending list. Call it after
-    /// they have been shown to the user. Items that are no longer listed, or have changed, are ignored.
+    /// Removes reports of files that a rename could not move ([`PendingKind::LostFile`]) from the
+    /// pending list. Call it after they have been shown to the user. Items that are no longer
+    /// listed, or have changed, are ignored.
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()>;
 
     /// Returns this client's identity for [`revoke_sessions`](Self::revoke_sessions), or `None` if
@@ -247,8 +251,10 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Ends the sessions of a client whose process has exited, without waiting for their leases. This
-    /// client finishes their work in the background once `late_request` has passed (P5). Returns that work.
+    /// Ends the metadata sessions of a client whose process has exited, without waiting for their
+    /// leases to expire. Returns that client's unfinished writes and store operations. This client
+    /// finishes them in the background after `late_request`, when the store can no longer execute
+    /// the exited client's requests (P5).
     ///
     /// The caller must be certain that the process has exited: a request that it sent later could
     /// overwrite or delete newer data. Fails if the metadata service is unavailable.

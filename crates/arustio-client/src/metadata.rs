@@ -47,7 +47,8 @@ pub use remote::RemoteMetadata;
 /// *Cancellation.* If a future is dropped, its command may or may not be applied.
 #[async_trait]
 pub trait MetadataClient: Send + Sync + fmt::Debug {
-    /// Returns the cluster's ID and incarnation. A client calls this once, at startup.
+    /// Returns the cluster's ID and its incarnation, which changes with each restore from a backup.
+    /// A client calls this once, at startup.
     async fn identity(&self) -> Result<ClusterIdentity>;
 
     /// Proposes a command that changes the namespace, and returns its outcome. Retries under the
@@ -67,7 +68,8 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
     /// the store (L4).
     async fn begin_sync(&self, request: SyncRequest) -> Result<SyncLockResult>;
 
-    /// Releases the sync lock identified by `ticket`, and reports what the sync covered.
+    /// Releases the sync lock (the right to refresh `target` from the store) that was granted with
+    /// `ticket`. `coverage` reports what the sync completed.
     async fn end_sync(
         &self,
         target: SyncTarget,
@@ -164,7 +166,7 @@ impl fmt::Debug for UndecodedPage {
     }
 }
 
-/// The ID and incarnation of a cluster.
+/// The ID of a cluster and its incarnation, which changes with each restore from a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ClusterIdentity {
     /// The cluster's ID, which never changes.

@@ -39,8 +39,8 @@ pub(crate) struct StoreAccess {
     pub(crate) registry: Arc<UfsRegistry>,
     pub(crate) environment: Environment,
     pub(crate) overrides: UfsConfig,
-    /// In a recovery service, the only stores for which the process may use its own credentials.
-    /// `None` allows all stores.
+    /// In a service that finishes other clients' abandoned operations, the only stores for which
+    /// the process may use its own credentials. `None` allows all stores.
     pub(crate) trusted_stores: Option<Vec<UfsUri>>,
 }
 
@@ -56,8 +56,8 @@ pub(crate) struct MountTable {
     environment: Environment,
     /// This client's overrides of store endpoints and credentials.
     overrides: UfsConfig,
-    /// In a recovery service, the only stores for which the process may use its own credentials.
-    /// `None` allows all stores.
+    /// In a service that finishes other clients' abandoned operations, the only stores for which
+    /// the process may use its own credentials. `None` allows all stores.
     trusted_stores: Option<Vec<UfsUri>>,
     /// This machine's host name, to which `file://` mounts are bound.
     pub(crate) host: String,

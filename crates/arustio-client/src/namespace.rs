@@ -87,7 +87,8 @@ impl NamespaceOps {
         self.stat_guarded(path, sync_policy, &[]).await
     }
 
-    /// Returns the status of a path. Fails with `Moved` unless all `guards` hold.
+    /// Returns the status of `path`, syncing with the store as `sync_policy` requires. Fails with
+    /// `Moved` unless each path in `guards` still resolves to its expected id.
     pub(crate) async fn stat_guarded(
         &self,
         path: &FsPath,
@@ -172,7 +173,8 @@ impl NamespaceOps {
         Err(not_found(path))
     }
 
-    /// Returns the status of a path after checking whether a `maybe_link` file is a symbolic link.
+    /// Returns the status of a path. For a file that is known only from a store listing, and so may
+    /// be a symbolic link (`maybe_link`), it first checks the store to find out.
     pub(crate) async fn stat_resolved(
         &self,
         path: &FsPath,
@@ -240,8 +242,12 @@ impl NamespaceOps {
         Ok(false)
     }
 
-    /// Executes a command that creates `path`. Retries once if it was blocked by an entry that has
-    /// since changed in the store.
+    /// Executes a command that creates `path`, and returns its outcome and session. Retries once if
+    /// it was blocked by an entry that has since changed in the store.
+    ///
+    /// `build_command` receives the proofs (evidence from a sync that a path is absent from the
+    /// store). `should_not_wait` selects the unfinished operations for which the call fails instead
+    /// of waiting.
     pub(crate) async fn execute_create(
         &self,
         path: &FsPath,
@@ -268,11 +274,12 @@ impl NamespaceOps {
         Ok((executed.outcome, executed.session))
     }
 
-    /// Creates a directory and, inside a mount, its marker.
+    /// Creates a directory and, inside a mount, its marker object in the store.
     ///
-    /// Like the other mutations below, this must run to completion even if its caller is canceled
+    /// Like the other mutations, this must run to completion even if its caller is canceled
     /// ([`ClientTasks::run_to_completion`](crate::tasks::ClientTasks::run_to_completion)).
-    /// Otherwise no task would execute the recorded effects for as long as this client lives.
+    /// Otherwise no task would apply the store changes that it has recorded (its effects) for as
+    /// long as this client lives.
     pub(crate) async fn mkdir(
         self: &Arc<Self>,
         path: &FsPath,
@@ -506,12 +513,13 @@ impl NamespaceOps {
         }
     }
 
-    /// Revalidates a path that is about to be deleted or renamed. Effects touch only the version
-    /// that the namespace has (P3), so an object written since the last sync would stay in the
-    /// store and reappear at the old path.
+    /// Checks a path against the store before it is deleted or renamed, and returns whether it
+    /// exists. The delete or move in the store touches only the version that the namespace has
+    /// (P3), so an object written since the last sync would stay in the store and reappear at the
+    /// old path.
     ///
-    /// A missing path is not an error here: the command rejects it, unless it has a pending
-    /// operation.
+    /// A missing path is not an error here: the command rejects it, unless a write or store change
+    /// is pending on it.
     ///
     /// A known directory is checked against the store only if `check_directory` is set.
     async fn revalidate(

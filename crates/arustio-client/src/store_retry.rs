@@ -46,7 +46,7 @@ impl StoreRetry {
         }
     }
 
-    /// Returns whether a timeout is configured.
+    /// Returns whether retries are enabled, which they are if a timeout is configured.
     pub(crate) fn is_enabled(&self) -> bool {
         self.timeout.is_some()
     }

@@ -69,14 +69,14 @@ impl ClientTasks {
         }
     }
 
-    /// Waits until all required tasks have finished.
+    /// Waits until all tasks that must finish before the client closes have finished.
     pub(crate) async fn wait_for_required(&self) {
         self.required.close();
         self.required.wait().await;
     }
 
-    /// Waits up to `linger` for lingering tasks, then cancels them and the background tasks and
-    /// waits for all of them to exit.
+    /// Waits up to `linger` for the tasks that get a grace period at close. Then cancels them and
+    /// the background tasks, and waits for all of them to exit.
     pub(crate) async fn stop(&self, linger: Duration) {
         self.lingering.close();
         // Tasks that are still running after the timeout are canceled.

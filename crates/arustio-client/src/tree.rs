@@ -408,7 +408,7 @@ impl<'a> TreeRunner<'a> {
     }
 
     /// Waits for the concurrency permits that a file of `size` bytes needs. A file of unknown size
-    /// counts as large.
+    /// (`None`) counts as large.
     async fn acquire_permits(&self, size: Option<u64>) -> tokio::sync::SemaphorePermit<'_> {
         let small = size.filter(|size| *size <= MAX_SMALL_FILE_BYTES);
         let weight = small.and_then(|size| u32::try_from(size.div_ceil(BYTES_PER_PERMIT)).ok());

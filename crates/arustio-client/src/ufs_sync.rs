@@ -55,7 +55,8 @@ use links::LinkChecks;
 pub(crate) use lock::SyncLock;
 use probe::ProbeResult;
 
-/// How long to wait for another client's sync lock before syncing without the lock.
+/// How long to wait for another client's sync lock (the right to refresh a path from the store)
+/// before syncing without the lock.
 const SYNC_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// A maximum age that accepts metadata of any age.
 const UNLIMITED_AGE: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -80,10 +81,11 @@ pub(crate) struct SyncDir {
     pub(crate) path: FsPath,
     pub(crate) inode: InodeId,
     pub(crate) mount: MountId,
-    /// The log index that was read before the store was queried.
+    /// The Raft log index that was read before the store was queried. The sync does not overwrite
+    /// namespace changes made after it.
     pub(crate) seen: LogIndex,
-    /// The directory's own status. It is used to compare its marker and, if it is fully loaded, its
-    /// entries with the store's.
+    /// The directory's own status in the namespace. It is used to compare the directory's marker
+    /// object and, if the directory is fully loaded, its entries with the store's.
     pub(crate) status: Option<FileStatus>,
 }
 
@@ -92,12 +94,12 @@ pub(crate) struct SyncDir {
 #[derive(Debug)]
 struct NameSyncResult {
     found: ProbeResult,
-    /// Whether a merge was proposed.
+    /// Whether a merge, the command that applies the store's state to the namespace, was proposed.
     merged: bool,
     /// Whether the namespace now matches what the store has.
     is_current: bool,
     /// Whether the namespace has a directory that the store does not, and that is too large to
-    /// remove in one merge.
+    /// remove with one metadata command.
     needs_tree_removal: bool,
 }
 
@@ -161,8 +163,8 @@ impl UfsSync {
     }
 
     /// Checks now that the store still has the version in `status`, before it is replaced, moved or
-    /// deleted. Unlike [`refresh`](Self::refresh), this does not propose a merge only to clear
-    /// `maybe_link`.
+    /// deleted. Unlike [`refresh`](Self::refresh), this does not update the namespace only to
+    /// record that the file is not a symbolic link (`maybe_link`).
     pub(crate) async fn check_version(&self, status: &FileStatus) -> Result<SyncOutcome> {
         let status = FileStatus {
             maybe_link: false,
@@ -226,8 +228,9 @@ impl UfsSync {
             .await
     }
 
-    /// Syncs the entry `name` of a directory, or the whole directory if that is cheaper. Does
-    /// nothing if another client has synced it within `max_age`.
+    /// Syncs the entry `name` of a directory with the store, or the whole directory if that is
+    /// cheaper. `known` is the namespace's status of the entry, if any. Does nothing if another
+    /// client has synced it within `max_age`.
     async fn sync_name_or_dir(
         &self,
         mounted: &OpenedMount,
@@ -273,9 +276,10 @@ impl UfsSync {
         }
     }
 
-    /// Syncs the entry `name` of `dir`, and returns a proof if the store has nothing there (L3). An
-    /// entry that was found needs no proof, because the namespace now has it. For a directory, a
-    /// proof would wrongly claim that it is empty.
+    /// Syncs the entry `name` of `dir`. If the store has nothing there, returns a proof: evidence
+    /// of that absence, which a command needs before it relies on it (L3). Returns `None` for an
+    /// entry that was found, because the namespace now has it. For a directory, a proof would
+    /// wrongly claim that it is empty.
     pub(crate) async fn prove_name(&self, dir: &FsPath, name: &str) -> Result<Option<Proof>> {
         let (target_dir, synced) = self.force_sync_name(dir, name).await?;
         if synced.needs_tree_removal {
@@ -292,8 +296,9 @@ impl UfsSync {
             .transpose()
     }
 
-    /// Syncs the entry `name` of `dir`, regardless of how fresh its metadata is and without the
-    /// sync lock.
+    /// Syncs the entry `name` of `dir` with the store, regardless of how fresh its metadata is and
+    /// without waiting for other clients' syncs. Returns the resolved directory and the result for
+    /// the entry.
     async fn force_sync_name(&self, dir: &FsPath, name: &str) -> Result<(SyncDir, NameSyncResult)> {
         let path = dir.join(name)?;
         let (target_dir, known) = match self.metadata.query_stat(&path).await? {
@@ -335,8 +340,8 @@ impl UfsSync {
         })
     }
 
-    /// Proposes a merge, which states that `entries` is everything the store has in `range` of the
-    /// directory.
+    /// Proposes a merge, the command that applies a store listing to the namespace. It states that
+    /// `entries` is everything the store has in `range` of the directory.
     pub(crate) async fn merge(
         &self,
         target_dir: &SyncDir,
@@ -358,8 +363,8 @@ impl UfsSync {
         }
     }
 
-    /// Waits for the sync lock on `target`. Returns `None` if a client has synced it within
-    /// `max_age`, so that no sync is needed.
+    /// Waits for the sync lock, which lets one client at a time refresh `target` from the store.
+    /// Returns `None` if a client has synced it within `max_age`, so that no sync is needed.
     pub(crate) async fn acquire_lock(
         &self,
         target: SyncTarget,
@@ -369,9 +374,10 @@ impl UfsSync {
             .await
     }
 
-    /// Waits up to `max_wait` for the sync lock on `target`. After that, returns a [`SyncLock`]
-    /// without a guard, so that the caller syncs concurrently with the holder. Returns `None` if a
-    /// client has synced `target` within `max_age`.
+    /// Waits up to `max_wait` for the sync lock, which lets one client at a time refresh `target`
+    /// from the store. After that, returns a [`SyncLock`] that holds no lock, so that the caller
+    /// syncs concurrently with the holder. Returns `None` if a client has synced `target` within
+    /// `max_age`.
     async fn acquire_lock_timeout(
         &self,
         target: SyncTarget,
@@ -448,8 +454,8 @@ impl UfsSync {
         Ok(age.unwrap_or(UNLIMITED_AGE))
     }
 
-    /// Probes the store for the entry `name`, and merges the result if it differs from `known`, the
-    /// namespace's status.
+    /// Probes the store for the entry `name`, and updates the namespace if the result differs from
+    /// `known`, the namespace's status of that entry. `started` is when the sync began.
     async fn probe_and_merge(
         &self,
         mounted: &OpenedMount,

@@ -44,7 +44,8 @@ use crate::ufs_sync::UfsSync;
 use commit_group::CommitGroup;
 use writer::Writer;
 
-/// The state that all steps of a write share, once its intent has been recorded.
+/// The state that all steps of a write share, once its intent (the metadata record of a write in
+/// progress) has been created.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     pub(crate) write_path: Arc<WritePath>,
@@ -58,14 +59,15 @@ pub(crate) struct PendingWrite {
     pub(crate) length: Option<u64>,
     /// The file that this write replaces, if known.
     pub(crate) replaced: Option<FileStatus>,
-    /// Whether the caller named the content that it replaces, and so can know the old data.
+    /// Whether the caller specified which content this write replaces (`CreateOptions::replaces`),
+    /// and so can know the old data.
     pub(crate) is_edit: bool,
     /// The modification time to record, or `None` for the time of the commit.
     pub(crate) modified: Option<Timestamp>,
     /// The link target, if the file is a symbolic link.
     pub(crate) target: Option<String>,
-    /// Ownership of the intent. Other tasks of this client wait for it instead of taking the intent
-    /// over.
+    /// Ownership of the intent, the metadata record of this write. While it is held, other tasks of
+    /// this client wait instead of recovering the write as abandoned.
     pub(crate) intent: IntentGuard,
 }
 
@@ -79,7 +81,8 @@ impl PendingWrite {
         }
     }
 
-    /// Returns this write's intent as a pending operation.
+    /// Returns a reference to this write's intent (its metadata record) in the form that identifies
+    /// any unfinished operation.
     pub(crate) fn pending_op(&self) -> PendingOp {
         PendingOp::Intent(self.grant.intent)
     }
@@ -127,7 +130,8 @@ fn take_front(buffers: &mut Vec<Bytes>, mut remaining: u64) -> Vec<Bytes> {
     taken
 }
 
-/// Writes files to their store, and records their intents and commits in the namespace.
+/// Writes files to their store, and records the start (the intent) and the commit of each write in
+/// the namespace.
 pub(crate) struct WritePath {
     pub(crate) namespace: Arc<NamespaceOps>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
@@ -167,8 +171,9 @@ impl WritePath {
         Err(in_place_unsupported(path, &advice))
     }
 
-    /// Records the intent for a new write and returns its writer. This runs to completion even if
-    /// the caller is canceled, in which case the dropped writer aborts the write.
+    /// Records the intent for a new write (the metadata record that it is in progress) and returns
+    /// its writer. This runs to completion even if the caller is canceled, in which case the
+    /// dropped writer aborts the write.
     pub(crate) async fn create(
         self: &Arc<Self>,
         path: &FsPath,

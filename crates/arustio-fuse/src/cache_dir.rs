@@ -27,25 +27,29 @@ use rustix::io::{pread, retry_on_intr};
 
 use crate::budget::{Budget, Reservation};
 
-/// How long unpublished files of an earlier mount are retained.
+/// How long files that an earlier mount wrote but never uploaded are retained on the local disk.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// Maps staging file numbers to namespace paths, one per line. The last line for a number wins.
+/// The name of the journal file, which maps the numbers of staging files (local files with written
+/// data) to namespace paths, one per line. The last line for a number wins.
 const JOURNAL: &str = "names";
-/// The journal is compacted after this many lines.
+/// The journal, which maps local staging files to namespace paths, is compacted after this many
+/// lines.
 const MAX_JOURNAL_LINES: usize = 16_384;
-/// Empty staging files are reused: creating and deleting one costs more than writing a small file.
+/// The maximum number of empty staging files (local files for written data) kept for reuse.
+/// Creating and deleting one costs more than writing a small file.
 const MAX_SPARE_FILES: usize = 32;
 const LOCK: &str = "lock";
 const READ_CACHE: &str = "read-cache";
 /// The default size limit, in percent of the free space at startup.
 const DEFAULT_SIZE_PERCENT: u64 = 80;
 
-/// A file that an earlier mount wrote and did not publish.
+/// A file that an earlier mount wrote to the local disk but did not publish (upload and commit).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnpublishedFile {
     /// The path in the namespace at the time the file was opened.
     pub path: String,
-    /// The staging file. For a file that was only appended to, it may hold just the new bytes.
+    /// The local file that holds the written data. For a file that was only appended to, it may
+    /// hold just the new bytes.
     pub file: PathBuf,
 }
 
@@ -66,14 +70,16 @@ impl Drop for DiskFile {
     }
 }
 
-/// The subdirectory of one mount.
+/// One FUSE mount's subdirectory of the local cache directory, with its staging files and read
+/// cache.
 #[derive(Debug)]
 pub(crate) struct CacheDir {
     path: PathBuf,
     pub(crate) space: Arc<Budget>,
     journal: Mutex<Journal>,
     spare: Mutex<Vec<(DiskFile, Arc<File>)>>,
-    /// Unpublished files. They count against the limit until the user deletes them.
+    /// Files whose data was never uploaded, kept for the user to recover. They count against the
+    /// size limit until the user deletes them.
     retained: Mutex<Vec<(PathBuf, DiskFile)>>,
     next_number: AtomicU64,
     /// The clients of earlier mounts whose processes have died.
@@ -132,7 +138,8 @@ impl CacheDir {
         &self.path
     }
 
-    /// Records this mount's client in the lock file.
+    /// Records the identity of this mount's client in the directory's lock file, so that a later
+    /// mount can end its sessions if this process dies.
     pub(crate) fn record_client(&self, holder: LeaseHolder) -> io::Result<()> {
         let lock = &self.journal.lock().lock;
         let (client, millis) = (holder.client, holder.late_request.as_millis());
@@ -196,7 +203,7 @@ impl CacheDir {
         self.retained.lock().push((path, disk));
     }
 
-    /// Releases the space of retained files that the user has deleted.
+    /// Releases the quota of files that were kept for recovery and that the user has since deleted.
     pub(crate) fn reclaim_retained(&self) {
         self.retained.lock().retain(|(path, _)| path.exists());
     }
@@ -306,7 +313,8 @@ fn lock_identity(lock: &File) -> io::Result<String> {
     Ok(format!("{} {} {} ", boot_id.trim(), file.dev(), file.ino()))
 }
 
-/// Returns the client that the lock file of an unlocked subdirectory names, if it has provably died.
+/// Returns the client recorded in the lock file of `dir`, the unlocked subdirectory of an earlier
+/// mount. Returns `None` unless that client has provably died.
 fn read_client(dir: &Path) -> Option<LeaseHolder> {
     const MAX_LINE_BYTES: u64 = 256;
     let lock = File::open(dir.join(LOCK)).ok()?;

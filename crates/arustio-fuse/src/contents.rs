@@ -25,13 +25,15 @@ use crate::reader::{Reader, SMALL_FILE_BYTES};
 use crate::retry::{Retry, is_transient};
 use crate::tasks::Tasks;
 
-/// How long `unlink` and `rename` wait for the download of a file that is open.
+/// How long `unlink` and `rename` wait for the download that keeps an open file readable after its
+/// object is deleted.
 const PRESERVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often that download checks whether the file is still open.
+/// How often the download of an open file that is about to be deleted checks whether the file is
+/// still open.
 const OPEN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const LOCAL_COPY_BYTES: u64 = 1 << 20;
 
-/// Whether the caller holds the lock of the inode's name.
+/// Whether the caller holds the lock that orders operations on the inode's directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NameLock {
     Held,
@@ -45,7 +47,8 @@ pub(crate) struct Contents {
     pub(crate) locks: Arc<NameLocks>,
     pub(crate) cache: Arc<ReadCache>,
     pub(crate) memory: Arc<Budget>,
-    /// `None` with `-o read_ahead=no`.
+    /// Prefetches the small files of a directory that is being read. `None` with `-o
+    /// read_ahead=no`.
     pub(crate) prefetcher: Option<Arc<Prefetcher>>,
     pub(crate) tasks: Tasks,
 }
@@ -114,7 +117,8 @@ impl Contents {
         Ok(())
     }
 
-    /// Passes `range` of `version` to `sink` in order, as offsets and buffers.
+    /// Passes `range` of `version` to `sink` in order, as offsets and buffers. `lock` is whether
+    /// the caller holds the lock of the inode's directory entry.
     pub(crate) async fn copy(
         &self,
         inode: &Inode,
@@ -209,8 +213,9 @@ impl Contents {
         Ok(())
     }
 
-    /// Adds to the backing file of a passthrough inode what has been appended to the stored version. The
-    /// caller holds the inode's open lock.
+    /// Adds the bytes that were appended to the stored version to the inode's backing file, the
+    /// local copy that the kernel reads directly (FUSE passthrough). The caller holds the inode's
+    /// open lock.
     pub(crate) async fn extend_backing(&self, inode: &Inode) -> Result<(), FsError> {
         let cached = {
             let io = inode.io();

@@ -25,7 +25,7 @@ use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode, Observed};
 use crate::retry::is_transient;
 
-/// The smallest offset of a name. `.` and `..` come before it.
+/// The smallest `readdir` offset of a directory entry. `.` and `..` come before it.
 const FIRST_OFFSET: u64 = 3;
 
 /// A listing of the store does not show symbolic links, and checking costs one `HEAD` per file. For the
@@ -66,7 +66,8 @@ struct Cursor {
     last_used: Instant,
 }
 
-/// The names that were returned, in order, so that an offset can be resolved after its entry is deleted.
+/// The names that `readdir` has returned, in order, so that an offset can be resolved after its
+/// entry is deleted.
 #[derive(Debug)]
 struct NameLog {
     text: String,
@@ -77,7 +78,8 @@ struct NameLog {
 struct Listing {
     stream: BoxStream<'static, Result<FileStatus, FsError>>,
     peeked: Option<FileStatus>,
-    /// The unpublished files that have not been returned yet.
+    /// The names of files that this mount has written but not yet uploaded, and that the listing
+    /// has not returned yet.
     local: VecDeque<Arc<str>>,
     observed: Observed,
 }
@@ -86,7 +88,8 @@ struct Listing {
 struct Item {
     offset: u64,
     name: Arc<str>,
-    /// `None` for a file that was unpublished when the listing started.
+    /// The entry's status in the namespace, and when it was requested. `None` for a file that
+    /// existed only in this mount when the listing started.
     stored: Option<(Arc<FileStatus>, Observed)>,
 }
 
@@ -163,7 +166,9 @@ impl DirectoryHandle {
         result.or_else(|errno| added.then_some(()).ok_or(errno))
     }
 
-    /// Adds one entry to `sink`. Fails with `ENOENT` if it was deleted after it was listed.
+    /// Adds one directory entry to `sink`, and returns `false` if the reply is full. `link_misses`
+    /// counts consecutive symbolic link checks that found a regular file. Fails with `ENOENT` if
+    /// the entry was deleted after it was listed.
     async fn add<S: Sink>(
         &self,
         entries: &Entries,
@@ -216,8 +221,8 @@ impl DirectoryHandle {
         Ok(added)
     }
 
-    /// Drops the listing if it has not been used since `instant`. It holds buffered pages, and it may
-    /// hold the directory's sync lock, which other clients wait for.
+    /// Drops the listing if it has not been used since `instant`. It holds buffered pages, and it
+    /// may hold the lock for refreshing the directory from the store, which other clients wait for.
     pub(crate) fn release_idle(&self, instant: Instant) {
         if let Ok(mut cursor) = self.cursor.try_lock()
             && cursor.last_used < instant
@@ -264,7 +269,8 @@ impl Cursor {
         Err(Errno::STALE)
     }
 
-    /// Returns the next entry, and starts the listing again if its directory has moved or it has failed.
+    /// Returns the next directory entry, and starts the listing again if its directory has moved or
+    /// it has failed. Without `wait`, returns `Pending` if the next page has not arrived.
     async fn next(&mut self, entries: &Entries, directory: &Inode, wait: bool) -> Result<Next> {
         let mut retry = None;
         loop {
@@ -356,7 +362,7 @@ impl fmt::Debug for Listing {
     }
 }
 
-/// Returns the offset of a name, which is positive as an `off_t`.
+/// Returns the `readdir` offset of the entry `name`, which is positive as an `off_t`.
 fn offset_of(name: &str) -> u64 {
     let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(name);
     (hash >> 1).max(FIRST_OFFSET)

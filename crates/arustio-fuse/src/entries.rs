@@ -21,7 +21,7 @@ use crate::namespace::Namespace;
 use crate::publish::Publisher;
 use crate::recovery::Recovery;
 
-/// The operations on names.
+/// The FUSE operations on directory entries, such as lookup, `mkdir`, `unlink` and `rename`.
 #[derive(Debug)]
 pub(crate) struct Entries {
     pub(crate) namespace: Arc<Namespace>,
@@ -247,7 +247,8 @@ impl Entries {
         Ok(())
     }
 
-    /// Deletes a name in the namespace. With `directory`, only if it is still that directory.
+    /// Deletes a directory entry from the namespace. If `directory` is given, the entry is deleted
+    /// only if it still refers to that directory.
     async fn delete(&self, entry: &Entry, directory: Option<&Inode>) -> Result<()> {
         let delete = |path: FsPath, mut guards: Vec<Guard>| async move {
             guards.extend(directory.map(|directory| Guard {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
-/// Older failures are only in the log.
+/// The maximum number of paths whose last error is remembered. Older failures are only in the log.
 const MAX_FAILURES: usize = 256;
 
 /// Paths and their last error message, the most recent first.

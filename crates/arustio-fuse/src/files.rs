@@ -27,8 +27,9 @@ use crate::staging::state::{Scope, State, WriteMode};
 use crate::staging::{Change, Record, Staging};
 use crate::writes::{self, Writes};
 
-/// How long a writer waits for the passthrough readers of a file. `RELEASE` is asynchronous, so a reader
-/// that has closed the file can still count as open.
+/// How long a writer waits for readers to close a file that the kernel reads directly from a local
+/// copy (passthrough). `RELEASE` is asynchronous, so a reader that has closed the file can still
+/// count as open.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -50,7 +51,8 @@ impl OpenRequest {
         self.flags & OFlags::ACCMODE == OFlags::WRONLY
     }
 
-    /// Returns the access that the kernel has granted to a file of `owner`.
+    /// Returns the access that the kernel has granted to this `open` of a file whose owner has the
+    /// uid `owner`. `umask` has the permission bits that the mount hides.
     fn grant(self, owner: u32, umask: u32) -> Grant {
         let writes = self.write_mode().is_some();
         // Reading `/proc` would slow down the most common opens, which rarely depend on a group.
@@ -87,7 +89,8 @@ pub(crate) struct Files {
     pub(crate) contents: Arc<Contents>,
     pub(crate) writes: Arc<Writes>,
     pub(crate) kernel: Arc<Kernel>,
-    /// Whether to use passthrough for files in writable stores, too.
+    /// Whether files in writable stores also use FUSE passthrough, in which the kernel reads a
+    /// local copy directly.
     pub(crate) passthrough_if_writable: bool,
     pub(crate) umask: u32,
     /// Files whose data was fetched by a lookup, and when.
@@ -221,7 +224,8 @@ impl Files {
         }
     }
 
-    /// Truncates the file, or makes sure that its version can be read.
+    /// Prepares an `open`: truncates the file for `O_TRUNC`, or else makes sure that its stored
+    /// version can be read.
     async fn prepare(&self, inode: &Arc<Inode>, request: OpenRequest) -> Result<()> {
         if request.has(OFlags::TRUNC) {
             let truncate = Change::Resize(0);
@@ -247,8 +251,8 @@ impl Files {
         }
     }
 
-    /// Creates and opens a file. Other hosts see it when it is published. The inode has one kernel
-    /// reference.
+    /// Creates and opens a file. Other hosts see it only once it is published (uploaded and
+    /// committed). The inode has one kernel reference.
     pub(crate) async fn create(
         &self,
         entry: &Entry,
@@ -385,15 +389,16 @@ impl Files {
         Errno::STALE
     }
 
-    /// Clears the setuid and setgid bits with the modification that follows, because an unprivileged
-    /// process makes it.
+    /// Clears the setuid and setgid bits of a file that an unprivileged process is about to modify.
+    /// The change is stored together with that modification.
     pub(crate) fn drop_privileges(&self, inode: &Inode) {
         if inode.drop_privileges() {
             self.kernel.invalidate_attributes(inode.number);
         }
     }
 
-    /// Handles the `close` of one descriptor. Publishes unless another `FLUSH` is certain to follow.
+    /// Handles the `close` of one descriptor by `thread`, whose FUSE lock owner is `owner`.
+    /// Publishes (uploads and commits) the file unless another `FLUSH` is certain to follow.
     pub(crate) async fn flush(&self, handle: &FileHandle, thread: u32, owner: u64) -> Result<()> {
         let has_other_writer = handle.record_flush(owner);
         let Some(mode) = handle.mode else {
@@ -411,7 +416,7 @@ impl Files {
         self.writes.close(inode, mode).await
     }
 
-    /// Publishes the file, whichever handle has written to it.
+    /// Publishes (uploads and commits) the file, whichever handle has written to it.
     pub(crate) async fn fsync(&self, inode: &Arc<Inode>) -> Result<()> {
         self.writes.publisher.publish(inode, Scope::All).await?;
         inode.io().failed_write.map_or(Ok(()), Err)
@@ -424,7 +429,8 @@ impl Files {
         self.writes.finish(&handle.inode).await;
     }
 
-    /// Handles `ftruncate` with a handle, and `truncate`, which publishes immediately, without one.
+    /// Sets the size of a file. `handle` is given for `ftruncate`. Without it, the call is
+    /// `truncate`, and the result is uploaded and committed immediately.
     pub(crate) async fn truncate(
         &self,
         inode: &Arc<Inode>,
@@ -480,7 +486,8 @@ impl Files {
         Ok(())
     }
 
-    /// Refreshes the attributes of an inode, and lets its passthrough handles see appended data.
+    /// Refreshes the attributes of an inode. Handles that the kernel serves from a local copy
+    /// (passthrough) also get to see appended data.
     pub(crate) async fn refresh(&self, inode: &Arc<Inode>) -> Result<()> {
         self.entries.refresh(inode).await?;
         if inode.io().backing.is_some() {

@@ -12,10 +12,11 @@ use crate::errno::Result;
 use crate::inode::Inode;
 use crate::staging::state::WriteMode;
 
-/// Further lock owners are not tracked, which can only cause an earlier publish.
+/// The maximum number of FUSE lock owners (descriptor tables) whose writes one handle tracks.
+/// Further ones are ignored, which can only cause the file to be uploaded earlier.
 const MAX_TRACKED_OWNERS: usize = 64;
 
-/// Open objects of one type.
+/// The open files or the open directories of a mount, by FUSE handle number.
 #[derive(Debug)]
 pub(crate) struct HandleTable<T>(RwLock<(u64, HashMap<u64, Arc<T>>)>);
 
@@ -46,11 +47,13 @@ impl<T> HandleTable<T> {
     }
 }
 
-/// How a modification is made.
+/// How a file is modified: the write mode, and the condition under which the modification conflicts
+/// with another host's appends.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Access {
     pub(crate) mode: WriteMode,
-    /// The modification is a conflict unless the inode still has this count of remote appends.
+    /// If set, the number of times that other hosts had appended to the file when the handle was
+    /// opened. The modification is a conflict if that count has changed.
     pub(crate) remote_appends: Option<u64>,
 }
 
@@ -63,16 +66,17 @@ impl From<WriteMode> for Access {
     }
 }
 
-/// An open file description. It counts in its inode from [`Self::open`] to [`Self::release`].
+/// An open file description. Its inode counts it as open from [`Self::open`] to [`Self::release`].
 #[derive(Debug)]
 pub(crate) struct FileHandle {
     pub(crate) inode: Arc<Inode>,
-    /// `None` for a handle that only reads.
+    /// How the handle writes (replace, append or edit), or `None` for a handle that only reads.
     pub(crate) mode: Option<WriteMode>,
     pub(crate) grant: Grant,
     /// Whether the handle bypasses the page cache.
     pub(crate) direct: bool,
-    /// The inode's count of remote appends when this handle was opened.
+    /// The number of times that other hosts' appends had been added to the inode when this handle
+    /// was opened.
     remote_appends: u64,
     /// The thread that opened the file, and its process.
     opener: Option<(u32, u32)>,
@@ -133,7 +137,8 @@ impl FileHandle {
         }
     }
 
-    /// Returns the mode of a modification at a given offset, such as a write to a mapping.
+    /// Returns how this handle modifies the file at an explicit offset, such as through a memory
+    /// mapping. Such a write is never an append, even with `O_APPEND`.
     pub(crate) fn positional_mode(&self) -> Access {
         match self.mode {
             Some(WriteMode::Replace) => WriteMode::Replace.into(),
@@ -144,7 +149,8 @@ impl FileHandle {
         }
     }
 
-    /// Records a write by `owner`. The kernel names it only for writes that bypass the page cache.
+    /// Records a write by `owner`, a FUSE lock owner (descriptor table). The kernel reports the
+    /// owner only for writes that bypass the page cache.
     pub(crate) fn record_write(&self, owner: u64) {
         let mut owners = self.unflushed_owners.lock();
         if !owners.contains(&owner) && owners.len() < MAX_TRACKED_OWNERS {
@@ -152,7 +158,8 @@ impl FileHandle {
         }
     }
 
-    /// Records a `FLUSH` by `owner`. Returns `true` if another owner has written and must still close.
+    /// Records a `FLUSH` by `owner`, a FUSE lock owner (descriptor table). Returns `true` if
+    /// another owner has written and must still close.
     pub(crate) fn record_flush(&self, owner: u64) -> bool {
         let mut owners = self.unflushed_owners.lock();
         owners.retain(|other| *other != owner);

@@ -42,8 +42,9 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Returns the identity of the name. A directory that another host has moved can have two inodes, and
-    /// a name has the same key under both.
+    /// Returns the key of this directory entry: the file id of the directory, and the name. A
+    /// directory that another host has moved can have two inodes, and an entry has the same key
+    /// under both.
     pub(crate) fn key(&self) -> NameKey {
         (self.parent.first_id.get(), Arc::clone(&self.name))
     }
@@ -73,7 +74,8 @@ pub(crate) struct Settings {
     pub(crate) append_delay: Duration,
     /// Whether the path is in a writable mount.
     pub(crate) writable: bool,
-    /// `false` if the values were copied from the parent, because listings do not include them.
+    /// Whether the settings were read for this path itself. `false` if they were copied from the
+    /// parent, because listings do not include them.
     pub(crate) confirmed: bool,
 }
 
@@ -85,7 +87,8 @@ pub(crate) struct Inode {
     pub(crate) kind: Kind,
     /// The file id when the inode was created. All inodes of one directory have the same one.
     first_id: FileId,
-    /// Serializes opening and closing. It comes before the name lock.
+    /// Serializes opening and closing. It is acquired before the lock of the inode's directory
+    /// entry.
     pub(crate) open_lock: AsyncMutex<()>,
     state: Mutex<State>,
     io: Mutex<IoState>,
@@ -93,16 +96,18 @@ pub(crate) struct Inode {
 
 #[derive(Debug)]
 struct State {
-    /// `None` for the root, and after this mount has unlinked the inode.
+    /// The inode's parent directory and name. `None` for the root, and after this mount has
+    /// unlinked the inode.
     entry: Option<Entry>,
     id: FileId,
     attributes: Attributes,
-    /// The stored version of a file. `None` until a new file is published.
+    /// The stored version of a file. `None` until a new file has been uploaded and committed.
     version: Option<Arc<FileStatus>>,
-    /// The last known path of a directory. Every request verifies it with a guard.
+    /// The last known path of a directory. Every request includes a precondition that the path
+    /// still refers to this directory.
     path: Option<FsPath>,
     settings: Settings,
-    /// Responses to requests that were sent before this are ignored.
+    /// When the metadata in this inode was requested. Responses to earlier requests are ignored.
     observed: Instant,
     /// When the attributes were current. `None` if they are known to be out of date.
     fresh_at: Option<Instant>,
@@ -114,13 +119,15 @@ struct State {
     child_created: Option<Timestamp>,
     /// The kernel's reference count.
     lookups: u64,
-    /// No lookup returns this inode again, because its pages may differ from every stored version.
+    /// Whether lookups must no longer return this inode, because its pages in the kernel's cache
+    /// may differ from every stored version.
     detached: bool,
-    /// The owner or group has changed. The kernel checks `chmod` against its cached ones, however old.
+    /// Whether the owner or group has changed, so that the kernel may have outdated values. The
+    /// kernel checks `chmod` against its cached ones, however old.
     has_new_owner: bool,
 }
 
-/// An entry of a file that the kernel was allowed to cache.
+/// A file's directory entry (dentry) that the kernel was allowed to cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CachedEntry {
     /// The inode number of the directory.
@@ -130,7 +137,8 @@ struct CachedEntry {
 }
 
 impl CachedEntry {
-    /// The kernel starts its timeout when it processes the reply, so this allows for a delay.
+    /// Returns whether the kernel's cached directory entry has expired. The kernel starts its
+    /// timeout when it processes the reply, so this allows for a delay.
     fn has_expired(&self) -> bool {
         self.at.elapsed() > self.ttl.saturating_add(DEFAULT_TTL)
     }
@@ -143,16 +151,19 @@ pub(crate) struct IoState {
     pub(crate) writers: u32,
     /// Counts the times that another host's appends were added to the open file.
     pub(crate) remote_appends: u64,
-    /// The grants of the open handles, and of the writers since the file was last idle.
+    /// The access that the kernel has granted to each open handle, and to each writer since the
+    /// file was last idle.
     pub(crate) grants: Vec<Grant>,
-    /// A conflict has given the inode the contents of a file with other permissions. The kernel may have
-    /// checked an `open` against the previous ones, so the mount checks it too.
+    /// Whether the mount checks the permissions of an `open` itself. This is set after a write
+    /// conflict has given the inode the contents of a file with other permissions, because the
+    /// kernel may have checked against the previous ones.
     pub(crate) verifies_access: bool,
-    /// The permissions of that file, until a publish makes them the inode's.
+    /// The permissions of the file whose contents the inode took over in a write conflict. They are
+    /// kept here until the next commit makes them the inode's own.
     pub(crate) base_permissions: Option<Permissions>,
-    /// Handles that use the page cache.
+    /// The number of open handles that use the page cache.
     pub(crate) buffered: u32,
-    /// Writers that bypass the page cache.
+    /// The number of open writers that bypass the page cache.
     pub(crate) direct_writers: u32,
     pub(crate) staging: Option<Arc<Staging>>,
     pub(crate) reader: Option<Arc<Reader>>,
@@ -160,7 +171,8 @@ pub(crate) struct IoState {
     pub(crate) backing: Option<Arc<Backing>>,
     /// The kernel's pages from this offset on must be invalidated.
     pub(crate) stale_pages: Option<u64>,
-    /// The error of a write that failed before the staging file existed.
+    /// The error of a write that failed before the staging file (the local file for written data)
+    /// existed.
     pub(crate) failed_write: Option<Errno>,
     /// The kernel has read the file and may have all of its pages.
     pub(crate) was_read: bool,
@@ -215,8 +227,9 @@ impl Inode {
         self.io().staging.clone()
     }
 
-    /// Returns the staging file. If there is none, calls `create` with the stored version and the
-    /// inode's copy in the read cache, which it may take. The second value is `true` if it was created.
+    /// Returns the staging file, which holds the inode's local changes. If there is none, calls
+    /// `create` with the stored version and the inode's copy in the read cache, which it may take.
+    /// The second value is `true` if the staging file was created.
     pub(crate) fn staging_or_create<E>(
         &self,
         create: impl FnOnce(Option<Arc<FileStatus>>, &mut Option<CachedFile>) -> Result<Staging, E>,
@@ -249,7 +262,7 @@ impl Inode {
     }
 
     /// Returns the permissions that the mount must check itself, because the kernel may have used
-    /// outdated ones.
+    /// outdated ones. Returns `None` if the kernel's check is enough.
     pub(crate) fn permissions_to_verify(&self) -> Option<Permissions> {
         let state = self.state.lock();
         let io = self.io();
@@ -263,14 +276,15 @@ impl Inode {
         !state.has_new_owner && state.attributes.permissions.has_owner_of(current)
     }
 
-    /// Records that the reply to a `SETATTR` follows. The kernel applies it before it checks the next one,
-    /// which is not true of other replies.
+    /// Records that the kernel is about to learn the current owner from a `SETATTR` reply. The
+    /// kernel applies such a reply before it checks the next `SETATTR`, which is not true of other
+    /// replies.
     pub(crate) fn confirm_owner(&self) {
         self.state.lock().has_new_owner = false;
     }
 
-    /// Clears the setuid and setgid bits that the next publish would set. Returns whether the kernel may
-    /// still show such bits.
+    /// Clears the setuid and setgid bits from the mode that the next commit of the file would
+    /// store. Returns whether the kernel may still show such bits.
     pub(crate) fn drop_privileges(&self) -> bool {
         let state = self.state.lock();
         let is_privileged = state.attributes.permissions.is_privileged();
@@ -333,7 +347,7 @@ impl Inode {
         }
     }
 
-    /// Sets attributes that the namespace does not store now, for an unpublished or unlinked file.
+    /// Sets attributes in memory only, for a file that has not been uploaded yet or was unlinked.
     pub(crate) fn set_local(&self, permissions: Permissions, modified: Option<Timestamp>) {
         let mut state = self.state.lock();
         state.attributes.permissions = permissions;
@@ -355,7 +369,8 @@ impl Inode {
         }
     }
 
-    /// Advances the times of a directory for a file that is not published yet.
+    /// Advances the times of a directory in which this mount has created a file that the namespace
+    /// does not have yet.
     pub(crate) fn record_new_child(&self, now: Timestamp) {
         let mut state = self.state.lock();
         let last = state.child_created.unwrap_or(state.attributes.changed);
@@ -377,12 +392,14 @@ impl Inode {
         keep
     }
 
-    /// Takes the shared lock of this inode's name. Returns `None` if it has no name.
+    /// Takes the shared lock of this inode's directory entry. Returns `None` if it has no entry, as
+    /// for the root or an unlinked file.
     pub(crate) async fn lock_shared<'a>(&self, locks: &'a NameLocks) -> Option<NameGuard<'a>> {
         self.lock_with(|key| locks.shared(key)).await
     }
 
-    /// Takes the exclusive lock of this inode's name. Returns `None` if it has no name.
+    /// Takes the exclusive lock of this inode's directory entry. Returns `None` if it has no entry,
+    /// as for the root or an unlinked file.
     pub(crate) async fn lock_exclusive<'a>(&self, locks: &'a NameLocks) -> Option<NameGuard<'a>> {
         self.lock_with(|key| locks.exclusive(key)).await
     }

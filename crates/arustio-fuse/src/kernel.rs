@@ -19,11 +19,12 @@ use rustix::thread::{CapabilitySet, capabilities};
 /// `OVERLAYFS_SUPER_MAGIC`, from `statfs(2)`.
 const OVERLAYFS_MAGIC: u64 = 0x794c_7630;
 
-/// The backing file of an inode that is open with passthrough.
+/// The local file that the kernel reads directly for an inode that is open with FUSE passthrough.
 #[derive(Debug)]
 pub(crate) struct Backing {
     pub(crate) file: Arc<File>,
-    /// `None` if the kernel rejected the file. It then sends ordinary read requests.
+    /// The kernel's id for the backing file. `None` if the kernel rejected the file, in which case
+    /// it sends ordinary read requests.
     id: OnceLock<Option<BackingId>>,
 }
 
@@ -50,7 +51,8 @@ impl Backing {
 /// The connection to the kernel and what it supports.
 #[derive(Debug)]
 pub(crate) struct Kernel {
-    /// The reason why passthrough is off.
+    /// The reason why FUSE passthrough (direct kernel reads of local files) is off, or `None` if it
+    /// is on.
     no_passthrough: Mutex<Option<String>>,
     maps_direct_files: OnceLock<bool>,
     notifier: OnceLock<Notifier>,
@@ -111,7 +113,8 @@ impl Kernel {
         self.no_passthrough.lock().is_none()
     }
 
-    /// Returns the reason why passthrough is off.
+    /// Returns why FUSE passthrough (direct kernel reads of local files) is off, or `None` if it is
+    /// on.
     pub(crate) fn passthrough_disabled(&self) -> Option<String> {
         self.no_passthrough.lock().clone()
     }

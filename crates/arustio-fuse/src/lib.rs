@@ -93,7 +93,8 @@ use writes::Writes;
 const MEMORY_BYTES: u64 = 256 << 20;
 /// A file that has not been read for this long frees its buffers.
 const FILE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for a directory. Restarting a listing can be expensive, so it gets longer.
+/// A directory that has not been read for this long frees its listing. Restarting a listing can be
+/// expensive, so this is longer than the timeout for files.
 const DIRECTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
 /// The kernel holds directory locks during rename, create and unlink, so these wait no longer than this
@@ -115,12 +116,15 @@ pub enum MountPoint {
 /// Linux 6.9, and is off without them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Passthrough {
-    /// No files.
+    /// The kernel reads no files directly from the read cache; every read goes through this
+    /// process.
     Never,
-    /// Files that this mount cannot modify, because it or their store is read-only.
+    /// The kernel reads a file directly from the read cache only if this mount cannot modify it,
+    /// because the mount or the file's store is read-only.
     #[default]
     ReadOnly,
-    /// All files. Opening a file for writing fails with `ETXTBSY` while it is read with passthrough.
+    /// The kernel may read any file directly from the read cache. Opening a file for writing fails
+    /// with `ETXTBSY` while it is read that way.
     Always,
 }
 
@@ -261,7 +265,8 @@ impl Mount {
         })
     }
 
-    /// Returns the files that earlier mounts wrote and did not publish. They are retained for a week.
+    /// Returns the files that earlier mounts wrote locally and did not publish (upload and commit).
+    /// They are retained for a week.
     pub fn unpublished_files(&self) -> &[UnpublishedFile] {
         &self.unpublished
     }
@@ -271,7 +276,8 @@ impl Mount {
         self.cache_size
     }
 
-    /// Returns why passthrough is off, or `None` if it is on.
+    /// Returns why FUSE passthrough (direct kernel reads from the read cache) is off, or `None` if
+    /// it is on.
     pub fn passthrough_disabled(&self) -> Option<String> {
         self.publisher.kernel.passthrough_disabled()
     }
@@ -284,8 +290,9 @@ impl Mount {
         self.session.join()
     }
 
-    /// Returns a future to await before the process exits while files are still open. It publishes
-    /// delayed appends, and logs the staging files that remain on disk.
+    /// Returns a future to await before the process exits while files are still open. It uploads
+    /// the appends that `append.delay` has deferred, and logs the local files with unsaved data
+    /// that remain on disk.
     pub fn shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
         let publisher = Arc::clone(&self.publisher);
         async move { publisher.shut_down().await }

@@ -13,7 +13,8 @@ use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tokio::time::Instant;
 
-/// The size of the table of change times. A collision costs a listing one extra lookup.
+/// The number of slots in the hash table that records when each directory entry last changed. A
+/// collision costs a listing one extra lookup.
 const CHANGE_SLOTS: usize = 16_384;
 
 /// The number or id of a directory, and a name in it.
@@ -26,12 +27,13 @@ pub(crate) type NameKey = (u64, Arc<str>);
 #[derive(Debug)]
 pub(crate) struct NameLocks {
     locks: Mutex<HashMap<NameKey, Arc<RwLock<()>>>>,
-    /// When a name with this hash last changed. Listings take no locks and check this instead.
+    /// When a directory entry last changed, indexed by the hash of its key. Listings take no locks
+    /// and check this instead.
     changed: Mutex<Vec<Instant>>,
     hasher: RandomState,
 }
 
-/// Holds the lock of a name, or waits for it.
+/// Holds the lock of one directory entry, or waits for it.
 #[derive(Debug)]
 pub(crate) struct NameGuard<'a> {
     locks: &'a NameLocks,

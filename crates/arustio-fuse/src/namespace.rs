@@ -15,8 +15,9 @@ use arustio_types::{FileId, FsPath, InodeId};
 use crate::inode::{Entry, Inode, ROOT};
 use crate::retry::Retry;
 
-/// A guard can fail although no directory has moved: it was moved back, or the caller added a guard for
-/// the entry itself. Give up after this many such failures.
+/// How often a request may fail its guard (the precondition that a path still refers to a
+/// directory) although no directory has moved. That happens if the directory was moved back, or the
+/// caller added a guard for the entry itself.
 const MAX_UNEXPLAINED_FAILURES: u32 = 3;
 
 /// The file system that a mount serves.
@@ -33,12 +34,13 @@ impl Namespace {
         Self { fs, root, timeout }
     }
 
-    /// Starts the deadline of one operation.
+    /// Returns the retry state for one operation, whose deadline starts now.
     pub(crate) fn retry(&self) -> Retry {
         Retry::new(self.timeout)
     }
 
-    /// Runs `request` with the path of `entry` and the guard for its directory.
+    /// Runs `request` with the path of `entry` and a guard: the precondition that the parent path
+    /// still refers to the entry's directory.
     ///
     /// Fails with [`ErrorKind::Moved`] if the directory was deleted.
     pub(crate) async fn at<T, F>(
@@ -53,7 +55,8 @@ impl Namespace {
             .await
     }
 
-    /// Like [`Self::at`], for a request with several entries.
+    /// Runs `request` with the paths of several directory entries and the preconditions that their
+    /// parents have not moved, as [`Self::at`] does for one.
     pub(crate) async fn at_all<T, F, const N: usize>(
         &self,
         entries: [&Entry; N],
@@ -115,7 +118,8 @@ impl Namespace {
         self.retry().run(|| self.at(entry, update)).await
     }
 
-    /// Like [`Self::update_file`], for a directory.
+    /// Changes the attributes of `directory` if it has the `expected` ones, as
+    /// [`Self::update_file`] does for a file.
     pub(crate) async fn update_directory(
         &self,
         directory: &Inode,
@@ -131,7 +135,8 @@ impl Namespace {
         self.retry().run(request).await
     }
 
-    /// Runs `request` with the path of `directory` and a guard for it.
+    /// Runs `request` with the path of `directory` and a guard: the precondition that the path
+    /// still refers to that directory.
     async fn at_directory<T, F>(
         &self,
         directory: &Inode,
@@ -157,7 +162,8 @@ impl Namespace {
         self.retry().run(request).await
     }
 
-    /// Updates the path of a directory after its guard has failed.
+    /// Looks up and stores the current path of a directory, after a request has found that it
+    /// moved.
     pub(crate) async fn locate(&self, directory: &Inode) -> Result<(), FsError> {
         let (path, id) = directory.location();
         let locate = || self.fs.locate(InodeId::new(id.get()));

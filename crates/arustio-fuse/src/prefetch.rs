@@ -21,17 +21,21 @@ use tokio::time::{Instant, timeout};
 use crate::reader::SMALL_FILE_BYTES;
 
 const SLOW_READS_BEFORE_PREFETCH: i32 = 32;
-/// One fast read cancels this many slow ones, because a nearby store is also slow on a busy machine.
+/// Prefetching of a directory starts after enough slow reads. One fast read cancels this many slow
+/// ones, because a nearby store is also slow on a busy machine.
 const FAST_READ_WEIGHT: i32 = 8;
-/// All fast reads together cancel at most this many slow ones.
+/// All fast reads in a directory together cancel at most this many of the slow reads that trigger
+/// prefetching.
 const MAX_FAST_READ_CREDIT: i32 = 512;
-/// A store with a lower latency keeps up with the application, and prefetching only costs CPU time.
+/// The minimum store latency at which files are prefetched. A faster store keeps up with the
+/// application, and prefetching only costs CPU time.
 const MIN_STORE_LATENCY: Duration = Duration::from_millis(10);
 /// The number of files that may be prefetched for each file that the application reads.
 const PREFETCH_CREDITS_PER_READ: usize = 16;
 /// The limit for bytes that were prefetched and not read yet, over all directories.
 const MAX_UNREAD_BYTES: usize = 512 << 20;
-/// A file counts as at least this many unread bytes, which also bounds the number of files.
+/// A prefetched file counts as at least this many bytes toward the limit on unread data, which also
+/// bounds the number of files.
 const MIN_FILE_WEIGHT: u32 = 32 << 10;
 const MAX_CONCURRENT_FETCHES: usize = 64;
 const MAX_DIRECTORIES: usize = 1_024;
@@ -40,7 +44,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// All state is reset when no prefetched file has been read for this long.
 const RESET_AFTER: Duration = Duration::from_secs(600);
 
-/// Detects data sets and prefetches their files.
+/// Detects that an application is reading many small files of a directory, and prefetches the
+/// others.
 #[derive(Debug)]
 pub(crate) struct Prefetcher {
     state: Mutex<State>,
@@ -50,7 +55,7 @@ pub(crate) struct Prefetcher {
 
 #[derive(Debug)]
 struct State {
-    /// By the inode number of the directory.
+    /// The prefetch state of each directory, by its inode number.
     directories: HashMap<u64, Directory>,
     unread: HashMap<FileId, Unread>,
     last_hit: Instant,
@@ -58,7 +63,8 @@ struct State {
 
 #[derive(Debug)]
 enum Directory {
-    /// The number of slow reads, minus the weight of the fast ones.
+    /// The directory is not being prefetched yet. Holds the number of slow reads in it, minus the
+    /// weight of the fast ones.
     Observed(i32),
     /// Each permit allows one file to be prefetched. The semaphore is closed when prefetching stops.
     Prefetching(Arc<Semaphore>),
@@ -83,9 +89,11 @@ impl Prefetcher {
         }
     }
 
-    /// Records a read of a small file. `store_latency` is `None` for a cache hit.
+    /// Records a read of a small file in the directory with the inode number `directory`.
+    /// `store_latency` is `None` for a cache hit.
     ///
-    /// Returns credits if prefetching should start, in which case the caller spawns [`Self::run`].
+    /// If prefetching should start, returns a semaphore with one permit per file that may be
+    /// prefetched. The caller then spawns [`Self::run`].
     pub(crate) fn record_read(
         &self,
         directory: u64,

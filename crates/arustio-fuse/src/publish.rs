@@ -41,15 +41,16 @@ const FIRST_RANDOM_ID: u64 = 1 << 62;
 /// How often a rename checks whether an upload that it waits for has become idle.
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Who starts a publish.
+/// What starts a publish (the upload and commit of a locally written file).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Trigger {
-    /// A call that returns the result.
+    /// An application's call, such as `close` or `fsync`, which receives the result of the upload.
     Call,
     Timer,
 }
 
-/// The write path from staging files to the store.
+/// Publishes locally written files: uploads their staging files to the store and commits them in
+/// the namespace.
 #[derive(Debug)]
 pub(crate) struct Publisher {
     pub(crate) namespace: Arc<Namespace>,
@@ -62,7 +63,8 @@ pub(crate) struct Publisher {
     pub(crate) tasks: Tasks,
     /// One permit for each file that may be streamed before it is closed.
     pub(crate) streams: Arc<Semaphore>,
-    /// The process is about to exit, so `close` must not leave appends for later.
+    /// Whether the process is about to exit, so that `close` must upload appends immediately
+    /// instead of delaying them.
     pub(crate) is_exiting: AtomicBool,
 }
 
@@ -72,13 +74,15 @@ impl Publisher {
         FileId::new(FIRST_RANDOM_ID | (self.entropy.bits() as u64 % FIRST_RANDOM_ID))
     }
 
-    /// Publishes the inode's staging file. Does nothing if it is clean or unlinked.
+    /// Uploads and commits the inode's local changes, or the part of them that `scope` selects.
+    /// Does nothing if the file is unmodified or unlinked.
     pub(crate) async fn publish(&self, inode: &Arc<Inode>, scope: Scope) -> Result<()> {
         self.lock_and_publish(inode, scope, Trigger::Call).await
     }
 
-    /// Publishes the delayed appends on behalf of a write. The kernel keeps the pages of that write
-    /// locked, so waiting for their invalidation would deadlock.
+    /// Uploads and commits the appends that `append.delay` has deferred, before a write can
+    /// proceed. The kernel's outdated pages are invalidated in the background: it keeps the pages
+    /// of that write locked, so waiting would deadlock.
     pub(crate) async fn publish_before_write(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<()> {
         let name = inode.lock_exclusive(&self.locks).await;
         let result = self.run(inode, Scope::Acknowledged, Trigger::Call).await;
@@ -87,20 +91,23 @@ impl Publisher {
         result
     }
 
-    /// Runs [`Self::invalidate_stale_pages`] in the background.
+    /// Drops the kernel's outdated pages of `inode` in the background, with
+    /// [`Self::invalidate_stale_pages`].
     pub(crate) fn spawn_invalidation(self: &Arc<Self>, inode: &Arc<Inode>) {
         let (this, inode) = (Arc::clone(self), Arc::clone(inode));
         self.tasks
             .spawn(async move { this.invalidate_stale_pages(&inode).await });
     }
 
-    /// Like [`Self::publish`], for a caller that holds the exclusive name lock. It must call
+    /// Uploads and commits the inode's local changes like [`Self::publish`], for a caller that
+    /// holds the exclusive lock of its directory entry. The caller must call
     /// [`Self::invalidate_stale_pages`] after releasing the lock.
     pub(crate) async fn publish_locked(&self, inode: &Arc<Inode>) -> Result<()> {
         self.run(inode, Scope::All, Trigger::Call).await
     }
 
-    /// Publishes the appends of all files whose `close` was delayed. Returns the first error.
+    /// Uploads and commits all appends that `append.delay` has deferred past their `close`. Returns
+    /// the first error.
     pub(crate) async fn publish_delayed(&self) -> Result<()> {
         let written = self.inodes.written();
         let publishes = written.iter().map(|i| self.publish(i, Scope::Acknowledged));
@@ -110,8 +117,9 @@ impl Publisher {
             .collect()
     }
 
-    /// Publishes the delayed appends, and logs the staging files that remain. Files that are still open
-    /// may be incomplete, so they are not published.
+    /// Uploads and commits the appends that `append.delay` has deferred, and logs the local files
+    /// with unsaved data that remain. Files that are still open may be incomplete, so they are not
+    /// uploaded.
     pub(crate) async fn shut_down(&self) {
         self.is_exiting.store(true, Ordering::SeqCst);
         let _logged = self.publish_delayed().await;
@@ -139,7 +147,8 @@ impl Publisher {
         result
     }
 
-    /// Drops the kernel's pages that a rebase or an append at another offset has made wrong.
+    /// Drops the kernel's cached pages that became wrong when appended bytes ended up at another
+    /// offset, for example after another host's appends.
     pub(crate) async fn invalidate_stale_pages(&self, inode: &Inode) {
         let Some(offset) = inode.io().stale_pages.take() else {
             return;
@@ -208,7 +217,9 @@ impl Publisher {
         result
     }
 
-    /// Uploads and commits until it succeeds, the conflict cannot be resolved or the deadline passes.
+    /// Uploads and commits a locally written file, retrying until that succeeds, a conflict cannot
+    /// be resolved or the deadline passes. `streamed` is the upload that was started while the file
+    /// was being written, if any.
     async fn commit(
         &self,
         inode: &Arc<Inode>,
@@ -271,7 +282,8 @@ impl Publisher {
         }
     }
 
-    /// Fetches the current version after `error`, and updates `staging` for it.
+    /// Fetches the file's current version after its commit failed with `error`, updates `staging`
+    /// for that version, and returns how to continue.
     async fn resolve(
         &self,
         inode: &Inode,
@@ -286,8 +298,8 @@ impl Publisher {
         conflict::resolve(staging, newest.map(Arc::new), access)
     }
 
-    /// Returns what every process that uses `inode` may do with `other`. The kernel has only checked their
-    /// access to the file that they did open.
+    /// Returns what every process that uses `inode` may do with `other`, the file that now has its
+    /// name. The kernel has only checked their access to the file that they did open.
     fn rights_to(&self, inode: &Inode, staging: &Staging, other: &FileStatus) -> Rights {
         let permissions = Attributes::of(other, &self.inodes.owners).permissions;
         let is_different = permissions != inode.attributes().permissions;
@@ -338,7 +350,7 @@ impl Publisher {
         }
     }
 
-    /// Logs that the file could not be written or published, and where its data is.
+    /// Logs that the file could not be written locally or uploaded, and where its data is.
     pub(crate) fn report(&self, entry: &Entry, staging: &Staging, error: &FsError) {
         let path = entry.display();
         let message = format!("cannot publish {path}: {}", error.message());
@@ -348,7 +360,8 @@ impl Publisher {
         record.logged = Some(record.state.generation());
     }
 
-    /// Logs a staging file that will not be published, unless its failure was already logged.
+    /// Logs that the local changes of `inode` will never be uploaded, unless their failure was
+    /// already logged.
     pub(crate) fn report_abandoned(&self, inode: &Inode, reason: &str) {
         let (Some(staging), Some(entry)) = (inode.staging(), inode.entry()) else {
             return;
@@ -369,8 +382,8 @@ impl Publisher {
         upload::abort(slot.take()).await;
     }
 
-    /// Starts the timer task of a staging file if it has a deadline. `finished` runs when the task has
-    /// published the file and has nothing left to do.
+    /// Starts the task that uploads and commits a file's local changes when their deadline is due,
+    /// if they have one. `finished` runs when the task has done so and has nothing left to do.
     pub(crate) fn start_timer<F>(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -407,10 +420,12 @@ impl Publisher {
         });
     }
 
-    /// Keeps uploads away from `path` and everything under it until the ticket is dropped. Waits for
-    /// publishes in progress, and aborts early uploads, which start again afterwards.
+    /// Blocks uploads to `path` and everything under it until the returned ticket is dropped. Waits
+    /// for commits in progress, and aborts the uploads of files that are still being written, which
+    /// start again afterwards.
     ///
-    /// Fails with `EBUSY` if a file under `path` cannot be uploaded again because its bytes were released.
+    /// Fails with `EBUSY` if a file under `path` cannot be uploaded again because its uploaded
+    /// bytes were freed from the local disk.
     pub(crate) async fn pause_uploads(
         &self,
         path: &FsPath,
@@ -449,7 +464,8 @@ impl Publisher {
     }
 }
 
-/// Returns when the timer fires next and what it publishes, or `None` after marking it as stopped.
+/// Returns when the file's timer fires next and which changes it then uploads. If nothing is due,
+/// marks the timer as stopped and returns `None`.
 fn next_timer_event(staging: &Staging) -> Option<(Instant, Scope)> {
     let mut record = staging.record();
     let mut scope = Scope::All;

@@ -23,10 +23,10 @@ use rustix::io::Errno;
 
 use crate::cache_dir::{CacheDir, DiskFile, free_space, write_at};
 
-/// Without `-o cache_size`, the read cache uses at most this fraction of the free disk space.
+/// Without `-o cache_size`, the read cache uses at most the free disk space divided by this.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
-/// The read cache of a mount.
+/// A FUSE mount's cache of complete files on the local disk, with LRU eviction.
 #[derive(Debug)]
 pub(crate) struct ReadCache {
     dir: Arc<CacheDir>,
@@ -51,8 +51,8 @@ struct Entry {
     modified: Option<SystemTime>,
     last_used: u64,
     open: Weak<File>,
-    /// The kernel was given the file for passthrough. A mapping of it can outlive every handle, so its
-    /// bytes must never change.
+    /// Whether the kernel was given the file to read directly (FUSE passthrough). A memory mapping
+    /// of it can outlive every handle, so its bytes must never change.
     may_be_mapped: bool,
 }
 
@@ -73,7 +73,7 @@ impl ReadCache {
         }
     }
 
-    /// Opens the copy of a version, if there is one.
+    /// Opens the cached copy of the file version with this `id` and `size`, if there is one.
     pub(crate) fn open(&self, id: FileId, size: u64) -> Option<CachedFile> {
         let mut index = self.index.lock();
         index.clock += 1;
@@ -88,15 +88,17 @@ impl ReadCache {
         Some(CachedFile { id, size, file })
     }
 
-    /// Records that the kernel is given `cached` for passthrough.
+    /// Records that the kernel is given `cached` to read directly (FUSE passthrough), so that its
+    /// bytes must never change.
     pub(crate) fn mark_as_backing_file(&self, cached: &CachedFile) {
         if let Some(entry) = self.index.lock().entry_of(cached) {
             entry.may_be_mapped = true;
         }
     }
 
-    /// Removes the copy of a version and returns it, so that the caller can modify it. Returns `None` if
-    /// anything other than `own` may still read it.
+    /// Removes the cached copy of a file version and returns it, so that the caller can modify it.
+    /// Returns `None` if anything other than `own`, the caller's reference to the copy, may still
+    /// read it.
     pub(crate) fn take(
         &self,
         id: FileId,
@@ -190,7 +192,8 @@ impl ReadCache {
         removed.is_some()
     }
 
-    /// Starts to add a version. Returns `None` if it cannot fit.
+    /// Starts copying the file version with this `id` and `size` into the cache. Returns `None` if
+    /// it cannot fit.
     pub(crate) fn start_fill(self: &Arc<Self>, id: FileId, size: u64) -> Option<Fill> {
         if !self.can_hold(size) {
             return None;
@@ -218,7 +221,8 @@ impl ReadCache {
 }
 
 impl Index {
-    /// Returns the entry of an open file, unless it has been replaced.
+    /// Returns the index entry of the open file `cached`, or `None` if another copy has replaced
+    /// it.
     fn entry_of(&mut self, cached: &CachedFile) -> Option<&mut Entry> {
         let entry = self.entries.get_mut(&cached.id)?;
         (entry.open.as_ptr() == Arc::as_ptr(&cached.file)).then_some(entry)
@@ -236,7 +240,7 @@ impl Entry {
         self.open.strong_count() == 0
     }
 
-    /// Returns `None` if another process has deleted or modified the file.
+    /// Opens the cached file. Returns `None` if another process has deleted or modified it.
     fn open(&mut self) -> Option<Arc<File>> {
         if let Some(file) = self.open.upgrade() {
             return Some(file);
@@ -259,7 +263,8 @@ fn modified(file: &File) -> Option<SystemTime> {
 #[derive(Debug)]
 pub(crate) struct Fill {
     cache: Arc<ReadCache>,
-    /// `None` after the fill has completed or failed.
+    /// The file on disk that is being written. `None` after the copy into the cache has completed
+    /// or failed.
     disk: Mutex<Option<DiskFile>>,
     written: AtomicU64,
     pub(crate) cached: CachedFile,
@@ -295,7 +300,8 @@ impl Fill {
         Ok(())
     }
 
-    /// Returns whether the fill still accepts data.
+    /// Returns whether the copy into the cache still accepts data, because it has neither completed
+    /// nor failed.
     pub(crate) fn is_active(&self) -> bool {
         self.disk.lock().is_some()
     }

@@ -34,8 +34,9 @@ use streams::{Plan, Streams};
 pub(crate) const SMALL_FILE_BYTES: u64 = 1 << 20;
 /// The prefix of a larger file that is fetched when it is opened.
 const HEAD_BYTES: u64 = 128 << 10;
-/// How long a read that skipped ahead waits for its chunk before it also sends its own request. The
-/// chunk may be waiting for the store although the requested bytes are cached.
+/// How long a read that skipped ahead waits for the read-ahead request that covers it before it
+/// also sends its own. The read-ahead may be waiting for the store although the requested bytes are
+/// cached.
 const SKIP_WAIT: Duration = Duration::from_millis(2);
 
 /// A reader of one version, shared by all handles of an inode.
@@ -53,14 +54,15 @@ pub(crate) struct Reader {
 struct State {
     head: Option<(Bytes, Reservation)>,
     streams: Streams,
-    /// By start offset. Chunks do not overlap.
+    /// The read-ahead requests and their data, by start offset. They do not overlap.
     chunks: BTreeMap<u64, Arc<Chunk>>,
     copy: Option<CacheCopy>,
     last_used: Instant,
 }
 
-/// One read-ahead request. It completes even if the chunk is dropped: a canceled request can leave a
-/// fill lease behind, which the next reader of these bytes would wait for.
+/// One read-ahead request. It completes even if the chunk is dropped: a canceled request can leave
+/// behind its fill lease (the right to fetch the range for the cache), which the next reader of
+/// these bytes would wait for.
 #[derive(Debug)]
 struct Chunk {
     range: Range<u64>,
@@ -141,7 +143,8 @@ impl Reader {
         self.source.stream(range)
     }
 
-    /// Frees the buffers of streams that have had no read since `instant`.
+    /// Frees the read-ahead buffers of sequential read streams that have had no read since
+    /// `instant`.
     pub(crate) fn release_idle(&self, instant: Instant) {
         let mut state = self.state.lock();
         state.streams.drop_idle_since(instant);
@@ -156,7 +159,9 @@ impl Reader {
         }
     }
 
-    /// Starts the read-ahead for a read of `range`, and splits the read by source.
+    /// Starts the read-ahead for a read of `range`. Returns the parts of the read, split by where
+    /// their data comes from, and whether the read continues a sequential stream without skipping
+    /// bytes.
     fn schedule(&self, range: &Range<u64>) -> (Vec<Part>, bool) {
         let mut state = self.state.lock();
         let (now, size) = (Instant::now(), self.version.size);

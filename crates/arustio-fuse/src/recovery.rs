@@ -17,18 +17,19 @@ use crate::inode::Entry;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The unfinished writes of dead mounts.
+/// The unfinished writes of earlier FUSE mounts whose processes have died.
 #[derive(Debug)]
 pub(crate) struct Recovery {
     fs: Arc<dyn FileSystem>,
-    /// Intent ids by path.
+    /// The ids of the unfinished writes' metadata records (intents), by path.
     writes: Mutex<HashMap<String, u64>>,
     deadline: Instant,
 }
 
 impl Recovery {
-    /// Ends the sessions of dead mounts, and lets the next mount do the same for this one. After a failure,
-    /// the sessions still expire. Lookups wait for at most `timeout` from now.
+    /// Ends the metadata sessions of earlier mounts that have died, and records this mount's client
+    /// so that the next mount can do the same. If that fails, the sessions still expire. Lookups
+    /// wait for the dead mounts' writes for at most `timeout` from now.
     pub(crate) async fn start(fs: Arc<dyn FileSystem>, dir: &CacheDir, timeout: Duration) -> Self {
         if let Some(Err(error)) = fs.lease_holder().map(|holder| dir.record_client(holder)) {
             tracing::debug!(%error, "cannot record the client in the cache directory");
@@ -52,7 +53,8 @@ impl Recovery {
         }
     }
 
-    /// Waits until a dead mount's write of `entry` is published or discarded, if there is one.
+    /// Waits until a dead mount's unfinished write of `entry` is committed or discarded, if there
+    /// is one.
     pub(crate) async fn wait_for(&self, entry: &Entry) {
         if self.writes.lock().is_empty() {
             return;

@@ -26,7 +26,8 @@ pub(crate) fn is_transient(error: &FsError) -> bool {
 pub(crate) struct Retry {
     started: Instant,
     timeout: Duration,
-    /// Added to the timeout, so that a long transfer does not use it up.
+    /// The longest time that an attempt spent transferring data. It is added to the timeout, so
+    /// that a long transfer does not use it up.
     transfer_time: Duration,
     failures: u32,
 }

@@ -58,7 +58,8 @@ pub(crate) struct Session {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) tasks: Tasks,
     pub(crate) runtime: Handle,
-    /// The directory of the backing files, or `None` to disable passthrough.
+    /// The directory of the local files that the kernel reads directly (FUSE passthrough), or
+    /// `None` to disable that.
     pub(crate) backing_dir: Option<PathBuf>,
     pub(crate) umask: u32,
 }

@@ -30,7 +30,8 @@ pub(crate) struct SetAttributes {
     pub(crate) uid: Option<u32>,
     pub(crate) gid: Option<u32>,
     pub(crate) modified: Option<Timestamp>,
-    /// The caller chose `modified`. Setting the current time does not require ownership.
+    /// Whether the caller gave an explicit time for `modified`, which requires owning the file.
+    /// Setting the current time does not.
     pub(crate) is_explicit_time: bool,
     /// Clears the setuid and setgid bits of a regular file, as `chown` does.
     pub(crate) clears_privileges: bool,
@@ -52,7 +53,8 @@ struct Credentials {
 }
 
 impl Credentials {
-    /// Groups and capabilities that `/proc` does not show count as absent.
+    /// Reads the caller's groups and capabilities from `/proc`. Those that it does not show count
+    /// as absent.
     fn of(Caller { thread, user }: Caller) -> Self {
         Self {
             user,
@@ -228,7 +230,8 @@ impl AttributeWriter {
         self.set_published(inode, entry, set, caller).await
     }
 
-    /// Changes the attributes in memory, and adds them to the next publish if there is one.
+    /// Changes the attributes in memory. If the file has local changes in `staging`, the attributes
+    /// are stored with their next commit.
     fn defer(
         &self,
         inode: &Inode,
@@ -255,8 +258,9 @@ impl AttributeWriter {
         Ok(())
     }
 
-    /// Changes the file at `entry`, or without `entry` the directory `inode`. `decide` returns the change
-    /// for its current status, and is called again if another client changes it in between.
+    /// Changes the attributes in the namespace of the file at `entry`, or without `entry` of the
+    /// directory `inode`. `decide` returns the change for its current status, and is called again
+    /// if another client changes it in between.
     async fn store(
         &self,
         inode: &Inode,

@@ -35,7 +35,8 @@ use crate::reader::SMALL_FILE_BYTES;
 use state::{Blocked, Edit, Phase, State, WriteMode};
 use timer::Timer;
 
-/// Overwrites are charged like new bytes, so the charge is corrected from the disk at this interval.
+/// The number of written bytes after which a staging file's disk usage is measured again.
+/// Overwrites count against the size limit like new bytes, so the count drifts.
 const RECOUNT_BYTES: u64 = 4 << 20;
 const BLOCK_BYTES: u64 = 4_096;
 const PUNCH_HOLE: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
@@ -56,14 +57,15 @@ pub(crate) enum Change<'a> {
 #[derive(Debug)]
 pub(crate) enum Rejected {
     Blocked(Blocked),
-    /// The inode has dropped this staging file. Retry with a new one.
+    /// The inode no longer uses this staging file (the local file for written data). Retry with a
+    /// new one.
     Retired,
     /// The disk is full, or the size limit is reached.
     NoSpace,
     Disk(io::Error),
 }
 
-/// An open upload of a staging file.
+/// An upload in progress of a staging file (the local file for written data).
 #[derive(Debug)]
 pub(crate) struct Upload {
     pub(crate) writer: Box<dyn FileWriter>,
@@ -83,15 +85,16 @@ pub(crate) struct Attempt {
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) state: State,
-    /// The stored version that the next publish replaces. `None` means that the name must be free.
+    /// The base version: the stored version that the next commit replaces. `None` means that no
+    /// file may exist at the name.
     pub(crate) base: Option<Arc<FileStatus>>,
-    /// The id of a new file, until a commit may have used it.
+    /// The file id chosen for a new file. It is cleared once a commit may have used it.
     pub(crate) new_id: Option<FileId>,
     /// The file was created with `O_EXCL`.
     pub(crate) is_exclusive: bool,
     /// A handle has modified the file although another host has appended since it was opened.
     pub(crate) is_outdated: bool,
-    /// Attributes to set with the next publish.
+    /// Attributes to set with the next commit of the file.
     pub(crate) pending: AttributeChange,
     pub(crate) modified: Timestamp,
     pub(crate) changed: Timestamp,
@@ -99,30 +102,35 @@ pub(crate) struct Record {
     pub(crate) timer: Timer,
     pub(crate) timer_running: bool,
     pub(crate) streaming: bool,
-    /// Held from the start of streaming until the next publish.
+    /// The permit to upload this file while it is still being written. Held from the start of that
+    /// upload until the next commit.
     pub(crate) stream_permit: Option<OwnedSemaphorePermit>,
-    /// The generation whose failure was logged.
+    /// The modification count (generation) at which a failure was last logged, so that it is logged
+    /// only once.
     pub(crate) logged: Option<u64>,
 
     retired: bool,
 }
 
-/// The bytes of a staging file.
+/// The file on the local disk that holds the bytes of a file being written.
 #[derive(Debug)]
 pub(crate) struct LocalFile {
-    /// `None` after the file has moved to the read cache.
+    /// The file's path and its share of the cache directory's size limit. `None` after the file has
+    /// moved to the read cache.
     disk: Option<DiskFile>,
     pub(crate) file: Arc<File>,
-    /// Added to an offset in the contents, with wraparound, gives the offset in `file`.
+    /// The value that is added to an offset in the user's file, with wraparound, to get the offset
+    /// in the local `file`.
     shift: u64,
 
     /// The length of `file`, which bounds the space that it can use.
     length: u64,
-    /// The bytes that were charged since the last recount.
+    /// The bytes that were counted against the size limit since the disk usage was last measured.
     uncounted: u64,
 }
 
-/// The local part of a read, and the range that must come from the base version before it.
+/// A read of a locally modified file, in two parts: the stored version and the range that must be
+/// read from it, if any, and the local bytes that follow.
 pub(crate) type SplitRead = (Option<(Arc<FileStatus>, Range<u64>)>, Bytes);
 
 /// A file that is being written through this mount.
@@ -133,7 +141,8 @@ pub(crate) struct Staging {
     label: String,
     file: Mutex<LocalFile>,
     record: Mutex<Record>,
-    /// Held while streaming, publishing or replacing the local file.
+    /// The open upload, if any. The lock is held while uploading, committing or replacing the local
+    /// file.
     pub(crate) upload: AsyncMutex<Option<Upload>>,
     pub(crate) timer_changed: Notify,
 }
@@ -159,7 +168,8 @@ impl Record {
         }
     }
 
-    /// Copies the mode and owner from a newer status of the base version's file.
+    /// Copies the mode and owner from `status`, a newer status of the stored file that the local
+    /// changes are based on.
     pub(crate) fn update_permissions(&mut self, status: &FileStatus) {
         if let Some(base) = self.base.as_mut().filter(|base| base.inode == status.inode)
             && (base.mode, &base.owner, &base.group) != (status.mode, &status.owner, &status.group)
@@ -176,20 +186,23 @@ impl Record {
         base.map(|base| base.inode)
     }
 
-    /// Returns when the timer should publish the file.
+    /// Returns when the file's changes should be uploaded in the background, or `None` if nothing
+    /// is scheduled.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let (size, base_size) = (self.state.size(), self.state.base_size());
         let deadline = self.timer.deadline(size.saturating_sub(base_size), size);
         deadline.filter(|_| self.state.is_unpublished())
     }
 
-    /// Sets ctime to `now`, but always later than that of the base version.
+    /// Sets ctime to `now`, but always later than that of the stored version that the changes are
+    /// based on.
     pub(crate) fn advance_ctime(&mut self, now: Timestamp) {
         let base = self.base.as_ref();
         let after_base = base.map_or(now, |base| base.changed.plus(Duration::from_millis(1)));
         self.changed = self.changed.max(now).max(after_base);
     }
 
+    /// Returns whether data that could not be uploaded should stay on disk for the user to recover.
     /// A file that ran out of space is not retained, because it would keep the disk full. The
     /// application has seen its write fail.
     fn is_worth_retaining(&self) -> bool {
@@ -283,8 +296,9 @@ impl Staging {
         Ok(Self::with_file(dir, label, file, record))
     }
 
-    /// Creates the staging file of a stored version. Takes over its copy in `cache` unless another
-    /// reader uses it. `own` is the caller's reference to that copy, and is cleared if it is taken over.
+    /// Creates the staging file (the local file for written data) for modifying a stored version.
+    /// Takes over that version's copy in `cache` unless another reader uses it. `own` is the
+    /// caller's reference to that copy, and is cleared if it is taken over.
     pub(crate) fn of_version(
         dir: &Arc<CacheDir>,
         cache: &ReadCache,
@@ -322,7 +336,7 @@ impl Staging {
         self.record.lock()
     }
 
-    /// Locks the record after any write in progress has finished.
+    /// Locks and returns the staging file's state, after any write in progress has finished.
     pub(crate) fn record_between_writes(&self) -> MutexGuard<'_, Record> {
         let _file = self.file.lock();
         self.record.lock()
@@ -401,7 +415,9 @@ impl Staging {
         })
     }
 
-    /// Reads the local part of `range`. Returns `None` if it includes released bytes.
+    /// Reads the part of `range` that is on the local disk, and reports which part must come from
+    /// the stored version. Returns `None` if the range includes bytes that were uploaded and then
+    /// freed locally.
     pub(crate) fn read(&self, range: Range<u64>) -> io::Result<Option<SplitRead>> {
         let local = self.file.lock();
         let record = self.record();
@@ -417,7 +433,7 @@ impl Staging {
         Ok(Some((base.map(|base| (base, start..split)), bytes)))
     }
 
-    /// Reads local bytes without blocking writers. The caller holds `upload`.
+    /// Reads local bytes without blocking writers. The caller holds the `upload` lock.
     pub(crate) fn read_for_upload(&self, offset: u64, length: u64) -> io::Result<Bytes> {
         let local = self.file.lock();
         let (file, position) = (Arc::clone(&local.file), local.position(offset));
@@ -425,12 +441,14 @@ impl Staging {
         read_exact(&file, position, length)
     }
 
-    /// Creates the file that [`Self::install_base`] takes.
+    /// Creates an empty local file to download the stored version into. Pass it to
+    /// [`Self::install_base`] afterward.
     pub(crate) fn create_download(&self) -> io::Result<LocalFile> {
         LocalFile::create(&self.dir, &self.label, 0)
     }
 
-    /// Swaps the local file with `download`, which holds the bytes of the base version. The caller holds `upload`.
+    /// Swaps the local file with `download`, which holds the bytes of the stored version that the
+    /// changes are based on. The caller holds the `upload` lock.
     pub(crate) fn install_base(&self, download: &mut LocalFile) -> io::Result<()> {
         const COPY_BYTES: u64 = 1 << 20;
         let mut local = self.file.lock();
@@ -452,7 +470,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Moves the unpublished appends to the end of `base`. The caller holds `upload`.
+    /// Moves the appends that are not committed yet to the end of `base`, the file's newest stored
+    /// version. The caller holds the `upload` lock.
     pub(crate) fn rebase(&self, base: Option<Arc<FileStatus>>) {
         let mut local = self.file.lock();
         let mut record = self.record();
@@ -464,8 +483,8 @@ impl Staging {
         record.base = base;
     }
 
-    /// Frees the local bytes that the open upload has received. Returns `false` if there are none. The
-    /// caller holds `upload`.
+    /// Frees the local bytes that the open upload has received. Returns `false` if there are none.
+    /// The caller holds the `upload` lock.
     pub(crate) fn release_uploaded(&self) -> bool {
         let mut local = self.file.lock();
         let range = self.record().state.releasable();
@@ -479,8 +498,8 @@ impl Staging {
         local.recount().is_ok()
     }
 
-    /// Frees the local bytes that the base version has too. Returns `false` if there are none. The caller
-    /// holds `upload`.
+    /// Frees the local bytes that can be read from the stored version instead. Returns `false` if
+    /// there are none. The caller holds the `upload` lock.
     pub(crate) fn drop_stored_prefix(&self) -> bool {
         let mut local = self.file.lock();
         let mut record = self.record();
@@ -496,8 +515,8 @@ impl Staging {
             && local.recount().is_ok()
     }
 
-    /// Frees the local bytes of a published file unless they are a complete copy. The caller holds
-    /// `upload`.
+    /// Frees the local bytes of a committed file unless they are a complete copy. The caller holds
+    /// the `upload` lock.
     pub(crate) fn drop_partial_copy(&self) {
         let mut local = self.file.lock();
         let record = self.record();
@@ -513,14 +532,16 @@ impl Staging {
         }
     }
 
-    /// Rejects further changes if the file is clean, so that the inode can drop it.
+    /// Makes this staging file reject further changes if it has none to upload, so that the inode
+    /// can drop it. Returns whether it now rejects them.
     pub(crate) fn try_retire(&self) -> bool {
         let mut record = self.record();
         record.retired |= record.state.phase() == Phase::Clean && record.state.poison().is_none();
         record.retired
     }
 
-    /// Moves a published file into the read cache if it is complete and large.
+    /// Moves a file that was uploaded and committed into the read cache, if its local copy is
+    /// complete and large.
     pub(crate) fn move_to_cache(&self, cache: &ReadCache) {
         let mut local = self.file.lock();
         let record = self.record();
@@ -544,7 +565,7 @@ impl Staging {
         }
     }
 
-    /// Returns where the unpublished data is retained, as a phrase for the log.
+    /// Returns where the data that was not uploaded is retained, as a phrase for the log.
     pub(crate) fn describe_location(&self) -> String {
         let mut local = self.file.lock();
         let record = self.record();

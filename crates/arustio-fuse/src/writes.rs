@@ -22,7 +22,8 @@ use crate::staging::{Change, Rejected, Staging};
 /// After this many open-append-close cycles of one file, the log suggests `append.delay`.
 const APPENDS_BEFORE_HINT: u32 = 50;
 
-/// The write path from applications to staging files.
+/// Applies applications' writes to staging files, the local files that hold the data until it is
+/// uploaded.
 #[derive(Debug)]
 pub(crate) struct Writes {
     pub(crate) inodes: Arc<InodeTable>,
@@ -53,7 +54,8 @@ impl Writes {
         }
     }
 
-    /// Applies `change`. After a failure, the file is no longer published.
+    /// Applies `change` to the inode's local staging file. After a failure the contents are
+    /// incomplete, so the file is no longer uploaded.
     pub(crate) async fn apply(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -231,7 +233,9 @@ impl Writes {
         }
     }
 
-    /// Releasing makes a file fragile, which is not worth it for less than one part.
+    /// Returns the minimum number of uploaded bytes that are worth freeing from the local disk.
+    /// Once any are freed, the upload cannot be restarted, which is not worth it for less than one
+    /// part.
     fn min_release_bytes(&self) -> u64 {
         PART_BYTES.min(self.dir.space.limit() / 4)
     }
@@ -254,7 +258,8 @@ impl Writes {
             .fold(0, u64::saturating_add)
     }
 
-    /// Runs [`Self::download`], and takes space from other staging files if it needs to.
+    /// Downloads the stored version into the staging file with [`Self::download`], and frees disk
+    /// space of other staging files if it needs to.
     async fn download_with_room(
         &self,
         inode: &Arc<Inode>,
@@ -284,7 +289,7 @@ impl Writes {
         }
     }
 
-    /// Downloads the bytes of the base version into the staging file.
+    /// Downloads the stored version that the local changes are based on into the staging file.
     async fn download(&self, inode: &Inode, staging: &Staging) -> Result<(), FsError> {
         let _name = inode.lock_shared(&self.contents.locks).await;
         let _upload = staging.upload.lock().await;
@@ -324,8 +329,9 @@ impl Writes {
         errno
     }
 
-    /// Gives the name back to the stored version once nothing of the staging file can be published.
-    /// Otherwise a daemon that keeps a log open after a failed write would block every other process.
+    /// Makes lookups return the stored version again once none of the inode's local changes can be
+    /// uploaded. Otherwise a daemon that keeps a log open after a failed write would block every
+    /// other process.
     fn detach_if_incomplete(&self, inode: &Arc<Inode>) {
         let is_incomplete = |staging: Arc<Staging>| {
             let state = &staging.record().state;
@@ -346,7 +352,8 @@ impl Writes {
         });
     }
 
-    /// Handles the last `close` of a writer: publishes the file, or schedules that under `append.delay`.
+    /// Handles the last `close` of a writer: uploads and commits the file, or schedules that under
+    /// `append.delay`.
     pub(crate) async fn close(self: &Arc<Self>, inode: &Arc<Inode>, mode: WriteMode) -> Result<()> {
         if mode == WriteMode::Append {
             let delay = inode.settings().append_delay;
@@ -408,8 +415,9 @@ impl Writes {
         }
     }
 
-    /// Publishes what the last writer left behind, such as writes to a mapping, and frees the inode's
-    /// resources once no handle is open. The caller holds the open lock.
+    /// Uploads and commits the changes that the last writer left behind, such as writes to a memory
+    /// mapping, and frees the inode's resources once no handle is open. The caller holds the
+    /// inode's open lock.
     pub(crate) async fn finish(&self, inode: &Arc<Inode>) {
         self.detach_if_incomplete(inode);
         let has_writers = {
@@ -468,7 +476,8 @@ impl Writes {
     }
 }
 
-/// Returns the error for access to bytes that were uploaded and released.
+/// Returns the error for access to bytes that were uploaded and then freed from the local disk,
+/// before the file is committed.
 pub(crate) fn released() -> FsError {
     let message = "the file is larger than the cache directory, and the part that was already \
                    uploaded cannot be read or modified before it is closed; write it sequentially, or \

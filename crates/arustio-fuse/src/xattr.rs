@@ -6,14 +6,14 @@ use crate::errno::Result;
 use crate::failures::Failures;
 use crate::inode::Inode;
 
-/// The path in the namespace.
+/// The extended attribute that reports a file's path in the namespace.
 const PATH: &str = arustio_client::mount_table::PATH_XATTR;
-/// The object key, relative to the root of its mount.
+/// The extended attribute that reports a file's object key, relative to the root of its mount.
 const KEY: &str = "user.arustio.key";
-/// The version of the object, such as its ETag.
+/// The extended attribute that reports the version of a file's object, such as its ETag.
 const VERSION: &str = "user.arustio.version";
-/// Why the file could not be read or published. A new file that could not be published has no name, so
-/// its directory reports the error too.
+/// The extended attribute that reports why a file could not be read or uploaded. A new file that
+/// could not be uploaded has no name, so its directory reports the error too.
 const ERROR: &str = "user.arustio.error";
 const NAMES: [&str; 4] = [PATH, KEY, VERSION, ERROR];
 

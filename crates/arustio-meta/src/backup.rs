@@ -35,7 +35,8 @@ pub use restore::{Restored, check, restore};
 
 use frame::{FrameKind, FrameWriter, Trailer};
 
-/// Payload size, in bytes, at which a records frame is written and the next one is started.
+/// Size, in bytes, at which the backup writer ends one frame (a checksummed section of the file) of
+/// records and starts the next.
 const TARGET_FRAME_BYTES: usize = 256 << 10;
 /// Name and version of this software, as recorded in the backup header.
 const SOFTWARE: &str = concat!("arustio ", env!("CARGO_PKG_VERSION"));
@@ -86,7 +87,8 @@ pub enum BackupError {
         /// The newest format version that this release can read.
         supported: u32,
     },
-    /// The file ends before its end frame is complete.
+    /// The backup file is truncated: it ends before its final section, which holds the totals, is
+    /// complete.
     #[error(
         "the backup is truncated after {at} bytes: copy the file again, or use an earlier backup"
     )]
@@ -145,7 +147,8 @@ impl Classify for BackupError {
 pub struct BackupHeader {
     /// The cluster that was backed up.
     pub cluster: ClusterId,
-    /// The cluster's incarnation when the backup was taken.
+    /// The cluster's incarnation (a number that changes with every restore) when the backup was
+    /// taken.
     pub incarnation: Incarnation,
     /// The last log entry applied to the backed-up state.
     pub applied: Applied,
@@ -155,7 +158,8 @@ pub struct BackupHeader {
     pub software: String,
     /// The longest TTL of any session that existed at backup time, in milliseconds.
     pub max_lease_ms: u64,
-    /// Mounts that had a credential. The credentials themselves are not backed up.
+    /// The mounts that had a credential for their object store. The credentials themselves are not
+    /// backed up.
     pub credential_mounts: Vec<MountId>,
 }
 
@@ -283,7 +287,7 @@ fn write_family(
 }
 
 impl Trailer {
-    /// Adds a record to the record count and the state hash.
+    /// Adds a key/value record to the backup's record count and to its hash of all records.
     fn add_record(&mut self, family: Family, record_key: &[u8], value: &[u8]) {
         self.records += 1;
         let mut sum = StateHash::from_raw(self.state_hash);

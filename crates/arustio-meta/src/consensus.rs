@@ -90,8 +90,9 @@ fn fail_all<T>(waiting: impl IntoIterator<Item = ReplySender<T>>, error: &StoreE
     }
 }
 
-/// Identifies a Raft member by cluster, incarnation and member ID. It is stored when the Raft log
-/// is created and verified whenever the log is opened.
+/// Identifies a Raft member by cluster ID, incarnation (which changes when the cluster is restored
+/// from a backup) and member ID. It is stored when the Raft log is created and verified whenever
+/// the log is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct MemberIdentity {
     /// The ID of the cluster that the member belongs to.
@@ -180,7 +181,8 @@ pub struct GroupStatus {
 pub struct StateCheckpoint {
     /// Index of the log entry at which the hash was recorded.
     pub index: LogIndex,
-    /// The state hash, as returned by [`StateMachine::hash`].
+    /// The hash of the member's whole replicated state at the checkpoint, as returned by
+    /// [`StateMachine::hash`].
     pub hash: u128,
 }
 
@@ -330,7 +332,8 @@ fn reset_dir(dir: &Path) -> Result<(), FatalError> {
 
 type SyncResult = Option<Result<(), StateMachineError>>;
 
-/// Runs each flush and sync of the state on its own background thread.
+/// Flushes or syncs the state machine's data to disk on a new background thread for each request,
+/// so that the consensus thread does not block.
 struct ThreadedPreparer<S: StateMachine> {
     machine: Arc<RwLock<S>>,
     inbox: Arc<Inbox<Input<S::Outcome>>>,
@@ -555,7 +558,8 @@ impl<S: StateMachine> Consensus<S> {
         }
     }
 
-    /// Calls `read` with the state machine between two applies. The state may be stale.
+    /// Calls `read` with the local state machine while no log entries are being applied, and
+    /// returns its result. The state may be stale.
     pub fn with_state<R>(&self, read: impl FnOnce(&S) -> R) -> R {
         read(&self.machine.read())
     }

@@ -217,7 +217,7 @@ impl Batch {
 /// A key and its value.
 pub type Pair = (Vec<u8>, Vec<u8>);
 
-/// A scan callback that receives each key and value. Returning `Abort` stops the scan.
+/// A scan callback that receives each key and value. Returning `ControlFlow::Break` stops the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// An ordered, crash-safe key/value engine with column families.
@@ -238,8 +238,8 @@ pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 ///   other call can be retried. Accessing a column family that the engine does not have fails with
 ///   [`EngineError::NoSuchFamily`].
 pub trait KvEngine: Send + Sync + fmt::Debug {
-    /// Returns whether this is a log engine or a state engine, which determines its column
-    /// families.
+    /// Returns whether this engine stores the Raft log or the replicated state, which determines
+    /// its column families.
     fn kind(&self) -> EngineKind;
 
     /// Returns the value of `key`, or `None` if it does not exist.

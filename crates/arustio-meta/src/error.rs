@@ -303,7 +303,7 @@ pub enum FatalError {
     Diverged {
         /// The ID of the diverged member.
         member: NodeId,
-        /// Log index of the state checkpoint at which the hashes differed.
+        /// Raft log index at which this replica's state hash differed from the leader's.
         index: LogIndex,
     },
     /// The snapshot directory could not be emptied or created at startup.
@@ -403,8 +403,8 @@ pub enum StoreError {
         /// The maximum size of a command in bytes.
         limit: usize,
     },
-    /// The request was rejected because it is addressed to another cluster, or to an incarnation
-    /// from before a restore from backup (N9).
+    /// The request was rejected because it is addressed to another cluster, or to this cluster as
+    /// it was before a restore from backup (N9).
     #[error(
         "the request is for a different cluster or incarnation; this is cluster {cluster}, \
          incarnation {incarnation}: reconnect"
@@ -412,10 +412,12 @@ pub enum StoreError {
     WrongCluster {
         /// The cluster that this server belongs to.
         cluster: ClusterId,
-        /// The cluster's current incarnation.
+        /// The cluster's current incarnation, a number that changes with every restore from a
+        /// backup.
         incarnation: Incarnation,
     },
-    /// No state checkpoint was recorded at the requested entry, or it is no longer retained.
+    /// This member recorded no state checkpoint (hash of its state) at the requested log entry, or
+    /// no longer retains it.
     #[error(
         "this metadata server has no state checkpoint at entry {index}: run the comparison again"
     )]

@@ -44,9 +44,11 @@ pub enum Family {
     Mounts,
     /// Sealed (encrypted) credentials of mounts.
     Credentials,
-    /// Intents: writes that have started but not finished (W3).
+    /// The column family of intents: records of file writes that have started but not finished
+    /// (W3).
     Intents,
-    /// Effects: pending operations on a store (P1).
+    /// The column family of effects: recorded changes that an object store still needs, such as
+    /// deleting the object of a deleted file (P1).
     Effects,
     /// Per-path settings.
     Settings,
@@ -56,8 +58,9 @@ pub enum Family {
     Sessions,
     /// Records of server-side jobs.
     Jobs,
-    /// Engine-wide metadata. In the state engine: the format version, applied position, counters
-    /// and replicated time. In the log engine: the hard state, membership and member identity.
+    /// Engine-wide metadata. In the state engine: the format version, applied position, ID counters
+    /// and the cluster's logical clock. In the log engine: the Raft hard state, membership and
+    /// member identity.
     Meta,
     /// Raft log entries, keyed by index. Exists only in the log engine.
     Log,

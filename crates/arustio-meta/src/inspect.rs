@@ -19,7 +19,7 @@ use crate::error::StateMachineError;
 use crate::namespace::txn::Txn;
 use crate::state_machine::Applied;
 
-/// Returns the log position and replicated time of the last entry applied to the state in `engine`.
+/// Returns the position and timestamp of the last Raft log entry applied to the state in `engine`.
 /// Fails if that record cannot be read.
 pub fn applied(engine: &dyn KvEngine) -> Result<Applied, StateMachineError> {
     let stored = Txn::new(engine).get(Family::Meta, key::APPLIED)?;

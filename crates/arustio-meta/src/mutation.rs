@@ -17,7 +17,8 @@ pub enum Mutation {
     AnswerBeforeCommit,
     /// Log entries and votes are written without syncing them to disk.
     SkipSync,
-    /// Request outcomes are not recorded, so a retried request is applied again.
+    /// Injected bug: the results of requests are not recorded, so a retried request is applied
+    /// again.
     DropSessions,
     /// A member serves reads from its local state without obtaining a read index from the group.
     ReadWithoutIndex,
@@ -25,13 +26,13 @@ pub enum Mutation {
     PersistMessagesEarly,
     /// Installing a snapshot erases the member's vote.
     InstallOverVote,
-    /// A merge is trusted no matter how stale its listing is.
+    /// Injected bug: a store listing is applied to the namespace no matter how stale it is.
     MergeWithoutIndexes,
-    /// An intent or effect can be taken over while its holder's lease is still valid, and both
-    /// sessions may continue.
+    /// Injected bug: an unfinished write or store operation can be taken over while its holder's
+    /// lease is still valid, and both sessions may continue.
     TwoExecutors,
-    /// An intent or effect completes while the store may still execute one of its in-doubt
-    /// requests.
+    /// Injected bug: a write or store operation completes while the store may still execute one of
+    /// its requests that got no response.
     EndTooEarly,
 }
 
@@ -65,7 +66,7 @@ impl Mutations {
 
 #[cfg(any(test, feature = "testing"))]
 impl Mutation {
-    /// All mutations.
+    /// All bugs that a test can inject.
     pub const ALL: [Self; 9] = [
         Self::AnswerBeforeCommit,
         Self::SkipSync,

@@ -93,7 +93,8 @@ pub struct Namespace {
     /// Whether any path has settings. Cached because every response needs it and few clusters have
     /// many settings.
     has_settings: bool,
-    /// The limits of each feature level that this release supports, starting with level 1.
+    /// The limits of each feature level (version of the rules for applying commands) that this
+    /// release supports, starting with level 1.
     limits_by_level: Vec<Limits>,
     mutations: Mutations,
 }
@@ -154,13 +155,14 @@ impl Namespace {
         })
     }
 
-    /// Uses `limits` for every feature level. All members of a Raft group must use the same limits.
+    /// Uses the given per-command limits and behavior flags at every feature level (version of the
+    /// rules for applying commands). All members of a Raft group must use the same limits.
     pub fn with_limits(self, limits: Limits) -> Self {
         self.with_limits_by_level(vec![limits; Limits::BY_LEVEL.len()])
     }
 
-    /// Sets the limits of each feature level, starting with level 1. This simulates another
-    /// release.
+    /// Sets the limits of each feature level (version of the rules for applying commands), starting
+    /// with level 1. This simulates another release.
     pub fn with_limits_by_level(self, limits_by_level: Vec<Limits>) -> Self {
         Self {
             limits_by_level,
@@ -168,8 +170,8 @@ impl Namespace {
         }
     }
 
-    /// Returns the limits of a feature level. Fails with `NewerFormat` if this release does not
-    /// support the level.
+    /// Returns the limits of a feature level (a version of the rules for applying commands). Fails
+    /// with `NewerFormat` if this release does not support the level.
     fn limits_for(&self, level: FeatureLevel) -> Read<Limits> {
         let known_levels = u32::try_from(self.limits_by_level.len()).unwrap_or(u32::MAX);
         let index = usize::try_from(level.get() - 1).unwrap_or(usize::MAX);
@@ -190,8 +192,8 @@ impl Namespace {
         }
     }
 
-    /// Returns a mount's sealed credential, for a server that holds the cluster key. The response
-    /// to [`Query::OpenMount`] does not include it.
+    /// Returns a mount's sealed (encrypted) credential, for a server that holds the cluster key to
+    /// decrypt it. The response to [`Query::OpenMount`] does not include it.
     pub fn sealed_credential(&self, mount: MountId) -> Result<Credential, StateMachineError> {
         credential::load(&Txn::new(&*self.engine), mount)
     }
@@ -208,7 +210,8 @@ impl Namespace {
         self.hash
     }
 
-    /// Returns the ID and the incarnation of the cluster that this state belongs to.
+    /// Returns the ID of the cluster that this state belongs to, and its incarnation, which changes
+    /// with every restore from a backup.
     pub fn identity(&self) -> (ClusterId, Incarnation) {
         (self.identity.cluster, self.identity.incarnation)
     }

@@ -41,7 +41,7 @@ impl ReplicatedTime {
         Self(millis)
     }
 
-    /// Returns the milliseconds of replicated time since the cluster was bootstrapped.
+    /// Returns the milliseconds on the cluster's logical clock since the cluster was bootstrapped.
     pub const fn millis(self) -> u64 {
         self.0
     }
@@ -85,7 +85,7 @@ impl Default for FeatureLevel {
 pub struct Applied {
     /// The position of the last applied entry.
     pub position: LogPosition,
-    /// The replicated time of the last applied entry.
+    /// The time of the last applied entry, on the cluster's logical clock.
     pub time: ReplicatedTime,
 }
 
@@ -96,7 +96,8 @@ pub enum Growth {
     /// The command adds nothing or completes an operation in progress. It is accepted as long as
     /// there is any space.
     None,
-    /// The command adds data that a client may need before it can delete something.
+    /// The command adds data that a client may need before it can delete something, so on a nearly
+    /// full disk it is accepted for longer than one that adds new data.
     Needed,
     /// The command adds new data. Such commands are the first to be rejected.
     New,
@@ -107,14 +108,15 @@ pub enum Growth {
 pub struct LogEntry<'a> {
     /// The entry's index and term.
     pub position: LogPosition,
-    /// The replicated time at which the leader proposed the entry. Never earlier than that of the
-    /// previous entry.
+    /// The time on the cluster's logical clock at which the leader proposed the entry. Never
+    /// earlier than that of the previous entry.
     pub time: ReplicatedTime,
     /// The command as encoded by [`StateMachine::encode`]. Empty for entries internal to consensus,
     /// such as a new leader's first entry or a membership change, which update only the position
     /// and the membership.
     pub payload: &'a [u8],
-    /// The feature level at which to apply the entry. Never lower than that of the previous entry.
+    /// The feature level (version of the rules) with which to apply the entry. Never lower than
+    /// that of the previous entry.
     pub level: FeatureLevel,
     /// The encoded new membership, if this entry changes it. The state machine stores it unchanged,
     /// together with the position.
@@ -138,7 +140,7 @@ pub struct LogEntry<'a> {
 ///   `make_durable` or `install` means that this replica cannot continue, and the process exits. An
 ///   `Err` from `query` is returned to the caller.
 pub trait StateMachine: Send + Sync + fmt::Debug + 'static {
-    /// A mutation that can be proposed.
+    /// A command that changes the state and can be proposed to the Raft group.
     type Command: Send + Sync + 'static;
     /// The result of applying a command, including rejections.
     type Outcome: Send + 'static;

@@ -34,9 +34,11 @@ pub struct SyncLimits {
     /// The maximum number of directories and entries in the table. The least recently used are
     /// evicted.
     pub max_entries: usize,
-    /// How long a sync lock stays valid if its holder does not renew it.
+    /// How long a sync lock (one client's exclusive right to refresh a path from the object store)
+    /// stays valid if its holder does not renew it.
     pub lock_timeout: Duration,
-    /// How long a caller waits before it retries when another client holds the lock.
+    /// How long a client waits before it retries when another client is already refreshing the same
+    /// path from the object store.
     pub retry_delay: Duration,
 }
 
@@ -59,7 +61,8 @@ pub struct SyncTime {
     pub wall: Timestamp,
 }
 
-/// Tracks the sync lock and the time of the last sync of each directory or entry.
+/// Tracks when each directory or entry was last synced (refreshed from the object store), and which
+/// client holds the lock to sync it now.
 #[derive(Debug)]
 pub struct SyncTable {
     limits: SyncLimits,
@@ -68,9 +71,10 @@ pub struct SyncTable {
 
 #[derive(Debug)]
 struct Inner {
-    /// The state of each target, ordered so that a directory and its entries are adjacent.
+    /// The lock and last sync time of each tracked directory or entry, ordered so that a directory
+    /// and its entries are adjacent.
     entries: BTreeMap<SyncTarget, Entry>,
-    /// The targets ordered by last use, for LRU eviction.
+    /// The tracked directories and entries ordered by last use, for LRU eviction.
     lru: BTreeMap<u64, SyncTarget>,
     tickets: HashMap<u64, SyncTarget>,
     use_counter: u64,
@@ -90,13 +94,14 @@ struct SyncLock {
     started: SyncTime,
     /// The monotonic time at which the holder last acquired or renewed the lock.
     renewed_at: Duration,
-    /// The holder makes no progress, so it keeps the lock only while no other client requests it.
+    /// Whether the lock's holder is making no progress, in which case it keeps the lock only while
+    /// no other client requests it.
     paused: bool,
 }
 
 impl SyncTable {
-    /// Creates an empty table. `seed` seeds the RNG for lock tickets, and must differ for every
-    /// server and every run.
+    /// Creates an empty table. `seed` seeds the RNG for the tickets that identify lock holders, and
+    /// must differ for every server and every run.
     pub fn new(limits: SyncLimits, seed: u64) -> Self {
         Self {
             limits,
@@ -110,11 +115,12 @@ impl SyncTable {
         }
     }
 
-    /// Acquires the sync lock for the request's target, or renews it if the request has a ticket.
-    /// Returns without the lock if the last sync is recent enough or another client holds it.
+    /// Acquires the sync lock (the exclusive right to refresh a directory or entry from the store)
+    /// for the request's target, or renews it if the request has the holder's ticket. Returns
+    /// without the lock if the last sync is recent enough or another client holds it.
     ///
-    /// `applied` is the log index that this server has applied. The holder passes it as `seen` in
-    /// its merge.
+    /// `applied` is the log index that this server has applied. The holder passes it as `seen` with
+    /// its store listing, so that later changes are not overwritten.
     pub fn acquire(
         &self,
         request: &SyncRequest,
@@ -157,8 +163,9 @@ impl SyncTable {
         }
     }
 
-    /// Releases the sync lock of `ticket`. If the sync `succeeded`, its start becomes the target's
-    /// last sync time. Does nothing if the lock has passed to another client.
+    /// Releases the sync lock (the exclusive right to refresh a path from the store) that `ticket`
+    /// identifies. If the sync `succeeded`, its start becomes the path's last sync time. Does
+    /// nothing if the lock has passed to another client.
     pub fn finish(&self, ticket: u64, succeeded: bool) {
         let mut inner = self.inner.lock();
         let Some(target) = inner.tickets.remove(&ticket) else {
@@ -174,8 +181,9 @@ impl SyncTable {
         }
     }
 
-    /// Records that the recursive sync holding `ticket` also covered the directories in `below`, as
-    /// if each had been synced individually. Must be called before [`Self::finish`].
+    /// Records that the recursive refresh from the store, whose lock `ticket` identifies, also
+    /// covered the directories in `below`, as if each had been synced individually. Must be called
+    /// before [`Self::finish`].
     pub fn record_synced_subdirs(&self, ticket: u64, below: &[InodeId]) {
         // Release the mutex between batches, so that other requests do not wait long.
         for batch in below.chunks(MAX_DIRS_PER_BATCH) {
@@ -300,8 +308,8 @@ impl Inner {
         ticket
     }
 
-    /// Renews the lock of `ticket`. Returns `Busy` if the caller no longer holds it, or if a newer
-    /// sync has covered the target.
+    /// Renews the lock that `ticket` holds for refreshing a path from the store. Returns `Busy` if
+    /// the caller no longer holds it, or if a newer sync has covered the path.
     fn renew(
         &mut self,
         request: &SyncRequest,

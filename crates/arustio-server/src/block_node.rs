@@ -51,7 +51,8 @@ pub(crate) struct BlockNode {
 }
 
 impl BlockNode {
-    /// Creates the frame protocol endpoint that serves this node's blocks.
+    /// Creates the endpoint that serves this node's blocks over the frame protocol, Arustio's
+    /// binary protocol for block data.
     pub(crate) fn endpoint(
         &self,
         metadata: Option<Arc<Deferred<MetadataNode>>>,

@@ -29,27 +29,31 @@ const MAX_BLOCKS_PER_COUNT: u64 = 1 << 20;
 /// Number of block lookups after which a request yields to other tasks.
 const LOOKUPS_PER_YIELD: u64 = 1024;
 
-/// Maximum time that a request waits for another client's fill, regardless of the wait time that
-/// the reader requested. The reader can send the request again.
+/// Maximum time that a request waits for another client to fetch missing data from the store into
+/// the cache, regardless of the wait time that the reader requested. The reader can send the
+/// request again.
 pub(crate) const MAX_FILL_WAIT: Duration = Duration::from_secs(5);
 
-/// The identity of this block node, and the latest cluster view epoch that it has received.
+/// The identity of this block node, and the latest epoch (version number of the set of block nodes)
+/// that it has received.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BlockNodeIdentity {
     pub(crate) instance: u128,
     pub(crate) node: Arc<Mutex<Option<NodeId>>>,
-    /// Epoch of the cluster view from the latest heartbeat response. The node includes it in its
-    /// responses, so that a client with an older view refreshes it.
+    /// The epoch (version number of the set of block nodes) from the latest heartbeat response. The
+    /// node includes it in its responses, so that a client with an older node list refreshes it.
     pub(crate) epoch: Arc<AtomicU64>,
 }
 
 impl BlockNodeIdentity {
-    /// Returns the cluster view epoch that the node received last, or 0 if it has received none.
+    /// Returns the epoch (version number of the set of block nodes) that the node received last, or
+    /// 0 if it has received none.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Relaxed)
     }
 
-    /// Records the epoch of the current leader's cluster view.
+    /// Records the epoch (version number of the set of block nodes) that the current leader
+    /// reported.
     ///
     /// The epoch is stored even if a previous leader reported a higher one, because clients could
     /// never catch up with that higher epoch.
@@ -162,11 +166,12 @@ pub(crate) async fn count_cached_bytes(
     Ok(cached_bytes)
 }
 
-/// Waits for a fill offer for a reader that is willing to fetch missing bytes from the store.
+/// Waits for a fill offer: the cached bytes of the requested range, and for the missing bytes
+/// either leases (the right to fetch them from the store) or a rejection.
 ///
 /// Returns the offer and the budget permits to hold until its bytes are sent, or an empty offer if
-/// `deadline` passes first. No permits are held while waiting for another client's fill. Cancel
-/// safe.
+/// `deadline` passes first. No permits are held while waiting for another client to fetch the
+/// bytes. Cancel safe.
 pub(crate) async fn wait_for_offer(
     fills: &Arc<FillCoordinator>,
     budgets: &[&ByteBudget],
@@ -191,7 +196,8 @@ pub(crate) async fn wait_for_offer(
     }
 }
 
-/// Returns a one-line explanation of a rejected fill request.
+/// Returns a one-line explanation of why a request to fill the cache with data from the store was
+/// rejected.
 pub(crate) fn fill_rejection_message(rejection: FillRejection) -> &'static str {
     match rejection {
         FillRejection::Stale => "this version of the object no longer exists in the store",

@@ -19,7 +19,8 @@ use arustio_meta::MemberIdentity;
 use arustio_meta::consensus::MemberInfo;
 use arustio_types::{Classify, ClusterId, ErrorKind, Incarnation, NodeId};
 
-/// A short hash that identifies a cluster key.
+/// A short hash that identifies a cluster key (the secret that all servers of a cluster share)
+/// without revealing it.
 pub(crate) type Fingerprint = [u8; 4];
 
 /// The identity and initial members of a cluster. The record is the same on all initial members and
@@ -72,7 +73,8 @@ pub(crate) struct PeerHello {
     pub(crate) instance: u128,
     pub(crate) key: Vec<u8>,
     pub(crate) listed: BTreeSet<NodeId>,
-    /// The peer's bootstrap record, or `None` while its data directory is empty.
+    /// The identity and initial members of the peer's cluster, or `None` while its data directory
+    /// is empty.
     pub(crate) bootstrap: Option<BootstrapRecord>,
     /// The Raft membership as the peer knows it, or `None` until it has opened its log.
     pub(crate) members: Option<Members>,

@@ -45,7 +45,7 @@ pub const DEFAULT_GRPC: &str = "127.0.0.1:7411";
 /// Default listen address for the HTTP endpoints (health, metrics and version).
 pub const DEFAULT_HTTP: &str = "127.0.0.1:7413";
 
-/// Offset of the default frame protocol port (7412) from the gRPC port.
+/// The default port for block data (the frame protocol, 7412) is the gRPC port plus this offset.
 const FRAMES_PORT_OFFSET: u16 = 1;
 
 /// All server settings. Each field is a section of `server.toml`.
@@ -204,12 +204,14 @@ impl Default for GrpcConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Passing {
-    /// No user. All block data is sent through sockets.
+    /// No local user may receive file descriptors of cached blocks. All block data is sent through
+    /// sockets.
     Nobody,
-    /// Only root and the user that runs the server.
+    /// Only root and the user that runs the server may receive file descriptors of cached blocks.
     #[default]
     SameUser,
-    /// Every user on this host. The socket is accessible to all of them.
+    /// Every user on this host may receive file descriptors of cached blocks. The UNIX socket is
+    /// accessible to all of them.
     Anyone,
 }
 
@@ -368,7 +370,8 @@ pub struct CheckedServer {
     pub(crate) data_dir: PathBuf,
     pub(crate) grpc: SocketAddr,
     pub(crate) http: SocketAddr,
-    /// Listen address for the frame protocol, or `None` if this process has no block node.
+    /// Listen address for block data (the frame protocol), or `None` if this process has no block
+    /// node.
     pub(crate) frames: Option<SocketAddr>,
     pub(crate) cluster: CheckedCluster,
     /// The IP address that a block-only node advertises if it listens on all interfaces and no
@@ -469,8 +472,8 @@ impl ServerConfig {
         resolve_listen_address("http.listen", &self.http.listen, true)
     }
 
-    /// Returns the listen address for the frame protocol. The default is derived from the `grpc`
-    /// address.
+    /// Returns the listen address for block data (the frame protocol). The default is derived from
+    /// the `grpc` address.
     fn frames_address(&self, grpc: SocketAddr) -> Result<SocketAddr, ServerError> {
         let setting = "frames.listen";
         if let Some(listen) = &self.frames.listen {
@@ -554,7 +557,8 @@ impl CheckedServer {
         address.unwrap_or_else(|| self.with_detected_ip(listening).to_string())
     }
 
-    /// Returns `listening` with a wildcard IP address replaced by the detected one, if any.
+    /// Returns `listening` with a wildcard IP address replaced by the local address of the route to
+    /// the metadata servers, if one was detected.
     fn with_detected_ip(&self, listening: SocketAddr) -> SocketAddr {
         let detected = self.detected_ip.filter(|_| listening.ip().is_unspecified());
         detected.map_or(listening, |ip| SocketAddr::new(ip, listening.port()))

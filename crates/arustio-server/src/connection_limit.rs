@@ -42,8 +42,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Time that a new connection has to send its first `MIN_FIRST_BYTES` bytes.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of bytes that a new connection must send in time. Both the HTTP/2 preface and the
-/// shortest HTTP/1 request are at least this long.
+/// Number of bytes that a new connection must send within `FIRST_BYTES_TIMEOUT`. Both the HTTP/2
+/// preface and the shortest HTTP/1 request are at least this long.
 const MIN_FIRST_BYTES: usize = 16;
 
 /// Counts open connections per host and enforces the per-host limit.
@@ -117,13 +117,14 @@ pub(crate) struct ConnectionLimiter {
 #[derive(Debug)]
 pub(crate) struct LimitedStream {
     stream: TcpStream,
-    /// The number of initial bytes still expected, and their deadline. `None` once they have
-    /// arrived.
+    /// How many more bytes a new connection must send to stay open, and the deadline for them.
+    /// `None` once they have arrived.
     handshake: Option<(usize, Pin<Box<Sleep>>)>,
     /// Completes when this connection is evicted in favor of a new one.
     evicted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     _permits: (OwnedSemaphorePermit, Option<HostPermit>),
-    /// Cancels the eviction token on drop, so that the limiter skips this connection.
+    /// Cancels this connection's eviction token on drop, so that the limiter does not pick a closed
+    /// connection for eviction.
     _close_guard: Option<DropGuard>,
 }
 
@@ -149,7 +150,8 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Assigns a slot to a new connection. Closes it and returns `None` if no slot is available.
+    /// Assigns a slot to a new connection. If no slot is available, closes the connection and
+    /// returns `None`.
     async fn admit(&mut self, stream: TcpStream) -> Option<LimitedStream> {
         let peer = stream.peer_addr().ok().map(|peer| peer.ip());
         let permit = self.acquire_slot(peer).await;

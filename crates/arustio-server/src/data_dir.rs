@@ -36,7 +36,8 @@ use crate::seal::Sealer;
 
 /// Version of the data directory's layout.
 const FORMAT_VERSION: u32 = 1;
-/// Name of the subdirectory in which a restore builds its engines.
+/// Name of the subdirectory in which a restore from a backup builds the metadata databases before
+/// it moves them into place.
 const RESTORE_DIR_NAME: &str = "meta.restoring";
 /// Length of the cluster key, in bytes.
 const KEY_BYTES: usize = 32;
@@ -303,7 +304,8 @@ impl RestoreDir {
         &self.path
     }
 
-    /// Returns the temporary directory in which the engine `name` (`log` or `state`) is built.
+    /// Returns the temporary directory in which the restore builds the metadata database `name`
+    /// (`log` or `state`).
     pub fn engine(&self, name: &str) -> PathBuf {
         self.path.join(RESTORE_DIR_NAME).join(name)
     }

@@ -54,8 +54,8 @@ impl<T> Deferred<T> {
         self.value.get()
     }
 
-    /// Returns the value. If it is not set yet, returns an `Unavailable` error that makes the
-    /// client try another server.
+    /// Returns the value that is set during startup. If it is not set yet, returns an `Unavailable`
+    /// error that makes the client try another server.
     pub(crate) fn get_or_unavailable(&self) -> Result<&T, Failure> {
         let not_ready = || {
             let message = format!(

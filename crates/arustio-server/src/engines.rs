@@ -30,12 +30,12 @@ pub enum Engine {
     /// a large tree with a small one. All servers in a group must use the same limits.
     #[cfg(feature = "testing")]
     Limited(Limits),
-    /// RocksDB databases in the data directory.
+    /// Stores the Raft log and the replicated state in RocksDB databases in the data directory.
     #[cfg(feature = "rocksdb")]
     Rocks,
 }
 
-/// The log engine and the state engine, in that order.
+/// The key-value engines for the Raft log and for the replicated state, in that order.
 pub(crate) type EnginePair = (Arc<dyn KvEngine>, Arc<dyn KvEngine>);
 
 impl Engine {

@@ -29,7 +29,8 @@ pub enum ServerError {
     /// A setting has an invalid value.
     #[error("{setting}: {reason}")]
     Setting {
-        /// The name of the setting, or of the source that contains it.
+        /// The name of the invalid setting, or of the source (such as an environment variable) that
+        /// contains it.
         setting: String,
         /// Why the value is invalid, and how to fix it.
         reason: String,
@@ -151,7 +152,8 @@ pub enum ServerError {
     Occupied {
         /// Path of the data directory.
         path: PathBuf,
-        /// The name of an entry that was found in the directory.
+        /// The name of a file or subdirectory that was found in the restore target, which must be
+        /// empty.
         found: String,
     },
     /// The block cache cannot be opened.
@@ -164,7 +166,7 @@ pub enum ServerError {
     /// The cluster permanently rejected this block node.
     #[error("the cluster rejected this block node: {reason}")]
     Rejected {
-        /// Why the node was rejected, and what to do.
+        /// Why the cluster rejected this block node, and what the operator should do.
         reason: String,
     },
     /// A fatal error from a background task, such as metadata node startup. It is reference-counted

@@ -50,14 +50,17 @@ use socket::Socket;
 /// Retry delay suggested to a client that is rejected by the connection limit, in milliseconds.
 const RETRY_AFTER_MILLIS: u32 = 1000;
 
-/// Returns the cluster ID and incarnation as currently known to this process.
+/// A callback that returns the cluster ID and incarnation (an ID that changes with each restore
+/// from a backup) as currently known to this process.
 type ClusterIdentityFn = Box<dyn Fn() -> (ClusterId, Incarnation) + Send + Sync>;
 
-/// State shared by all frame connections.
+/// The block node's state that all connections of the frame protocol (which transfers block data)
+/// share.
 pub(crate) struct Endpoint {
     pub(crate) store: Arc<dyn BlockStore>,
     pub(crate) fills: Arc<FillCoordinator>,
-    /// The last lease holder ID assigned. Each connection holds its fill leases under its own ID.
+    /// The last lease holder ID assigned. Each connection holds its fill leases (rights to fetch
+    /// missing ranges from the store) under its own ID.
     pub(crate) last_holder_id: AtomicU64,
     pub(crate) identity: BlockNodeIdentity,
     /// The token that TCP peers must present, if any.
@@ -72,7 +75,8 @@ pub(crate) struct Endpoint {
     pub(crate) metrics: Metrics,
 }
 
-/// The sockets on which frame connections are accepted.
+/// The TCP and UNIX sockets on which the block node accepts connections for block data (the frame
+/// protocol).
 #[derive(Debug)]
 pub(crate) struct Listeners {
     pub(crate) tcp: TcpListener,
@@ -85,7 +89,7 @@ enum Stream {
 }
 
 impl Listeners {
-    /// Accepts the next connection on either socket. Cancel safe.
+    /// Accepts the next connection on either the TCP or the UNIX socket. Cancel safe.
     async fn accept(&self) -> io::Result<Stream> {
         let local = async {
             match &self.unix {
@@ -100,7 +104,8 @@ impl Listeners {
     }
 }
 
-/// Serves frame connections until `stop` is cancelled, then waits for in-flight requests to finish.
+/// Serves connections for block data (the frame protocol) until `stop` is cancelled, then waits for
+/// in-flight requests to finish.
 pub(crate) async fn serve(listeners: Listeners, endpoint: Arc<Endpoint>, stop: CancellationToken) {
     let connections = TaskTracker::new();
     let mut limiter = ConnectionLimiter::new("frames", endpoint.config.connections);
@@ -174,7 +179,7 @@ async fn accept_connection(
     });
 }
 
-/// The client at the other end of a frame connection.
+/// The client at the other end of a connection for block data (the frame protocol).
 struct Peer {
     name: String,
     /// Whether the peer runs on this host.
@@ -182,8 +187,8 @@ struct Peer {
     /// The token that the peer must present. `None` if none is required, as on the UNIX socket,
     /// where the kernel identifies the peer.
     token: Option<Arc<Token>>,
-    /// Blocks pinned for the descriptors shared with the peer. `None` if it may not receive
-    /// descriptors.
+    /// The cached blocks that are protected from eviction because the peer holds their file
+    /// descriptors. `None` if the peer may not receive descriptors.
     shared_blocks: Option<Arc<SharedBlocks>>,
     /// Descriptors received from the peer. Always empty over TCP.
     descriptors: ReceivedFds,

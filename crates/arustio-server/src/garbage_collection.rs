@@ -20,14 +20,14 @@ use crate::metadata_node::{MetadataNode, is_leader};
 use crate::random::random;
 use crate::registration::context;
 
-/// Number of recovery intervals between checks for garbage. Client commands have usually freed it
-/// by then.
+/// Number of `recovery.interval` periods between checks for garbage (the metadata records of
+/// deleted trees). Each client command frees a few records, so usually none are left by then.
 const RECOVERY_INTERVALS_PER_CHECK: u32 = 60;
-/// Timeout for each command, and the TTL of the collector's session.
+/// Timeout for each metadata command that the garbage collector sends, and the TTL of its session.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Periodically frees garbage while this server is the leader, until `stop` is canceled. `interval`
-/// is the `recovery.interval` setting.
+/// Periodically frees the metadata records of deleted trees while this server is the leader, until
+/// `stop` is canceled. `interval` is the `recovery.interval` setting.
 pub(crate) async fn collect(
     deferred: Arc<Deferred<MetadataNode>>,
     interval: Duration,

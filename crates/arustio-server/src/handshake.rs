@@ -24,7 +24,8 @@ use crate::bootstrap::{BootstrapRecord, LocalMember, Members, PeerHello};
 use crate::member_auth::{Challenge, MemberKey, Side};
 use crate::random::random;
 
-/// The version of the server-to-server protocol. Version 2 added the proof of the cluster key.
+/// The version of the server-to-server protocol. Version 2 added challenge-response authentication
+/// with the cluster key.
 pub(crate) const PROTOCOL_VERSION: u32 = 2;
 /// The ID of the Raft group. There is only one.
 pub(crate) const RAFT_GROUP_ID: u64 = 0;
@@ -33,8 +34,8 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Sanity limit on the length of the member lists in a `Hello` response.
 const MAX_MEMBERS: usize = 4096;
 
-/// Performs both sides of the handshake, using this server's identity, cluster key and bootstrap
-/// record.
+/// Performs both sides of the handshake between metadata servers, using this server's identity, the
+/// cluster key and the bootstrap record (the cluster's identity and initial members).
 #[derive(Debug)]
 pub(crate) struct PeerHandshake {
     pub(crate) me: LocalMember,
@@ -51,14 +52,15 @@ impl PeerHandshake {
         }
     }
 
-    /// Includes `bootstrap` in all later `Hello` responses. The record must already be durable.
+    /// Includes `bootstrap` (the cluster's identity and initial members) in all later `Hello`
+    /// responses. The record must already be durable.
     pub(crate) fn set_bootstrap_record(&self, bootstrap: &BootstrapRecord) {
         *self.bootstrap.lock() = Some(bootstrap.clone());
     }
 
-    /// Builds the `Hello` response, with a proof of the cluster key that is bound to the caller's
-    /// challenge and this connection's `challenge`. `known` is the Raft status and membership, once
-    /// available.
+    /// Builds the `Hello` response. It includes an HMAC over the caller's challenge and this
+    /// connection's `challenge`, which proves that this server has the cluster key. `known` is the
+    /// Raft status and membership, once available.
     pub(crate) fn hello_response(
         &self,
         known: Option<(StoreStatus, &Membership)>,
@@ -85,7 +87,8 @@ impl PeerHandshake {
         }
     }
 
-    /// Returns whether the caller's proof for `challenge` shows that it has the cluster key.
+    /// Returns whether the HMAC that the caller computed over `challenge` is valid, which shows
+    /// that the caller has the cluster key.
     pub(crate) fn verify_proof(&self, request: &wire::ProveRequest, challenge: &Challenge) -> bool {
         let key = &self.key;
         key.check(Side::Caller, &request.challenge, challenge, &request.proof)
@@ -188,8 +191,8 @@ impl PeerHandshake {
         }
     }
 
-    /// Requests that the server at `address` bind this member ID to this server's data directory
-    /// and address.
+    /// Requests that the server at `address` record in the Raft membership that this member ID
+    /// belongs to this server's data directory and address.
     pub(crate) async fn bind(
         &self,
         address: &str,
@@ -269,7 +272,8 @@ pub(crate) fn encode_peer(identity: MemberIdentity) -> wire::Peer {
 }
 
 /// Validates and returns the sender's identity. Fails unless it is another member of the same
-/// cluster, incarnation and Raft group as `own`.
+/// cluster, incarnation (an ID that changes with each restore from a backup) and Raft group as
+/// `own`.
 pub(crate) fn check_peer(
     peer: Option<wire::Peer>,
     own: MemberIdentity,

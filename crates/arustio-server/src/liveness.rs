@@ -32,7 +32,7 @@ pub(crate) struct Liveness {
 struct Inner {
     /// The block node in this process, which always counts as alive.
     local_node: Option<NodeId>,
-    /// The term in which this server is the leader, and when that term was first observed.
+    /// The Raft term in which this server is the leader, and when that term was first observed.
     leadership: Option<(u64, Instant)>,
     /// The latest heartbeat from each node.
     heartbeats: HashMap<NodeId, LastHeartbeat>,
@@ -50,7 +50,8 @@ pub(crate) struct LastHeartbeat {
     pub(crate) received_at: Instant,
     /// The node's advertised address.
     pub(crate) address: String,
-    /// The node's tier usage, which is reported to operators unchanged.
+    /// The usage of the node's cache tiers (memory and disk), which is reported to operators
+    /// unchanged.
     pub(crate) tiers: Vec<TierUsage>,
 }
 
@@ -61,7 +62,7 @@ pub(crate) struct NodeStates {
     pub(crate) registered: usize,
     /// Registered nodes that are in the cluster view returned to clients.
     pub(crate) live: usize,
-    /// Live nodes that are draining.
+    /// Number of live block nodes that are draining, which means that they receive no new blocks.
     pub(crate) draining: usize,
 }
 
@@ -75,8 +76,8 @@ pub(crate) enum NodeConflict {
 }
 
 impl Inner {
-    /// Returns when `term` was first observed. On a new term, discards all earlier heartbeats and
-    /// advances the epoch.
+    /// Returns when the Raft term `term` was first observed. On a new term, discards all earlier
+    /// heartbeats and advances the epoch (the version number of the set of live block nodes).
     fn observe_term(&mut self, term: u64, wall: &dyn WallClock) -> Instant {
         if let Some((known_term, since)) = self.leadership
             && known_term == term
@@ -104,8 +105,9 @@ impl Inner {
         (is_recent && !self.departed.contains(&node)).then_some(heartbeat)
     }
 
-    /// Returns the nodes in `nodes` that count as alive, given that the current term started at
-    /// `since`.
+    /// Returns the nodes in `nodes` that count as alive: the local node, those with a heartbeat
+    /// within `expiry` and, for `expiry` after the current Raft term started at `since`, all that
+    /// have not shut down.
     fn filter_live(
         &self,
         mut nodes: Vec<NodeInfo>,
@@ -137,7 +139,8 @@ impl Liveness {
         self.inner.lock().local_node = node;
     }
 
-    /// Records a heartbeat received in `term`. `None` means that the node is shutting down.
+    /// Records a block node's heartbeat, received in the Raft term `term`. A `heartbeat` of `None`
+    /// means that the node is shutting down.
     pub(crate) fn record_heartbeat(
         &self,
         term: u64,
@@ -164,8 +167,8 @@ impl Liveness {
         inner.heartbeats.clone()
     }
 
-    /// Returns a live node that has either the data directory `instance` or `address`, but not
-    /// both.
+    /// Returns a live node that conflicts with a registering one, because it has either the same
+    /// data directory (identified by `instance`) or the same `address`, but not both.
     pub(crate) fn find_conflict(
         &self,
         term: u64,

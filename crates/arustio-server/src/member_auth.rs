@@ -24,10 +24,11 @@ use ring::hmac::{self, HMAC_SHA256, Key};
 
 use crate::random::random;
 
-/// A random, single-use nonce that the other side must include in its proof.
+/// A random, single-use nonce. The other server must include it in the HMAC with which it proves
+/// that it has the cluster key.
 pub(crate) type Challenge = [u8; 32];
 
-/// The end of a connection that produces a proof.
+/// Which end of a connection, the caller or the responder, is proving that it has the cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Caller,
@@ -45,15 +46,17 @@ impl fmt::Debug for MemberKey {
 }
 
 impl MemberKey {
-    /// Derives the HMAC key from `cluster_key`. Using a derived key ensures that proofs reveal
-    /// nothing about the encrypted credentials.
+    /// Derives the HMAC key from `cluster_key`. Using a derived key ensures that the HMACs sent
+    /// during authentication reveal nothing about the mount credentials that the cluster key
+    /// encrypts.
     pub(crate) fn new(cluster_key: &[u8]) -> Self {
         let root_key = Key::new(HMAC_SHA256, cluster_key);
         let derived = hmac::sign(&root_key, b"arustio members 1");
         Self(Key::new(HMAC_SHA256, derived.as_ref()))
     }
 
-    /// Returns the proof that `side` sends, given the challenges of the caller and the responder.
+    /// Returns the HMAC over the challenges of the caller and the responder that `side` sends to
+    /// prove that it has the cluster key.
     pub(crate) fn prove(&self, side: Side, caller: &[u8], responder: &Challenge) -> Vec<u8> {
         let message = signed_message(side, caller, responder);
         hmac::sign(&self.0, &message).as_ref().to_vec()
@@ -99,8 +102,8 @@ impl Caller {
         }
     }
 
-    /// Returns the challenge that the peer's proof must cover. Fails if the operating system could
-    /// not provide random bytes.
+    /// Returns the random nonce that the peer must sign to prove that it has the cluster key. Fails
+    /// if the operating system could not provide random bytes.
     pub(crate) fn challenge(&self) -> Result<&Challenge, Failure> {
         let no_randomness = || {
             Failure::new(

@@ -30,10 +30,12 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct MetadataNode {
     pub(crate) store: Arc<Consensus<Namespace>>,
-    /// The state engine, which is used to open copies of the state.
+    /// The key-value engine that holds the replicated state. It is used to open copies of that
+    /// state.
     pub(crate) state: Arc<dyn KvEngine>,
     pub(crate) sealer: Sealer,
-    /// The sync locks, which determine which client syncs a path with its store.
+    /// The per-path locks that determine which client refreshes a path's metadata from the object
+    /// store.
     pub(crate) syncs: SyncTable,
     pub(crate) monotonic: SystemMonotonic,
     pub(crate) liveness: Arc<Liveness>,

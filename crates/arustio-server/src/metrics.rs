@@ -181,7 +181,8 @@ impl Metrics {
         });
     }
 
-    /// Exports the fill lease counters.
+    /// Exports the counters for fill leases (rights to fetch a missing range from the store into
+    /// the cache).
     pub(crate) fn watch_fills(&self, fills: Arc<FillCoordinator>) {
         self.register_collector(move || {
             let counters = fills.metrics().values().map(|(name, value)| MetricSample {

@@ -66,7 +66,7 @@ struct Inner {
     /// Ensures that only one snapshot is sent at a time.
     snapshot_lock: tokio::sync::Mutex<()>,
     snapshot_slots: Arc<Semaphore>,
-    /// A value unique to this process, from which snapshot IDs are derived.
+    /// A value unique to this process, from which the IDs of outgoing Raft snapshots are derived.
     run_id: u64,
     rng: Mutex<StdRng>,
 }

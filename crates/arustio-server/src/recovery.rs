@@ -13,10 +13,12 @@ use arustio_client::{
 use arustio_ufs::uri::UfsUri;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of pending operations that one recovery round takes over.
+/// Maximum number of operations, left unfinished by crashed clients, that one recovery round takes
+/// over.
 const MAX_OPS_PER_ROUND: usize = 256;
 
-/// Completes abandoned pending operations every `interval` until `stop` is canceled.
+/// Every `interval`, completes the writes and object store changes that crashed clients left
+/// unfinished, until `stop` is canceled.
 ///
 /// Recovery runs only while `is_leader` returns `true`, because one server per group is enough.
 pub(crate) async fn recover(
@@ -59,7 +61,8 @@ struct Recovery {
 }
 
 impl Recovery {
-    /// Runs one recovery round and returns the number of operations that it completed.
+    /// Takes over one batch of operations that crashed clients left unfinished, and returns the
+    /// number that it completed.
     async fn round(&mut self) -> usize {
         match self.try_round().await {
             Ok(report) => {
@@ -108,7 +111,8 @@ impl Recovery {
         }
     }
 
-    /// Closes the recovery client, which releases the operations that its session holds.
+    /// Closes the recovery client, which releases the unfinished operations that it has taken over,
+    /// so that another client can complete them.
     async fn release(&mut self) {
         if let Some(client) = self.client.take()
             && let Err(error) = client.close().await

@@ -58,7 +58,8 @@ pub(crate) struct Registrar {
     pub(crate) rejection: watch::Sender<Option<Arc<ServerError>>>,
 }
 
-/// Builds the `RegisterNode` command for a block node.
+/// Builds the `RegisterNode` command for a block node. `instance` is the ID of its data directory,
+/// `address` its gRPC address, and `data` its endpoints for block data.
 pub(crate) fn command(instance: u128, address: &str, data: &DataEndpoints) -> Command {
     Command::RegisterNode {
         instance,

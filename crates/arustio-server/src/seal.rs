@@ -34,10 +34,10 @@ impl fmt::Debug for Sealer {
     }
 }
 
-/// An error from sealing or unsealing a mount's credential.
+/// An error from encrypting (sealing) or decrypting (unsealing) a mount's credential.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// The credential was sealed by a newer release, in an unsupported format.
+    /// The credential was encrypted by a newer release, in an unsupported format.
     #[error(
         "the credential of {path} has format {found}, but this release only supports \
              formats up to {FORMAT}"
@@ -48,7 +48,7 @@ pub enum SealError {
         /// The credential's format version.
         found: u8,
     },
-    /// The credential was sealed with a different cluster key or is corrupt.
+    /// The credential was encrypted with a different cluster key or is corrupt.
     #[error(
         "the credential of {path} was encrypted with a different cluster key; copy cluster.key \
          from another metadata server, or set the credential again with arustio fs \
@@ -112,7 +112,7 @@ impl Sealer {
         self.member_key.clone()
     }
 
-    /// Replaces a plaintext credential in `spec` with a sealed one, so that the mount can be
+    /// Replaces a plaintext credential in `spec` with an encrypted one, so that the mount can be
     /// written to the Raft log. An empty credential becomes `Credential::Provider`. Fails if
     /// encryption fails.
     pub fn seal_mount(&self, mut spec: MountSpec) -> Result<MountSpec, SealError> {

@@ -41,7 +41,7 @@ pub(crate) struct Token {
     addresses: Vec<SocketAddr>,
     /// Candidate directories in order of preference.
     directories: Vec<Directory>,
-    /// The files that clients read, one per address.
+    /// The files from which local clients read the access token, one per listening address.
     files: Mutex<Vec<PathBuf>>,
 }
 
@@ -50,7 +50,8 @@ pub(crate) struct Token {
 struct Directory {
     path: PathBuf,
     file_mode: u32,
-    /// Its group and mode when it last existed. They decide which other users can read the token.
+    /// The directory's group and mode when it last existed. They decide which other users can read
+    /// the token.
     access: Mutex<Option<(u32, Permissions)>>,
 }
 
@@ -63,7 +64,8 @@ impl Directory {
         }
     }
 
-    /// Creates the directory unless it exists. It is private unless it replaces one that was not.
+    /// Creates the token directory unless it exists. It is accessible only to its owner, unless it
+    /// replaces a directory that had wider permissions.
     fn create(&self) -> io::Result<()> {
         match DirBuilder::new().mode(0o700).create(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),

@@ -29,7 +29,8 @@ impl Daemon {
         Self { child, out, ready }
     }
 
-    /// Returns the word that follows `name` in the `ready:` line.
+    /// Returns the word that follows `name` in the `ready:` line that the server printed at
+    /// startup.
     fn word_after(&self, name: &str) -> &str {
         let mut words = self.ready.split_whitespace();
         words.find(|word| *word == name).unwrap();

@@ -421,7 +421,8 @@ impl LocalCluster {
             .retain_mut(|child| !matches!(child.try_wait(), Ok(Some(_)) | Err(_)));
     }
 
-    /// Rereads the plan from disk, because another process may have started or stopped nodes.
+    /// Rereads the cluster's layout from `cluster.json`, because another process may have started
+    /// or stopped nodes.
     fn reload(&mut self) -> Result<()> {
         if let Some(plan) = Plan::read(&self.plan.dir)? {
             self.plan = plan;

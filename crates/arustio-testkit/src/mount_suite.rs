@@ -19,7 +19,8 @@ use crate::processes::S3Choice;
 use fixture::Fixture;
 use programs::{PROGRAMS, Program};
 
-/// Options for the mount suite.
+/// Options for the mount suite, which runs file system test programs on two FUSE mounts of one
+/// bucket.
 #[derive(Debug, Clone)]
 pub struct MountSuiteOptions {
     /// The directory that contains `arustio`, `arustio-server` and `arustio-s3`.

@@ -315,8 +315,9 @@ async fn u3_keys_that_cannot_be_sent_in_a_url_are_still_listed() {
     server.stop().await;
 }
 
-/// The precondition support that the probe must detect for each profile, in this order: writes, the
-/// source of a copy, and the target of a copy together with deletes.
+/// The support for conditional requests that the capability probe must detect for each profile of
+/// the test S3 server, in this order: writes, the source of a copy, and the target of a copy
+/// together with deletes.
 const EXPECTED_SUPPORT: [(Profile, [Support; 3]); 6] = {
     use Support::{Atomic, Checked};
     [
@@ -361,7 +362,8 @@ async fn u7_probe_detects_which_preconditions_a_store_enforces() {
     }
 }
 
-/// A permission can be revoked at any time, and may cover only some requests.
+/// Checks that the capability probe leaves nothing in the store, no matter which of its requests is
+/// denied. A permission can be revoked at any time, and may cover only some requests.
 #[tokio::test]
 async fn u7_probe_leaves_nothing_behind_whichever_request_is_denied() {
     use S3Operation::*;
@@ -464,7 +466,9 @@ async fn u7_unsupported_precondition_is_omitted_and_checked_by_the_client() {
     server.stop().await;
 }
 
-/// Covers every request that is preceded by a `HEAD` when the store enforces no preconditions.
+/// Checks that the time spent on a `HEAD` is deducted from the deadline of the mutation that
+/// follows it. Covers every request whose precondition the client checks with a `HEAD` because the
+/// store does not enforce it.
 #[tokio::test]
 async fn p5_request_after_a_head_check_gets_only_the_remaining_deadline() {
     let server = start(Profile::NoPreconditions).await;

@@ -81,9 +81,9 @@ impl fmt::Debug for BlockSize {
 /// The cache key of a block. The bytes that a key identifies never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockKey {
-    /// The content that the block is part of.
+    /// The ID of the content (the bytes of one file version) that the block is part of.
     pub content: ContentId,
-    /// The block size with which the content was split.
+    /// The block size with which the file's content was split into blocks.
     pub size: BlockSize,
     /// The zero-based index of the block within the content.
     pub index: u64,
@@ -95,8 +95,8 @@ impl BlockKey {
         self.index.saturating_mul(self.size.bytes())
     }
 
-    /// Returns this block's length in a content of `length` bytes, or 0 if the block starts past
-    /// the end.
+    /// Returns this block's length in bytes in a file of `length` bytes, or 0 if the block starts
+    /// past the end.
     pub fn len_in(&self, length: u64) -> u64 {
         length.saturating_sub(self.start()).min(self.size.bytes())
     }
@@ -111,11 +111,11 @@ impl fmt::Display for BlockKey {
 /// Selects the cached blocks to evict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockSelector {
-    /// The block with this key.
+    /// Selects the single cached block with this key.
     Block(BlockKey),
-    /// All blocks of this content.
+    /// Selects all cached blocks of this content (the bytes of one file version).
     Content(ContentId),
-    /// All blocks that were cached for this mount.
+    /// Selects all blocks that were cached for this mount.
     Mount(MountId),
 }
 
@@ -130,21 +130,23 @@ impl BlockSelector {
     }
 }
 
-/// A range of consecutive blocks of one content.
+/// A range of consecutive blocks of one content (the bytes of one file version).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockExtent {
-    /// The content that the blocks are part of.
+    /// The ID of the content (the bytes of one file version) that the blocks are part of.
     pub content: ContentId,
     /// The block size with which the content was split.
     pub size: BlockSize,
-    /// The index of the first block. It is below 2^56, which no content reaches.
+    /// The index of the first block in the range. It is below 2^56, because no file has that many
+    /// blocks.
     pub first: u64,
     /// The number of blocks in the range.
     pub blocks: u64,
 }
 
 impl BlockExtent {
-    /// Returns the extent that covers all blocks of a content of `length` bytes.
+    /// Returns the extent that covers all blocks of a file version with the ID `content` and
+    /// `length` bytes.
     pub fn for_content(content: ContentId, size: BlockSize, length: u64) -> Self {
         Self {
             content,
@@ -192,8 +194,8 @@ pub fn gaps(wanted: &Range<u64>, present: impl Iterator<Item = Range<u64>>) -> V
     gaps
 }
 
-/// Splits a byte range of a content into one slice per block, in order. The range is clamped to the
-/// content's `length`.
+/// Splits a byte range of a file into one slice per block, in order. The range is clamped to the
+/// file's `length`.
 pub fn slices(size: BlockSize, range: Range<u64>, length: u64) -> impl Iterator<Item = BlockSlice> {
     let end = range.end.min(length);
     let start = range.start.min(end);

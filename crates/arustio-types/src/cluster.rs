@@ -15,14 +15,15 @@ pub struct NodeInfo {
     /// Whether the node is draining. A draining node receives no new blocks, but still serves the
     /// blocks that its weight assigned to it.
     pub draining: bool,
-    /// The endpoints for transferring block data, which are faster than gRPC.
+    /// The node's optional TCP and UNIX socket endpoints for transferring block data, which are
+    /// faster than gRPC.
     pub data: DataEndpoints,
 }
 
 /// The replicated record of a block node, which exists whether or not the node is alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEntry {
-    /// The information about the node that clients receive.
+    /// The node's ID, addresses and weight, as clients receive them.
     pub node: NodeInfo,
     /// The unique ID of the node's data directory.
     pub instance: u128,
@@ -48,12 +49,13 @@ pub const MAX_WEIGHT: u32 = 1_000_000;
 /// The optional endpoints through which a block node serves block data, in addition to gRPC.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DataEndpoints {
-    /// The TCP address of the frame protocol, as `host:port`.
+    /// The TCP address, as `host:port`, at which the node serves the frame protocol (the binary
+    /// protocol for block data).
     pub frames: Option<String>,
-    /// The path of the UNIX socket for the frame protocol, for clients on the node's host.
+    /// The path of the UNIX socket at which the node serves block data to clients on the same host.
     pub socket: Option<String>,
-    /// Identifies the running system that hosts the node. A client whose own value is the same can
-    /// try to connect to `socket`.
+    /// An identifier of the running operating system that hosts the node. A client that computes
+    /// the same identifier for itself is on the same host, and can try the node's UNIX socket.
     pub host: Option<String>,
 }
 
@@ -63,7 +65,7 @@ pub struct DataEndpoints {
 /// only has more cache misses.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterView {
-    /// The view's version, which increases with every change.
+    /// The version of this list of live block nodes, which increases with every change.
     pub epoch: u64,
     /// The live nodes, sorted by ID.
     pub nodes: Vec<NodeInfo>,

@@ -15,7 +15,8 @@ use crate::id::{Incarnation, MountId, bits_id};
 /// The maximum length of an object key in bytes. It is well above what object stores accept; longer
 /// keys are rejected.
 pub const MAX_KEY: usize = 8192;
-/// The maximum length in bytes of an [`Identity`] that is accepted from a store.
+/// The maximum length in bytes of an object's [`Identity`] (its version string, such as an ETag)
+/// that is accepted from a store.
 pub const MAX_IDENTITY: usize = 1024;
 
 bits_id!(
@@ -29,11 +30,11 @@ bits_id!(
 );
 
 impl ContentId {
-    /// Derives the content id of an object that was discovered in a store, by hashing all arguments
-    /// with SHA-256.
+    /// Derives the content id (the ID under which a file version's bytes are cached) of an object
+    /// that was discovered in a store, by hashing all arguments with SHA-256.
     ///
-    /// `generation` is the mount's generation, which increases when the mount changes in a way that
-    /// could make a key refer to different bytes.
+    /// `incarnation` changes when the cluster is restored from a backup. `generation` increases
+    /// when the mount changes in a way that could make a key refer to different bytes.
     pub fn derived(
         incarnation: Incarnation,
         mount: MountId,
@@ -136,7 +137,7 @@ pub struct ObjectVersion {
 }
 
 impl ObjectVersion {
-    /// Creates a version with the given identity and no version ID.
+    /// Creates an object version from its identity string, such as an ETag, with no version ID.
     pub fn new(identity: &str) -> Self {
         Self {
             identity: Identity::new(identity),
@@ -153,12 +154,13 @@ impl PartialEq for ObjectVersion {
 
 impl Eq for ObjectVersion {}
 
-/// The object in a store from which a content's bytes can currently be read.
+/// The object in a store, by key and version, from which a file's bytes can currently be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
     /// The object's key, relative to the mount's root in the store.
     pub key: UfsKey,
-    /// The object version that holds the content. Reads send it as a precondition (R1).
+    /// The object version that holds the file's bytes. Reads send it as a precondition, so that
+    /// they never mix data of two versions (R1).
     pub version: ObjectVersion,
 }
 

@@ -87,7 +87,8 @@ kinds! {
     Unknown = 18, exit 10, Never;
     /// An internal error, which indicates a bug in Arustio. Please report it.
     Internal = 19, exit 1, Never;
-    /// A path no longer resolves to the expected id, and nothing was changed; resolve it again.
+    /// A path no longer resolves to the file or directory ID that the request expected, so nothing
+    /// was changed. Resolve the path again.
     Moved = 20, exit 6, Never;
 }
 

@@ -61,12 +61,13 @@ number_id!(
     NodeId
 );
 number_id!(
-    /// The ID of a client's session with the metadata service (N2). 0 means no session.
+    /// The ID of a client's session with the metadata service, within which each command is applied
+    /// exactly once (N2). 0 means no session.
     SessionId
 );
 number_id!(
-    /// The ID of one running client. It forms the upper half of the nonce of each session that the
-    /// client opens.
+    /// The ID of one running client. It forms the upper half of the nonce (the value that
+    /// identifies an open request) of each session that the client opens.
     ClientId
 );
 number_id!(
@@ -74,7 +75,8 @@ number_id!(
     IntentId
 );
 number_id!(
-    /// The ID of an effect, a pending operation on a store (P1).
+    /// The ID of an effect, the durable record of a change that the object store still needs, such
+    /// as a deletion (P1).
     EffectId
 );
 number_id!(
@@ -93,10 +95,12 @@ impl InodeId {
 }
 
 impl FileId {
-    /// The range of IDs that writers may generate themselves. The inode counter never reaches it.
+    /// The range of file IDs that writers may generate themselves. Other file IDs come from the
+    /// inode counter, which never reaches this range.
     pub const MINTED: std::ops::Range<u64> = 1 << 62..1 << 63;
 
-    /// Returns `true` if the id is in [`Self::MINTED`].
+    /// Returns `true` if the id is in [`Self::MINTED`], the range of file IDs that writers generate
+    /// themselves.
     pub fn is_minted(self) -> bool {
         Self::MINTED.contains(&self.0)
     }

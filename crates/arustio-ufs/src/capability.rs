@@ -63,7 +63,8 @@ pub struct Capabilities {
     pub atomic_rename: bool,
     /// How reliably version identifiers distinguish versions of an object.
     pub identity: IdentityKind,
-    /// Whether objects store the writer's write ID and `head` returns it.
+    /// Whether the store can keep a write ID (a random ID of the write attempt) in an object's
+    /// metadata and return it from `head`.
     pub write_id: bool,
     /// Whether incomplete multipart uploads can be listed by key prefix, not only by exact key.
     pub list_uploads_by_prefix: bool,

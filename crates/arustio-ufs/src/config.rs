@@ -50,8 +50,8 @@ const fn identity(key: &'static str, aliases: &'static [&'static str]) -> Option
 /// Options accepted for every URI scheme.
 const COMMON_OPTIONS: [OptionSpec; 1] = [plain("probe", &[])];
 
-/// Options accepted for `s3://`. Both the access key ID and the secret key are treated as secrets
-/// (C1).
+/// The mount options accepted for `s3://`. Both the access key ID and the secret key are treated as
+/// secrets and never displayed (C1).
 const S3_OPTIONS: [OptionSpec; 14] = [
     secret(
         "access_key_id",

@@ -40,8 +40,8 @@ impl DeadlineTimer {
         }
     }
 
-    /// Returns the timeout error for a request that expired before it was sent, and so is not in
-    /// doubt.
+    /// Returns the timeout error for a request on `at` that expired before it was sent, and
+    /// therefore cannot take effect in the store.
     pub(crate) fn timeout_error(self, at: KeyLocation) -> UfsError {
         UfsError::Timeout {
             at,

@@ -15,8 +15,8 @@ pub fn file_key(relative: &str) -> UfsKey {
     UfsKey::new(relative)
 }
 
-/// Returns the key prefix of a directory, which is also the key of its marker: `a/` for `a`, and
-/// the empty key for the mount's root.
+/// Returns the key prefix of a directory: `a/` for `a`, and the empty key for the mount's root.
+/// This is also the key of its marker, the empty object that represents the directory.
 pub fn directory_key(relative: &str) -> UfsKey {
     if relative.is_empty() {
         return UfsKey::default();
@@ -60,7 +60,7 @@ pub fn classify_key(key: &UfsKey, size: u64) -> Result<KeyTarget<'_>, KeyFault> 
 /// One entry of a single-level (delimiter) listing of a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Child<'a> {
-    /// The marker object of the listed directory itself.
+    /// The marker (the empty object that represents a directory) of the listed directory itself.
     OwnMarker,
     /// A file with this name.
     File(&'a str),

@@ -26,11 +26,12 @@ use crate::ufs::{
 };
 use crate::upload::{AbortOptions, CompleteOptions, UploadOptions};
 
-/// The result of probing a store.
+/// The result of probing a store with test requests to measure which preconditions and permissions
+/// it supports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeReport {
-    /// The measured capabilities, or the assumed ones if the credentials lack the permission to
-    /// delete.
+    /// The store's capabilities as the probe measured them. If the credentials cannot delete, the
+    /// probe writes no test objects, and these are the capabilities assumed for the type of store.
     pub capabilities: Capabilities,
     /// One message for each missing optional permission, describing its consequence.
     pub permission_warnings: Vec<String>,

@@ -19,7 +19,7 @@ use crate::uri::{Scheme, UfsUri};
 
 pub use crate::provider::{Environment, OpenRequest, UfsProvider};
 
-/// An open store, wrapped in this crate's layers, and its metrics.
+/// An open store, wrapped with retries and a concurrency limit, and its metrics.
 #[derive(Debug, Clone)]
 pub struct OpenedUfs {
     /// The store, with keys relative to the path of its URI.
@@ -44,8 +44,8 @@ impl UfsRegistry {
         }
     }
 
-    /// Creates a registry with every provider in this build. `seed` is a random value for the
-    /// backoff jitter and for the generations of in-memory stores.
+    /// Creates a registry with every store provider in this build. `seed` is a random value for the
+    /// backoff jitter and for making the object versions of in-memory stores unique.
     pub fn with_all(seed: u64) -> Self {
         let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
         let memory = Arc::new(MemoryProvider::new(seed, Arc::clone(&clock)));

@@ -4,9 +4,11 @@
 //! in memory. A sorted listing therefore keeps only the smallest names that it has not returned
 //! yet, and rereads the directory when it has consumed them.
 
-/// Budget for the names buffered by a directory and all its ancestors together.
+/// Maximum number of entry names that a sorted listing buffers for a directory and all its
+/// ancestors together.
 const MAX_BUFFERED_NAMES: usize = 250_000;
-/// Minimum number of names buffered per directory, even if its ancestors have used up the budget.
+/// The number of entry names that a sorted listing may always buffer per directory, even if the
+/// directory's ancestors have used up the shared limit.
 const MIN_NAMES_PER_DIRECTORY: usize = 1_000;
 
 /// Collects the smallest items of a sequence, up to a fixed capacity.

@@ -186,7 +186,8 @@ pub struct ObjectEntry {
     pub modified: Timestamp,
     /// The version that identifies this state of the object, such as its ETag.
     pub version: ObjectVersion,
-    /// The write ID stored with the object, if known. Listings usually do not return it.
+    /// The ID of the write attempt that created the object, from its metadata, if known. Listings
+    /// usually do not return it.
     pub write_id: Option<WriteId>,
     /// Whether the object's content is the target of a symbolic link. Always `false` in listings
     /// and for stores without object metadata.
@@ -273,8 +274,8 @@ impl fmt::Debug for ReadBody {
 pub struct UfsWriteOptions {
     /// The write's precondition, such as create-only.
     pub mode: WriteMode,
-    /// The write ID to store with the object. The caller picks a new random one for each of its
-    /// attempts.
+    /// An ID to store in the object's metadata, by which a retry recognizes its own object. The
+    /// caller picks a new random one for each of its attempts.
     pub write_id: WriteId,
     /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
@@ -289,8 +290,8 @@ pub struct UfsWriteOptions {
 }
 
 impl UfsWriteOptions {
-    /// Creates options for writing a regular object, with the client-side precondition fallback
-    /// enabled.
+    /// Creates options for writing a regular object. The client checks the precondition itself if
+    /// the store may not enforce it.
     pub fn new(mode: WriteMode, write_id: WriteId, deadline: Duration) -> Self {
         Self {
             mode,
@@ -315,7 +316,8 @@ pub struct UfsDeleteOptions {
 }
 
 impl UfsDeleteOptions {
-    /// Creates delete options with the client-side precondition fallback enabled.
+    /// Creates options for a delete that requires the version `required`, if set. The client checks
+    /// the version itself if the store may not enforce it.
     pub fn new(required: Option<ObjectVersion>, deadline: Duration) -> Self {
         Self {
             required,
@@ -422,7 +424,7 @@ pub struct UfsCopyOptions {
     pub source_version: ObjectVersion,
     /// The precondition on the copy's target.
     pub mode: WriteMode,
-    /// The write ID to store with the copy.
+    /// An ID to store in the copy's metadata, by which a retry recognizes its own copy.
     pub write_id: WriteId,
     /// Maximum lifetime of all the copy's requests, measured from the call.
     pub deadline: Duration,
@@ -438,7 +440,7 @@ pub struct UfsRenameOptions {
     pub source_version: ObjectVersion,
     /// The precondition on the rename's target.
     pub mode: WriteMode,
-    /// The write ID to store with the renamed object.
+    /// An ID to store in the renamed object's metadata, by which a retry recognizes its own result.
     pub write_id: WriteId,
     /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
@@ -518,7 +520,8 @@ impl ListPage {
     }
 }
 
-/// An entry that was omitted from a listing, and the reason, for the sync report (U3).
+/// An entry that was omitted from a store listing, and the reason, which is reported to the user
+/// after a sync (U3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Skipped {
     /// The entry's path, with invalid UTF-8 replaced by U+FFFD.
@@ -537,6 +540,6 @@ pub struct UploadEntry {
     /// The time since the upload started. It is measured by the store's clock alone, because client
     /// clocks may be skewed.
     pub age: Duration,
-    /// The upload's write ID, if the store reports it.
+    /// The ID of the write attempt that started the upload, if the store reports it.
     pub write_id: Option<WriteId>,
 }

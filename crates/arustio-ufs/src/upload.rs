@@ -45,7 +45,8 @@ impl fmt::Debug for UploadId {
 /// Options for starting a multipart upload.
 #[derive(Debug, Clone)]
 pub struct UploadOptions {
-    /// The write ID to store with the completed object.
+    /// An ID to store in the completed object's metadata, by which a retry recognizes its own
+    /// object.
     pub write_id: WriteId,
     /// Maximum lifetime of the request that starts the upload, measured from the call.
     pub deadline: Duration,
@@ -56,7 +57,8 @@ pub struct UploadOptions {
 }
 
 impl UploadOptions {
-    /// Creates the options for an object that inherits no headers.
+    /// Creates upload options for an object that inherits no headers from the version that it
+    /// replaces.
     pub fn new(write_id: WriteId, deadline: Duration) -> Self {
         Self {
             write_id,
@@ -78,7 +80,8 @@ pub struct CompleteOptions {
 }
 
 impl CompleteOptions {
-    /// Creates completion options with the client-side precondition fallback enabled.
+    /// Creates options for completing an upload with the precondition `mode`. The client checks the
+    /// precondition itself if the store may not enforce it.
     pub fn new(mode: WriteMode, deadline: Duration) -> Self {
         Self {
             mode,

@@ -95,7 +95,8 @@ pub struct Written {
 }
 
 impl Written {
-    /// Creates the result of a write that produced `version` and has no attempt in doubt.
+    /// Creates the result of a write that produced `version`, with no earlier attempt that may
+    /// still take effect.
     pub fn acknowledged(version: ObjectVersion) -> Self {
         Self {
             version,

@@ -12,7 +12,7 @@ use super::field::{
 };
 use crate::meta::v1 as wire;
 
-/// Maximum number of groups of one principal.
+/// Maximum number of groups that the user in a request may belong to.
 const MAX_GROUPS: usize = 4096;
 
 impl From<&RequestContext> for wire::RequestContext {

@@ -13,7 +13,7 @@ use super::field::{
 };
 use crate::meta::v1 as wire;
 
-/// Maximum number of multipart upload IDs in one intent.
+/// Maximum number of multipart upload IDs in one intent (the record of a write in progress).
 const MAX_UPLOADS: usize = 4096;
 
 impl From<&PendingOp> for wire::Owed {

@@ -218,7 +218,8 @@ fn commands() -> Vec<(&'static str, Command)> {
     all
 }
 
-/// Returns each command that can have guards, with guards and its other optional fields set.
+/// Returns a named sample of each command that can have guards (preconditions that a path resolves
+/// to a given file ID), with the guards and its other optional fields set.
 fn guarded_commands() -> Vec<(&'static str, Command)> {
     let guard = Guard {
         path: path("/data"),

@@ -38,65 +38,78 @@ use super::field::{MAX_LIST_LEN, MAX_TEXT_LEN, check_length, key, list, message,
 use super::{ConvertError, check_format};
 use crate::meta::v1 as wire;
 
-/// The newest version of the packed page format that this release can read and write.
+/// The newest version of the packed format (the compact encoding of a directory listing page) that
+/// this release can read and write.
 pub const PACKED_FORMAT: u32 = 3;
-/// The format version for pages that contain symbolic links but no format 3 fields.
+/// The packed format version for directory listing pages that contain symbolic links, but none of
+/// the fields that version 3 added (file IDs, ctimes and `maybe_link`).
 const FORMAT_WITH_LINKS: u32 = 2;
-/// The format version for pages without symbolic links or format 3 fields.
+/// The packed format version for directory listing pages that contain neither symbolic links nor
+/// the fields that version 3 added (file IDs, ctimes and `maybe_link`).
 const FORMAT_WITHOUT_LINKS: u32 = 1;
 
-/// Estimated size of a packed entry, used to preallocate the output buffer.
+/// Estimated size in bytes of one directory entry in the packed encoding, used to preallocate the
+/// output buffer.
 const TYPICAL_ENTRY_BYTES: usize = 72;
-/// Minimum size of a packed entry: its flags, its name and three deltas.
+/// Minimum size in bytes of one directory entry in the packed encoding: its flags, its name, and
+/// the deltas of its inode number, log index and mtime.
 const MIN_ENTRY_BYTES: usize = 6;
 
 const FIELD: &str = "page.entries";
 const FILE_MODE: u32 = 0o644;
 const DIR_MODE: u32 = 0o755;
 
-/// Flag bits of a packed entry. The common ones fit in a one-byte varint.
+/// The flag bits that start each directory entry in the packed encoding of a listing page. The
+/// common ones fit in a one-byte varint.
 mod flag {
     pub(super) const DIRECTORY: u64 = 1;
-    /// The file size follows, as a varint.
+    /// Flag of an encoded directory entry: the file size follows, as a varint.
     pub(super) const SIZE: u64 = 1 << 1;
-    /// The entry has a source object, whose version identity follows as a string.
+    /// Flag of an encoded directory entry: it has an object in the store, whose version string
+    /// (such as an ETag) follows.
     pub(super) const SOURCE: u64 = 1 << 2;
-    /// The content ID is derived from the source and is not encoded.
+    /// Flag of an encoded directory entry: its content ID (cache ID) is not encoded, because it is
+    /// derived from the object's key and version.
     pub(super) const DERIVED: u64 = 1 << 3;
     pub(super) const LOADED: u64 = 1 << 4;
-    /// The owner follows, as a string.
+    /// Flag of an encoded directory entry: the owner's name follows, as a string.
     pub(super) const OWNER: u64 = 1 << 5;
-    /// The group follows, as a string.
+    /// Flag of an encoded directory entry: the group's name follows, as a string.
     pub(super) const GROUP: u64 = 1 << 6;
-    /// The mode follows, as a varint.
+    /// Flag of an encoded directory entry: the permission bits follow, as a varint.
     pub(super) const MODE: u64 = 1 << 7;
-    /// The source's object key follows, as a string.
+    /// Flag of an encoded directory entry: the key of its object in the store follows, as a string.
     pub(super) const KEY: u64 = 1 << 8;
-    /// The source's version ID follows, as a string.
+    /// Flag of an encoded directory entry: the store's version ID of its object follows, as a
+    /// string.
     pub(super) const VERSION_ID: u64 = 1 << 9;
-    /// An explicit content ID follows, as 16 big-endian bytes.
+    /// Flag of an encoded directory entry: an explicit content ID (cache ID) follows, as 16
+    /// big-endian bytes.
     pub(super) const NAMED: u64 = 1 << 10;
-    /// The base-2 logarithm of the block size follows, as a varint.
+    /// Flag of an encoded directory entry: the base-2 logarithm of the block size follows, as a
+    /// varint.
     pub(super) const BLOCK_SIZE: u64 = 1 << 11;
     pub(super) const TO_BE_PERSISTED: u64 = 1 << 12;
     pub(super) const NOT_PERSISTED: u64 = 1 << 13;
-    /// The mount differs from the directory's. Its ID follows as a varint if `IN_MOUNT` is also
-    /// set.
+    /// Flag of an encoded directory entry: its mount differs from the listed directory's. The mount
+    /// ID follows as a varint if `IN_MOUNT` is also set.
     pub(super) const OTHER_MOUNT: u64 = 1 << 14;
     pub(super) const IN_MOUNT: u64 = 1 << 15;
     pub(super) const MOUNT_POINT: u64 = 1 << 16;
-    /// The last sync time differs from the previous entry's. It follows as a signed varint if
-    /// `CHECKED` is also set.
+    /// Flag of an encoded directory entry: the time of its last check against the store differs
+    /// from the previous entry's. The time follows as a signed varint if `CHECKED` is also set.
     pub(super) const OTHER_CHECK: u64 = 1 << 17;
     pub(super) const CHECKED: u64 = 1 << 18;
-    /// The symbolic link target follows, as a string.
+    /// Flag of an encoded directory entry: the symbolic link target follows, as a string.
     pub(super) const TARGET: u64 = 1 << 19;
     pub(super) const MAYBE_LINK: u64 = 1 << 20;
-    /// The ctime minus the mtime follows, in milliseconds, as a signed varint.
+    /// Flag of an encoded directory entry: the ctime minus the mtime follows, in milliseconds, as a
+    /// signed varint.
     pub(super) const CHANGED: u64 = 1 << 21;
-    /// The file ID follows, as a varint.
+    /// Flag of an encoded directory entry: the file ID follows, as a varint.
     pub(super) const ID: u64 = 1 << 22;
-    /// The lowest unassigned bit. Entries with this or a higher bit are rejected.
+    /// The lowest flag bit that is not assigned. An encoded directory entry with this or a higher
+    /// bit is rejected.
     pub(super) const FIRST_UNUSED: u64 = 1 << 23;
 }
 
@@ -185,7 +198,8 @@ impl TryFrom<wire::Page> for Page {
     }
 }
 
-/// The fields of the previous entry, which are the base for deltas and defaults.
+/// The fields of the previous directory entry in a listing page, which are the base for the next
+/// entry's deltas and defaults.
 #[derive(Debug, Default)]
 struct PreviousEntry<'a> {
     inode: u64,

@@ -9,26 +9,30 @@ use super::{
     FrameError, MAX_EXTENTS, MAX_GRANTS, MAX_TEXT_LEN, MAX_TOKEN_LEN, MIN_VERSION, VERSION,
 };
 
-/// Size of a `Hello` payload without its token, in bytes.
+/// Size of the `Hello` handshake payload without its access token, in bytes.
 const HELLO_FIXED_LEN: usize = 56;
-/// Maximum size of a `Hello` payload, in bytes.
+/// Maximum size of the `Hello` handshake payload, in bytes.
 pub(super) const MAX_HELLO_LEN: usize = HELLO_FIXED_LEN + MAX_TOKEN_LEN;
-/// Size of one extent in a `Stat` request, in bytes.
+/// Encoded size in bytes of one extent (a range of consecutive blocks) in a `Stat` request.
 pub(super) const EXTENT_LEN: usize = 32;
-/// Size of one count in a `Stat` response, in bytes.
+/// Encoded size in bytes of one count of cached bytes in a `Stat` response.
 pub(super) const COUNT_LEN: usize = 8;
-/// Size of one lease in a `YouFill` response, in bytes.
+/// Encoded size in bytes of one fill lease (the right to fetch a missing range from the store) in a
+/// `YouFill` response.
 pub(super) const GRANT_LEN: usize = 24;
-/// Feature bit: the sender supports fill leases.
+/// Handshake feature bit: the sender supports fill leases, which let one client fetch a missing
+/// range from the store while the others wait.
 pub const LEASES: u32 = 1;
-/// Feature bit: the node supports `Stat` extents that start at any block ([`BlockExtent::first`]).
+/// Handshake feature bit: the node supports `Stat` queries for block ranges that start at any block
+/// ([`BlockExtent::first`]), not only at a file's first.
 pub const RUNS: u32 = 2;
 /// Feature bit: the node accepts write data in a memfd. Only advertised to peers that are allowed
 /// to use it.
 pub const FILES: u32 = 4;
 /// Feature bit: the node supports `Cancel` requests.
 pub const CANCELS: u32 = 8;
-/// Size of the payload of a `Pass` response, in bytes.
+/// Size in bytes of the payload of a `Pass` response, which shares a block's file descriptor. The
+/// payload is the block's checksum.
 pub(super) const PASS_RESPONSE_LEN: usize = 4;
 
 /// The inclusive range of protocol versions that one side supports.
@@ -68,7 +72,7 @@ pub struct Hello {
     pub incarnation: Incarnation,
     /// In a response, the responding node. In a request, the node that the client expects to reach.
     pub node: NodeId,
-    /// The instance ID of the responding node's data directory.
+    /// The unique ID of the responding node's data directory.
     pub instance: u128,
     /// The client's access token, or empty if none is required. Omitted from `Debug` output.
     pub token: Vec<u8>,
@@ -137,7 +141,8 @@ impl Hello {
     }
 }
 
-/// Encodes the payload of a `Stat` request.
+/// Encodes the payload of a `Stat` request: the block ranges for which the client queries the
+/// number of cached bytes.
 pub fn encode_extents(extents: &[BlockExtent]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(extents.len() * EXTENT_LEN);
     for extent in extents {
@@ -150,7 +155,8 @@ pub fn encode_extents(extents: &[BlockExtent]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes the payload of a `Stat` request. Fails if its length or a block size is invalid.
+/// Decodes the payload of a `Stat` request: the block ranges for which the client queries the
+/// number of cached bytes. Fails if its length or a block size is invalid.
 pub fn decode_extents(bytes: &[u8]) -> Result<Vec<BlockExtent>, FrameError> {
     let invalid = FrameError::InvalidBody("list of extents");
     if !bytes.len().is_multiple_of(EXTENT_LEN) || bytes.len() > MAX_EXTENTS * EXTENT_LEN {
@@ -179,7 +185,8 @@ pub fn encode_counts(counts: &[u64]) -> Vec<u8> {
         .collect()
 }
 
-/// Decodes the payload of a `Stat` response. Fails if its length is invalid.
+/// Decodes the payload of a `Stat` response: the number of cached bytes for each requested block
+/// range. Fails if its length is invalid.
 pub fn decode_counts(bytes: &[u8]) -> Result<Vec<u64>, FrameError> {
     let invalid = FrameError::InvalidBody("list of counts");
     if !bytes.len().is_multiple_of(COUNT_LEN) || bytes.len() > MAX_EXTENTS * COUNT_LEN {
@@ -190,18 +197,23 @@ pub fn decode_counts(bytes: &[u8]) -> Result<Vec<u64>, FrameError> {
     counts.collect::<Option<_>>().ok_or(invalid)
 }
 
-/// A fill lease, which makes a client responsible for fetching a byte range of a block.
+/// A fill lease, which makes a client responsible for fetching a missing byte range of a block from
+/// the store while other readers wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseGrant {
-    /// The lease ID.
+    /// The ID of this fill lease (the right to fetch a missing range from the store), which the
+    /// client sends back with the data.
     pub lease: u64,
-    /// The start of the leased range within the block, in bytes.
+    /// The start of the range that the client must fetch from the store, in bytes from the start of
+    /// the block.
     pub offset: u64,
-    /// The length of the leased range in bytes. Always at least 1.
+    /// The length in bytes of the range that the client must fetch from the store. Always at least
+    /// 1.
     pub length: u64,
 }
 
-/// Encodes the leases in the payload of a `YouFill` response.
+/// Encodes the payload of a `YouFill` response: the leases on the missing ranges that the client
+/// must fetch from the store.
 pub fn encode_grants(grants: &[LeaseGrant]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(grants.len() * GRANT_LEN);
     for grant in grants {
@@ -212,8 +224,9 @@ pub fn encode_grants(grants: &[LeaseGrant]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes the payload of a `YouFill` response. Fails unless it has between 1 and `MAX_GRANTS`
-/// non-empty leases in ascending order without overlap.
+/// Decodes the payload of a `YouFill` response: the leases on the missing ranges that the client
+/// must fetch from the store. Fails unless it has between 1 and `MAX_GRANTS` non-empty leases in
+/// ascending order without overlap.
 pub fn decode_grants(bytes: &[u8]) -> Result<Vec<LeaseGrant>, FrameError> {
     let invalid = FrameError::InvalidBody("list of leases");
     let count = bytes.len() / GRANT_LEN;
@@ -236,13 +249,14 @@ pub fn decode_grants(bytes: &[u8]) -> Result<Vec<LeaseGrant>, FrameError> {
     grants.collect::<Option<_>>().ok_or(invalid)
 }
 
-/// Encodes the payload of a `Pass` response: the checksum that the whole block had when the node
-/// received it.
+/// Encodes the payload of a `Pass` response, which shares a block's file descriptor. The payload is
+/// the checksum that the whole block had when the node received it.
 pub fn encode_pass_checksum(checksum: Checksum) -> Vec<u8> {
     checksum.0.to_le_bytes().to_vec()
 }
 
-/// Decodes the block checksum in a `Pass` response. Fails if the length is wrong.
+/// Decodes the block checksum in a `Pass` response, which shares a block's file descriptor. Fails
+/// if the length is wrong.
 pub fn decode_pass_checksum(bytes: &[u8]) -> Result<Checksum, FrameError> {
     let checksum = <[u8; PASS_RESPONSE_LEN]>::try_from(bytes);
     let checksum = checksum.map_err(|_| FrameError::InvalidBody("block checksum"))?;

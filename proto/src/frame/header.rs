@@ -19,7 +19,8 @@ use super::{
 /// other statuses.
 const FAILURE_CODE_BASE: u16 = 0x100;
 
-/// The operation of a request or response frame. The discriminants are the wire codes.
+/// The operation of a request or response frame (a message of the block data protocol). The
+/// discriminants are the wire codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum FrameOperation {
     /// The handshake, which must be the first frame in each direction.
@@ -28,12 +29,13 @@ pub enum FrameOperation {
     Read,
     /// Stores a byte range of a block in the node's cache.
     Write,
-    /// Stores data under a fill lease or, without data, renews or ends the lease.
+    /// Caches data that the client fetched from the store under a fill lease (the right to fetch a
+    /// missing range). Without data, renews or ends the lease.
     Fill,
     /// Queries how many bytes of each given block extent are cached.
     Stat,
-    /// Removes one block, all blocks of a content ([`Flags::OF_CONTENT`]), or all blocks of a mount
-    /// ([`Flags::OF_MOUNT`]).
+    /// Removes from the cache one block, all blocks of a file version ([`Flags::OF_CONTENT`]), or
+    /// all blocks of a mount ([`Flags::OF_MOUNT`]).
     Remove,
     /// Requests a read-only file descriptor for a complete block, over a UNIX socket.
     ///
@@ -44,8 +46,8 @@ pub enum FrameOperation {
     /// Checks that the node is responsive.
     #[default]
     Ping,
-    /// Unpins the block of the `Pass` whose request ID is in `offset`. The response's `length` is
-    /// the number released, 0 or 1.
+    /// Unpins a block whose file descriptor the client got with a `Pass` request. `offset` holds
+    /// that request's ID. The response's `length` is the number of blocks released, 0 or 1.
     Release,
     /// Cancels the `Read` whose request ID is in `offset`. A `Cancel` gets no response.
     Cancel,
@@ -118,23 +120,24 @@ impl FrameOperation {
     }
 }
 
-/// The result of a request. Requests themselves carry [`Status::Ok`], except for a `Fill` that ends
-/// a lease.
+/// The result of a request to a block node. Requests themselves carry [`Status::Ok`], except for a
+/// `Fill` that ends its lease on fetching a range from the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Status {
     /// The request succeeded. For a `Read`, the payload contains cached data.
     #[default]
     Ok,
-    /// The requested data is not cached or, for a `Fill`, the lease is no longer held.
+    /// The requested data is not cached. For a `Fill`, the client no longer holds its lease on
+    /// fetching the range from the store.
     Miss,
-    /// The client is granted the fill leases in the payload and should fetch those ranges. The
-    /// leases last for [`Header::millis`].
+    /// Data is missing from the cache, and this client should fetch it from the store. The payload
+    /// has a fill lease (the right to fetch) for each range, which lasts for [`Header::millis`].
     YouFill,
     /// The node is overloaded. The client should retry after [`Header::millis`].
     Busy,
     /// The node did not cache the data, for the reason in the payload. Another node may accept it.
     Rejected,
-    /// This version of the content no longer exists in the store.
+    /// The requested version of the file no longer exists in the store.
     Stale,
     /// All of the written data was already cached.
     AlreadyPresent,
@@ -192,9 +195,11 @@ pub struct Flags(u16);
 impl Flags {
     /// No flags set.
     pub const NONE: Self = Self(0);
-    /// On a `Read`: the client offers to fetch missing data under a fill lease. May be ignored.
+    /// On a `Read`: the client offers to fetch missing data from the store and send it to the node,
+    /// if it is granted a lease on the range. The node may ignore this flag.
     pub const WANT_FILL: Self = Self(0x0001);
-    /// On a `Fill` response: other readers are waiting for more of this block. May be ignored.
+    /// On the response to a `Fill` (a write of data fetched from the store): other readers are
+    /// waiting for more of this block. The client may ignore this flag.
     pub const AWAITED: Self = Self(0x0002);
     /// On a `Write`, `Fill` or `Stat`: a hint to keep these blocks cached. May be ignored.
     pub const WANTED: Self = Self(0x0004);
@@ -205,9 +210,10 @@ impl Flags {
     pub const ANSWER: Self = Self(0x0100);
     /// Another frame of the same response follows.
     pub const MORE: Self = Self(0x0200);
-    /// On a `Remove`: remove all blocks of the content.
+    /// On a `Remove` request: evict all blocks with the header's content ID, that is, of one file
+    /// version.
     pub const OF_CONTENT: Self = Self(0x0800);
-    /// On a `Remove`: remove all blocks of the mount.
+    /// On a `Remove` request: evict all blocks that were cached for the header's mount.
     pub const OF_MOUNT: Self = Self(0x1000);
     /// On a `Write` or `Fill`: the data is in the attached memfd instead of the payload.
     pub const IN_FILE: Self = Self(0x2000);
@@ -250,18 +256,18 @@ pub struct Header {
     pub operation: FrameOperation,
     /// Flags that modify the request or describe the response.
     pub flags: Flags,
-    /// The result in a response. In a `Fill` request without data, whether to renew or end the
-    /// lease.
+    /// In a response, the result of the request. In a `Fill` request without data, whether to renew
+    /// or end the client's lease on fetching a range from the store.
     pub status: Status,
     /// A duration in milliseconds.
     ///
     /// In a request, this is the client's timeout (0 for none) or, with [`Flags::WANT_FILL`], how
-    /// long the node may wait for another client's fill. In a response, it is the suggested retry
-    /// delay or the lease duration.
+    /// long the node may wait for another client to fetch the data from the store. In a response,
+    /// it is the suggested retry delay or the duration of the granted leases.
     pub millis: u32,
     /// The request ID, chosen by the client and echoed in the response.
     pub request_id: u64,
-    /// The ID of the content that the block belongs to.
+    /// The ID of the content (the bytes of one file version) that the block belongs to.
     pub content: ContentId,
     /// The base-2 logarithm of the content's block size, or 0 if the frame refers to no block.
     pub size_log2: u8,
@@ -269,13 +275,14 @@ pub struct Header {
     pub index: u64,
     /// The mount that the content belongs to, so that its blocks can be removed on unmount.
     pub mount: MountId,
-    /// The epoch of the sender's cluster view, or 0 if it has none. In a `Fill`, the lease ID
-    /// instead.
+    /// The version (epoch) of the sender's list of live block nodes, or 0 if it has none. In a
+    /// `Fill`, it is instead the ID of the lease under which the client fetches the range from the
+    /// store.
     pub epoch: u64,
     /// The byte offset within the block.
     ///
-    /// In a `Pass` response, this is the block's offset within the file. In a `Release` or
-    /// `Cancel`, it is the request ID of the `Pass` or `Read`.
+    /// In the response to a `Pass`, which shares a file descriptor, this is the block's offset
+    /// within that file. In a `Release` or `Cancel`, it is the request ID of the `Pass` or `Read`.
     pub offset: u64,
     /// The number of bytes requested, or contained in the attached file.
     ///

@@ -61,8 +61,8 @@ pub fn query_response() -> impl Strategy<Value = QueryResponse> {
     prop_oneof![namespace_response(), table_response()]
 }
 
-/// Generates a directory page. Some entries use the defaults of the packed format, and others do
-/// not.
+/// Generates a directory listing page. Some entries have the default values that the compact wire
+/// encoding omits, and others do not.
 pub fn page() -> impl Strategy<Value = Page> {
     let derivation =
         (any::<u64>(), any::<u32>()).prop_map(|(incarnation, generation)| Derivation {
@@ -198,7 +198,8 @@ fn table_response() -> impl Strategy<Value = QueryResponse> {
     ]
 }
 
-/// Generates an arbitrary sync lock request.
+/// Generates an arbitrary request for a sync lock (the exclusive right to refresh a directory or
+/// entry from the store).
 pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
     (
         inode(),
@@ -215,7 +216,8 @@ pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
         })
 }
 
-/// Generates an arbitrary result of a sync lock request.
+/// Generates an arbitrary response to a request for a sync lock (the exclusive right to refresh a
+/// directory or entry from the store).
 pub fn sync_lock_result() -> impl Strategy<Value = SyncLockResult> {
     prop_oneof![
         timestamp().prop_map(|checked_at| SyncLockResult::Fresh { checked_at }),

@@ -15,7 +15,8 @@ pub(super) struct Facts {
     pub(super) packages: Vec<Member>,
     /// Every package that is built for the host platform, including development dependencies.
     pub(super) built: Names,
-    /// The direct dependents of each package in `only_through`.
+    /// The direct dependents of each package that the `only_through` table of `layers.toml`
+    /// restricts to certain dependents.
     pub(super) dependents: BTreeMap<String, Names>,
     pub(super) mentions: Vec<Mention>,
 }

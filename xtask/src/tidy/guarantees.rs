@@ -55,8 +55,8 @@ pub(super) fn tested_and_cited(sources: &[Source]) -> Vec<Finding> {
     findings
 }
 
-/// Returns the lowercase number of the guarantee that a line defines, such as `n1` for `- N1. Every
-/// ...`.
+/// Returns the lowercase ID of the documented guarantee that a Markdown line defines, such as `n1`
+/// for `- N1. Every ...`, or `None` if it defines none.
 fn parse_guarantee(line: &str) -> Option<String> {
     let (text, _) = line
         .strip_prefix("- ")?
@@ -65,15 +65,16 @@ fn parse_guarantee(line: &str) -> Option<String> {
     parse_number(text)
 }
 
-/// Returns `text` in lowercase if it is a guarantee number, such as `n1` for `N1`.
+/// Returns `text` in lowercase if it is the ID of a documented guarantee, such as `n1` for `N1`,
+/// and `None` otherwise.
 fn parse_number(text: &str) -> Option<String> {
     let digits = text.strip_prefix(|c: char| c.is_ascii_uppercase())?;
     let is_number = !digits.is_empty() && digits.chars().all(|c| c.is_ascii_digit());
     is_number.then(|| text.to_lowercase())
 }
 
-/// Returns the guarantee numbers in parentheses that contain nothing else, as in (N1) or (R4 to
-/// R6).
+/// Returns the IDs of the documented guarantees that `text` cites in parentheses that contain
+/// nothing else, as in (N1) or (R4 to R6).
 fn citations(text: &str) -> impl Iterator<Item = String> {
     let inside = text
         .split('(')

@@ -8,8 +8,8 @@ use crate::source::Source;
 /// The keys that every member must inherit from `[workspace.package]`.
 const INHERITED: [&str; 4] = ["version", "edition", "license", "rust-version"];
 
-/// The members that may have their own lint table, because they print, read the clock and start
-/// threads.
+/// The workspace members that may have their own lint table, because they print, read the clock and
+/// start threads, which the workspace's lints forbid.
 const OWN_LINTS: [&str; 5] = [
     "benches/Cargo.toml",
     "crates/arustio-cli/Cargo.toml",

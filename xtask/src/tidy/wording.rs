@@ -29,12 +29,13 @@ const REJECTED_WORDS: [(&str, &str); 22] = [
     ("for good", "permanently"),
 ];
 
-/// Constant names that do not say what they limit.
+/// The constant names that the wording check rejects, because they do not specify what they limit.
 const BARE_CONSTANTS: [&str; 7] = [
     "MOST", "FEWEST", "LEAST", "LONGEST", "SHORTEST", "MANY", "AT_ONCE",
 ];
 
-/// The files that define the rule, and therefore contain the words.
+/// The files that the wording check skips, because they define it and therefore contain the
+/// rejected words.
 const EXEMPT_FILES: [&str; 2] = ["docs/style.md", "xtask/src/tidy/wording.rs"];
 
 fn is_checked(source: &Source) -> bool {

@@ -71,8 +71,8 @@ pub fn free_space(dir: &Path) -> io::Result<ByteSize> {
     Ok(ByteSize(stat.f_bavail.saturating_mul(stat.f_frsize)))
 }
 
-/// Records the current capacity, from which the next start derives its default. This is best
-/// effort: losing the record only results in a smaller default.
+/// Records the disk cache's capacity in `dir`, so that the next start can derive its default
+/// capacity from it. This is best effort: losing the record only results in a smaller default.
 pub(crate) fn save_capacity(dir: &Path, bytes: u64) {
     if let Err(error) = fs::write(dir.join(CAPACITY_FILE), bytes.to_string()) {
         tracing::debug!(%error, "failed to record the cache capacity");

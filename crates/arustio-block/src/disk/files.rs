@@ -41,7 +41,7 @@ pub(crate) struct BlockFiles {
     pub(crate) closed: AtomicBool,
     /// Canceled when the whole disk fails its health check.
     pub(crate) failure_token: CancellationToken,
-    /// The error message of the failed health check.
+    /// The error message of the disk's failed health check, or an empty string if none has failed.
     pub(crate) failure_reason: Mutex<String>,
 }
 
@@ -87,8 +87,9 @@ impl BlockFiles {
         }
     }
 
-    /// Returns a block's catalog entry. During the startup scan, falls back to reading the file's
-    /// header. If `read` is set, records a read of that range for the eviction policy.
+    /// Returns a block's entry in the in-memory index, or `None` if it is not cached. During the
+    /// startup scan, falls back to reading the file's header. If `read` is set, records a read of
+    /// that range for the eviction policy.
     pub(crate) fn find(&self, key: BlockKey, read: Option<&Range<u64>>) -> Option<Entry> {
         let known = match read {
             Some(range) => self.catalog.lookup(key, range),
@@ -132,7 +133,8 @@ impl BlockFiles {
         read_header(&*self.backend.open(&format::file_name(key))?, key)
     }
 
-    /// Drops a block whose file is unusable, unless the file was replaced since `generation`.
+    /// Drops a block whose file is unusable, unless a newer file has replaced the version of it
+    /// that `generation` identifies.
     fn discard_if_unchanged(&self, key: BlockKey, generation: u32, file_error: &BlockFileError) {
         let claim = self.catalog.claim(key);
         let is_same_file = claim.entry().is_some_and(|e| e.generation == generation);
@@ -282,8 +284,8 @@ impl BlockFiles {
         Ok(WriteOutcome::Stored)
     }
 
-    /// Reads all chunks of the block that are on disk. Returns an empty image if there is no usable
-    /// file.
+    /// Reads the chunks that are already on disk of the block that `incoming` belongs to. The
+    /// result has no chunks if there is no usable file.
     fn existing(
         &self,
         claim: &Claim<'_>,

@@ -205,8 +205,8 @@ impl Header {
         }
     }
 
-    /// Returns `true` if `image` has a different block length, or a different checksum for a chunk
-    /// that is also in the file.
+    /// Returns `true` if the in-memory block data `image` conflicts with this file: it has a
+    /// different block length, or a different checksum for a chunk that both have.
     pub(crate) fn disagrees(&self, image: &BlockImage) -> bool {
         let differs = |(at, checksum): (u32, &u32)| {
             let stored = self.checksums.get(at as usize).copied().flatten();
@@ -292,8 +292,9 @@ pub(crate) fn shard_dirs() -> impl Iterator<Item = String> {
     (0..=u8::MAX).map(|byte| format!("{byte:02x}"))
 }
 
-/// Returns the path of a block's file, relative to the cache directory. The blocks of one content
-/// are spread over all subdirectories, so a large file does not make any one of them large.
+/// Returns the path of a block's file, relative to the cache directory. The blocks of one cached
+/// object are spread over all subdirectories, so a large object does not make any one of them
+/// large.
 pub(crate) fn file_name(key: BlockKey) -> String {
     let name = key.to_string();
     let dir = chunk::checksum(name.as_bytes()).0 as u8;

@@ -5,7 +5,8 @@ use arustio_types::{BlockKey, BlockSize, ContentId};
 use super::format::{Header, PAGE_SIZE};
 use crate::chunk;
 
-/// Byte offsets in the header of the block key's fields: content id, block size and index.
+/// Byte offset in a block file's header of the content id, the first field of the block key. The
+/// next two constants locate the key's block size and index.
 const CONTENT_OFFSET: usize = 16;
 const SIZE_OFFSET: usize = 32;
 const INDEX_OFFSET: usize = 40;

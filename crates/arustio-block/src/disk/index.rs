@@ -62,7 +62,8 @@ pub(crate) struct Entry {
 #[derive(Debug)]
 struct HoldState {
     count: u32,
-    /// Bytes to release with the last hold. Set if the file was unlinked or replaced while held.
+    /// The disk space in bytes to release when the last reader unpins the file. Set only if the
+    /// file was unlinked or replaced while it was pinned.
     orphaned_bytes: Option<u64>,
 }
 
@@ -91,7 +92,7 @@ pub(crate) enum WalkStep {
         key: BlockKey,
         generation: u32,
     },
-    /// The examined slots were empty. The iteration continues at slot `next`.
+    /// The examined slots of the block index were empty. The iteration continues at slot `next`.
     Empty { next: usize },
     /// The iteration is complete.
     End,
@@ -258,8 +259,8 @@ impl Catalog {
         Some((key, entry))
     }
 
-    /// Pins the key's file against eviction until [`release`](Self::release) is called, and returns
-    /// its entry.
+    /// Pins the block's file against eviction until [`release`](Self::release) is called. Returns
+    /// its index entry, or `None` if the block is not cached.
     pub(crate) fn hold(&self, key: BlockKey) -> Option<Entry> {
         let mut index = self.index.lock();
         let entry = *index.blocks.get(key)?;
@@ -322,7 +323,8 @@ impl Catalog {
         }
     }
 
-    /// Records that the file's checksums were verified, unless it was replaced since `generation`.
+    /// Records that the checksums of the block's file were verified, unless a newer file has
+    /// replaced the version of it that `generation` identifies.
     pub(crate) fn mark_verified(&self, key: BlockKey, generation: u32) {
         let mut index = self.index.lock();
         if let Some(mut entry) = index.blocks.entry_mut(key) {
@@ -343,8 +345,9 @@ impl Claim<'_> {
         self.catalog.peek(self.key)
     }
 
-    /// Records a new file for the claimed key, replacing any previous entry. The file's space must
-    /// already be reserved. The new entry starts out unverified.
+    /// Records a newly written file for the claimed block in the index, replacing any previous
+    /// entry, and returns the new entry. The file's space must already be reserved. Its checksums
+    /// count as not yet verified.
     pub(crate) fn publish(&self, mount: MountId, presence: Presence) -> Entry {
         let mut index = self.catalog.index.lock();
         index.generation = index.generation.wrapping_add(1);
@@ -370,7 +373,7 @@ impl Claim<'_> {
         entry
     }
 
-    /// Removes the key's entry after its file has been deleted.
+    /// Removes the claimed block from the index, after its file has been deleted.
     pub(crate) fn remove_entry(&self) {
         let mut index = self.catalog.index.lock();
         if let Some(entry) = index.blocks.remove(self.key) {

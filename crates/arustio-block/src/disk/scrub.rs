@@ -23,10 +23,11 @@ use super::index::WalkStep;
 use super::pool::BlockingPool;
 use crate::chunk::CHUNK;
 
-/// Time between the starts of two scrub passes. If a pass takes longer, the next starts
-/// immediately.
+/// Time between the starts of two scrubs, each of which verifies all cached blocks. If a scrub
+/// takes longer, the next starts immediately.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Bytes verified per read. This takes a few milliseconds on a slow disk.
+/// Bytes that the background checksum scrub verifies per read. This takes a few milliseconds on a
+/// slow disk.
 const SEGMENT_SIZE: u64 = 8 * CHUNK;
 
 /// The background task that periodically verifies all blocks in a cache directory.

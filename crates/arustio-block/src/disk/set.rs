@@ -65,7 +65,7 @@ struct Inner {
 struct Member {
     directory: Directory,
     salt: u64,
-    /// The directory's tier, or `None` while it is offline.
+    /// The open disk cache in this directory, or `None` while the directory is offline.
     tier: RwLock<Option<Arc<DiskTier>>>,
 }
 
@@ -169,8 +169,8 @@ impl Disks {
         self.inner.write_behind
     }
 
-    /// Reads the cached chunks that overlap `range` from the highest-ranked directory that has the
-    /// block.
+    /// Reads the cached chunks that overlap `range` from the first directory, in rendezvous hash
+    /// order, that has the block. Returns `None` if no directory has it.
     pub(crate) async fn load(&self, key: BlockKey, range: Range<u64>) -> Option<BlockImage> {
         for tier in self.candidates(key) {
             if let Some(image) = tier.load(key, range.clone()).await {
@@ -180,8 +180,8 @@ impl Disks {
         None
     }
 
-    /// Writes `image` to the directory that already has the block, or else to the highest-ranked
-    /// directory that accepts it.
+    /// Writes the block data `image` to the directory that already has the block, or else to the
+    /// first directory, in rendezvous hash order, that accepts it.
     pub(crate) async fn put(&self, image: BlockImage) -> WriteOutcome {
         let mut tiers = self.ranked(image.key);
         tiers.sort_by_key(|tier| tier.cached_presence(image.key).is_none());
@@ -209,7 +209,8 @@ impl Disks {
         outcome
     }
 
-    /// Returns how much of the block is cached according to the indexes, without disk I/O.
+    /// Returns how much of the block is cached according to the directories' in-memory indexes, or
+    /// `None` if none lists it. Does no disk I/O.
     pub(crate) fn cached_presence(&self, key: BlockKey) -> Option<Presence> {
         let presences = self
             .serving()

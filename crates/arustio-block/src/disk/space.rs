@@ -48,8 +48,8 @@ impl WriteGate {
         }
     }
 
-    /// Returns whether a write may be attempted at `now`. If the clock has jumped backward, the
-    /// suspension ends.
+    /// Returns whether a disk write may be attempted at `now`, which is not the case while writes
+    /// are suspended. If the clock has jumped backward, the suspension ends.
     pub(crate) fn is_open(&self, now: Timestamp) -> bool {
         let since = *self.suspended_since.lock();
         since.is_none_or(|since| now < since || now.since(since) >= self.retry_after)
@@ -65,7 +65,7 @@ impl WriteGate {
         }
     }
 
-    /// Suspends writes without logging.
+    /// Suspends disk writes, starting at `now`, without logging it.
     pub(crate) fn suspend_silently(&self, now: Timestamp) {
         *self.suspended_since.lock() = Some(now);
     }

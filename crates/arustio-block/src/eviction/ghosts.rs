@@ -8,9 +8,11 @@
 
 use super::KeyFingerprint;
 
-/// Ghosts per bucket: few enough to scan linearly, and enough for buckets to fill evenly.
+/// Ghosts (records of recently evicted keys) per hash bucket: few enough to scan linearly, and
+/// enough for buckets to fill evenly.
 const BUCKET_SIZE: usize = 8;
-/// Minimum number of ghosts to retain, however few keys the cache has.
+/// Minimum number of ghosts (records of recently evicted keys) to retain, however few keys the
+/// cache has.
 const MIN_GHOSTS: usize = 64;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -47,7 +49,9 @@ impl Ghosts {
         }
     }
 
-    /// Removes the key's ghost. Returns `true` if it had one that had not expired.
+    /// Removes the key's ghost (the record of its recent eviction). Returns `true` if it had one
+    /// that had not expired. A ghost expires after `key_count` evictions, the number of keys in the
+    /// cache.
     pub(super) fn take(&mut self, fingerprint: KeyFingerprint, key_count: usize) -> bool {
         let found = self.contains(fingerprint, key_count);
         if let Some(bucket) = self.bucket(fingerprint).filter(|_| found) {
@@ -72,7 +76,8 @@ impl Ghosts {
         (self.buckets.capacity() * size_of::<[Ghost; BUCKET_SIZE]>()) as u64
     }
 
-    /// Returns the fingerprints of the unexpired ghosts, oldest first.
+    /// Returns the fingerprints of the recently evicted keys whose records have not expired, oldest
+    /// first. `key_count` is the number of keys in the cache, which determines the expiry.
     #[cfg(test)]
     pub(super) fn walk(&self, key_count: usize) -> Vec<KeyFingerprint> {
         let all = self.buckets.iter().flatten();
@@ -95,7 +100,8 @@ impl Ghosts {
         self.buckets.get_mut(index)
     }
 
-    /// Grows the table to hold one ghost per key. Like the table of keys, it never shrinks.
+    /// Grows the table to hold one ghost (record of an evicted key) for each of the `key_count`
+    /// cached keys. Like the table of cached keys, it never shrinks.
     fn grow(&mut self, key_count: usize) {
         let bucket_count = key_count
             .max(MIN_GHOSTS)
@@ -119,8 +125,9 @@ impl Ghosts {
     }
 }
 
-/// Stores `new` in `bucket`, replacing a ghost with the same fingerprint, or else an empty slot, or
-/// else the oldest ghost.
+/// Stores the ghost `new` (the record of an evicted key) in `bucket`, replacing a ghost with the
+/// same fingerprint, or else an empty slot, or else the oldest ghost. `now` is the current eviction
+/// count.
 fn insert_into_bucket(bucket: &mut [Ghost; BUCKET_SIZE], new: Ghost, now: u32) {
     let rank = |ghost: &&mut Ghost| match ghost.evicted_at {
         evicted_at if evicted_at != 0 && ghost.fingerprint == new.fingerprint => u64::MAX,

@@ -10,7 +10,7 @@ const NONE: u32 = u32::MAX;
 
 const QUEUE_COUNT: usize = 3;
 
-/// An entry in one of the queues.
+/// A cached key's node in one of the eviction policy's linked FIFO queues.
 #[derive(Debug)]
 pub(super) struct Node {
     weight: u32,
@@ -83,7 +83,8 @@ impl QueueSet {
         &mut self.nodes[slot.index()]
     }
 
-    /// Moves the entry to the back of `queue`. A parked entry joins that queue when it is unpinned.
+    /// Moves the entry in `slot` to the back of `queue`. A parked entry (one that was unlinked from
+    /// its queue because it is pinned) joins `queue` when it is unpinned.
     pub(super) fn move_to_back(&mut self, slot: Slot, queue: u8) {
         let parked = self.nodes[slot.index()].parked;
         if !parked {
@@ -124,7 +125,8 @@ impl QueueSet {
         weight
     }
 
-    /// Returns the oldest unpinned entry of `queue`, and parks the pinned entries ahead of it.
+    /// Returns the oldest unpinned entry of `queue`, or `None` if there is none. Pinned entries
+    /// ahead of it are parked: unlinked from the queue until they are unpinned.
     pub(super) fn oldest(&mut self, queue: u8) -> Option<Slot> {
         loop {
             let index = self.queues[usize::from(queue)].oldest;
@@ -160,7 +162,8 @@ impl QueueSet {
         }
     }
 
-    /// Returns the number of entries in all queues, including parked ones.
+    /// Returns the number of entries in all queues, including pinned entries that are temporarily
+    /// unlinked (parked).
     pub(super) fn key_count(&self) -> usize {
         self.key_count
     }
@@ -173,7 +176,8 @@ impl QueueSet {
         self.pinned
     }
 
-    /// Returns the total weight in bytes of the entries in `queue`, excluding parked ones.
+    /// Returns the total weight in bytes of the entries in `queue`, excluding pinned entries that
+    /// are temporarily unlinked (parked).
     pub(super) fn weight_of(&self, queue: u8) -> u64 {
         self.queues[usize::from(queue)].weight
     }

@@ -32,9 +32,11 @@ use super::{KeyFingerprint, Slot};
 const SMALL: u8 = 0;
 const MAIN: u8 = 1;
 const DEMOTED: u8 = 2;
-/// The small queue's target size is the total weight divided by this.
+/// The target size of S3-FIFO's small queue, which receives new keys, is the total size of all
+/// entries divided by this.
 const SMALL_QUEUE_DIVISOR: u64 = 10;
-/// Number of uses that a key in the small queue needs to be promoted to the main queue.
+/// Number of uses that a key needs to be promoted from S3-FIFO's small (probationary) queue to its
+/// main queue.
 const MIN_USES_FOR_PROMOTION: u8 = 1;
 /// The value at which a key's use count saturates. It fits in two bits.
 const MAX_USES: u8 = 3;
@@ -192,8 +194,8 @@ impl S3Fifo {
         self.queues.memory() + self.ghosts.memory()
     }
 
-    /// Returns whether the key was recently evicted from the small queue, according to the ghost
-    /// queue.
+    /// Returns whether the key was recently evicted from S3-FIFO's small (probationary) queue,
+    /// according to the ghost queue, which remembers such keys.
     pub fn was_recently_evicted(&self, fingerprint: KeyFingerprint) -> bool {
         self.ghosts.contains(fingerprint, self.queues.key_count())
     }

@@ -318,7 +318,8 @@ impl ReferenceModel {
         }
     }
 
-    /// Returns the first unpinned key of `queue`, and parks the keys ahead of it.
+    /// Returns the first unpinned key of `queue`, if any. Pinned keys ahead of it are parked: taken
+    /// out of the queue until they are unpinned.
     fn first(&mut self, queue: Queue) -> Option<u32> {
         while let Some(first) = self.queue(queue).first().copied() {
             if self.entries[&first].pins == 0 {
@@ -330,7 +331,8 @@ impl ReferenceModel {
         None
     }
 
-    /// Moves the key to the back of `queue`. A parked key joins that queue when it is unpinned.
+    /// Moves the key to the back of `queue`. A parked key (one that was taken out of its queue
+    /// because it is pinned) joins `queue` when it is unpinned.
     fn move_to_back(&mut self, key_id: u32, queue: Queue) {
         match self.parked.iter_mut().find(|(other, _)| *other == key_id) {
             Some((_, parked)) => *parked = queue,

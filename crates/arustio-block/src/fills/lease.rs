@@ -31,13 +31,15 @@ use tokio::time::Instant;
 
 use crate::config::FillConfig;
 
-/// Number of lease durations after which an expired lease is dropped even if no other reader wants
-/// it. Its holder is assumed to be dead.
+/// Number of lease durations after which an expired fill lease (the right to fetch a missing range)
+/// is dropped even if no other reader wants it. Its holder is assumed to be dead.
 const ABANDONED_AFTER_DURATIONS: u32 = 16;
-/// Maximum number of leases in one response. The reader must request the remaining ranges again.
+/// Maximum number of fill leases (rights to fetch missing ranges) in one response. The reader must
+/// request the remaining ranges again.
 const MAX_GRANTS_PER_RESPONSE: usize = 32;
 
-/// Identifies a fill lease within one run of one node.
+/// Identifies a fill lease (the right to fetch a missing range from the store). It is unique within
+/// one run of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LeaseId(pub u64);
 
@@ -47,8 +49,8 @@ impl fmt::Display for LeaseId {
     }
 }
 
-/// Identifies the holder of fill leases, so that all its leases can be ended together. 0 is an
-/// anonymous holder.
+/// Identifies a reader that holds fill leases (rights to fetch missing ranges), so that all its
+/// leases can be ended together. 0 is an anonymous holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct FillHolder(pub u64);
 
@@ -63,7 +65,8 @@ pub struct FillGrant {
     pub duration: Duration,
 }
 
-/// The reason why a lease ends before all its bytes are cached.
+/// The reason why a fill lease (the right to fetch a missing range) ends before all its bytes are
+/// cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum LeaseEndReason {
     /// The holder disconnected, timed out or failed to fetch the bytes. Another reader may try.
@@ -76,18 +79,21 @@ pub enum LeaseEndReason {
     NoCapacity,
 }
 
-/// The reason why a reader gets no lease and must fall back to the store.
+/// The reason why a reader may not fetch a missing range into the cache, and must read it directly
+/// from the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum FillRejection {
-    /// A lease holder found that the object version no longer exists.
+    /// A reader that tried to fetch the block found that the object version no longer exists in the
+    /// store.
     Stale,
-    /// A lease holder found that the bytes must not be cached.
+    /// A reader that fetched the block found that its bytes must not be cached.
     Uncacheable,
     /// The node has no capacity for more bytes, leases or waiters.
     Busy,
 }
 
-/// The lease table's decision on the ranges that a reader is missing.
+/// The node's decision on the uncached ranges that a reader needs: fetch them, wait, retry or
+/// bypass the cache.
 #[derive(Debug)]
 pub enum FillDecision {
     /// The block changed since the reader read it, so the reader must read it again.
@@ -100,25 +106,30 @@ pub enum FillDecision {
     Filling {
         /// Signaled when the block's cached bytes or leases change.
         changes: watch::Receiver<()>,
-        /// The time at which the first of the awaited leases expires.
+        /// The time at which the first lease of the readers that are fetching the missing ranges
+        /// expires.
         until: Instant,
     },
-    /// The reader gets no lease and cannot wait.
+    /// The reader may neither fetch the ranges into the cache nor wait for them, and must read
+    /// directly from the store.
     Rejected(FillRejection),
 }
 
-/// Monotonic counters of fill lease events since the node started.
+/// Monotonic counters, since the node started, for fill leases (rights to fetch missing ranges into
+/// the cache).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FillMetrics {
-    /// Number of leases granted.
+    /// Number of fill leases (rights to fetch a missing range) that were granted to readers.
     pub granted: u64,
-    /// Number of leases whose bytes were all cached.
+    /// Number of fill leases (rights to fetch a missing range) whose bytes were all cached.
     pub completed: u64,
-    /// Number of times that a reader waited for another reader's fill.
+    /// Number of times that a reader waited for another reader to fetch a range into the cache.
     pub waited: u64,
-    /// Number of leases that ended before all their bytes were cached.
+    /// Number of fill leases (rights to fetch a missing range) that ended before all their bytes
+    /// were cached.
     pub lost: u64,
-    /// Number of fill writes that arrived without a valid lease.
+    /// Number of writes of fetched data that arrived when the sender no longer held the lease on
+    /// that range.
     pub late: u64,
     /// Number of requests that were rejected, so that the reader had to fall back to the store.
     pub rejected: u64,
@@ -153,12 +164,14 @@ struct BlockState {
     leases: Vec<Lease>,
     cached_rejection: Option<(FillRejection, Instant)>,
     waiters: usize,
-    /// The table's version at the block's last change, or 0 if it has not changed.
+    /// The value of the lease table's change counter when this block last changed, or 0 if it has
+    /// not changed.
     version: u64,
     changes_tx: watch::Sender<()>,
 }
 
-/// Tracks all fill leases, waiters and cached rejections of a node.
+/// Tracks a node's fill leases (rights to fetch missing ranges), the readers that wait for that
+/// data, and the blocks for which new leases are temporarily rejected.
 #[derive(Debug)]
 pub struct LeaseTable {
     config: FillConfig,
@@ -169,8 +182,8 @@ pub struct LeaseTable {
     leases: HashMap<LeaseId, BlockKey>,
     /// All leases, ordered by expiry time.
     by_expiry: BTreeSet<(Instant, LeaseId)>,
-    /// The expiry time and block of each cached rejection, oldest first. All last equally long, so
-    /// this is also expiry order.
+    /// The blocks for which new leases are temporarily rejected, each with the time at which that
+    /// ends, oldest first. All rejections last equally long, so this is also expiry order.
     cached_rejections: VecDeque<(Instant, BlockKey)>,
     waiters: usize,
     pub(super) metrics: FillMetrics,
@@ -236,8 +249,8 @@ impl LeaseTable {
         }
     }
 
-    /// Revokes grants that turned out to be unnecessary, and removes them from the `granted`
-    /// counter.
+    /// Revokes fill leases (rights to fetch missing ranges) that turned out to be unnecessary, and
+    /// removes them from the `granted` counter.
     pub fn cancel(&mut self, grants: &[FillGrant]) {
         for grant in grants {
             if let Some(key) = self.remove(grant.lease) {
@@ -255,8 +268,9 @@ impl LeaseTable {
         self.leases.get(&lease) == Some(key) && self.find(lease).is_some_and(covers)
     }
 
-    /// Records that `bytes` more bytes of a lease are cached, and wakes the block's waiters. Renews
-    /// the lease, or completes it if no bytes remain.
+    /// Records that `bytes` more bytes of the range leased under `id` have been fetched and cached,
+    /// and wakes the readers that wait for the block. Renews the lease, or completes it if no bytes
+    /// remain.
     pub fn progress(&mut self, id: LeaseId, bytes: u64, now: Instant) {
         self.renew(id, now);
         let Some(key) = self.leases.get(&id).copied() else {
@@ -308,7 +322,8 @@ impl LeaseTable {
         true
     }
 
-    /// Ends all leases of a holder that has disconnected.
+    /// Ends all fill leases (rights to fetch missing ranges) of a reader that has disconnected, so
+    /// that other readers can take over.
     pub fn abandon(&mut self, holder: FillHolder, now: Instant) {
         let held = |block: &BlockState| -> Vec<LeaseId> {
             let leases = block.leases.iter();
@@ -321,7 +336,8 @@ impl LeaseTable {
         }
     }
 
-    /// Advances the block's version and wakes its waiters.
+    /// Records that the block has changed by advancing its version number, and wakes the readers
+    /// that wait for it.
     pub fn notify(&mut self, key: &BlockKey) {
         if let Some(block) = self.blocks.get_mut(key) {
             self.last_version += 1;
@@ -345,7 +361,8 @@ impl LeaseTable {
         self.blocks.get(key).is_some_and(|block| block.waiters > 0)
     }
 
-    /// Returns the numbers of leases, cached rejections and waiters.
+    /// Returns the numbers of fill leases (ranges being fetched), of blocks with a remembered
+    /// rejection, and of waiting readers, in that order.
     #[cfg(test)]
     pub(super) fn counts(&self) -> (usize, usize, usize) {
         (
@@ -361,7 +378,8 @@ impl LeaseTable {
         self.blocks.is_empty() && self.by_expiry.is_empty()
     }
 
-    /// Returns a snapshot of the fill lease counters.
+    /// Returns a snapshot of the counters for fill leases (rights to fetch missing ranges into the
+    /// cache).
     pub fn metrics(&self) -> FillMetrics {
         self.metrics
     }
@@ -371,7 +389,8 @@ impl LeaseTable {
         FillDecision::Rejected(reason)
     }
 
-    /// Drops expired cached rejections, and leases that expired long ago.
+    /// Drops the remembered rejections of blocks once they have expired, and the leases that
+    /// expired so long ago that their holders are assumed dead.
     fn purge_expired(&mut self, now: Instant) {
         while let Some(&(at, key)) = self.cached_rejections.front().filter(|(at, _)| *at <= now) {
             self.cached_rejections.pop_front();
@@ -393,8 +412,8 @@ impl LeaseTable {
         (now < until).then_some(reason)
     }
 
-    /// Ends the block's expired leases that overlap `gaps`, so that another reader can take them
-    /// over.
+    /// Ends the block's expired fill leases (rights to fetch a range) that overlap the missing
+    /// ranges `gaps`, so that another reader can take them over.
     fn revoke_expired(&mut self, key: BlockKey, gaps: &[Range<u64>], now: Instant) {
         let Some(block) = self.blocks.get(&key) else {
             return;
@@ -413,7 +432,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the parts of the `wanted` ranges that no lease covers.
+    /// Returns the parts of the `wanted` ranges of a block that no reader has a lease to fetch.
     fn unleased(&self, key: &BlockKey, wanted: &[Range<u64>]) -> Vec<Range<u64>> {
         let leases = self.blocks.get(key).map_or(&[][..], |block| &block.leases);
         let mut taken: Vec<_> = leases.iter().map(|lease| lease.range.clone()).collect();
@@ -522,8 +541,8 @@ impl LeaseTable {
         block.leases.iter_mut().find(|lease| lease.id == id)
     }
 
-    /// Removes a lease and returns its block's key. The block's entry stays until `drop_if_idle`
-    /// removes it.
+    /// Removes a lease and returns its block's key, or `None` if the lease does not exist. The
+    /// block's own entry in the table stays until `drop_if_idle` removes it.
     fn remove(&mut self, id: LeaseId) -> Option<BlockKey> {
         let key = self.leases.remove(&id)?;
         let block = self.blocks.get_mut(&key)?;

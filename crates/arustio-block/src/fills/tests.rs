@@ -78,8 +78,8 @@ async fn lease(fills: &Arc<FillCoordinator>, query: &FillQuery) -> LeaseId {
     offer.grants[0].lease
 }
 
-/// Repeats the lookup as the server does until it yields an offer. Returns `None` if `deadline`
-/// passes first.
+/// Repeats the lookup as the server does, waiting for other readers in between, until it yields
+/// cached bytes, leases or a rejection. Returns `None` if `deadline` passes first.
 async fn serve(
     fills: Arc<FillCoordinator>,
     query: FillQuery,
@@ -492,7 +492,8 @@ impl Model {
         }
     }
 
-    /// Records `grants`, and asserts that each is inside a gap and overlaps no live lease.
+    /// Records newly granted leases in the model, and asserts that each is inside one of the
+    /// missing ranges `gaps` and overlaps no live lease.
     fn granted(
         &mut self,
         table: &LeaseTable,

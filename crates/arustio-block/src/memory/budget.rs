@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Tracks the reserved bytes against the tier's limit, less the memory used externally by the disk
-/// index.
+/// The memory tier's budget. It tracks reserved bytes against the tier's limit, less the memory
+/// that the disk tier's index uses.
 #[derive(Debug)]
 pub(super) struct Budget {
     pub(super) total: u64,
@@ -26,8 +26,8 @@ impl Budget {
         }
     }
 
-    /// Returns the bytes available for blocks: the total minus twice the external usage, which
-    /// leaves it space to double.
+    /// Returns the bytes available for blocks: the total minus twice the memory of the disk tier's
+    /// index, which leaves that index space to double.
     pub(super) fn capacity(&self) -> u64 {
         let external = self.external.load(Ordering::Relaxed);
         self.total.saturating_sub(external.saturating_mul(2))
@@ -37,7 +37,8 @@ impl Budget {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Returns whether `bytes` more will fit once the draining bytes are released.
+    /// Returns whether `bytes` more will fit once the evicted blocks that are being written to disk
+    /// have released their memory.
     pub(super) fn fits_after_draining(&self, bytes: u64) -> bool {
         let draining = self.draining.load(Ordering::Relaxed);
         self.used().saturating_sub(draining).saturating_add(bytes) <= self.capacity()

@@ -54,7 +54,8 @@ impl MemfdBlock {
         self.cost
     }
 
-    /// Returns the block as a single run backed by the memfd, with the checksums of `image`.
+    /// Returns the whole block as one run of consecutive chunks whose data is the memfd's mapping.
+    /// The chunk checksums are taken from `image`.
     pub(super) fn run(self: &Arc<Self>, image: &BlockImage) -> CachedRun {
         CachedRun {
             first_chunk: 0,
@@ -107,9 +108,9 @@ impl MemfdPool {
         Some(round_up_to_pages(image.block_len) + checksum_bytes + MEMFD_OVERHEAD)
     }
 
-    /// Copies a complete block into a new memfd, or reuses the memfd that it was passed in.
-    /// `reserved` must cover its cost. Returns `None` if the limit is reached or creating the memfd
-    /// fails.
+    /// Copies a complete block into a new memfd, or reuses the memfd in which a client passed it.
+    /// `reserved` must cover the memfd's memory. Returns `None` if the limit on memfds is reached
+    /// or creating one fails.
     pub(super) fn allocate(
         &self,
         image: &BlockImage,

@@ -133,7 +133,8 @@ impl State {
         self.files.values().map(|bytes| bytes.len() as u64).sum()
     }
 
-    /// Saves a file's durable contents before its first unsynced change.
+    /// Saves the file's current contents, if this is its first unsynced change, so that a simulated
+    /// power failure can restore them.
     fn save_durable_version(&mut self, name: &str) {
         if !self.synced.contains_key(name) {
             let previous = self.files.get(name).cloned();

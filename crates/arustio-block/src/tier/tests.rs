@@ -205,7 +205,8 @@ async fn a_block_removed_during_its_spill_is_not_cached_afterward() {
     }
 }
 
-/// Returns a store with a spill limit of `blocks` blocks, and a handle for stalling its disk.
+/// Returns a block store that allows at most `blocks` blocks in flight from memory to disk, and a
+/// handle for stalling its disk.
 async fn slow_store(disk: &MemDisk, memory: u64, blocks: u64) -> (TieredStore, FaultyDisk) {
     let faulty = FaultyDisk::new(Arc::new(disk.clone()), SeededRng::new(3));
     let mut config = config(memory, 4 << 20);
@@ -300,7 +301,8 @@ async fn half_of_the_spill_limit_is_reserved_for_reused_blocks() {
     );
 }
 
-/// Writes a block in `parts` equal parts with the wanted hint, as `fs load` does.
+/// Writes a block in `parts` equal parts, marked as expected to be read (the `Wanted` hint), as the
+/// preload command `fs load` does.
 async fn load(store: &TieredStore, key: BlockKey, parts: u64) {
     for part in 0..parts {
         let wanted = BlockWrite {
@@ -330,7 +332,8 @@ async fn a_load_that_is_larger_than_memory_and_faster_than_the_disk_loses_nothin
     }
 }
 
-/// Interleaved fills make the tier evict blocks that are still incomplete.
+/// Interleaves the writes of several blocks, which makes the memory tier evict blocks that are
+/// still incomplete.
 #[tokio::test(start_paused = true)]
 async fn concurrent_loads_lose_nothing_however_small_memory_is() {
     for memory_blocks in [1, 2, 3, 5, 8] {

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 /// Time without a new block after which the cache counts as idle. It must exceed the few hundred
 /// milliseconds for which a multipart writer stalls whenever all its parts are in flight.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
-/// Maximum time that a block stays queued before it is due.
+/// Maximum time that a block stays queued before it must be written to disk.
 const MAX_WRITE_BACK_DELAY: Duration = Duration::from_secs(10);
 /// Minimum write-back rate once the cache is idle, in bytes per second.
 const MIN_WRITE_BYTES_PER_SEC: u64 = 128 << 20;
@@ -106,7 +106,7 @@ impl WriteBackQueue {
         self.pop().map_or(NextWrite::Empty, NextWrite::Now)
     }
 
-    /// Makes every block due immediately, until the queue is empty.
+    /// Makes every queued block due for writing to disk immediately, until the queue is empty.
     pub(super) fn start_flush(&mut self) {
         self.flushing = !self.queue.is_empty();
     }

@@ -183,7 +183,8 @@ fn state(group: &MetadataGroup, member: &GroupMember) -> String {
     }
 }
 
-/// Returns the member's applied index, which is known only for the member that sent the response.
+/// Returns the index of the last Raft log entry that `member` has applied. It is known only for the
+/// member that reported `group`, and `None` for the others.
 fn applied(group: &MetadataGroup, member: &GroupMember) -> Option<LogIndex> {
     (member.id == group.responder_id).then_some(group.applied)
 }

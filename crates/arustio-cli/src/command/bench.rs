@@ -129,7 +129,8 @@ impl Measurement {
     }
 }
 
-/// Runs a workload and prints its results, each with its baseline if `with_baseline` is set.
+/// Runs an `arustio bench` workload, prints its results and returns the exit code. With
+/// `with_baseline`, each result is compared with this machine's raw memory or loopback TCP speed.
 pub(crate) async fn run(
     connection: &Connection,
     global: &Global,

@@ -41,7 +41,8 @@ async fn copy_out(
     Ok(())
 }
 
-/// Runs `fs cat`, which writes each file to stdout in order.
+/// Runs `fs cat`, which writes each file to stdout in order. With `v`, also prints to stderr how
+/// many bytes came from the cache and from the store.
 pub(crate) async fn cat(
     fs: &dyn FileSystem,
     out: &mut Output,

@@ -28,11 +28,12 @@ const DASH: &str = "-";
 /// Which side of a copy is on the local file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
-    /// `cp`: both sides are in the namespace, unless a path starts with `local:`.
+    /// The `cp` command: source and destination are both Arustio paths, unless a path starts with
+    /// `local:`.
     Inside,
-    /// `copy-from-local`: the sources are local.
+    /// The `copy-from-local` command: the sources are on the local file system.
     FromLocal,
-    /// `copy-to-local`: the destination is local.
+    /// The `copy-to-local` command: the destination is on the local file system.
     ToLocal,
 }
 

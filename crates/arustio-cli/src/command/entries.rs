@@ -20,7 +20,8 @@ use crate::args::{LsArgs, SortKey};
 use crate::output::{self, Output, printable};
 use crate::path_args::{fs_path, fs_paths};
 
-/// The maximum number of entries per query for cached bytes.
+/// The maximum number of directory entries in one query that asks the block nodes how much of each
+/// file is cached.
 const MAX_ENTRIES_PER_BATCH: usize = 256;
 
 /// The options that control what a listing includes and how it is formatted.
@@ -330,7 +331,8 @@ fn exists(error: &FsError) -> bool {
     )
 }
 
-/// Runs `fs test`, which returns exit code 0 if the path meets the condition and 1 otherwise.
+/// Runs `fs test`, which returns exit code 0 if the path exists and meets the selected condition
+/// (it is a `directory`, is a `file`, or is `empty`), and 1 otherwise.
 pub(crate) async fn test(
     fs: &dyn FileSystem,
     path: &OsStr,

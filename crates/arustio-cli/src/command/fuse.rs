@@ -24,7 +24,8 @@ use crate::path_args;
 /// How long shutdown waits for applications to close their files after unmounting.
 const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The minimum `cache_size`. The kernel sends writes of up to 1 MiB, and several of them must fit.
+/// The minimum value of a FUSE mount's `cache_size` option. The kernel sends writes of up to 1 MiB,
+/// and several of them must fit.
 const MIN_CACHE_SIZE: ByteSize = ByteSize::mib(4);
 /// The `mount(8)` option that requests creation of the mount point.
 const MKDIR_OPTION: &str = "X-mount.mkdir";

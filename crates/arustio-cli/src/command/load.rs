@@ -25,7 +25,7 @@ use crate::progress::Progress;
 /// counted.
 const MAX_LISTED_FAILURES: usize = 10_000;
 
-/// Runs `fs load` and returns its exit code.
+/// Runs `fs load`, which preloads files from the store into the cache, and returns its exit code.
 pub(crate) async fn load(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -89,7 +89,7 @@ async fn cached_now(fs: &dyn FileSystem, paths: &[FsPath]) -> Result<CacheUsage,
     Ok(total)
 }
 
-/// The progress and running totals of one load.
+/// The progress and running totals of one `fs load` command, which preloads files into the cache.
 struct LoadRun {
     total: Usage,
     progress: Progress,

@@ -10,8 +10,8 @@ use super::admin::columns;
 use crate::output::{Output, printable, size};
 use crate::path_args::fs_path;
 
-/// Runs `fs location`, which prints one line per node for each file, or one line per block if
-/// `blocks` is set.
+/// Runs `fs location`, which shows where each file is cached: one line per block node, or one line
+/// per block if `blocks` is set.
 pub(crate) async fn location(
     fs: &dyn FileSystem,
     out: &mut Output,

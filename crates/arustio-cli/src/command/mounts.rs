@@ -19,7 +19,8 @@ fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message)
 }
 
-/// Parses `key=value` options, resolving `@file` and `env:MEMFD_NAME` values.
+/// Parses `key=value` mount options. A value `@file` is read from that file, and `env:NAME` from
+/// that environment variable.
 fn options(args: &[String]) -> Result<BTreeMap<String, String>, FsError> {
     let mut parsed = BTreeMap::new();
     let mut plaintext_secrets = Vec::new();
@@ -47,8 +48,8 @@ fn options(args: &[String]) -> Result<BTreeMap<String, String>, FsError> {
     Ok(parsed)
 }
 
-/// Returns the contents of the file for `@file` or of the environment variable for
-/// `env:MEMFD_NAME`, or `None` for a literal value.
+/// Resolves the `value` of the option `key`. Returns the contents of the file for `@file` or of the
+/// environment variable for `env:NAME`, or `None` for a literal value.
 fn resolve(key: &str, value: &str) -> Result<Option<String>, FsError> {
     if let Some(file) = value.strip_prefix('@') {
         let path = Path::new(file);

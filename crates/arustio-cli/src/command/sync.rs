@@ -59,8 +59,8 @@ pub(crate) async fn sync(
     Ok(0)
 }
 
-/// Returns the error for `sync SOURCE TARGET`, which copies in other tools. The error suggests `fs
-/// mirror`.
+/// Returns the error for `sync SOURCE TARGET`. That form copies files in other tools but not here,
+/// so the error suggests `fs mirror`.
 pub(crate) fn use_mirror_error() -> FsError {
     let message = "this command takes one path and refreshes its metadata from the store; to \
                    update one directory tree to match another, use: arustio fs mirror SOURCE \
@@ -68,8 +68,9 @@ pub(crate) fn use_mirror_error() -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message).during("sync")
 }
 
-/// Runs `fs pending --settle`, which completes abandoned operations, and reports and dismisses lost
-/// files.
+/// Runs `fs pending --settle`, which completes the writes and store changes that other clients
+/// abandoned. It also prints, and then removes, the reports of files that were lost during a
+/// rename.
 pub(crate) async fn settle(fs: &dyn FileSystem, out: &mut Output) -> Result<u8, FsError> {
     let report = fs.settle_pending().await?;
     let lost = report.lost.iter().map(|lost| {

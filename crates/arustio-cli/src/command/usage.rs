@@ -97,7 +97,8 @@ async fn each_entry(
     }
 }
 
-/// Returns whether a directory was deleted or replaced after its parent was listed.
+/// Returns whether `error` means that a directory was deleted or replaced after its parent was
+/// listed.
 fn is_deleted(error: &FsError) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }

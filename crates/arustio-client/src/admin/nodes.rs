@@ -22,7 +22,8 @@ use crate::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 pub struct BlockNodes {
     /// All block nodes, including removed ones, ordered by node ID.
     pub nodes: Vec<BlockNode>,
-    /// The epoch (version) of the cluster view that clients currently receive.
+    /// The epoch (version number) of the cluster view, the list of block nodes that clients
+    /// currently receive.
     pub epoch: u64,
 }
 
@@ -31,7 +32,7 @@ pub struct BlockNodes {
 pub struct BlockNode {
     /// The node's replicated record in the metadata service.
     pub entry: NodeEntry,
-    /// Whether the node is considered alive, and so is part of the cluster view that clients
+    /// Whether the node is considered alive, and so is in the list of block nodes that clients
     /// receive.
     pub is_alive: bool,
     /// The time since the leader received the node's last heartbeat, or `None` if the current

@@ -24,7 +24,8 @@ use crate::metadata::request_error::error_from_failure;
 /// How long a stream may be idle before the server is considered down. A working server sends a
 /// message every second.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The largest chunk that is accepted, in bytes. A larger one is treated as corruption.
+/// The largest chunk of a backup or dump stream that is accepted, in bytes. A larger one is treated
+/// as corruption.
 const MAX_CHUNK_BYTES: usize = 2 << 20;
 
 const BACKUP_OPERATION: &str = "back up the metadata";

@@ -20,10 +20,11 @@ pub struct ClusterSummary {
     /// The time since the current leader's process started, which is the period that the counters
     /// cover.
     pub leader_uptime: Duration,
-    /// The number of pending operations (intents and effects). It is a lower bound if
-    /// `has_more_pending` is set.
+    /// The number of pending operations: unfinished writes, and recorded changes that the object
+    /// store still needs. It is a lower bound if `has_more_pending` is set.
     pub pending: u64,
-    /// Whether there are more pending operations than `pending` counts.
+    /// Whether there are more unfinished writes and outstanding store changes than `pending`
+    /// counts.
     pub has_more_pending: bool,
 }
 

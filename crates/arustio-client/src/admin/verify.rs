@@ -46,7 +46,7 @@ pub struct StateReport {
     pub mounts: u64,
     /// The number of intents (writes that were started but not finished).
     pub intents: u64,
-    /// The number of effects (pending store operations).
+    /// The number of effects (recorded changes that the object store still needs).
     pub effects: u64,
     /// The number of client sessions.
     pub sessions: u64,
@@ -285,7 +285,8 @@ impl Admin {
         Some(checkpoint_hashes.or_else(|error| mismatch.ok_or(error)))
     }
 
-    /// Appends a state checkpoint to the log and collects each member's state hash at that entry.
+    /// Appends a checkpoint entry to the Raft log, and collects the hash of each member's metadata
+    /// as of that entry, so that the hashes are comparable.
     async fn compare_at_checkpoint(&self, members: &[&MemberCheck]) -> Result<StateHashes> {
         let operation = "compare the metadata servers";
         let caller = self.caller();
@@ -335,7 +336,8 @@ impl Admin {
     }
 }
 
-/// Adds the member ID to an error as its subject.
+/// Returns `error` with the Raft member's ID in place of a path, so that the message says which
+/// server failed.
 fn with_member(member: NodeId, error: FsError) -> FsError {
     error.at_text(&format!("member {member}"))
 }

@@ -50,8 +50,8 @@ use pool::Pool;
 /// dropped.
 const MAX_POOLS: usize = 256;
 
-/// A [`BlockClient`] that connects to block nodes on first use and sends requests as frames.
-/// Dropping it closes its connections.
+/// A [`BlockClient`] that connects to block nodes on first use and sends requests as frames
+/// (messages of Arustio's binary block protocol). Dropping it closes its connections.
 #[derive(Debug)]
 pub struct FramedBlocks {
     epoch: Arc<ViewEpochHint>,
@@ -77,7 +77,8 @@ impl FramedBlocks {
         }
     }
 
-    /// Sets the tracker that records the newest cluster view epoch reported in a node's response.
+    /// Sets the tracker that records the newest version (epoch) of the list of block nodes that any
+    /// node's response has reported.
     #[must_use]
     pub fn with_epoch_tracker(mut self, epoch: Arc<ViewEpochHint>) -> Self {
         self.epoch = epoch;
@@ -238,8 +239,8 @@ fn check_read_response(
     }
 }
 
-/// Builds the wire request for a write or fill. Returns `None` if the data is larger than any block
-/// can be.
+/// Builds the wire request that sends block data to a node, with or without a lease depending on
+/// `operation`. Returns `None` if the data is larger than any block can be.
 fn write_request(operation: FrameOperation, write: &NodeWrite) -> Option<FrameRequest> {
     let mut header = Header::request(operation, 0).with_key(&write.key);
     header.mount = write.mount;
@@ -257,7 +258,7 @@ fn write_request(operation: FrameOperation, write: &NodeWrite) -> Option<FrameRe
     })
 }
 
-/// Converts the response to a write or fill into its result.
+/// Converts a node's response to a write of block data, with or without a lease, into its result.
 fn parse_write_response(
     node: &NodeInfo,
     response: &FrameResponse,
@@ -276,7 +277,8 @@ fn parse_write_response(
     }
 }
 
-/// Wraps a write result as a fill result with no known waiting readers.
+/// Converts the result of a plain write to that of a write under a lease, reporting that no other
+/// readers are known to be waiting for the block.
 fn without_waiters(stored: BlockWriteResult) -> BlockFillResult {
     BlockFillResult {
         write_result: stored,
@@ -284,8 +286,8 @@ fn without_waiters(stored: BlockWriteResult) -> BlockFillResult {
     }
 }
 
-/// Builds the wire request for a read that also asks for fill leases. Returns `None` if the block
-/// length is larger than any block can be.
+/// Builds the wire request for a read that also asks for fill leases (rights to fetch the uncached
+/// ranges). Returns `None` if the block length is larger than any block can be.
 fn read_or_lease_request(request: &ReadOrLeaseRequest) -> Option<FrameRequest> {
     let mut header = Header::request(FrameOperation::Read, 0).with_key(&request.key);
     header.flags = Flags::WANT_FILL;
@@ -302,8 +304,8 @@ fn read_or_lease_request(request: &ReadOrLeaseRequest) -> Option<FrameRequest> {
     })
 }
 
-/// Converts the response to a read-or-lease request, and checks that its leases are within the
-/// requested range.
+/// Converts the response to a read that also asked for fill leases (rights to fetch the uncached
+/// ranges), and checks that the leases are within the requested range.
 fn parse_lease_response(
     node: &NodeInfo,
     request: &ReadOrLeaseRequest,

@@ -12,7 +12,8 @@ use arustio_types::BlockKey;
 
 use super::BlockPart;
 
-/// A request to read a block range and to get fill leases on the bytes that are not cached.
+/// A request to read a block range and, for the bytes that are not cached, to get fill leases (the
+/// right to fetch them from the store while other readers wait).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadOrLeaseRequest {
     /// The block to read.
@@ -23,7 +24,7 @@ pub struct ReadOrLeaseRequest {
     /// The total length of the block in bytes. The last block of a file may be shorter than the
     /// block size.
     pub block_length: u64,
-    /// The epoch of the cluster view from which the node was selected.
+    /// The version (epoch) of the client's list of block nodes from which the node was selected.
     pub epoch: u64,
     /// The maximum time that the node may wait for data that other readers are fetching.
     pub wait: Duration,
@@ -55,7 +56,8 @@ pub struct ReadOrLeaseResponse {
 }
 
 impl ReadOrLeaseResponse {
-    /// Creates a response with no parts and no leases that tells the reader to bypass the cache.
+    /// Creates a response that tells the reader to read directly from the store, for `reason`. It
+    /// has no cached data and no leases.
     pub fn bypass(reason: CacheBypassReason) -> Self {
         Self {
             bypass: Some(reason),
@@ -74,23 +76,27 @@ impl ReadOrLeaseResponse {
     }
 }
 
-/// The reason why a reader must fall back to the store without a fill lease.
+/// The reason why a reader must read directly from the store, instead of fetching the missing data
+/// into the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheBypassReason {
-    /// The node does not support fill leases.
+    /// The node does not support fill leases, which let one reader fetch a missing range while the
+    /// others wait.
     Unsupported,
-    /// The node has no capacity for another fill.
+    /// The node has no capacity for another reader to fetch data into its cache.
     Busy,
-    /// A lease holder found that this version of the object no longer exists in the store.
+    /// A reader that tried to fetch the block found that this version of the object no longer
+    /// exists in the store.
     Stale,
-    /// A lease holder found that the data must not be cached.
+    /// A reader that fetched the block found that the data must not be cached.
     Uncacheable,
 }
 
-/// An update that the holder of a fill lease sends to the node.
+/// An update that a reader sends to the node about its fill lease (its right to fetch a missing
+/// range from the store).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseAction {
-    /// Extends the lease.
+    /// Extends the lease, so that the reader has more time to fetch the range.
     Renew,
     /// Ends the lease, so that another reader can fetch the range.
     Release,

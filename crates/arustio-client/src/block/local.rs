@@ -45,7 +45,8 @@ use crate::config::LocalConfig;
 use fd_cache::{FdCache, Lookup};
 use map::Mapping;
 
-/// The maximum number of descriptor prefetch requests in flight.
+/// The maximum number of in-flight requests that fetch a block's file descriptor before a
+/// sequential reader needs it.
 const MAX_CONCURRENT_PREFETCHES: usize = 8;
 /// Reads of up to this many bytes are copied from the page cache on the async worker thread. A
 /// larger copy would delay the worker's other tasks for longer than it takes to switch to a
@@ -67,7 +68,8 @@ struct Shared {
     buffers: BufferPool,
 }
 
-/// A block in the descriptor cache. Clones share the same mapping or file.
+/// A block that a node on this host has shared with this client by file descriptor. Clones share
+/// the same mapping or file.
 #[derive(Debug, Clone)]
 enum CachedBlock {
     /// The whole block, mapped into memory.
@@ -112,7 +114,8 @@ impl LocalBlocks {
         }
     }
 
-    /// Returns the number of blocks in the descriptor cache.
+    /// Returns the number of blocks that this client holds open or mapped through file descriptors
+    /// shared by nodes.
     pub fn cached_block_count(&self) -> usize {
         self.shared.fd_cache.lock().len()
     }
@@ -367,7 +370,8 @@ impl BlockClient for LocalBlocks {
         self.shared.inner.read(node, request, time_left).await
     }
 
-    /// Always reads through the inner client, which verifies checksums.
+    /// Reads through the wrapped socket client, which verifies checksums, and never through a
+    /// shared file descriptor.
     async fn read_checked(
         &self,
         node: &NodeInfo,
@@ -465,8 +469,9 @@ impl BlockClient for LocalBlocks {
             .await
     }
 
-    /// Removes the selected blocks from both the descriptor cache and the node. The descriptor
-    /// cache does not track mounts, so a mount selector clears it entirely.
+    /// Removes the selected blocks from the node, and closes this client's shared descriptors for
+    /// them. The client does not track which mount a descriptor belongs to, so selecting a mount
+    /// closes all of them. Returns the number of blocks that the node removed.
     async fn remove(
         &self,
         node: &NodeInfo,

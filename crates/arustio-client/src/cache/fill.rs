@@ -34,14 +34,15 @@ use crate::config::ReadConfig;
 use crate::metadata::MetadataClient;
 use crate::tasks::ClientTasks;
 
-/// The maximum number of blocks queued for an eviction hint. A node rejects a request that covers
-/// more.
+/// The maximum number of blocks of removed or replaced files that are queued for a hint to evict
+/// them first. A node rejects a request that covers more.
 const MAX_PENDING_OBSOLETE_BLOCKS: u64 = 1_000_000;
-/// The minimum timeout for sending one block. It is longer than the read timeout because no caller
-/// waits for a fill.
+/// The minimum timeout for sending one block to a node to be cached. It is longer than the read
+/// timeout because no caller waits for the result.
 const MIN_FILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A fill lease that this client holds at a block node.
+/// A fill lease that this client holds at a block node: the right to fetch a missing range from the
+/// store while other readers wait for it.
 #[derive(Debug)]
 pub(crate) struct Lease {
     filler: Filler,
@@ -54,8 +55,9 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Sends `write` under this lease in the background. If the fill buffer is full, waits for as
-    /// long as `demand` allows (backpressure).
+    /// Sends fetched data to the node under this lease, in the background. If the limit on bytes in
+    /// flight is reached, waits for as long as `demand`, which tracks waiting readers, allows
+    /// (backpressure).
     ///
     /// Returns `false` if the data was dropped. The lease has then ended, because its range can no
     /// longer be completed.
@@ -179,12 +181,14 @@ impl Filler {
         }
     }
 
-    /// Returns whether this client fills the cache (`read.cache`).
+    /// Returns whether this client sends data to the block nodes to be cached (the `read.cache`
+    /// setting).
     pub(crate) fn enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Sends `write` to the block's owners in the background, without waiting for buffer space.
+    /// Sends `write` in the background to the nodes that are assigned to cache its block, without
+    /// waiting for buffer space.
     ///
     /// Returns `None` if the write was dropped. Otherwise the receiver later reports whether any
     /// node accepted it.
@@ -204,7 +208,8 @@ impl Filler {
         Some(result_rx)
     }
 
-    /// Returns a handle for filling, renewing and ending a lease that `node` has granted.
+    /// Returns a handle for a fill lease (the right to fetch a missing range) that `node` has
+    /// granted. The handle sends the fetched data, and renews or ends the lease.
     pub(crate) fn track_lease(&self, node: &NodeInfo, granted: &BlockLease) -> Arc<Lease> {
         Arc::new(Lease {
             filler: self.clone(),
@@ -300,8 +305,8 @@ impl Filler {
         true
     }
 
-    /// Sends `write` to all owners of its block other than `except`. Returns `true` if any of them
-    /// accepted it.
+    /// Sends `write` to all nodes that are assigned to cache its block, other than `except`.
+    /// Returns `true` if any of them accepted it.
     async fn write_to_owners(&self, write: NodeWrite, except: Option<NodeId>) -> bool {
         let Ok(view) = self.metadata.cluster_view().await else {
             return false;

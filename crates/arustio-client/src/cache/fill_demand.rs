@@ -10,16 +10,18 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Divides `read.fill_wait` to give the time to wait for buffer space while it is unknown whether
-/// other readers will arrive: 100 ms for the default of 5 s.
+/// The `read.fill_wait` setting divided by this is how long a reader waits for buffer space to send
+/// fetched data to the cache, while it is unknown whether other readers need that data: 100 ms for
+/// the default of 5 s.
 ///
 /// The wait scales with the setting because a longer `read.fill_wait` implies slower peers.
 const INITIAL_WAIT_DIVISOR: u32 = 50;
-/// Readers that start together are assumed to have all arrived within this multiple of the initial
-/// wait after a node's first response: 300 ms by default.
+/// How long after a node's first response further readers of the same file are still expected, as a
+/// multiple of the initial wait for buffer space (see `INITIAL_WAIT_DIVISOR`): 300 ms by default.
 const ARRIVAL_WINDOW_FACTOR: u32 = 3;
 
-/// Tracks whether other readers are waiting for the data that this reader fetches of one content.
+/// Tracks whether other readers are waiting for the data of one file version that this reader is
+/// fetching into the cache.
 #[derive(Debug)]
 pub(crate) struct FillDemand {
     initial_wait: Duration,
@@ -33,7 +35,8 @@ struct DemandState {
 }
 
 impl FillDemand {
-    /// Creates a tracker for a reader whose `read.fill_wait` setting is `fill_wait`.
+    /// Creates a tracker of waiting readers. `fill_wait` is the `read.fill_wait` setting: how long
+    /// a reader waits for data that another client is fetching.
     pub(crate) fn new(fill_wait: Duration) -> Self {
         Self {
             initial_wait: fill_wait / INITIAL_WAIT_DIVISOR,
@@ -41,8 +44,8 @@ impl FillDemand {
         }
     }
 
-    /// Records a node's response to a fill, which reports whether other readers are waiting for
-    /// more data.
+    /// Records a node's response to data that this reader sent to the cache. `has_waiters` is
+    /// whether other readers are waiting for more.
     pub(crate) fn record_response(&self, has_waiters: bool) {
         let mut state = self.state.lock();
         let now = Instant::now();
@@ -52,8 +55,8 @@ impl FillDemand {
         }
     }
 
-    /// Returns how long the reader may currently wait for fill buffer space. A node's report of
-    /// waiting readers is assumed to hold for `lease_ttl`.
+    /// Returns how long the reader may currently wait for buffer space to send fetched data to the
+    /// cache. A node's report of waiting readers is assumed to hold for `lease_ttl`.
     pub(crate) fn max_buffer_wait(&self, lease_ttl: Duration) -> Duration {
         let state = self.state.lock();
         let has_recent_waiters = state
@@ -70,7 +73,8 @@ impl FillDemand {
         }
     }
 
-    /// Returns `true` if other readers have had time to arrive and none is known to be waiting.
+    /// Returns `true` if other readers of the same data have had time to arrive and none is known
+    /// to be waiting for it. A node's report of waiting readers is assumed to hold for `lease_ttl`.
     pub(crate) fn has_no_waiters(&self, lease_ttl: Duration) -> bool {
         self.max_buffer_wait(lease_ttl).is_zero()
     }

@@ -16,12 +16,14 @@ use arustio_types::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The hedge credits that each request earns. With a cost of 100 per hedge, this is the maximum
-/// percentage of hedged requests.
+/// The credits that each read adds to the budget for hedging (sending a backup request when a read
+/// is slow). A backup request costs 100, so this is the maximum percentage of hedged reads.
 const CREDITS_PER_REQUEST: u32 = 2;
-/// The credits that one backup request costs.
+/// The credits that one backup request for a slow read takes from the hedging budget, which regular
+/// reads replenish.
 const CREDITS_PER_HEDGE: u32 = 100;
-/// The maximum credit balance, which allows a burst of 10 backup requests.
+/// The maximum credits in the hedging budget, which allows a burst of 10 backup requests for slow
+/// reads.
 const MAX_CREDITS: u32 = 10 * CREDITS_PER_HEDGE;
 
 /// The minimum delay before a backup request. Any earlier, the extra request costs more than it can
@@ -148,8 +150,8 @@ impl Hedges {
         HedgedResult { primary, backup }
     }
 
-    /// Counts a request and adds its credits to the budget. Returns how long to wait for `node`
-    /// before hedging.
+    /// Counts a read request and adds credits for it to the budget that limits backup requests.
+    /// Returns how long to wait for `node` before sending a backup request.
     fn start_request(&self, node: NodeId) -> Duration {
         let mut inner = self.inner.lock();
         inner.stats.requests += 1;

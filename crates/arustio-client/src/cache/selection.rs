@@ -21,10 +21,12 @@ const NODE_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(500),
     max: Duration::from_secs(30),
 };
-/// How long to wait for a probe before allowing another one. It is longer than a read may take, and
-/// bounds how long a canceled probe blocks other requests.
+/// How long to wait for a probe (the one request that tests whether a failed node has recovered)
+/// before allowing another. It is longer than a read may take, and bounds how long a canceled probe
+/// blocks other requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of consecutive losses to hedged requests after which a node is avoided.
+/// The number of consecutive times that a backup (hedged) request may finish before a node's
+/// response until that node is avoided as slow.
 const MAX_LOST_HEDGES: u32 = 3;
 
 /// Tracks node health and selects the nodes for a block. The lock is held briefly and never across
@@ -38,7 +40,8 @@ pub(crate) struct NodeSelector {
 struct Health {
     /// The number of consecutive failures.
     failures: u32,
-    /// The number of consecutive losses to hedged requests since the last failure.
+    /// The number of consecutive times, since the node's last failure, that a backup (hedged)
+    /// request finished before the node responded.
     lost_hedges: u32,
     /// The node gets no requests until this time.
     avoid_until: Instant,
@@ -47,11 +50,11 @@ struct Health {
 }
 
 impl NodeSelector {
-    /// Returns the highest-ranked node for `key` that is not avoided at `now`, or `None` if there
-    /// is no such node.
+    /// Returns the first node in the placement order for `key` that is not in a backoff after
+    /// failures at `now`, or `None` if there is no such node.
     ///
     /// The caller is expected to send a request: if the node's backoff has just expired, that
-    /// request is its probe.
+    /// request is the probe that tests whether it has recovered.
     pub(crate) fn choose<'a>(
         &self,
         view: &'a ClusterView,
@@ -62,9 +65,9 @@ impl NodeSelector {
         ranked.find(|node| self.admit_request(node.id, now))
     }
 
-    /// Returns the nodes that a block should be written to: the `replicas` highest-ranked nodes
-    /// that are not avoided at `now`. The caller is expected to send a request to each, which may
-    /// be its probe.
+    /// Returns the nodes that a block should be written to: the first `replicas` nodes in its
+    /// placement order that are not in a backoff after failures at `now`. The caller is expected to
+    /// send a request to each, which may be the probe that tests its recovery.
     pub(crate) fn write_targets<'a>(
         &self,
         view: &'a ClusterView,
@@ -99,8 +102,9 @@ impl NodeSelector {
             .collect()
     }
 
-    /// Returns whether a request may be sent to `node` at `now`. After a backoff expires, admits
-    /// only one request, as the probe.
+    /// Returns whether a request may be sent to `node` at `now`, which is not the case during a
+    /// backoff after failures. When the backoff expires, admits only one request, to test whether
+    /// the node has recovered.
     pub(crate) fn admit_request(&self, node: NodeId, now: Instant) -> bool {
         let mut nodes = self.nodes.lock();
         match nodes.get_mut(&node) {

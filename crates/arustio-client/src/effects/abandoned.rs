@@ -26,36 +26,41 @@ use crate::error::Result;
 use crate::fs::{LeaseHolder, PendingItem};
 use crate::metadata::{clock_skew, unexpected};
 
-/// Bounds the background tasks during an outage. Work beyond this is only released, and is finished
-/// by a server or by the next client that uses the path.
+/// The maximum number of abandoned writes and store changes that this client retries in the
+/// background during an outage. Work beyond this is only released, and is finished by a server or
+/// by the next client that uses the path.
 pub(crate) const MAX_BACKGROUND_CLEANUPS: usize = 1024;
 
-/// The upper bound for an exited client's `late_request`, which is read from disk. No session lasts
-/// longer than a day.
+/// The upper bound for an exited client's `late_request` setting (how long the store may still
+/// execute its requests), which is read from disk. No session lasts longer than a day.
 const MAX_LATE_REQUEST: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The backoff between background attempts, each of which costs two metadata commands. An operation
-/// that needs the path does not wait for the next attempt: it claims the work itself.
+/// The backoff between background attempts to finish an abandoned write or store change, each of
+/// which costs two metadata commands. An operation that needs the path does not wait for the next
+/// attempt: it claims the work itself.
 const BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(250),
     max: Duration::from_secs(5),
 };
 
-/// An intent or effect that its task has stopped working on.
+/// An intent (a write in progress) or an effect (a change that the store still needs) whose task
+/// stopped before finishing it.
 #[derive(Debug)]
 pub(super) struct Abandoned {
     pub(super) pending_op: PendingOp,
-    /// The session that holds the intent or effect. It may have expired.
+    /// The client session that owns the abandoned write or store change. It may have expired.
     pub(super) session: SessionId,
     pub(super) running: Option<RunningGuard>,
-    /// The last request that got no response.
+    /// The last store request that got no response and so may still be executed, if any.
     pub(super) in_doubt: Option<SentRequest>,
-    /// Why the work was abandoned. It is shown as the last error of an effect.
+    /// Why the work was abandoned. For an unfinished store change, users see this as its last
+    /// error.
     pub(super) reason: String,
 }
 
 impl Abandoned {
-    /// Describes an effect that has no request in doubt.
+    /// Describes an abandoned effect (a change that the store still needs) for which no store
+    /// request is awaiting a response.
     pub(super) fn effect(id: EffectId, session: SessionId, running: Option<RunningGuard>) -> Self {
         Self {
             pending_op: PendingOp::Effect(id),
@@ -67,8 +72,9 @@ impl Abandoned {
     }
 }
 
-/// A writer's ownership of its intent. Dropping it before [`set_ended`](Self::set_ended) abandons
-/// the intent, so no failure path can leave the name blocked.
+/// A writer's ownership of its intent (the metadata record of a write in progress). Dropping it
+/// before [`set_ended`](Self::set_ended) starts a background cleanup of the intent, so no failure
+/// path can leave the file's path blocked.
 #[derive(Debug)]
 pub(crate) struct IntentGuard {
     runner: Arc<EffectRunner>,
@@ -80,7 +86,8 @@ pub(crate) struct IntentGuard {
 }
 
 impl IntentGuard {
-    /// Takes ownership of an intent that `session` has just recorded.
+    /// Takes ownership of an intent (the metadata record of a write in progress) that `session` has
+    /// just recorded.
     pub(crate) fn new(runner: &Arc<EffectRunner>, intent: IntentId, session: SessionId) -> Self {
         let pending_op = PendingOp::Intent(intent);
         let running = runner.running.try_begin(pending_op);
@@ -94,22 +101,25 @@ impl IntentGuard {
         }
     }
 
-    /// Records the latest request that got no response.
+    /// Records the write's latest store request that got no response and so may still be executed.
     pub(crate) fn set_in_doubt(&self, sent: SentRequest) {
         *self.in_doubt.lock() = Some(sent);
     }
 
-    /// Returns the latest request that got no response.
+    /// Returns the write's latest store request that got no response and so may still be executed,
+    /// if any.
     pub(crate) fn in_doubt(&self) -> Option<SentRequest> {
         *self.in_doubt.lock()
     }
 
-    /// Records that the intent no longer exists or that another session holds it.
+    /// Records that the intent (the metadata record of this write) no longer exists or that another
+    /// session holds it, so that dropping the guard starts no cleanup.
     pub(crate) fn set_ended(&self) {
         self.ended.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether [`set_ended`](Self::set_ended) was called.
+    /// Returns whether the write's metadata record needs no more cleanup, because
+    /// [`set_ended`](Self::set_ended) was called.
     pub(crate) fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Relaxed)
     }
@@ -132,7 +142,8 @@ impl Drop for IntentGuard {
 }
 
 impl EffectRunner {
-    /// Releases `work` and retries it, both in the background.
+    /// Lets other clients claim an unfinished write or store change, and also retries it in this
+    /// client. Both happen in the background.
     pub(super) fn abandon(self: &Arc<Self>, work: Abandoned) {
         // Without a runtime the session is not renewed either, and its expiry releases the work.
         if tokio::runtime::Handle::try_current().is_err() {
@@ -145,8 +156,9 @@ impl EffectRunner {
         });
     }
 
-    /// Lets other sessions claim `work` once its request in doubt has expired. If this fails,
-    /// [`sweep_orphans`] or the expiry of the session releases the work later.
+    /// Lets other sessions claim the unfinished `work`, once any store request of it that got no
+    /// response has expired. If this fails, [`sweep_orphans`] or the expiry of the session releases
+    /// the work later.
     pub(super) async fn release(&self, work: &Abandoned) {
         if let Err(error) = self.try_release(work).await {
             tracing::debug!(pending_op = ?work.pending_op, %error, "cannot release abandoned work yet");
@@ -174,8 +186,9 @@ impl EffectRunner {
         self.sessions.propose_in(session, command).await.map(drop)
     }
 
-    /// Claims and completes `work` as soon as P5 allows and the services respond. Stops at an error
-    /// that a retry cannot fix, and leaves the work released.
+    /// Claims and completes the abandoned `work` in the background, as soon as its store requests
+    /// that got no response have expired (P5) and the services respond. Stops at an error that a
+    /// retry cannot fix, and leaves the work to other clients.
     pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
         let permit = Arc::clone(&self.cleanup_permits).try_acquire_owned();
         // The service was told how long the request can remain in flight. Until that time has
@@ -198,7 +211,8 @@ impl EffectRunner {
         });
     }
 
-    /// Ends the sessions of an exited client and finishes their work in the background. Returns that work.
+    /// Ends the sessions of an exited client, and finishes its unfinished writes and store changes
+    /// in the background. Returns a list of them.
     pub(crate) async fn revoke_sessions(
         self: &Arc<Self>,
         exited: LeaseHolder,
@@ -234,7 +248,8 @@ impl EffectRunner {
         Ok(inherited)
     }
 
-    /// Abandons all work that the current session holds and no task is working on.
+    /// Starts the cleanup of every unfinished write or store change that the current session holds
+    /// but no task is working on.
     async fn abandon_orphans(self: &Arc<Self>) -> Result<()> {
         let Some(session) = self.sessions.fence().await? else {
             return Ok(());
@@ -287,8 +302,9 @@ async fn claim_until_ended(runner: Weak<EffectRunner>, pending_op: PendingOp) {
     }
 }
 
-/// Searches for orphaned work after every command that failed without an outcome. Such a command may
-/// have recorded or claimed an intent or effect whose id this client never received.
+/// After every command that failed without a known outcome, searches for work that this client's
+/// session holds but no task is working on. Such a command may have recorded or claimed a write or
+/// store change whose id this client never received.
 pub(crate) async fn sweep_orphans(
     runner: Weak<EffectRunner>,
     mut failed_commands: watch::Receiver<()>,

@@ -42,25 +42,27 @@ use crate::mounts::OpenedMount;
 use crate::store_retry::StoreRetry;
 use rename::RenameParams;
 
-/// The number of effects of one command that are executed concurrently.
+/// The number of effects (recorded store changes, such as moving or deleting an object) of one
+/// command that are executed concurrently.
 const EFFECT_CONCURRENCY: usize = 128;
-/// The number of entries of a detached tree that one query reads and one command frees.
+/// The number of entries that one query reads, and one command frees, of a deleted directory tree
+/// whose objects are still being removed from the store.
 const TREE_PAGE_SIZE: usize = MAX_DELETES_PER_BATCH;
-/// The number of pages of a detached tree whose objects are deleted concurrently, so that they
-/// share one round trip to a high-latency store. The query for each page has to skip the earlier
-/// pages, so a higher value would cost the metadata service more.
+/// The number of pages of entries of a deleted directory tree whose objects are deleted
+/// concurrently, so that they share one round trip to a high-latency store. The query for each page
+/// has to skip the earlier pages, so a higher value would cost the metadata service more.
 const MAX_TREE_PAGES_PER_BATCH: usize = 4;
-/// The number of attempts to check and change an object before its effect is left to the next
-/// executor.
+/// The number of attempts to check and change an object in the store. After that, the change stays
+/// pending for a later retry.
 const MAX_ATTEMPTS: usize = 8;
 
-/// Why the execution of an effect stopped early.
+/// Why the execution of an effect (a recorded change that the store still needs) stopped early.
 #[derive(Debug)]
 enum StopReason {
-    /// Another executor has taken over the effect, or it is already complete.
+    /// Another client or server has taken over the store change, or it is already complete.
     Superseded,
-    /// The store has the change, but the effect must outlast a request in doubt (P5). It is
-    /// completed in the background.
+    /// The store has the change, but an earlier request got no response, so the change must stay
+    /// recorded as pending until that request has expired (P5). It is completed in the background.
     Deferred,
     Failed(FsError),
 }
@@ -74,7 +76,8 @@ impl From<FsError> for StopReason {
 type StepResult<T = ()> = Result<T, StopReason>;
 
 impl EffectRunner {
-    /// Executes effects that `session` holds. Tries all of them and returns the first error.
+    /// Executes effects (recorded changes that the store still needs) that `session` holds. Tries
+    /// all of them and returns the first error.
     pub(crate) async fn execute(
         self: &Arc<Self>,
         effects: Vec<Effect>,
@@ -85,8 +88,8 @@ impl EffectRunner {
         executed.await.map_err(FsError::after_change_applied)
     }
 
-    /// Executes the effects of a rename in the background, after the rename has returned success.
-    /// An effect that fails stays pending and records its error.
+    /// Executes a rename's effects (the recorded object moves) in the background, after the rename
+    /// has returned success. An effect that fails stays pending and records its error.
     pub(crate) fn execute_in_background(
         self: &Arc<Self>,
         effects: Vec<Effect>,
@@ -102,8 +105,9 @@ impl EffectRunner {
         });
     }
 
-    /// Marks `effects` as running and returns them with their guards. Omits those that another task
-    /// of this client is already executing.
+    /// Marks `effects` (recorded store changes) as running in this client, and returns each with
+    /// the guard that holds that mark. Omits those that another task of this client is already
+    /// executing.
     fn mark_running(&self, effects: Vec<Effect>) -> Vec<(Effect, RunningGuard)> {
         let mark_running = |effect: Effect| {
             let running = self.running.try_begin(PendingOp::Effect(effect.id))?;
@@ -112,11 +116,12 @@ impl EffectRunner {
         effects.into_iter().filter_map(mark_running).collect()
     }
 
-    /// Executes effects that are marked as running, in the order that the store needs.
+    /// Executes effects (recorded store changes) that are marked as running, in the order that the
+    /// store needs.
     ///
     /// With real directories, files come first, and then directories, deepest first. In other
-    /// stores, directory markers do not wait for large files, because a client may want to recreate
-    /// the directory.
+    /// stores, directory markers (empty objects that represent directories) do not wait for large
+    /// files, because a client may want to recreate the directory.
     async fn execute_in_order(
         self: &Arc<Self>,
         origin: EffectOrigin,
@@ -157,9 +162,9 @@ impl EffectRunner {
         first_result
     }
 
-    /// Executes effects that do not depend on each other. An effect that another executor has taken
-    /// over counts as a success. Continues if the future is dropped, so that requests in flight run
-    /// to completion.
+    /// Executes effects (recorded store changes) that do not depend on each other. One that another
+    /// client or server has taken over counts as a success. Continues if the future is dropped, so
+    /// that requests in flight run to completion.
     pub(crate) async fn execute_group(
         self: &Arc<Self>,
         origin: EffectOrigin,
@@ -177,8 +182,9 @@ impl EffectRunner {
         self.tasks.run_to_completion(work).await
     }
 
-    /// Records the error of an effect and releases it. After an outage, this client keeps retrying
-    /// its own effects in the background.
+    /// Records the error of a failed effect (a change that the store still needs) and lets other
+    /// clients claim it. After an outage, this client keeps retrying its own effects in the
+    /// background.
     async fn effect_failed(
         self: &Arc<Self>,
         mut work: Abandoned,
@@ -200,8 +206,8 @@ impl EffectRunner {
         }
     }
 
-    /// Runs the individual steps of each effect concurrently, and then deletes the remaining
-    /// objects in one batch per mount.
+    /// Executes effects (recorded store changes) concurrently, except for their final object
+    /// deletes, which it then sends in one batch per mount.
     async fn execute_concurrently(
         self: Arc<Self>,
         origin: EffectOrigin,
@@ -255,8 +261,9 @@ impl EffectRunner {
     }
 }
 
-/// Returns whether a conditional delete is still in doubt, and its result. A version conflict
-/// counts as success, because another version at the key must be left alone (P3).
+/// Splits the result of a conditional delete into whether an attempt got no response and may still
+/// be executed, and whether the delete succeeded. A version conflict counts as success, because
+/// another version at the key must be left alone (P3).
 fn classify_delete_result(result: Result<Deleted, UfsError>) -> (bool, Result<(), UfsError>) {
     match result {
         Ok(deleted) => (deleted.in_doubt, Ok(())),
@@ -265,14 +272,15 @@ fn classify_delete_result(result: Result<Deleted, UfsError>) -> (bool, Result<()
     }
 }
 
-/// The last step of an effect: an object to delete if it still has the recorded version.
+/// An object to delete if it still has the recorded version, as the last step of applying a delete
+/// or a rename to the store.
 struct PendingDelete {
     executor: EffectExecutor,
     object: Source,
 }
 
-/// Deletes objects of one mount with as few requests as the store allows, and completes their
-/// effects.
+/// Deletes objects of one mount with as few requests as the store allows, and marks the pending
+/// deletes and renames that they belong to as complete.
 async fn delete_batch(deletes: Vec<PendingDelete>) -> Result<()> {
     let Some(item) = deletes.first() else {
         return Ok(());
@@ -317,47 +325,52 @@ async fn delete_batch(deletes: Vec<PendingDelete>) -> Result<()> {
     first_result
 }
 
-/// How this client came to execute an effect, which determines how failures are handled.
+/// How this client came to execute an effect (a recorded change that the store still needs), which
+/// determines how failures are handled.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EffectOrigin {
-    /// The effect was taken over, so an earlier executor may have died at any step.
+    /// Whether this client took over the store change from another owner, which may have died at
+    /// any step.
     taken_over: bool,
-    /// A caller is waiting for the effect and receives its result.
+    /// Whether a caller is waiting for the store change and receives its result.
     pub(super) awaited: bool,
-    /// The command that recorded the effect has not returned, and its caller receives any error.
+    /// Whether the command that recorded the store change has not returned yet, so that its caller
+    /// receives any error.
     command_waits: bool,
-    /// An operator has requested that the effect be completed, even if that undoes a rename.
+    /// Whether an operator has requested that the pending store change be resolved, even if that
+    /// undoes a rename.
     is_manual: bool,
 }
 
 impl EffectOrigin {
-    /// The effect belongs to a command of this client that is waiting for it.
+    /// The store change belongs to a command of this client that is waiting for it.
     pub(crate) const NEW: Self = Self {
         taken_over: false,
         awaited: true,
         command_waits: true,
         is_manual: false,
     };
-    /// The effect belongs to a command of this client that has already returned success.
+    /// The store change belongs to a command of this client that has already returned success.
     pub(crate) const ACKNOWLEDGED: Self = Self {
         taken_over: false,
         awaited: false,
         command_waits: false,
         is_manual: false,
     };
-    /// The effect was taken over by an operation that it blocks.
+    /// The unfinished store change was taken over by an operation that it blocks.
     pub(crate) const ON_DEMAND: Self = Self {
         taken_over: true,
         awaited: true,
         command_waits: false,
         is_manual: false,
     };
-    /// The effect was taken over by `arustio fs pending --settle`.
+    /// The unfinished store change was taken over at an operator's request, by `arustio fs pending
+    /// --settle`.
     pub(crate) const MANUAL: Self = Self {
         is_manual: true,
         ..Self::ON_DEMAND
     };
-    /// The effect was taken over by background recovery.
+    /// The unfinished store change was taken over by the background scan for abandoned work.
     pub(crate) const BACKGROUND: Self = Self {
         taken_over: true,
         awaited: false,
@@ -366,7 +379,8 @@ impl EffectOrigin {
     };
 }
 
-/// Returns whether the store has real directories, which exist even if no marker was written.
+/// Returns whether the store has real directories, as a local file system does, instead of key
+/// prefixes and empty marker objects.
 fn has_real_directories(mounted: &OpenedMount) -> bool {
     mounted.ufs.describe().scheme == "file"
 }
@@ -384,7 +398,8 @@ pub(super) fn deepest_first<T>(
     groups.into_values()
 }
 
-/// Returns the depth of the directory that an effect moves, or `usize::MAX` for any other effect.
+/// Returns the depth of the directory that `effect` (a recorded store change) moves, or
+/// `usize::MAX` if it moves no directory.
 pub(super) fn depth_of(effect: &EffectKind) -> usize {
     match effect {
         EffectKind::Rename { from, .. } => depth_of_directory(from),
@@ -408,11 +423,14 @@ struct EffectExecutor {
     mounted: Arc<OpenedMount>,
     origin: EffectOrigin,
     effect: EffectId,
-    /// The initial retry state, which is cloned for each step.
+    /// The initial state for retrying failed store requests. Each step of the store change starts
+    /// with a clone of it.
     retry: StoreRetry,
-    /// The last request that got no response, until it has expired.
+    /// The last store request that got no response and may still be executed. It is cleared once
+    /// that request has expired.
     in_doubt: Mutex<Option<SentRequest>>,
-    /// Marks the effect as running in this client. `None` once the effect is abandoned.
+    /// The guard that marks the store change as running in this client. `None` once the change is
+    /// abandoned.
     running: Mutex<Option<RunningGuard>>,
 }
 
@@ -476,8 +494,9 @@ fn parent_dirs(files: &[DetachedFile], prefix: &UfsKey) -> Vec<UfsKey> {
 }
 
 impl EffectExecutor {
-    /// Executes `effect`. If its last step is to delete one object, returns that object instead, so
-    /// that the caller can batch the delete.
+    /// Applies `effect` (a recorded change) to the store. If its last step is to delete one object,
+    /// returns that object without deleting it, so that the caller can batch the delete. Otherwise
+    /// returns `None`.
     async fn run(&self, effect: &Effect) -> Result<Option<Source>> {
         let done = match &effect.kind {
             EffectKind::Delete { key, version } => Ok(Some(Source {
@@ -518,8 +537,9 @@ impl EffectExecutor {
         self.handle_result(done).await
     }
 
-    /// Converts the result of an effect's steps. A failure is recorded on the effect and returned.
-    /// Being superseded or deferred counts as success.
+    /// Converts the result of executing a recorded store change. A failure is saved in the change's
+    /// record and returned. A change that another client took over, or that will be completed in
+    /// the background, counts as a success.
     async fn handle_result<T: Default>(&self, done: StepResult<T>) -> Result<T> {
         match done {
             Ok(done) => Ok(done),
@@ -540,8 +560,8 @@ impl EffectExecutor {
 
     // ---- deletes ----
 
-    /// Completes an effect after the batched delete of its object returned `result`, and retries
-    /// the delete if necessary.
+    /// Completes a pending store change after the batched delete of its `object`, sent as the
+    /// request `sent`, returned `result`. Retries the delete if necessary.
     async fn complete_delete(
         &self,
         object: &Source,
@@ -632,10 +652,10 @@ impl EffectExecutor {
         }
     }
 
-    /// Deletes the empty directories that a store created implicitly as parents of objects. They
-    /// are not markers and have no record, but the next sync would find them. A directory that is
-    /// not empty stays. The namespace creates nothing under the prefix until the effect is
-    /// complete.
+    /// Deletes the empty directories that a store created implicitly as parents of objects. The
+    /// namespace has no record of them, but the next listing of the store would bring them back. A
+    /// directory that is not empty stays. The namespace creates nothing under the prefix until this
+    /// store change is complete.
     async fn delete_empty_dirs(&self, dirs: Vec<UfsKey>) -> Result<()> {
         if !has_real_directories(&self.mounted) {
             return Ok(());
@@ -649,8 +669,9 @@ impl EffectExecutor {
         Ok(())
     }
 
-    /// Returns the cache blocks of a deleted file. The content id is the one that the file had
-    /// before it was deleted. If no writer set a block size, the default is assumed.
+    /// Returns the range of cache blocks of a deleted file, under the content id (the cache key of
+    /// its data) that it had before it was deleted. If no writer set a block size, the default is
+    /// assumed.
     fn cached_extent(&self, file: &DetachedFile, incarnation: Incarnation) -> Option<BlockExtent> {
         let derived = |source: &Source| {
             let mount = &self.mounted.entry;
@@ -663,8 +684,9 @@ impl EffectExecutor {
         Some(BlockExtent::for_content(content?, size, file.size))
     }
 
-    /// Returns the first [`MAX_TREE_PAGES_PER_BATCH`] pages of entries of a deleted tree, and the
-    /// cluster's incarnation.
+    /// Returns the first [`MAX_TREE_PAGES_PER_BATCH`] pages of entries of the deleted tree `root`,
+    /// and the cluster's incarnation (an ID that changes when the cluster is restored from a
+    /// backup).
     async fn list_detached(&self, root: InodeId) -> Result<(Vec<DetachedFile>, Incarnation)> {
         let (mut all_files, mut after) = (Vec::new(), None);
         loop {
@@ -817,15 +839,18 @@ impl EffectExecutor {
         }
     }
 
-    /// Records a request that got no response, right after the call that sent it has returned.
+    /// Records that a store request got no response and may still be executed. Call it right after
+    /// the call that sent the request has returned.
     fn set_in_doubt(&self, sent: SentRequest) {
         *self.in_doubt.lock() = Some(sent.closed());
     }
 
-    /// Waits until the request in doubt has expired, and returns whether there was one.
+    /// Waits until the last store request that got no response has expired, and returns whether
+    /// there was such a request.
     ///
-    /// If a retry has `succeeded`, the caller need not wait, and the effect is deferred instead. A
-    /// client without `store_timeout` always waits, because it may exit right after the operation.
+    /// If a retry has `succeeded`, the caller need not wait: this returns `StopReason::Deferred`,
+    /// and the store change is completed in the background. A client without `store_timeout` always
+    /// waits, because it may exit right after the operation.
     async fn await_expiry_or_defer(&self, key: &UfsKey, succeeded: bool) -> StepResult<bool> {
         let Some(sent) = *self.in_doubt.lock() else {
             return Ok(false);
@@ -868,8 +893,8 @@ impl EffectExecutor {
         )
     }
 
-    /// Records `error` on the effect and releases it, so that other clients need not wait for this
-    /// client to exit.
+    /// Saves `error` in the record of the pending store change and lets other clients claim the
+    /// change, so that they need not wait for this client to exit.
     async fn report_failure(&self, error: &FsError) {
         let work = self.take_abandoned();
         self.runner.effect_failed(work, self.origin, error).await;

@@ -27,21 +27,23 @@ const RETRY_BACKOFF: Backoff = Backoff {
     initial: Duration::from_secs(1),
     max: Duration::from_secs(60),
 };
-/// The interval between a client's scans for operations that other clients left behind.
+/// The interval between a client's scans for writes and store changes that other clients left
+/// unfinished.
 const RECOVERY_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_RECOVERIES_PER_SCAN: usize = 16;
-/// The number of pending operations that are taken over concurrently.
+/// The number of abandoned writes and store changes that this client takes over and completes
+/// concurrently.
 const TAKEOVER_CONCURRENCY: usize = 32;
 
-/// The state that a recovery service keeps between scans for pending operations: which ones it has
-/// seen, and when each may be retried.
+/// The state that a recovery service keeps between scans for pending operations (unfinished writes
+/// and store changes): which ones it has seen, and when each may be retried.
 ///
 /// A new operation is skipped in the first scan that sees it, because its owner is probably still
 /// working on it. An operation without an owner is tried immediately.
 #[derive(Debug, Default)]
 pub struct RecoveryScanState {
-    /// The highest intent ID seen so far. Intent and effect IDs only increase, so all lower ones
-    /// have been seen too.
+    /// The highest ID of an intent (the record of a write in progress) that a scan has seen. IDs
+    /// only increase, so all lower ones have been seen too.
     last_seen_intent: u64,
     last_seen_effect: u64,
     retries: HashMap<PendingOp, RetrySchedule>,
@@ -54,7 +56,8 @@ struct RetrySchedule {
 }
 
 impl RecoveryScanState {
-    /// Starts a scan. A retry schedule is kept only if the scan finds its operation again.
+    /// Starts a scan for unfinished operations. An operation's next retry time is kept only if this
+    /// scan finds the operation again.
     fn begin_scan(&mut self, now: Instant) -> RecoveryScan {
         RecoveryScan {
             now,
@@ -63,7 +66,8 @@ impl RecoveryScanState {
         }
     }
 
-    /// Records that `scan` has found `work`, and returns whether it should be tried in this scan.
+    /// Records that `scan` has found the unfinished operation `work`, and returns whether this scan
+    /// should try to complete it.
     fn is_due(&mut self, scan: &mut RecoveryScan, work: &PendingOpEntry) -> bool {
         let was_seen = match work.pending_op {
             PendingOp::Intent(id) => {
@@ -104,53 +108,57 @@ impl RecoveryScanState {
     }
 }
 
-/// The state of one scan over all pending operations.
+/// The state of one scan over all pending operations (unfinished writes and store changes).
 #[derive(Debug)]
 struct RecoveryScan {
     now: Instant,
-    /// The highest intent ID and effect ID that had been seen when the scan started.
+    /// The highest IDs that had been seen when the scan started: of an intent (a write in
+    /// progress), and of an effect (a change that the store still needs).
     last_seen: (u64, u64),
     previous_retries: HashMap<PendingOp, RetrySchedule>,
 }
 
-/// A pending intent or effect, with its description for users.
+/// A pending intent (a write in progress) or effect (a change that the store still needs), with its
+/// description for users.
 #[derive(Debug)]
 pub(crate) struct PendingOpEntry {
     pub(crate) pending_op: PendingOp,
     pub(crate) mount: MountId,
     /// The session that holds the operation, or zero if it was released.
     pub(super) holder: SessionId,
-    /// How much longer a request in doubt could still be executed, at the time of the listing.
+    /// How much longer the store could still execute a request of this operation that got no
+    /// response, as of when the operation was listed.
     in_doubt_for: Duration,
     depth: usize,
     pub(crate) item: PendingItem,
 }
 
 impl PendingOpEntry {
-    /// Returns `false` for the report of a lost file, which has nothing to execute.
+    /// Returns whether there is anything to execute. Returns `false` for an entry that only reports
+    /// a file that was lost during a rename.
     fn is_work(&self) -> bool {
         self.item.kind != PendingKind::LostFile
     }
 }
 
-/// The result of an attempt to take over a pending operation.
+/// The result of an attempt to take over and complete an unfinished write or store change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClaimResult {
     /// The operation is complete, through this attempt or earlier.
     Completed,
-    /// The operation cannot be claimed for this long, until its holder's lease or a request in
-    /// doubt has expired.
+    /// The operation cannot be claimed for this long, until its owner's session, or a store request
+    /// that got no response, has expired.
     RetryAfter(Duration),
     /// The metadata service rejected the claim, or this client cannot open the store.
     Rejected,
 }
 
-/// The state of one command's wait for the pending operations that block it. The wait has a
-/// timeout, and the user is notified once for each blocking operation.
+/// The state of one command's wait for the unfinished writes and store changes that block it. The
+/// wait has a timeout, and the user is notified once for each blocking operation.
 #[derive(Debug)]
 pub(crate) struct PendingWait {
     started: Instant,
-    /// Time spent waiting for other clients' write intents.
+    /// Time spent waiting for other clients' unfinished writes.
     blocked_by_writers: Duration,
     waits: u32,
     last_reported: Option<PendingOp>,
@@ -227,7 +235,7 @@ fn busy_error(blocker: &PendingOn, waited: Duration) -> FsError {
 }
 
 impl EffectRunner {
-    /// Claims a pending operation and completes it.
+    /// Claims an unfinished write or store change for this client's session, and completes it.
     pub(super) async fn take_over(
         self: &Arc<Self>,
         origin: EffectOrigin,
@@ -257,7 +265,8 @@ impl EffectRunner {
         }
     }
 
-    /// Scans for pending operations without a live owner, and takes over at most `limit` of them.
+    /// Scans for unfinished writes and store changes without a live owner, and takes over and
+    /// completes at most `limit` of them.
     pub(crate) async fn run_pending(
         self: &Arc<Self>,
         scan_state: &mut RecoveryScanState,
@@ -307,8 +316,9 @@ impl EffectRunner {
         Ok(report)
     }
 
-    /// Completes all pending operations that have no live owner, for `fs pending --settle`. Because
-    /// the user waits for the report, a rename that cannot be finished is undone.
+    /// Completes all unfinished writes and store changes that have no live owner, for `fs pending
+    /// --settle`. Because the user waits for the report, a rename that cannot be finished is
+    /// undone.
     pub(crate) async fn settle_pending(self: &Arc<Self>) -> Result<PendingReport> {
         let mut items = self.pending_items().await?;
         items.retain(PendingOpEntry::is_work);
@@ -330,8 +340,9 @@ impl EffectRunner {
         Ok(report)
     }
 
-    /// Takes over `items` and adds the results to `report`. Returns the released items that only wait
-    /// for a request to expire (P5) within `pending_wait`, and the longest of those waits.
+    /// Takes over the unfinished operations `items` and adds the results to `report`. Returns those
+    /// that have no owner and can be retried within `pending_wait`, once a store request that got
+    /// no response has expired (P5), and the longest of those waits.
     async fn settle_items(
         self: &Arc<Self>,
         items: Vec<PendingOpEntry>,
@@ -364,7 +375,8 @@ impl EffectRunner {
         (blocked, max_wait)
     }
 
-    /// Removes the reports of lost files that are listed in `shown` and have not changed since.
+    /// Removes the reports of files that were lost during a rename, if they are listed in `shown`
+    /// and have not changed since.
     pub(crate) async fn dismiss_lost_files(&self, shown: &[PendingItem]) -> Result<()> {
         // The text of a mount's last report changes when it counts further files.
         let shown: HashSet<_> = shown
@@ -384,8 +396,8 @@ impl EffectRunner {
         Ok(())
     }
 
-    /// Takes over `items` concurrently, a directory's contents before the directory itself. Calls
-    /// `on_result` for each item.
+    /// Takes over and completes the unfinished operations `items` concurrently, a directory's
+    /// contents before the directory itself. Calls `on_result` for each item.
     async fn take_over_all(
         self: &Arc<Self>,
         origin: EffectOrigin,
@@ -405,8 +417,8 @@ impl EffectRunner {
         }
     }
 
-    /// Releases effects of `session` so that a server takes them over immediately. Returns the
-    /// effects that the caller still has to execute.
+    /// Releases effects (recorded changes that the store still needs) of `session` so that a server
+    /// takes them over immediately. Returns the effects that the caller still has to execute.
     ///
     /// Nothing is released if the mount has no credentials of its own, because a server then needs
     /// its operator's permission to open the store, or if the store has an atomic rename, which is
@@ -437,8 +449,8 @@ impl EffectRunner {
         Ok(retained.into_iter().flatten().collect())
     }
 
-    /// Takes over `work` if this client can open its store, and otherwise leaves it to a client
-    /// that can.
+    /// Takes over the unfinished operation `work` if this client can open its store, and otherwise
+    /// leaves it to a client that can.
     async fn take_over_if_reachable(
         self: &Arc<Self>,
         origin: EffectOrigin,
@@ -460,7 +472,8 @@ impl EffectRunner {
         }
     }
 
-    /// Returns all pending intents and effects, oldest first.
+    /// Returns all pending intents (writes in progress) and effects (changes that the store still
+    /// needs), oldest first.
     pub(crate) async fn pending_items(&self) -> Result<Vec<PendingOpEntry>> {
         let (mut all, mut after) = (Vec::new(), None);
         loop {
@@ -475,7 +488,8 @@ impl EffectRunner {
         Ok(all)
     }
 
-    /// Returns one page of pending operations, and the cursor for the next page if there is one.
+    /// Returns one page of unfinished writes and store changes, starting after the cursor `after`,
+    /// and the cursor for the next page if there is one.
     pub(super) async fn pending_page(
         &self,
         after: Option<PendingOp>,
@@ -571,7 +585,8 @@ pub(crate) async fn recover_abandoned_work(runner: Weak<EffectRunner>) {
     }
 }
 
-/// Returns the key or path that an effect applies to, and a one-line description for users.
+/// Returns the key or path that an effect (a recorded store change) applies to, and a one-line
+/// description for users.
 fn describe(kind: &EffectKind) -> (String, String) {
     match kind {
         EffectKind::Delete { key, .. } => (key.to_string(), format!("deletion of {key}")),

@@ -20,14 +20,15 @@ use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
 use crate::ufs_sync::probe::link_target;
 
-/// The margin added to the age of an intent or effect when deciding whether an upload belongs to
-/// it. The computed age can be too low, because replicated time does not advance while there is no
-/// leader.
+/// The margin added to the age of an unfinished write or rename when deciding whether a multipart
+/// upload belongs to it. The computed age can be too low, because the metadata service's clock does
+/// not advance while there is no leader.
 const UPLOAD_AGE_MARGIN: Duration = Duration::from_secs(15 * 60);
 
 impl EffectRunner {
-    /// Completes an intent that `session` has taken over: publishes the file if the store has it,
-    /// and otherwise clears the intent. Releases the intent again if that fails.
+    /// Completes an intent (the record of an unfinished write) that `session` has taken over:
+    /// publishes the file if the store has it, and otherwise clears the intent. If that fails, lets
+    /// other sessions claim the intent again.
     pub(crate) async fn recover(
         self: &Arc<Self>,
         intent: Intent,
@@ -130,8 +131,8 @@ impl EffectRunner {
         Ok(())
     }
 
-    /// Returns an upper bound on the age of an upload that belongs to an operation recorded at
-    /// `recorded_at`, in milliseconds of replicated time.
+    /// Returns an upper bound on the age of a multipart upload that belongs to an operation
+    /// recorded at `recorded_at`, in milliseconds on the metadata service's replicated clock.
     pub(crate) async fn max_upload_age(&self, recorded_at: u64) -> Result<Duration> {
         let query = Query::Pending {
             after: None,

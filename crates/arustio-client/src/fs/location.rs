@@ -9,7 +9,7 @@ use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, ContentId, placement};
 
-/// The placement of a file's blocks under one cluster view, as returned by
+/// The placement of a file's blocks on the current set of block nodes, as returned by
 /// [`FileSystem::location`](crate::FileSystem::location).
 #[derive(Debug, Clone)]
 pub struct FileLocation {

@@ -62,12 +62,13 @@ pub struct CreateOptions {
     /// precedence, and [`FileWriter::set_attributes`](crate::FileWriter::set_attributes) overrides
     /// both.
     pub attributes: AttributeChange,
-    /// The id of the new version: a random one from [`FileId::MINTED`] or, together with `replaces`,
-    /// the id of the replaced version if the write only appends to it. The file gets a fresh id if
-    /// this is `None`, if it is any other id, or if the new version is shorter than the one whose id
-    /// it would keep.
+    /// The file id to give the new version: a random one from [`FileId::MINTED`] (the range that
+    /// writers may choose from) or, together with `replaces`, the id of the replaced version if the
+    /// write only appends to it. The file gets a fresh id if this is `None`, if it is any other id,
+    /// or if the new version is shorter than the one whose id it would keep.
     pub id: Option<FileId>,
-    /// Preconditions; the request fails with `Moved` unless all of them hold.
+    /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
+    /// not.
     pub guards: Vec<Guard>,
 }
 
@@ -78,11 +79,13 @@ pub struct StatOptions {
     pub stale_ok: bool,
     /// Checks the store now, regardless of `sync.interval`. Takes precedence over `stale_ok`.
     pub refresh: bool,
-    /// Checks a file with [`FileStatus::maybe_link`] in the store, so that a symbolic link has its
-    /// target. This costs one `HEAD` per file and cluster, even with `stale_ok`. The flag stays set
-    /// only if the listed version has vanished from the store and a write to the path is pending.
+    /// Checks the store for a file that may be a symbolic link ([`FileStatus::maybe_link`]), so
+    /// that the status of a link includes its target. This costs one `HEAD` per file and cluster,
+    /// even with `stale_ok`. `maybe_link` stays set only if the listed version has vanished from
+    /// the store and a write to the path is pending.
     pub resolve_link: bool,
-    /// Preconditions; the request fails with `Moved` unless all of them hold.
+    /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
+    /// not.
     pub guards: Vec<Guard>,
 }
 
@@ -100,8 +103,8 @@ pub struct ListOptions {
     /// Returns only entries whose name sorts after this one. Fails with `InvalidArgument` in a
     /// recursive listing.
     pub start_after: Option<String>,
-    /// Preconditions for every page; the listing ends with `Moved` if one fails. With any guard,
-    /// the listed directory itself is guarded too.
+    /// Paths that must still resolve to given file ids, checked for every page. The listing ends
+    /// with `Moved` if one does not. If any are given, the listed directory itself is checked too.
     pub guards: Vec<Guard>,
 }
 
@@ -115,7 +118,8 @@ pub struct MkdirOptions {
     /// Attributes that override the defaults of the new directory. Parent directories that are
     /// created get the defaults.
     pub attributes: AttributeChange,
-    /// Preconditions; the request fails with `Moved` unless all of them hold.
+    /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
+    /// not.
     pub guards: Vec<Guard>,
 }
 
@@ -129,10 +133,11 @@ pub struct RenameOptions {
     /// When the objects in the store are moved, and by which process. By default they are moved
     /// before the call returns.
     pub objects: ObjectsMove,
-    /// Writes a marker for the source's parent directory if it is left empty and has none, so that
-    /// it survives a sync.
+    /// Writes a directory marker (an empty object) for the source's parent if that is left empty
+    /// and has none, so that it survives the next sync with the store.
     pub keep_parent: bool,
-    /// Preconditions; the request fails with `Moved` unless all of them hold.
+    /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
+    /// not.
     pub guards: Vec<Guard>,
 }
 
@@ -160,18 +165,21 @@ pub struct RenameSummary {
     pub objects_pending: bool,
 }
 
-/// The result of one recovery pass over the pending operations.
+/// The result of one attempt to complete the unfinished writes and store operations that no client
+/// is executing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PendingReport {
-    /// The number of intents and effects that were examined.
+    /// The number of unfinished writes (intents) and pending store changes (effects) that were
+    /// examined.
     pub seen: usize,
     /// The number of operations that this client took over and completed.
     pub finished: usize,
     /// A one-line error message for each operation that this client took over but could not
     /// complete.
     pub failed: Vec<String>,
-    /// The files that dropped out of a move. They are not counted in the other fields, and stay listed
-    /// until they are passed to [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files).
+    /// The files that a rename could not move, because another application replaced or deleted
+    /// their objects first. They are not counted in the other fields, and stay listed until they
+    /// are passed to [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files).
     pub lost: Vec<PendingItem>,
 }
 
@@ -182,10 +190,11 @@ pub struct DeleteOptions {
     pub recursive: bool,
     /// Removes the entry from the namespace only, and leaves its objects in the store.
     pub arustio_only: bool,
-    /// Writes a marker for the parent directory if it is left empty and has none, so that
-    /// it survives a sync.
+    /// Writes a directory marker (an empty object) for the parent if that is left empty and has
+    /// none, so that it survives the next sync with the store.
     pub keep_parent: bool,
-    /// Preconditions; the request fails with `Moved` unless all of them hold.
+    /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
+    /// not.
     pub guards: Vec<Guard>,
 }
 
@@ -197,7 +206,8 @@ pub struct DeleteSummary {
     /// The number of keys below the deleted directory that remain in the store because they are not
     /// valid paths (U3).
     pub unusable: u64,
-    /// The first 20 of the keys that `unusable` counts.
+    /// The first 20 of the keys that the delete left in the store because they are not valid paths.
+    /// `unusable` counts all of them.
     pub first_unusable: Vec<SyncFinding>,
 }
 
@@ -345,7 +355,7 @@ pub struct LeaseHolder {
 pub struct PendingItem {
     /// The kind of the item.
     pub kind: PendingKind,
-    /// The ID of the intent or effect.
+    /// The ID of the record of the unfinished write (intent) or pending store change (effect).
     pub id: u64,
     /// The affected path, or the store key if the path is not known.
     pub subject: String,
@@ -365,8 +375,9 @@ pub enum PendingKind {
     /// A change that was applied to the namespace but not yet to the store, such as deleting or
     /// moving objects.
     Effect,
-    /// A file that dropped out of a move after the rename had returned. It blocks nothing, and is
-    /// listed until [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files) removes it.
+    /// A file that a rename could not move after it had returned, because another application
+    /// replaced or deleted the object first. It blocks nothing, and is listed until
+    /// [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files) removes it.
     LostFile,
 }
 

@@ -17,8 +17,8 @@ const SKEW_DIVISOR: u32 = 16;
 /// The time that can be lost at both ends of a duration by counting whole milliseconds.
 const ROUNDING_MARGIN: Duration = Duration::from_millis(2);
 
-/// Returns how much time may pass on this clock while `span` has certainly not yet passed on any
-/// other.
+/// Shortens `span` by the maximum clock drift. After the returned time has passed on this clock,
+/// `span` has certainly not yet passed on any other.
 pub(crate) fn shrink_for_skew(span: Duration) -> Duration {
     (span - span / SKEW_DIVISOR).saturating_sub(ROUNDING_MARGIN)
 }

@@ -6,13 +6,15 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The highest cluster view epoch that block nodes have reported. Connections to block nodes update
-/// it, and the metadata client reads it to decide when to refresh its view.
+/// The highest epoch (version number) of the cluster view, the set of block nodes, that those nodes
+/// have reported. Connections to block nodes update it, and the metadata client reads it to decide
+/// when to refresh its view.
 #[derive(Debug, Default)]
 pub struct ViewEpochHint(AtomicU64);
 
 impl ViewEpochHint {
-    /// Records an epoch that a block node reported. An epoch of 0 has no effect.
+    /// Records the cluster view epoch (the version of the block node list) that a block node
+    /// reported. An epoch of 0 has no effect.
     pub fn observe(&self, epoch: u64) {
         // Load first: the epoch is almost never new, and a write would contend for the cache line.
         if epoch > self.0.load(Ordering::Relaxed) {
@@ -20,7 +22,8 @@ impl ViewEpochHint {
         }
     }
 
-    /// Returns whether a block node has reported an epoch greater than `epoch`.
+    /// Returns whether a block node has reported a cluster view (block node list) with a version
+    /// greater than `epoch`.
     pub fn is_newer_than(&self, epoch: u64) -> bool {
         self.0.load(Ordering::Relaxed) > epoch
     }

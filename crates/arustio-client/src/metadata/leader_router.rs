@@ -51,7 +51,7 @@ const RETRY_BACKOFF: Backoff = Backoff {
 const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time allowed for a server's first response, in addition to the connect timeout.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long discovery waits for the other servers after one has responded that it is not the
+/// How long leader discovery waits for the other servers after one has responded that it is not the
 /// leader.
 const DISCOVERY_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// The maximum number of consecutive retries without backoff. Leader hints can form a cycle.
@@ -60,11 +60,11 @@ const MAX_IMMEDIATE_RETRIES: u32 = 3;
 /// Which servers can serve a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RouteTarget {
-    /// The leader, directly or through a follower.
+    /// Only the Raft leader can serve the request, directly or through a follower that forwards it.
     Leader,
     /// The leader if it is known, or else any server, which has to find out the latest state.
     PreferLeader,
-    /// Any server.
+    /// Any metadata server can serve the request.
     Any,
 }
 
@@ -118,8 +118,8 @@ pub(crate) struct LeaderRouter {
     entropy: Arc<Entropy>,
     /// The total number of retries of all requests.
     retries: AtomicU64,
-    /// The end time and result of the last discovery. The task that runs a discovery holds the
-    /// lock, and the others wait and share its result.
+    /// The end time and result of the last leader discovery. The task that runs a discovery holds
+    /// the lock, and the others wait and share its result.
     last_discovery: tokio::sync::Mutex<Option<(Instant, Arc<Discovery>)>>,
     /// The background probe for a direct route to the leader. It ends within the connect timeout.
     probe: Mutex<JoinSet<()>>,
@@ -180,8 +180,8 @@ impl FailedAttempt {
         self.failure.from_service && !matches!(kind, ErrorKind::Unavailable | ErrorKind::Timeout)
     }
 
-    /// Returns the failure if the right server responded that it is temporarily unable to execute
-    /// the request.
+    /// Returns the failure if a server that is responsible for the request responded that it is
+    /// temporarily unable to execute it, and `None` for any other failure.
     fn into_transient_failure(self) -> Option<Failure> {
         let failure = self.failure;
         (failure.from_service && !failure.not_leader && !failure.undecided).then_some(failure)
@@ -382,7 +382,8 @@ impl LeaderRouter {
     }
 
     /// Records a failed attempt and backs off if necessary. Returns `Ok` when the next attempt may
-    /// start, or an error if the request must not be retried.
+    /// start, or an error if the request must not be retried. `was_cached` means that `server` was
+    /// remembered from earlier requests, which allows an immediate retry.
     async fn prepare_retry(
         &self,
         state: &mut CallState,
@@ -509,7 +510,8 @@ impl LeaderRouter {
         }
     }
 
-    /// Runs a discovery and returns a server that can serve the request, if there is one.
+    /// Probes all metadata servers for their roles, and returns the address of one that can serve
+    /// the request, if there is one.
     async fn discover_server(&self, state: &mut CallState) -> Option<String> {
         let discovery = self.discover(state).await?;
         if discovery.leader.is_some() {

@@ -15,7 +15,8 @@ impl dyn MetadataClient {
         self.query_stat_guarded(path, &[]).await
     }
 
-    /// Queries the namespace for one path. Fails with `Moved` unless all `guards` hold.
+    /// Queries the namespace for one path. Fails with `Moved` unless each path in `guards` still
+    /// resolves to its expected id.
     pub(crate) async fn query_stat_guarded(
         &self,
         path: &FsPath,
@@ -72,7 +73,8 @@ impl dyn MetadataClient {
         self.page_guarded(dir, after, limit, consistency, &[]).await
     }
 
-    /// Reads one page of a directory. Fails with `Moved` unless all `guards` hold.
+    /// Reads up to `limit` entries of a directory, starting after the name `after`. Fails with
+    /// `Moved` unless each path in `guards` still resolves to its expected id.
     pub(crate) async fn page_guarded(
         &self,
         dir: &FsPath,
@@ -114,8 +116,9 @@ impl dyn MetadataClient {
         }
     }
 
-    /// Returns the current applied log index. A sync reads it before contacting the store, and
-    /// merges its results under that index.
+    /// Returns the index of the last applied Raft log entry. A sync reads it before it lists the
+    /// store and submits it with the results, so that they cannot undo later changes to the
+    /// namespace.
     pub(crate) async fn applied_index(&self) -> Result<LogIndex> {
         match self
             .checked_query(Query::Identity, Consistency::Linearizable)

@@ -35,10 +35,11 @@ use crate::error::{FsError, Result};
 use crate::metadata::epoch::ViewEpochHint;
 use crate::net::Channel;
 
-/// How long the cached cluster view is used before it is refreshed.
+/// How long the cached cluster view (the list of block nodes) is used before it is refreshed.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(5);
-/// The minimum age at which the cluster view is refreshed after a block node has reported a newer
-/// epoch. It limits the load that block nodes can cause on the leader.
+/// The minimum age at which the cluster view (the list of block nodes) is refreshed after a block
+/// node has reported a newer version of it. It limits the load that block nodes can cause on the
+/// leader.
 const MIN_VIEW_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for fetching the cluster view, unless `read.node_timeout` is longer. It is short
 /// because reads can proceed without a view.
@@ -79,7 +80,7 @@ pub struct RemoteMetadata {
     view: Mutex<Option<(Instant, Arc<ClusterView>)>>,
     /// Whether a background refresh of the cluster view is in progress.
     refreshing_view: AtomicBool,
-    /// The newest cluster view epoch that block nodes have reported.
+    /// The newest version (epoch) of the block node list that block nodes have reported.
     epoch: Arc<ViewEpochHint>,
     principal: Principal,
     client: u128,
@@ -125,8 +126,8 @@ impl RemoteMetadata {
         }))
     }
 
-    /// Returns the shared cell in which block node connections record the cluster view epochs that
-    /// nodes report.
+    /// Returns the shared cell in which block node connections record the newest version (epoch) of
+    /// the block node list that nodes report.
     pub fn epoch(&self) -> Arc<ViewEpochHint> {
         Arc::clone(&self.epoch)
     }
@@ -144,8 +145,8 @@ impl RemoteMetadata {
         QueryResponse::try_from(response).map_err(invalid_response)
     }
 
-    /// Sends a batch of stat queries with the deadline of the first. Returns the first response and
-    /// the remaining ones.
+    /// Sends a batch of stat queries in one RPC, with the deadline of the first query. Returns the
+    /// response to the first query, and the responses to the others.
     async fn stat_batch(
         &self,
         batch: Vec<(Query, Instant)>,

@@ -80,8 +80,9 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
         }
     }
 
-    /// Queues a request. Returns a new sender for the caller to spawn if the collecting senders
-    /// have no capacity for it and the limit allows another.
+    /// Queues a request, whose response goes to `reply_tx`. Returns a new sending task for the
+    /// caller to spawn if the tasks that are about to take a batch have no capacity for the request
+    /// and the in-flight limit allows another.
     fn enqueue(
         &self,
         request: Q,

@@ -85,7 +85,8 @@ impl ServerErrors {
 pub(crate) struct RequestFailure {
     /// An error response that a retry cannot fix.
     pub(super) final_failure: Option<Failure>,
-    /// The last error response, if it came from the right server and reported a temporary failure.
+    /// The last error response, if it reported a temporary failure and came from a server that is
+    /// responsible for the request.
     pub(super) transient_failure: Option<Failure>,
     /// Whether the request may have been executed, or may still be.
     pub(super) in_doubt: bool,

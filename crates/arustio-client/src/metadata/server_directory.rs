@@ -92,12 +92,14 @@ impl ServerDirectory {
         self.leader().or_else(|| self.relay.clone())
     }
 
-    /// Selects a follower as the relay, unless there already is one.
+    /// Selects the follower at `address` as the relay, which forwards this client's requests to the
+    /// leader, unless there already is one.
     pub(super) fn offer_relay(&mut self, address: &str) {
         self.relay.get_or_insert_with(|| address.to_owned());
     }
 
-    /// Stops using a server as the relay.
+    /// Stops using the server at `address` as the relay, which forwards this client's requests to
+    /// the leader.
     pub(super) fn drop_relay(&mut self, address: &str) {
         self.relay.take_if(|relay| relay == address);
     }
@@ -180,8 +182,9 @@ impl ServerDirectory {
     }
 
     /// Returns whether a server with this `identity` belongs to this client's cluster, which the
-    /// first call determines. A different incarnation is the same cluster after a restore; the
-    /// service itself rejects requests from the earlier incarnation.
+    /// first call determines. The incarnation is ignored, because it only shows that the same
+    /// cluster was restored from a backup; the service itself rejects requests from before the
+    /// restore.
     pub(super) fn check_cluster(&mut self, identity: ClusterIdentity) -> bool {
         self.identity.get_or_insert(identity).cluster == identity.cluster
     }

@@ -60,7 +60,8 @@ struct Inner {
     /// Held while a session is being opened, so that only one is.
     opening: tokio::sync::Mutex<()>,
     current: Mutex<Option<CurrentSession>>,
-    /// Signaled whenever a command fails without an outcome.
+    /// Signaled whenever a command fails without a result from the metadata service, for example
+    /// after a timeout.
     failed_commands: watch::Sender<()>,
 }
 
@@ -87,8 +88,9 @@ impl SentRequest {
         }
     }
 
-    /// Shortens the deadline to now, after the call that sent the request has returned and closed
-    /// its connection. The store can then execute it for at most `late_request` more (P5).
+    /// Shortens the request's deadline to now, after the call that sent it has returned and closed
+    /// its connection. The store can then execute the request for at most the configured
+    /// `late_request` time (P5).
     pub(crate) fn closed(self) -> Self {
         Self {
             deadline: self.deadline.min(self.at.elapsed()),
@@ -153,7 +155,8 @@ impl Sessions {
     }
 
     /// Proposes a command under the current session, opening one if necessary. Returns the outcome
-    /// and the session, which holds any intent or effect that the command created.
+    /// and the session, which owns any record of unfinished work that the command created: an
+    /// intent (a write in progress) or an effect (a change that the store still needs).
     pub(crate) async fn propose(&self, command: Command) -> Result<(Outcome, SessionId)> {
         let mut reopened = false;
         loop {
@@ -172,8 +175,8 @@ impl Sessions {
         }
     }
 
-    /// Proposes a follow-up command for an intent or effect under `session`, which holds it. Fails
-    /// with `Unknown` if that session has expired.
+    /// Proposes a follow-up command for an unfinished write (intent) or pending store change
+    /// (effect) under `session`, which owns it. Fails with `Unknown` if that session has expired.
     pub(crate) async fn propose_in(&self, session: SessionId, command: Command) -> Result<Outcome> {
         let proposed = self.send(session, &command).await?;
         if proposed.outcome == Outcome::SessionExpired {
@@ -222,9 +225,9 @@ impl Sessions {
         }
     }
 
-    /// Returns the time after which the store can no longer execute the request `sent`. Its
-    /// deadline is measured by this client's clock, and the additional `late_request` by the
-    /// store's.
+    /// Returns the time after which the store can no longer execute the request `sent`. That is its
+    /// deadline, measured by this client's clock, plus the `late_request` allowance for delayed
+    /// requests, measured by the store's.
     pub(crate) fn expires_at(&self, sent: SentRequest) -> Instant {
         sent.at + sent.deadline + clock_skew::extend_for_skew(self.0.config.late_request)
     }
@@ -238,7 +241,8 @@ impl Sessions {
         )
     }
 
-    /// Returns a receiver that is notified whenever a command fails without an outcome.
+    /// Returns a receiver that is notified whenever a command fails without a result from the
+    /// metadata service, for example after a timeout.
     pub(crate) fn failed_commands(&self) -> watch::Receiver<()> {
         self.0.failed_commands.subscribe()
     }

@@ -50,8 +50,8 @@ const CHANNEL_CAPACITY: usize = 1;
 /// The number of upcoming entries that are checked for subdirectories whose first page can be
 /// prefetched.
 const LOOKAHEAD_ENTRIES: usize = 8;
-/// The number of subdirectories of a fresh directory that are synced one at a time. The last of
-/// these syncs covers the whole parent tree instead.
+/// In a recursive listing, the number of subdirectories of an up-to-date directory that are synced
+/// with the store one at a time. The last of these syncs covers the whole parent tree instead.
 const MAX_INDIVIDUAL_SYNCS: usize = 8;
 /// The maximum number of entries in a batch that is not a whole page.
 const MAX_ENTRIES_PER_BATCH: usize = 256;
@@ -108,14 +108,16 @@ struct Lister<'a> {
     namespace: &'a Arc<NamespaceOps>,
     started: Instant,
     sender: mpsc::Sender<Result<EntryBatch>>,
-    /// Set while the listing waits for its consumer, which must not block other clients (L4).
+    /// Set while the listing waits for its consumer, so that another client can take over the sync
+    /// of the directory instead of waiting (L4).
     paused: Arc<AtomicBool>,
     recursive: bool,
     skip_mounts: bool,
     sync_policy: SyncPolicy,
     /// The name after which the listing starts. Only set if the listing is not recursive.
     start_after: Option<String>,
-    /// The guards that are sent with the request for every page.
+    /// Paths that must still resolve to given file ids. They are sent with the request for every
+    /// page.
     guards: Vec<Guard>,
 }
 
@@ -125,9 +127,10 @@ struct DirFrame {
     cursor: Cursor,
     /// The index in [`Traversal::walks`] of the store listing that covers this directory.
     walk: Option<usize>,
-    /// Whether that listing was started for this directory and ends with it.
+    /// Whether the store listing in `walk` was started for this directory and ends with it.
     owns_walk: bool,
-    /// The sync lock, until the listing that this directory owns is complete.
+    /// The sync lock (the right to refresh this directory from the store), held until the store
+    /// listing that was started for this directory is complete.
     lock: Option<SyncLock>,
     /// The rest of the current page.
     entries: EntryBatch,
@@ -139,7 +142,7 @@ struct DirFrame {
 
 /// The source of a directory's next page.
 enum Cursor {
-    /// The store listing is still inside the directory.
+    /// The store is still being listed for this directory, so only some of its entries are known.
     Syncing {
         /// The last name that was returned.
         after: Option<String>,
@@ -181,7 +184,7 @@ struct Traversal<'a> {
 }
 
 impl Traversal<'_> {
-    /// Closes the innermost directory.
+    /// Ends the listing of the innermost open directory and removes it from the traversal stack.
     async fn pop(&mut self) {
         let Some(frame) = self.frames.pop() else {
             return;
@@ -252,7 +255,8 @@ impl<'a> Lister<'a> {
         Ok(())
     }
 
-    /// Opens a subdirectory of the innermost directory.
+    /// Starts listing `dir`, a subdirectory of the innermost open directory. `first_page` is the
+    /// request for its first page, if that was prefetched.
     async fn enter(
         &self,
         open: &mut Traversal<'a>,
@@ -283,7 +287,8 @@ impl<'a> Lister<'a> {
         Ok(())
     }
 
-    /// Opens a directory that no store listing covers, and starts one if `sync` is set.
+    /// Starts listing a directory that no store listing in progress covers. If `sync` is set, also
+    /// starts a store listing for it.
     async fn push(
         &self,
         open: &mut Traversal<'a>,
@@ -312,9 +317,10 @@ impl<'a> Lister<'a> {
         Ok(())
     }
 
-    /// Acquires the sync lock like [`lock_for_sync`](Self::lock_for_sync), for a subdirectory of a
-    /// directory that needs no sync. `synced_siblings` counts the siblings that needed one. At
-    /// [`MAX_INDIVIDUAL_SYNCS`], the parent is synced as a tree.
+    /// Acquires the sync lock (the right to refresh a directory from the store) like
+    /// [`lock_for_sync`](Self::lock_for_sync), for a subdirectory whose parent needs no sync.
+    /// `synced_siblings` counts the siblings that needed one. At [`MAX_INDIVIDUAL_SYNCS`], the
+    /// parent is synced as a tree.
     async fn lock_subdir_for_sync(
         &self,
         dir: &FileStatus,
@@ -335,9 +341,10 @@ impl<'a> Lister<'a> {
         Ok(None)
     }
 
-    /// Acquires the sync lock for `dir` if this listing has to sync it. Returns `None` if its
-    /// metadata was fresh when the listing started, or another client has synced it.
-    /// `parent_synced` means that a tree sync may have loaded `dir` since its status was read.
+    /// Acquires the sync lock (the right to refresh a directory from the store) for `dir` if this
+    /// listing has to sync it. Returns `None` if its metadata was fresh when the listing started,
+    /// or another client has synced it. `parent_synced` means that a tree sync may have loaded
+    /// `dir` since its status was read.
     async fn lock_for_sync(
         &self,
         dir: &FileStatus,
@@ -386,8 +393,9 @@ impl<'a> Lister<'a> {
         Ok(Some((target_dir, lock)))
     }
 
-    /// Sends entries up to and including the next subdirectory to enter, and returns that. Returns
-    /// `None` at the end of the directory.
+    /// Sends the entries of the directory `frame` to the consumer, up to and including the next
+    /// subdirectory to enter. Returns that subdirectory and the prefetch request for its first
+    /// page, if any. Returns `None` at the end of the directory.
     async fn next_directory(
         &self,
         frame: &mut DirFrame,

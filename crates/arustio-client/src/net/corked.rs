@@ -14,8 +14,8 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
 
-/// Writes shorter than this yield once before they are sent. Longer writes are worth a packet of
-/// their own.
+/// Socket writes shorter than this many bytes yield to other tasks once before they are sent, so
+/// that more data can join the packet. Longer writes are worth a packet of their own.
 const SHORT_WRITE_BYTES: usize = 512;
 
 pub(super) struct Corked<S> {
@@ -26,7 +26,8 @@ pub(super) struct Corked<S> {
 enum Cork {
     Corked,
     Yielding(BoxFuture<'static, ()>),
-    /// The write has already yielded. Writes pass through until one completes.
+    /// The short write has already yielded to other tasks. Writes go straight to the socket until
+    /// one completes.
     Uncorked,
 }
 

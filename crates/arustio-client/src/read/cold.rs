@@ -44,18 +44,19 @@ pub(super) const FILL_ALIGNMENT: u64 = 256 << 10;
 /// How long a node may wait for other readers' data before it sends an empty response (long
 /// polling).
 pub(super) const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The wait time for a lease request when the reader has other ranges to fetch.
+/// How long a request for a fill lease (the right to fetch a missing range from the store) waits
+/// for other readers when this reader has other ranges to fetch.
 const NO_WAIT: Duration = Duration::ZERO;
-/// The number of blocks on which leases are requested concurrently, once this reader holds the
-/// leases on the blocks before them.
+/// The number of blocks on which fill leases (the right to fetch a missing range from the store)
+/// are requested concurrently, once this reader holds the leases on the blocks before them.
 pub(super) const LEASE_BATCH_BLOCKS: usize = 8;
 /// The number of node failures after which readers fall back to the store.
 const MAX_NODE_FAILURES: u32 = 3;
 
 impl Fetcher {
-    /// Reads `range` after a cache miss and returns its bytes in order. Shares the store request
-    /// with concurrent readers through fill leases if possible, and otherwise reads the store
-    /// directly.
+    /// Reads `range` after a cache miss and returns its bytes in order. If possible, it uses fill
+    /// leases, which let one reader fetch a missing range from the store while the others wait for
+    /// it. Otherwise it reads the store directly.
     pub(super) async fn read_after_cache_miss(
         &self,
         range: Range<u64>,
@@ -91,13 +92,13 @@ enum PendingData {
 /// A store read in progress. Its channel is bounded in practice by the size of its range.
 struct StoreRead {
     pieces: mpsc::UnboundedReceiver<Result<Piece>>,
-    /// Aborts the read when dropped. Only set for a read without a lease, on which no other reader
-    /// depends.
+    /// Aborts the store read when dropped. Only set for a read without a fill lease, because no
+    /// other reader waits for its data.
     _task: Option<AbortOnDropHandle<()>>,
 }
 
-/// A fill lease and its byte range within the content. Dropping it releases the lease unless all
-/// its bytes were sent.
+/// A fill lease (the right to fetch a missing range from the store for the cache) and its byte
+/// range within the content. Dropping it releases the lease unless all its bytes were sent.
 struct FillLeaseGuard {
     lease: Arc<Lease>,
     range: Range<u64>,
@@ -181,8 +182,9 @@ impl ColdRangeReader {
         self.position..next.unwrap_or(self.range.end)
     }
 
-    /// Decides how to get the next missing bytes: from the node, under a fill lease, or by falling
-    /// back to the store. If it returns without adding pending data, the caller calls it again.
+    /// Decides how to get the next missing bytes: from the block node, from the store under a fill
+    /// lease (the right to fetch them for all readers), or from the store without one. If it
+    /// returns without adding pending data, the caller calls it again.
     async fn schedule_next_range(&mut self) {
         let gap = self.gap();
         let time_left = self.wait_deadline.saturating_duration_since(Instant::now());
@@ -228,8 +230,9 @@ impl ColdRangeReader {
         slices.map(wanted).collect()
     }
 
-    /// Requests data or leases for `blocks` concurrently, without waiting for other readers.
-    /// Returns `true` if this reader got the lease on the end of every block's range.
+    /// Requests the cached data of `blocks`, or fill leases (the right to fetch missing ranges from
+    /// the store), concurrently and without waiting for other readers. Appends granted leases to
+    /// `leases`. Returns `true` if this reader got the lease on the end of every block's range.
     async fn lease_next_blocks(
         &mut self,
         blocks: Vec<(BlockKey, Range<u64>)>,
@@ -248,8 +251,9 @@ impl ColdRangeReader {
         owns_end
     }
 
-    /// Queues the data in a node's response and appends its leases to `leases`. Returns `true` if
-    /// this reader got the lease on the end of `slice`.
+    /// Queues the data in a node's response, and appends its fill leases (ranges that this reader
+    /// must fetch from the store) to `leases`. Returns `true` if this reader got the lease on the
+    /// end of `slice`, the requested range of the block.
     fn accept_response(
         &mut self,
         response: LeaseResult,
@@ -266,7 +270,8 @@ impl ColdRangeReader {
         last == Some(block_start + slice.end)
     }
 
-    /// Starts fetching the leased ranges, with one store request for each contiguous run.
+    /// Starts fetching the ranges that this reader has leased, and so must read from the store for
+    /// the cache. Sends one store request for each contiguous run.
     fn fetch_leased_ranges(&mut self, leases: Vec<FillLeaseGuard>) {
         let is_adjacent = |run: &[FillLeaseGuard], next: &FillLeaseGuard| {
             run.last().map(|last| last.range.end) == Some(next.range.start)
@@ -293,7 +298,8 @@ impl ColdRangeReader {
         self.pending.insert(start, PendingData::StoreRead(run));
     }
 
-    /// Falls back to the store: starts reading `gap` without a lease.
+    /// Starts reading `gap` directly from the store, without a fill lease, so that other readers do
+    /// not wait for this request.
     fn fall_back_to_store(&mut self, gap: Range<u64>) {
         let (sender, pieces) = mpsc::unbounded_channel();
         let start = gap.start;
@@ -306,8 +312,8 @@ impl ColdRangeReader {
     }
 }
 
-/// A node's response to a read-or-lease request, with offsets converted from block offsets to
-/// content offsets.
+/// A node's response to a request for cached data or fill leases (the right to fetch missing ranges
+/// from the store). Its offsets are converted from block offsets to content offsets.
 #[derive(Default)]
 struct LeaseResult {
     /// The content offset at which the block starts.
@@ -324,8 +330,9 @@ impl LeaseResult {
 }
 
 impl Fetcher {
-    /// Requests a block range, or fill leases on it, from the block's owner. Returns `None` if the
-    /// request fails.
+    /// Requests a block range from the node that owns the block. For missing parts, the node may
+    /// grant fill leases (the right to fetch them from the store), or wait up to `wait` for another
+    /// reader's data. Returns `None` if the request fails.
     async fn read_or_lease(
         &self,
         key: BlockKey,
@@ -378,8 +385,8 @@ impl Fetcher {
         })
     }
 
-    /// Requests a block range, or fill leases on it, from `node`, and updates the node's health and
-    /// the read counters.
+    /// Requests a block range from `node`, or fill leases (the right to fetch from the store) on
+    /// its missing parts. Updates the node's health and the read counters.
     pub(super) async fn read_or_lease_from(
         &self,
         node: &NodeInfo,
@@ -437,13 +444,14 @@ async fn run_leased_fetch(fetcher: Fetcher, leases: Vec<FillLeaseGuard>, sender:
     }
 }
 
-/// One store request for a contiguous run of leases, whose data goes to both the reader and the
-/// nodes.
+/// One store request for a contiguous run of fill leases (missing ranges that this reader must
+/// fetch). Its data goes to both the reader and the block nodes.
 struct LeasedFetch {
     fetcher: Fetcher,
-    /// The leases whose bytes have not all been sent yet, in order.
+    /// The fill leases (ranges to fetch for the cache) whose bytes have not all been sent to their
+    /// nodes yet, in order.
     leases: VecDeque<FillLeaseGuard>,
-    /// Buffers unsent bytes of the first lease.
+    /// Buffers the bytes of the first leased range that have not been sent to its block node yet.
     coalescer: FillCoalescer,
     last_renewal: Instant,
 }
@@ -521,7 +529,8 @@ impl LeasedFetch {
         }
     }
 
-    /// Sends `block_piece` to the node that granted the current lease.
+    /// Sends `block_piece` to the block node that granted the current fill lease, and so expects
+    /// this data for its cache.
     async fn send(&mut self, block_piece: BlockPiece) {
         let Some(guard) = self.leases.front_mut() else {
             return;
@@ -539,8 +548,9 @@ impl LeasedFetch {
         }
     }
 
-    /// Renews the leases after the current one, at most once per third of their TTL. Called when
-    /// data arrives, so that they stay valid while the fetch makes progress.
+    /// Renews the fill leases (the right to fetch a range for the cache) on the ranges after the
+    /// current one, at most once per third of their TTL. Called when data arrives, so that they
+    /// stay valid while the fetch makes progress.
     fn renew(&mut self) {
         let Some(last) = self.leases.back() else {
             return;

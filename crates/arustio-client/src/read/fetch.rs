@@ -61,7 +61,7 @@ impl Piece {
     }
 }
 
-/// Fetches ranges of one pinned content on behalf of one file handle.
+/// Fetches byte ranges of one fixed version of a file on behalf of one file handle.
 #[derive(Debug, Clone)]
 pub(crate) struct Fetcher {
     pub(crate) read_path: Arc<ReadPath>,
@@ -74,8 +74,8 @@ pub(crate) struct Fetcher {
 /// State shared by all range fetches of one stream.
 #[derive(Debug, Clone)]
 pub(crate) struct StreamState {
-    /// The lane of the stream's requests, so that nodes serve them in the order in which they are
-    /// consumed.
+    /// The lane: a tag that all requests of this stream carry, so that block nodes serve them in
+    /// the order in which they are consumed.
     pub(crate) lane: u32,
     /// When the stream last received data from a node.
     last_received: Arc<Mutex<Instant>>,
@@ -109,7 +109,8 @@ impl StreamState {
 #[derive(Debug, Default)]
 struct NodeReadResult {
     bytes: u64,
-    /// The received parts, except those already passed to a sink.
+    /// The received parts of the block, except those that were already forwarded to the caller as
+    /// they arrived.
     parts: Vec<BlockPart>,
 }
 
@@ -275,8 +276,9 @@ impl Fetcher {
     /// Returns whether this is a small file that follows a run of cache misses, so that its cache
     /// lookup should be skipped.
     ///
-    /// The lookup would cost as much as the rest of the read and is redundant: the cache miss path
-    /// contacts the same node, which returns the data instead of a lease if it has it.
+    /// The lookup would cost as much as the rest of the read and is redundant. After a miss, the
+    /// reader requests the right to fill the cache from the same node, which returns the data
+    /// instead if it has it.
     fn is_likely_cold(&self) -> bool {
         let (read_path, length) = (&self.read_path, self.content.length());
         length <= read_path.config.min_fetch.get()
@@ -350,8 +352,8 @@ impl Fetcher {
             .record_cache_read(bytes);
     }
 
-    /// Streams `range` from the store without a lease, and fills the cache with it in the
-    /// background.
+    /// Streams `range` from the store without a fill lease, so without coordinating with other
+    /// readers, and fills the cache with it in the background.
     pub(super) async fn read_from_store(
         &self,
         range: Range<u64>,

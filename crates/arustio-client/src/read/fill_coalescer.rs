@@ -19,7 +19,8 @@ pub(crate) const COALESCE_DELAY_WITHOUT_WAITERS: Duration = Duration::from_milli
 /// Buffered data is flushed once it reaches this many bytes.
 const MAX_COALESCED_BYTES: u64 = 8 << 20;
 
-/// Buffers fill data until it should be sent to a node. It does no I/O.
+/// Buffers data that was read from the store until it should be sent to a block node for caching.
+/// It does no I/O.
 #[derive(Debug)]
 pub(super) struct FillCoalescer {
     max_bytes: u64,
@@ -46,7 +47,8 @@ impl FillCoalescer {
     }
 
     /// Appends `block_piece`, which must directly follow the buffered data. `end` is the content
-    /// offset at which its block or lease ends. Returns the buffered data if it should be sent now.
+    /// offset at which its block, or the range that this reader fetches for the cache, ends.
+    /// Returns the buffered data if it should be sent now.
     pub(super) fn push(
         &mut self,
         block_piece: BlockPiece,

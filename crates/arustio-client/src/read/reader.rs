@@ -92,8 +92,8 @@ struct Pinned {
     content: Arc<OpenContent>,
     /// Whether any bytes have been returned. From then on, the content cannot change.
     returned: bool,
-    /// Whether reopening is ruled out, because the handle was already reopened once or was opened
-    /// at an explicit version.
+    /// Whether the handle may no longer switch to a newer version of the file, because it already
+    /// did so once or was opened at an explicit version.
     version_locked: bool,
 }
 

@@ -179,7 +179,8 @@ impl TreeRunner<'_> {
         stream::select(steps, uncopied_keys.map(Err)).boxed()
     }
 
-    /// Executes one step. With `keep_links`, no symbolic link in a local target is followed.
+    /// Executes one step of a copy, which copies a file or link or creates an empty directory. With
+    /// `keep_links`, no symbolic link in a local target is followed.
     pub(super) async fn step(
         &self,
         step: CopyStep,

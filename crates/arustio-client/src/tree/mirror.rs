@@ -62,7 +62,8 @@ enum Difference {
     /// Both sides have a file of the same size, which is copied only if the contents differ.
     Compare {
         step: CopyStep,
-        /// The relative path, if the target's times should be updated when the bytes are equal.
+        /// The file's relative path if the target's times should be updated when the contents turn
+        /// out equal, and `None` otherwise.
         touch: Option<String>,
     },
 }
@@ -70,7 +71,8 @@ enum Difference {
 /// The results of comparing both trees that are needed after the copy phase.
 #[derive(Debug, Default)]
 struct ComparisonState {
-    /// The entries to delete. Unless whole trees are deleted, a directory follows its contents.
+    /// The entries that exist only in the target and are to be deleted. Unless whole trees are
+    /// deleted, a directory follows its contents.
     extra: NameList,
     /// The number of files in the source.
     files: u64,
@@ -103,12 +105,13 @@ impl ComparisonState {
     }
 }
 
-/// The source's top directory, or a mount below it. The mounts nested in it are counted separately.
+/// The top directory of a mirror's source, or a mount below it, tracked to detect that it has no
+/// files. The mounts nested in it are tracked separately.
 #[derive(Debug, Default)]
 struct SourceMount {
     path: String,
     has_files: bool,
-    /// Its copy in the target has entries that would be deleted.
+    /// Whether the target has entries under this source mount's path that the mirror would delete.
     has_extra: bool,
 }
 
@@ -125,10 +128,11 @@ impl SourceMount {
 /// The target of a mirror.
 struct TargetSide<'a> {
     place: &'a TreePath,
-    /// Set for a local directory that existed when the mirror started.
+    /// The open top directory of the target, if it is a local directory that existed when the
+    /// mirror started.
     root: Option<LocalRoot>,
-    /// Extra directories are deleted recursively. This requires a target in the namespace with no
-    /// filter and no nested mount.
+    /// Whether directories that exist only in the target are deleted recursively. This requires a
+    /// target in the namespace with no filter and no nested mount.
     delete_trees: bool,
 }
 
@@ -138,16 +142,18 @@ struct Comparison<'a> {
     to: &'a TreePath,
     source: Walk,
     target: Walk,
-    /// `None` with include patterns, where only directories that receive a file are created.
+    /// Detects empty source directories, so that they are created in the target. `None` with
+    /// include patterns, where only directories that receive a file are created.
     empty: Option<EmptyDirectories>,
     ready: VecDeque<Result<Difference>>,
     state: &'a Mutex<ComparisonState>,
     options: &'a MirrorOptions,
     modes: &'a DirectoryModes<'a>,
-    /// Extra directories are deleted recursively instead of entry by entry.
+    /// Whether directories that exist only in the target are deleted recursively instead of entry
+    /// by entry.
     delete_trees: bool,
-    /// The extra directories around the current target entry, outermost first. One is deleted only
-    /// if everything in it is.
+    /// The ancestors of the current target entry that exist only in the target, outermost first.
+    /// One is deleted only if everything in it is.
     extra_dirs: Vec<String>,
     /// A source directory that is a file, a link or a mount in the target, and the error to report once.
     blocked: Option<(String, Option<FsError>)>,
@@ -265,7 +271,8 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Records the extra directories that do not contain `next`, innermost first.
+    /// Schedules the deletion of the target-only directories that the walk has left, because they
+    /// do not contain the path `next`. The innermost comes first.
     fn close_extra_dirs(&mut self, next: &str) {
         while let Some(dir) = self.extra_dirs.pop_if(|dir| !is_below(next, dir)) {
             self.state.lock().extra.push(&dir, TreeKind::Directory);
@@ -752,7 +759,8 @@ impl TreeRunner<'_> {
     }
 }
 
-/// Replaces each followed link that overlaps the target, and everything below it, with one error.
+/// Returns `walk` with each followed symbolic link that overlaps the mirror's target, and
+/// everything below that link, replaced by one error.
 fn reject_links_into_target(
     walk: BoxStream<'static, Result<TreeEntry>>,
     from: &TreePath,

@@ -27,7 +27,7 @@ use crate::fs::StatOptions;
 const DEFAULT_MODE: u32 = 0o755;
 const OWNER_BITS: u32 = 0o700;
 
-/// The directory modes of one copy or mirror.
+/// Gives the directories that one copy or mirror creates the permission bits of their sources.
 #[derive(Debug)]
 pub(super) struct DirectoryModes<'a> {
     target: &'a TreePath,
@@ -41,7 +41,8 @@ struct State {
     pending: Vec<(String, u32)>,
     /// The last directory that is a link or a file in the target. Nothing below it is changed.
     skipped: Option<String>,
-    /// The directories in the namespace that get their mode at the end, by mode.
+    /// The target directories in the namespace whose permission bits are set at the end of the
+    /// copy, grouped by those bits.
     deferred: BTreeMap<u32, NameList>,
 }
 
@@ -94,7 +95,8 @@ impl<'a> DirectoryModes<'a> {
         Ok(())
     }
 
-    /// Applies the deferred modes, and adds failures to `summary`.
+    /// Sets the permission bits of the directories for which that was deferred to the end of the
+    /// copy, and adds failures to `summary`.
     pub(super) async fn finish(self, runner: &TreeRunner<'_>, summary: &mut TreeSummary) {
         let mut applied = TreeSummary::default();
         let target = self.target;

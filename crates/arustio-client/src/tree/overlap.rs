@@ -21,7 +21,7 @@ use crate::mount_table::{SystemMount, join};
 struct Location {
     store: String,
     path: PathBuf,
-    /// The name to use in an error.
+    /// The name of this location in an error message.
     label: String,
 }
 
@@ -32,7 +32,8 @@ impl Location {
     }
 }
 
-/// Checks sources against the target of a mirror.
+/// Checks that the source of a mirror shares no data with its target, even through different
+/// mounts.
 #[derive(Debug)]
 pub(super) struct OverlapCheck {
     stores: StoreLocator,

@@ -42,7 +42,7 @@ impl ExcludePattern {
         !self.only_directories && self.pattern.matches_with(path, OPTIONS)
     }
 
-    /// Returns whether it matches a directory above `path`.
+    /// Returns whether this exclude pattern matches a directory above `path`.
     fn matches_ancestor(&self, path: &str) -> bool {
         ancestors(path).any(|dir| self.pattern.matches_with(dir, OPTIONS))
     }

@@ -63,7 +63,8 @@ pub(super) enum Scope {
 }
 
 impl Scope {
-    /// Returns the scope for the source of a copy.
+    /// Returns the scope for walking the source of a copy: other mounts are entered, and symbolic
+    /// links are followed unless `keep_links` is set.
     pub(super) fn of_source(keep_links: bool) -> Self {
         if keep_links { Self::NoLinks } else { Self::All }
     }

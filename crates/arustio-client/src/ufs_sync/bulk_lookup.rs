@@ -82,7 +82,8 @@ impl UfsSync {
         Ok(complete.then_some(SyncOutcome::Updated))
     }
 
-    /// Syncs at most `max_pages` pages of a directory. Returns `true` if that covered all of it.
+    /// Syncs a directory from at most `max_pages` pages of its store listing. Returns `true` if
+    /// that covered all of it.
     async fn walk_limited(&self, target_dir: SyncDir, max_pages: usize) -> Result<bool> {
         let mut walk = DirWalk::begin(self, target_dir, WalkScope::Entries).await?;
         let mut page_count = 0;

@@ -18,8 +18,9 @@ use super::probe::probe_prefix;
 use crate::error::Result;
 
 impl UfsSync {
-    /// Returns proofs that a file can be created at `path`. If it returns none, the command
-    /// requests a sync itself.
+    /// Returns proofs (evidence from a sync) that the store has nothing at `path`, so that a file
+    /// can be created there. If the result is empty, the command that creates the file requests a
+    /// sync itself.
     pub(crate) async fn prove_free(&self, path: &FsPath) -> Result<Vec<Proof>> {
         // The command itself detects whether the namespace has gained the entry since.
         if let Some(absent) = self.freshness.take_missing(path)
@@ -47,8 +48,9 @@ impl UfsSync {
         Ok(paths.map(proof).collect())
     }
 
-    /// Returns whether the freshness cache shows that `path` is free. Returns `None` if `absent` is
-    /// no longer usable, for example because its mount was removed.
+    /// Returns whether recent syncs show that the store has nothing at `path`. `absent` is the
+    /// namespace's response that the path does not exist. Returns `None` if that response is no
+    /// longer usable, for example because its mount was removed.
     async fn is_known_free(&self, path: &FsPath, absent: &Absent) -> Option<bool> {
         let mounted = self.mounts.mounted(absent.mount?).await.ok()?;
         let key = mounted.file_key(path).ok()?;

@@ -20,12 +20,14 @@ use tokio::time::Instant;
 const MAX_ENTRIES: usize = 8_192;
 /// How long a path's cached settings are trusted.
 const SETTINGS_TTL: Duration = Duration::from_secs(1);
-/// The longest gap between file creations for which a directory still counts as being filled.
+/// The longest gap between two file creations for which this client still counts as populating a
+/// new directory, and so trusts the sync that found it empty.
 const MAX_FILL_PAUSE: Duration = Duration::from_secs(1);
 /// The number of a directory's entries that are probed individually before the directory is listed
 /// instead.
 const PROBES_BEFORE_LISTING: usize = 8;
-/// The factor by which the probe threshold grows when a directory was too large to list completely.
+/// The factor by which the number of single-entry probes that triggers a directory listing grows
+/// when the directory was too large to list completely.
 const THRESHOLD_GROWTH_FACTOR: usize = 4;
 
 /// An in-memory cache of recent syncs and of each path's `sync.interval`.
@@ -35,8 +37,8 @@ pub(crate) struct FreshnessCache {
     intervals: Mutex<HashMap<FsPath, (Instant, SyncInterval)>>,
     /// The number of individual probes in each directory, by its key prefix.
     probe_counts: Mutex<HashMap<(MountId, String), ProbeCount>>,
-    /// Listings in progress, by prefix: the start time, and the name before which all entries are
-    /// merged.
+    /// Store listings in progress, by key prefix: the start time, and the name before which all
+    /// entries have been applied to the namespace.
     partial_listings: Mutex<HashMap<(MountId, String), (Instant, String)>>,
     /// Recent responses from the namespace that a path does not exist.
     missing: Mutex<HashMap<FsPath, (Instant, Absent)>>,
@@ -214,8 +216,8 @@ impl FreshnessCache {
             .unwrap_or_default()
     }
 
-    /// Records that a listing in progress has merged all entries before `name`. A listing advances
-    /// only as fast as its consumer, which often opens each entry.
+    /// Records that a store listing in progress has applied all entries before `name` to the
+    /// namespace. A listing advances only as fast as its consumer, which often opens each entry.
     pub(crate) fn record_partial_listing(
         &self,
         mount: MountId,

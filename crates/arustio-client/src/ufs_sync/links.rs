@@ -23,18 +23,21 @@ use super::{SyncDir, UfsSync};
 use crate::error::Result;
 use crate::mounts::OpenedMount;
 
-/// The number of a directory's files that are checked one at a time before batching starts.
+/// The number of a directory's files that are checked for being symbolic links one at a time,
+/// before the checks are batched.
 const SINGLE_CHECKS: usize = 3;
-/// The number of extra `HEAD` requests that each lookup earns.
+/// The number of additional files that each lookup allows the next batch of symbolic link checks to
+/// include. Each costs one `HEAD` request.
 const CREDITS_PER_LOOKUP: usize = 8;
-/// The maximum number of extra files in a batch. The caller waits for the whole batch, which takes
-/// at most four round trips to the store.
+/// The maximum number of files that a batch of symbolic link checks includes besides the requested
+/// one. The caller waits for the whole batch, which takes at most four round trips to the store.
 const MAX_BATCH: usize = 256;
 const MAX_CONCURRENT_HEADS: usize = 64;
 /// The number of tracked directories at which idle ones are evicted.
 const MAX_DIRECTORIES: usize = 1024;
 
-/// The state of link checks, by directory. Losing an entry only costs requests.
+/// The state of the checks that determine whether listed files are symbolic links, by directory.
+/// Losing an entry only costs requests.
 #[derive(Debug, Default)]
 pub(crate) struct LinkChecks(Mutex<HashMap<FsPath, Arc<Directory>>>);
 
@@ -42,15 +45,18 @@ pub(crate) struct LinkChecks(Mutex<HashMap<FsPath, Arc<Directory>>>);
 struct Directory {
     /// The number of link checks that callers have had to wait for.
     misses: AtomicUsize,
-    /// The number of extra requests that the next batch may send.
+    /// The number of `HEAD` requests that the next batch of symbolic link checks may send for files
+    /// that were not requested yet.
     credits: AtomicUsize,
-    /// Held while a batch is chosen. Locked before `in_flight`.
+    /// Held while the files for a batch of symbolic link checks are chosen. Locked before
+    /// `in_flight`.
     choosing: tokio::sync::Mutex<()>,
     /// The files being checked. Each channel closes when its batch has ended.
     in_flight: Mutex<HashMap<FsPath, watch::Receiver<()>>>,
 }
 
-/// The files that one caller checks. Dropping it wakes the callers that wait for any of them.
+/// The files that one caller checks for being symbolic links. Dropping it wakes the callers that
+/// wait for any of them.
 #[derive(Debug)]
 struct Batch {
     directory: Arc<Directory>,
@@ -76,7 +82,8 @@ impl Drop for Batch {
 }
 
 impl LinkChecks {
-    /// Counts a lookup of `path` toward the next batch of its directory.
+    /// Counts a lookup of `path`, which lets the next batch of symbolic link checks in its
+    /// directory include more files.
     pub(crate) fn count_lookup(&self, path: &FsPath) {
         let directory = path
             .parent()
@@ -131,7 +138,8 @@ impl UfsSync {
         self.check_links(&parent, &status, following).await
     }
 
-    /// Adds the unchecked files after `path` to `batch`, as far as the credits allow, and returns them.
+    /// Adds the files after `path` that may be symbolic links to `batch`, as many as the
+    /// directory's budget of extra requests allows, and returns them.
     async fn choose_following(
         &self,
         parent: &FsPath,
@@ -162,8 +170,9 @@ impl UfsSync {
         files.inspect(|file| batch.add(&file.path)).collect()
     }
 
-    /// Sends a `HEAD` for each file and records the results with one merge. Only errors that concern
-    /// `requested` are returned.
+    /// Sends a `HEAD` for each file to determine whether it is a symbolic link, and records the
+    /// results in the namespace with one command. Only errors that concern `requested` are
+    /// returned.
     async fn check_links(
         &self,
         parent: &FsPath,
@@ -208,7 +217,8 @@ impl UfsSync {
         Ok(())
     }
 
-    /// Returns the merge entry for `file`, or `None` if the store no longer has its version.
+    /// Sends a `HEAD` for `file` and returns the entry to record in the namespace, or `None` if the
+    /// store no longer has its version.
     async fn head_entry(
         &self,
         mounted: &OpenedMount,

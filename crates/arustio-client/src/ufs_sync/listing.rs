@@ -40,13 +40,15 @@ use crate::mounts::OpenedMount;
 
 /// The number of store pages that are prefetched.
 const PREFETCH_PAGES: usize = 2;
-/// How long pages are merged under one log index before the listing restarts with a new one.
+/// How long one store listing is applied to the namespace under the same Raft log index. After
+/// that, the listing restarts from its current key with a newly read index.
 const MAX_STAGE_DURATION: Duration = Duration::from_secs(60);
-/// If one page takes longer than this, the walk checks that it still holds its sync lock.
+/// If one page takes longer than this, the listing checks that no other client has taken over its
+/// sync lock (the right to refresh the directory from the store).
 const MAX_UNCHECKED_PAUSE: Duration = Duration::from_millis(100);
-/// The number of consecutive stages without progress after which a listing fails.
+/// The number of consecutive restarts (stages) without progress after which a store listing fails.
 const MAX_STAGES_WITHOUT_PROGRESS: usize = 8;
-/// The number of directories that are merged concurrently.
+/// The number of directories whose store listings are applied to the namespace concurrently.
 const MERGE_CONCURRENCY: usize = 256;
 
 /// How much of a directory a [`DirWalk`] lists.
@@ -66,34 +68,40 @@ pub(crate) struct DirWalk<'a> {
     pub(super) scope: WalkScope,
     /// When the overall sync started.
     started: Instant,
-    /// The log index that was read before the store was queried, and when it was read.
+    /// The Raft log index that was read before the store was queried, and when it was read. The
+    /// listing does not overwrite namespace changes made after that index.
     seen: (LogIndex, Instant),
     /// The current store listing, or `None` if it has yet to be started.
     stage: Option<Stage>,
-    /// The unprocessed part of a page that spans too many directories to merge in one step.
+    /// The unprocessed part of a listing page that spans too many directories to apply to the
+    /// namespace in one step.
     page_remainder: Option<ListPage>,
-    /// The last key that was merged. A new stage starts after it.
+    /// The last key that was applied to the namespace. A restarted store listing continues after
+    /// it.
     start_after: Option<UfsKey>,
     /// A directory whose keys are ignored, because it precedes the walk's range or was skipped.
     skipped_dir: Option<UfsKey>,
     /// The last directory of the walk's range, or `None` to continue to the end.
     last_dir: Option<UfsKey>,
-    /// The directories that are only partly merged, outermost first.
+    /// The directories whose store listing is only partly applied to the namespace, outermost
+    /// first.
     open: Vec<OpenDir>,
-    /// The number of pages merged since the walk started or was last split.
+    /// The number of listing pages applied to the namespace since the walk started or was last
+    /// split into concurrent walks.
     pub(super) pages: usize,
     /// Whether the last page has been fetched from the store.
     exhausted: bool,
     failed: bool,
     result: WalkResult,
-    /// The request that renews the sync lock, if another client may take it over while the walk is
-    /// paused (L4).
+    /// The request that renews the sync lock (the right to refresh the directory from the store).
+    /// Set if another client may take the lock over while the walk is paused (L4).
     pub(crate) renewal: Option<SyncRequest>,
     /// When the work on the last page started.
     page_started: Instant,
 }
 
-/// One store listing whose pages are all merged under the same log index.
+/// One uninterrupted store listing within a directory walk. All of its pages are applied to the
+/// namespace under the Raft log index that was read before it started.
 #[derive(Debug)]
 struct Stage {
     pages: mpsc::Receiver<arustio_ufs::Result<ListPage>>,
@@ -127,10 +135,11 @@ impl Stage {
 #[derive(Debug)]
 pub(crate) struct WalkResult {
     pub(crate) summary: SyncSummary,
-    /// Whether everything was merged, except for the `deferred` directories.
+    /// Whether the whole listing was applied to the namespace, except for the `deferred`
+    /// directories.
     pub(crate) complete: bool,
-    /// The directories that were merged completely, up to the number that can be reported when the
-    /// sync lock is released.
+    /// The directories that were synced completely, up to the number that can be reported to the
+    /// metadata service at the end of the sync.
     pub(crate) synced_dirs: Vec<InodeId>,
     /// The directories that need a separate sync, because they were created, deleted or moved while
     /// the store was being listed.
@@ -152,7 +161,8 @@ impl Default for WalkResult {
 }
 
 impl WalkResult {
-    /// Returns what the walk covered, to be reported when the sync lock is released.
+    /// Returns what the walk has synced, to be reported to the metadata service at the end of the
+    /// sync.
     pub(crate) fn coverage(&self) -> SyncCompletion {
         SyncCompletion {
             complete: self.complete,
@@ -227,14 +237,15 @@ impl<'a> DirWalk<'a> {
         }
     }
 
-    /// Creates another walk that belongs to the same sync and uses the same log index.
+    /// Creates another walk, of the directory `open`, that belongs to the same sync and uses the
+    /// same Raft log index to detect newer namespace changes.
     fn fork(&self, scope: WalkScope, open: OpenDir) -> DirWalk<'a> {
         let mounted = Arc::clone(&self.mounted);
         Self::new(self.sync, mounted, scope, self.seen, open)
     }
 
-    /// Merges the next page, and returns the range of the outermost directory that it covered.
-    /// Returns `None` at the end of the listing.
+    /// Applies the next page of the store listing to the namespace, and returns the key range of
+    /// the outermost directory that it covered. Returns `None` at the end of the listing.
     pub(crate) async fn next(&mut self) -> Result<Option<CoveredRange>> {
         self.failed = true;
         self.resume().await?;
@@ -243,8 +254,9 @@ impl<'a> DirWalk<'a> {
         Ok(covered)
     }
 
-    /// Discards the prefetched pages if another client took over the sync lock during a pause. Its sync
-    /// is newer than those pages, and leaves no trace on the names that it found unchanged (L2).
+    /// Discards the prefetched pages if another client took over the sync of this directory during
+    /// a pause. That sync is newer than those pages but does not mark the entries that it found
+    /// unchanged, so the pages could overwrite them with older data (L2).
     async fn resume(&mut self) -> Result<()> {
         let has_pages = !self.exhausted || self.page_remainder.is_some();
         let was_paused = has_pages && self.page_started.elapsed() > MAX_UNCHECKED_PAUSE;
@@ -354,7 +366,8 @@ impl<'a> DirWalk<'a> {
         }
     }
 
-    /// Reads a new log index and restarts the store listing after the last merged key.
+    /// Reads the current Raft log index, and restarts the store listing after the last key that was
+    /// applied to the namespace.
     async fn next_stage(&mut self) -> Result<()> {
         let now = Instant::now();
         let seen = self.sync.metadata.applied_index().await?;
@@ -429,8 +442,8 @@ impl<'a> DirWalk<'a> {
         Ok(Some(covered))
     }
 
-    /// Merges the directories of one tree level concurrently. `open` is the first of them, if it is
-    /// still open from the previous page.
+    /// Applies the listing pages of the directories on one tree level to the namespace
+    /// concurrently. `open` is the first of them, if it continues from the previous page.
     async fn merge_level(
         &self,
         parents: &[Option<ParentDir>],
@@ -477,8 +490,8 @@ impl<'a> DirWalk<'a> {
         }
     }
 
-    /// Merges one page into `dir`, and finishes the directory if that was its last. Returns `None`
-    /// if the directory needs a separate sync.
+    /// Applies one listing page to `dir` in the namespace, and finishes the directory if that was
+    /// its last. Returns `None` if the directory needs a separate sync.
     async fn merge_dir(&self, mut dir: OpenDir, page: ListPage) -> Result<Option<SubdirMerge>> {
         let continues = page.next.is_some();
         if dir.merge_page(self.sync, page).await?.is_none() || dir.replaced {
@@ -496,8 +509,8 @@ impl<'a> DirWalk<'a> {
         Ok(Some(merged))
     }
 
-    /// Looks up the directory for `prefix` in the namespace, which received it with the merge of
-    /// its parent.
+    /// Looks up the directory for the key prefix `prefix` in the namespace, to which it was added
+    /// when its parent's listing was applied.
     async fn open_dir(
         &self,
         parent: &ParentDir,
@@ -569,8 +582,8 @@ impl<'a> DirWalk<'a> {
         self.mounted.ufs.capabilities().lists_trees
     }
 
-    /// Divides the subdirectories `names`, which were just merged and are in key order, among at
-    /// most `max_walks` walks that can run concurrently.
+    /// Divides the subdirectories `names`, which were just applied to the namespace and are in key
+    /// order, among at most `max_walks` walks that can run concurrently.
     pub(super) fn parallel_walks(&self, names: &[String], max_walks: usize) -> Vec<DirWalk<'a>> {
         let Some(dir) = self.open.first() else {
             return Vec::new();
@@ -599,8 +612,8 @@ impl<'a> DirWalk<'a> {
         Some(dir.final_bound())
     }
 
-    /// Returns whether this walk has merged all entries of `dir`, whose status was read after its
-    /// parent was merged.
+    /// Returns whether this walk has applied all entries of `dir` to the namespace. The status
+    /// `dir` must have been read after its parent's listing was applied.
     pub(crate) fn has_merged(&self, dir: &FileStatus) -> bool {
         let same_mount = dir.mount == Some(self.mounted.id()) && !dir.mount_point;
         let is_complete = dir.is_dir() && dir.loaded && self.final_bound(&dir.path).is_none();
@@ -611,15 +624,15 @@ impl<'a> DirWalk<'a> {
     }
 
     /// Runs the walk to its end, and returns the subdirectories that the store no longer has and
-    /// that are too large to remove in one merge.
+    /// that are too large to remove from the namespace with one command.
     pub(crate) async fn oversized_dirs(mut self) -> Result<Vec<String>> {
         while self.next().await?.is_some() {}
         let dir = self.open.into_iter().next();
         Ok(dir.map(|dir| dir.oversized_dirs).unwrap_or_default())
     }
 
-    /// Finishes the walk after its last page: syncs the skipped entries again, and records the
-    /// listing in the freshness cache.
+    /// Finishes the walk after its last page. Syncs the entries again that were skipped because
+    /// they changed during the listing, and records the listing in the cache of recent syncs.
     pub(crate) async fn finish(&mut self) -> Result<WalkResult> {
         let deferred = self.result.deferred.clone();
         let mut result = std::mem::take(&mut self.result);
@@ -638,7 +651,7 @@ impl<'a> DirWalk<'a> {
     }
 }
 
-/// A directory whose subdirectories are being merged.
+/// A directory whose subdirectories' store listings are being applied to the namespace.
 #[derive(Debug)]
 struct ParentDir {
     path: FsPath,
@@ -661,10 +674,11 @@ impl ParentDir {
     }
 }
 
-/// The result of merging one page into a subdirectory.
+/// The result of applying one page of a store listing to a subdirectory in the namespace.
 #[derive(Debug, Default)]
 struct SubdirMerge {
-    /// Set if the merge succeeded, so that the directory's own subdirectories can be merged.
+    /// The subdirectory as a parent for the next tree level. Set only if its listing page was
+    /// applied to the namespace successfully.
     parent: Option<ParentDir>,
     open: Option<OpenDir>,
     finished: Option<(InodeId, SyncSummary)>,

@@ -17,10 +17,12 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::metadata::MetadataClient;
 use crate::tasks::ClientTasks;
 
-/// Permission to sync an entry or a directory. Dropping it releases the lock in the background.
+/// Permission to refresh an entry or a directory from the store, which one client at a time holds.
+/// Dropping it releases the lock in the background.
 #[derive(Debug)]
 pub(crate) struct SyncLock {
-    /// The log index that was read before the store is queried.
+    /// The Raft log index that was read before the store is queried. The sync does not overwrite
+    /// namespace changes made after it.
     pub(crate) seen: LogIndex,
     /// When the lock was requested.
     pub(crate) requested_at: Instant,
@@ -28,10 +30,12 @@ pub(crate) struct SyncLock {
     pub(super) guard: Option<SyncLockGuard>,
 }
 
-/// The interval at which a held sync lock is renewed.
+/// The interval at which a client renews a sync lock (the right to refresh a path from the store)
+/// that it holds.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A sync lock that the metadata service has granted, and the task that renews it.
+/// A sync lock (the right to refresh a path from the store) that the metadata service has granted,
+/// and the task that renews it.
 #[derive(Debug)]
 pub(super) struct SyncLockGuard {
     metadata: Arc<dyn MetadataClient>,
@@ -42,12 +46,14 @@ pub(super) struct SyncLockGuard {
     _renewal_task: AbortOnDropHandle<()>,
 }
 
-/// The flag of [`SyncLock::yield_while`], shared with the task that renews the lock.
+/// The flag that is set while a listing waits for its consumer; see [`SyncLock::yield_while`]. It
+/// is shared with the task that renews the lock.
 type PausedFlag = Arc<OnceLock<Arc<AtomicBool>>>;
 
 impl SyncLock {
-    /// Lets another client take over the sync lock while `paused` is set. The flag is sampled with
-    /// each renewal, so short pauses rarely count, and a takeover only costs a second listing.
+    /// Lets another client take over this lock, and with it the refresh from the store, while
+    /// `paused` is set. The flag is sampled with each renewal, so short pauses rarely count, and a
+    /// takeover only costs a second listing.
     pub(crate) fn yield_while(&self, paused: &Arc<AtomicBool>) {
         if let Some(guard) = &self.guard {
             guard.paused.get_or_init(|| Arc::clone(paused));
@@ -64,7 +70,8 @@ impl SyncLock {
         })
     }
 
-    /// Releases the lock. `complete` says whether the sync finished and was merged.
+    /// Releases the lock. `complete` is whether the sync finished and its results were applied to
+    /// the namespace.
     pub(crate) async fn release(self, complete: bool) {
         let below = Vec::new();
         self.release_with(SyncCompletion { complete, below }).await;
@@ -123,7 +130,8 @@ impl SyncLockGuard {
     }
 }
 
-/// Renews the sync lock every [`RENEWAL_INTERVAL`] until the task is aborted.
+/// Renews the sync lock (the right to refresh `target` from the store) every [`RENEWAL_INTERVAL`]
+/// until the task is aborted. Each renewal reports whether the sync is `paused`.
 async fn renew_periodically(
     metadata: Arc<dyn MetadataClient>,
     target: SyncTarget,

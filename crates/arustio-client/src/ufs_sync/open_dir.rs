@@ -31,21 +31,23 @@ pub(super) struct OpenDir {
     pub(super) target: SyncDir,
     /// The prefix of all keys in the directory.
     pub(super) prefix: UfsKey,
-    /// Whether another walk merges this directory's entries, so that this one merges only the
-    /// contents of its subdirectories.
+    /// Whether another walk applies this directory's entries to the namespace, so that this one
+    /// applies only the contents of its subdirectories.
     pub(super) merged_elsewhere: bool,
     pub(super) replaced: bool,
-    /// Subdirectories that the store no longer has and that are too large to remove in one merge.
+    /// Subdirectories that the store no longer has and that are too large to remove from the
+    /// namespace with one command.
     pub(super) oversized_dirs: Vec<String>,
     /// When the sync started.
     pub(super) started: Instant,
-    /// The child key at which the next page's range starts.
+    /// The key, relative to this directory, at which the next page's range starts.
     from: String,
     known: Option<NamespaceCursor>,
-    /// The version of the directory's marker, and the log index under which it was listed.
+    /// The version of the directory's marker object in the store, and the Raft log index that was
+    /// read before it was listed.
     marker: Option<(ObjectVersion, LogIndex)>,
-    /// The first [`MAX_RESYNCED_ENTRIES`] names that merges have skipped, to be synced again at the
-    /// end.
+    /// The first [`MAX_RESYNCED_ENTRIES`] names that were skipped because they changed in the
+    /// namespace during the listing. They are synced again at the end.
     skipped: Vec<String>,
     shadows: ShadowTracker,
     summary: SyncSummary,
@@ -72,8 +74,8 @@ pub(crate) struct CoveredRange {
 }
 
 impl OpenDir {
-    /// Creates the state for a directory that has no merged pages yet. `started` is when the sync
-    /// began.
+    /// Creates the state for a directory of which no listing page has been applied to the namespace
+    /// yet. `started` is when the sync began.
     pub(super) fn new(target: SyncDir, prefix: UfsKey, started: Instant) -> Self {
         let loaded = target.status.as_ref().is_some_and(|dir| dir.loaded);
         Self {
@@ -95,7 +97,7 @@ impl OpenDir {
         }
     }
 
-    /// Returns a new state for the same directory, for a walk that merges only the contents of its
+    /// Returns a new state for the same directory, for a walk that syncs only the contents of its
     /// subdirectories.
     pub(super) fn for_subdirs(&self) -> Self {
         let (target, prefix) = (self.target.clone(), self.prefix.clone());
@@ -105,8 +107,9 @@ impl OpenDir {
         }
     }
 
-    /// Merges one store page of this directory, and returns the range that it covered. Returns
-    /// `None` if the sync's log index is too old to add new entries.
+    /// Applies one page of this directory's store listing to the namespace, and returns the key
+    /// range that it covered. Returns `None` if the Raft log index read before the listing is too
+    /// old to add new entries.
     pub(super) async fn merge_page(
         &mut self,
         sync: &UfsSync,
@@ -172,8 +175,10 @@ impl OpenDir {
         unresolved.map(String::as_str).fold(bound, Ord::min)
     }
 
-    /// Finishes the directory after its last page: syncs the skipped entries again, removes
-    /// oversized subdirectories, merges the marker, and records the listing in the freshness cache.
+    /// Finishes the directory after its last listing page, and returns the counts of changes. Syncs
+    /// the skipped entries again, removes vanished subdirectories that were too large for one
+    /// command, records the directory's marker object, and adds the listing to the cache of recent
+    /// syncs.
     pub(super) async fn finish(mut self, sync: &UfsSync) -> Result<SyncSummary> {
         let syncs = self
             .skipped
@@ -227,8 +232,8 @@ impl OpenDir {
         Ok(difference.has_new || !stale.is_empty())
     }
 
-    /// Merges `slice` into the namespace. Returns `false` if the sync's log index is too old to add
-    /// new entries.
+    /// Applies `slice`, a part of the store listing, to the namespace. Returns `false` if the Raft
+    /// log index read before the listing is too old to add new entries.
     async fn merge_slice(&mut self, sync: &UfsSync, slice: ListingSlice) -> Result<bool> {
         for (mut range, mut entries) in order::split_for_merge(slice) {
             loop {
@@ -255,9 +260,9 @@ impl OpenDir {
         Ok(true)
     }
 
-    /// Merges the directory's marker into its entry in the parent directory. The store lists the
-    /// marker inside the directory itself, but the namespace keeps it with that entry, and needs it
-    /// before the directory can be deleted.
+    /// Records the directory's marker (the empty object that represents it) in its entry in the
+    /// parent directory. The store lists the marker inside the directory itself, but the namespace
+    /// keeps it with that entry, and needs it before the directory can be deleted.
     async fn merge_marker(&mut self, sync: &UfsSync) -> Result<()> {
         let (Some((marker, seen)), Some(status)) = (self.marker.take(), &self.target.status) else {
             return Ok(());

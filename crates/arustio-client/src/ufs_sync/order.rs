@@ -20,18 +20,19 @@ use crate::error::{FsError, Result};
 /// The entries of one directory that one page of a store listing contains.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ListingSlice {
-    /// The range of child keys for which `entries` is complete.
+    /// The range of keys, relative to the directory, for which `entries` is complete.
     pub(crate) range: KeyRange,
     /// The entries in key order, with each name at most once.
     pub(crate) entries: Vec<MergeEntry>,
     /// The number of keys that cannot be represented as entries.
     pub(crate) unusable: u64,
-    /// The version of the listed directory's marker, if the page contains it.
+    /// The version of the listed directory's marker (the empty object that represents it), if the
+    /// page contains it.
     pub(crate) marker: Option<ObjectVersion>,
 }
 
-/// Converts one page of the listing of `prefix` into a slice whose range starts at the child key
-/// `from`.
+/// Converts one page of the store listing of `prefix` into that directory's entries and the key
+/// range that they cover. The range starts at `from`, a key relative to `prefix`.
 pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<ListingSlice> {
     let to = page
         .next
@@ -234,7 +235,8 @@ impl PageSplitter {
     }
 }
 
-/// Converts a listed object into a merge entry for the file `name`.
+/// Converts a listed object into the entry that a sync records in the namespace for the file
+/// `name`.
 pub(crate) fn file_entry(name: &str, entry: &ObjectEntry) -> MergeEntry {
     MergeEntry {
         name: name.to_owned(),
@@ -277,8 +279,8 @@ fn exclusive_end(prefix: &UfsKey, next: &UfsKey) -> Result<String> {
     }
 }
 
-/// Splits a slice into contiguous ranges of at most [`MAX_MERGE_ENTRIES`] entries, each of which is
-/// complete.
+/// Splits a part of a store listing into contiguous key ranges of at most [`MAX_MERGE_ENTRIES`]
+/// entries, the limit of one metadata command. Each range comes with all of its entries.
 pub(crate) fn split_for_merge(slice: ListingSlice) -> Vec<(KeyRange, Vec<MergeEntry>)> {
     let mut parts = Vec::new();
     let mut from = slice.range.from;
@@ -300,8 +302,8 @@ pub(crate) fn split_for_merge(slice: ListingSlice) -> Vec<(KeyRange, Vec<MergeEn
     parts
 }
 
-/// Converts a bound on child keys into a bound on names. For every name that sorts before the
-/// result, both `name` and `name/` sort before `bound`.
+/// Converts a bound on keys relative to a directory into a bound on entry names. For every name
+/// that sorts before the result, both `name` and `name/` sort before `bound`.
 pub(crate) fn final_name_bound(bound: &str) -> &str {
     for (at, _) in bound.char_indices().skip(1) {
         let name = &bound[..at];
@@ -366,8 +368,8 @@ pub(crate) struct Difference {
     pub(crate) stale: Vec<FileStatus>,
 }
 
-/// Returns whether the namespace's `status` already matches the store's `entry`, so that no merge
-/// is needed.
+/// Returns whether the namespace's `status` already matches the store's `entry`, so that it needs
+/// no update.
 pub(crate) fn matches_entry(status: &FileStatus, entry: &MergeEntry) -> bool {
     match &entry.kind {
         MergeKind::Directory { marker } => {

@@ -102,9 +102,10 @@ pub(super) async fn probe_prefix(
     Ok(None)
 }
 
-/// Returns the single-key merge that updates the namespace from `known` to `found`, or `None` if
-/// they already match. If a file has replaced a directory, the merge only removes the directory,
-/// and a second one has to add the file.
+/// Returns the key range and entries of a merge (the command that applies a store listing) that
+/// updates the entry `name` from `known`, the namespace's state, to `found`, the store's. Returns
+/// `None` if they already match. If a file has replaced a directory, the merge only removes the
+/// directory, and a second one has to add the file.
 pub(crate) fn merge_for_probe(
     name: &str,
     known: Option<&FileStatus>,

@@ -25,18 +25,19 @@ use super::{SyncDir, SyncLock, UfsSync};
 use crate::error::{FsError, Result};
 use crate::fs::SyncSummary;
 
-/// How much of a directory to sync when a command needs a proof for it.
+/// How much of a directory to sync when a command needs proof of what the store has in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SyncDepth {
     /// All of the directory's own entries.
     Entries,
     /// Only enough to determine whether the directory is empty.
     FirstEntry,
-    /// The whole tree, for a command that would request that anyway.
+    /// Sync the whole tree, for a command that would request that next anyway.
     Tree,
 }
 
-/// The number of pages after which a listing may be split. Each split costs an extra request.
+/// The number of pages after which a store listing may be split into two concurrent listings. Each
+/// split costs an extra request.
 const PAGES_BEFORE_SPLIT: usize = 8;
 
 /// The result of syncing a directory or a tree.
@@ -61,8 +62,9 @@ enum Progress<'a> {
 }
 
 impl UfsSync {
-    /// Syncs `dir` to the given `depth`. The result has a proof of the directory's contents if the
-    /// listing was complete (L3).
+    /// Syncs `dir` with the store to the given `depth`. If the listing was complete, the result has
+    /// a proof: evidence of the directory's contents, which a command needs before it relies on
+    /// them (L3).
     pub(crate) async fn prove_dir(&self, dir: &FsPath, depth: SyncDepth) -> Result<LoadResult> {
         if depth == SyncDepth::Tree {
             return self.load_tree(dir).await;
@@ -78,8 +80,8 @@ impl UfsSync {
         Ok(self.load_dir(target_dir, false).await?.summary)
     }
 
-    /// Syncs the directory `root` and everything under it. The returned proof is for `root`, and
-    /// states that the whole tree is synced.
+    /// Syncs the directory `root` and everything under it with the store. The result has a proof
+    /// for `root`, with which a command can show that the whole tree is synced.
     pub(crate) async fn load_tree(&self, root: &FsPath) -> Result<LoadResult> {
         let mut target_dir = self.resolve_dir(root).await?;
         let lock = self.force_acquire_lock(&target_dir).await?;
@@ -157,7 +159,8 @@ impl UfsSync {
         paths.map(TreeTask::Dir).collect()
     }
 
-    /// Merges the next page of `task`, starting its listing if necessary.
+    /// Applies the next page of `task`'s store listing to the namespace, starting the listing if
+    /// necessary.
     async fn advance<'a>(
         &'a self,
         task: TreeTask<'a>,
@@ -190,8 +193,8 @@ impl UfsSync {
         }
     }
 
-    /// Removes a directory from the namespace that the store no longer has and that is too large
-    /// for one merge. Its contents are removed first, deepest directory first.
+    /// Removes a directory from the namespace that the store no longer has and that is too large to
+    /// remove with one command. Its contents are removed first, deepest directory first.
     pub(crate) fn remove_stale_tree<'a>(
         &'a self,
         parent: &'a SyncDir,
@@ -238,7 +241,8 @@ impl UfsSync {
         Ok(())
     }
 
-    /// Acquires the sync lock for a directory, regardless of how recently it was synced.
+    /// Acquires the sync lock (the right to refresh a directory from the store), regardless of how
+    /// recently the directory was synced.
     async fn force_acquire_lock(&self, target_dir: &SyncDir) -> Result<SyncLock> {
         let target = SyncTarget {
             dir: target_dir.inode,
@@ -252,8 +256,8 @@ impl UfsSync {
         })
     }
 
-    /// Syncs one directory under its sync lock. With `stop_at_first_entry`, stops after the first
-    /// page that has an entry.
+    /// Refreshes one directory from the store, while holding the lock that keeps other clients from
+    /// doing the same. With `stop_at_first_entry`, stops after the first page that has an entry.
     async fn load_dir(
         &self,
         mut target_dir: SyncDir,

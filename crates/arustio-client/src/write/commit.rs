@@ -25,17 +25,18 @@ use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::store_retry::StoreRetry;
 
-/// The minimum in-doubt duration that a commit reports, so that an intent that has to outlast the
-/// commit is kept.
+/// The minimum time for which a commit reports that a store request without a response may still be
+/// executed. It is not zero, so that the intent (the metadata record of the write) is kept after
+/// the commit.
 const MIN_IN_DOUBT_DURATION: Duration = Duration::from_millis(1);
 
 /// The lowest upload rate, in bytes per second, that the deadline of a PUT allows for.
 const MIN_UPLOAD_RATE: u64 = 256 << 10;
 
-/// The object at the key of a write.
+/// What the store has at a write's key, when it is checked to determine the write's outcome.
 #[derive(Debug)]
 enum StoredObject {
-    /// The object has this write's id.
+    /// The object carries this write's random id in its metadata, so this write stored it.
     Ours(ObjectVersion),
     /// The key is in the state that the write's precondition requires.
     Expected,
@@ -96,7 +97,8 @@ impl PendingWrite {
         }
     }
 
-    /// Determines the outcome of a write whose last attempt failed with `error`.
+    /// Determines whether a write stored its object after its last attempt failed with `error`.
+    /// `in_doubt` is the last request that got no response, if any.
     async fn resolve_failure(
         &self,
         error: FsError,
@@ -135,8 +137,8 @@ impl PendingWrite {
     }
 
     /// Publishes the stored object in the namespace, and returns the file's status. `in_doubt` is
-    /// the last request that got no response. If there is one, the intent is kept, so that the
-    /// store can be checked after that request has expired.
+    /// the last request that got no response. If there is one, the intent (the metadata record of
+    /// this write) is kept, so that the store can be checked after that request has expired.
     pub(crate) async fn publish(
         &self,
         length: u64,
@@ -185,8 +187,9 @@ impl PendingWrite {
         }
     }
 
-    /// Updates the namespace from the store after a failed precondition. The intent must be cleared
-    /// first, because a merge skips a name that has one.
+    /// Updates the file's entry in the namespace from the store after a failed precondition. The
+    /// intent (the metadata record of this write) must be cleared first, because a sync skips a
+    /// name that has one.
     pub(super) async fn refresh_name(&self) -> Result<()> {
         let (Some(dir), Some(name)) = (self.path.parent(), self.path.name()) else {
             return Ok(());
@@ -196,7 +199,8 @@ impl PendingWrite {
         retry.run(refresh).await.map(drop)
     }
 
-    /// Clears the intent, once no request of this write can still change the store.
+    /// Removes the intent (the metadata record of this write), once no request of this write can
+    /// still change the store.
     pub(crate) async fn clear_intent(&self) -> Result<()> {
         let abort = Command::AbortWrite {
             intent: self.grant.intent,
@@ -215,8 +219,9 @@ impl PendingWrite {
         }
     }
 
-    /// Starts a background task for a published write. It waits until the request `in_doubt` has
-    /// expired, aborts any upload that the request left behind, and clears the intent.
+    /// Starts a background task for a committed write whose request `in_doubt` got no response. It
+    /// waits until the store can no longer execute that request, aborts any upload that it left
+    /// behind, and clears the intent (the metadata record of the write).
     pub(crate) fn clear_intent_after_expiry(self: &Arc<Self>, in_doubt: SentRequest) {
         let write = Arc::clone(self);
         self.write_path.tasks.background(async move {

@@ -11,10 +11,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-/// A group is released once it exceeds one in this many of the writes in flight, so that the store
-/// stays busy. With this many writers or fewer, no write ever waits.
+/// A group of writes that wait to commit together is released once it exceeds one in this many of
+/// the writes in flight, so that the store stays busy. With this many writers or fewer, no write
+/// ever waits.
 const GROUP_SIZE_DIVISOR: usize = 8;
-/// A write waits for its group for at most its store latency divided by this.
+/// A write waits for other writes to commit with it for at most its store latency divided by this.
 const WAIT_DIVISOR: u32 = 8;
 const MAX_WAIT: Duration = Duration::from_millis(50);
 
@@ -55,7 +56,8 @@ pub(crate) struct InFlightCommit<'a> {
 }
 
 impl InFlightCommit<'_> {
-    /// Waits until this write's group should be published. Call it after the store has responded.
+    /// Waits briefly for other writes, so that they are committed to the namespace together with
+    /// this one. Call it after the store has responded.
     pub(crate) async fn wait_for_group(self) {
         let group = self.group;
         let max_wait = (self.started.elapsed() / WAIT_DIVISOR).min(MAX_WAIT);

@@ -16,7 +16,8 @@ use super::take_front;
 use crate::block::{BlockSelector, NodeWrite};
 use crate::cache::fill::{Filler, checksum};
 
-/// The size of a segment in bytes. A block that is no larger than this is sent in one segment.
+/// The size in bytes of the segments in which a written block is sent to a block node. A block that
+/// is no larger than this is sent in one segment.
 const SEGMENT_SIZE: u64 = 4 << 20;
 /// The maximum number of bytes of a block that are buffered while its length is unknown.
 const MAX_BUFFERED_BYTES: u64 = 16 << 20;
@@ -34,7 +35,8 @@ pub(crate) struct Tee {
 }
 
 impl Tee {
-    /// Creates a tee for one file. `length` is the file's length in bytes, if known.
+    /// Creates a tee, which copies the data of one file to the block cache while it is written.
+    /// `length` is the file's length in bytes, if known.
     pub(crate) fn new(
         filler: Filler,
         content: ContentId,
@@ -144,7 +146,8 @@ struct WriteSplitter {
     declared_length: Option<u64>,
     buffers: Vec<Bytes>,
     buffered: u64,
-    /// The indexes of blocks whose declared length turned out to be wrong.
+    /// The indexes of blocks whose length, as declared to the block node with their first segment,
+    /// turned out to be wrong.
     wrong_length: Vec<u64>,
 }
 
@@ -194,8 +197,8 @@ impl WriteSplitter {
         segments
     }
 
-    /// Returns the length to declare for the current block, or `None` if its data has to stay
-    /// buffered for now.
+    /// Returns the length of the current block to declare to the block node, or `None` if it is
+    /// unknown and the data has to stay buffered for now.
     fn predicted_length(&self) -> Option<u64> {
         let size = self.size.bytes();
         if size <= SEGMENT_SIZE {

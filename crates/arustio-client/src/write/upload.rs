@@ -25,8 +25,8 @@ const PART_COUNT_DIVISOR: u64 = 10;
 /// or gets no response fails much earlier.
 const PART_DEADLINE: Duration = Duration::from_secs(60 * 60);
 
-/// The margin added to a write's age when matching its uploads. Stores report an upload's age in
-/// whole seconds, and clocks drift.
+/// The margin added to a write's age when determining which of a key's multipart uploads it may
+/// have started. Stores report an upload's age in whole seconds, and clocks drift.
 const UPLOAD_AGE_MARGIN: Duration = Duration::from_secs(10);
 
 /// A multipart upload in progress.
@@ -48,8 +48,8 @@ pub(crate) struct UploadStart {
 }
 
 impl UploadStart {
-    /// Returns the result for a start task that was dropped before it reported. Its request may
-    /// still be in flight.
+    /// Returns the result to assume if the task that starts the multipart upload was dropped before
+    /// it reported. Its request to the store may still be in flight.
     pub(crate) fn interrupted() -> Self {
         let message = "the client was closed while an upload was being started";
         Self {
@@ -136,7 +136,9 @@ impl PendingWrite {
         Ok(multipart)
     }
 
-    /// Starts an upload. Retries once after a lost response, and for `store_timeout` during an outage.
+    /// Starts a multipart upload. Retries once after a lost response, and for `store_timeout`
+    /// during an outage. Sets `orphan_request` to a request without a response, which may have
+    /// created another upload.
     async fn create_upload(
         &self,
         orphan_request: &mut Option<SentRequest>,
@@ -196,8 +198,8 @@ impl PendingWrite {
         }
     }
 
-    /// Aborts the `recorded` uploads, and every other upload to this key that started after the
-    /// intent.
+    /// Aborts the multipart uploads whose IDs are in `recorded`, and every other upload to this key
+    /// that started after this write was recorded.
     pub(crate) async fn abort_uploads(&self, recorded: &[String]) -> Result<()> {
         let max_age = self.started.elapsed() + UPLOAD_AGE_MARGIN;
         let key = &self.grant.key;
@@ -207,7 +209,8 @@ impl PendingWrite {
             .await
     }
 
-    /// Returns the error for a write whose intent has been taken over by recovery.
+    /// Returns the error for a write that lost its lease, so that recovery has taken it over as
+    /// abandoned.
     pub(crate) fn lease_lost_error(&self) -> FsError {
         FsError::on(
             ErrorKind::Unknown,

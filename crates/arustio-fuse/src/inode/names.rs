@@ -14,9 +14,11 @@ use crate::locks::NameKey;
 /// kernel allows only one entry for a directory.
 #[derive(Debug, Default)]
 pub(super) struct NameIndex {
-    /// By [`Entry::key`].
+    /// The inodes of files and symbolic links, by the parent's file id and the name
+    /// ([`Entry::key`]).
     files: HashMap<NameKey, Arc<Inode>>,
-    /// By [`Entry::kernel_key`].
+    /// The inodes of directories, by the parent's inode number and the name
+    /// ([`Entry::kernel_key`]).
     directories: HashMap<NameKey, Arc<Inode>>,
 }
 

@@ -24,14 +24,16 @@ use crate::staging::Staging;
 
 /// The approximate memory of an inode with its version and index entries.
 const INODE_BYTES: u64 = 1_000;
-/// Inodes may use this fraction of the memory budget before the mount makes the kernel evict some.
+/// Inodes may use the memory budget divided by this before the mount makes the kernel evict some.
 const MEMORY_DIVISOR: u64 = 2;
-/// Substitute inode numbers are in `[2^61, 2^62)`, between sequential and randomly chosen file ids.
+/// The first substitute inode number, which is used when a file's id is already another inode's
+/// number. Substitutes are in `[2^61, 2^62)`, between sequential and randomly chosen file ids.
 const FIRST_SUBSTITUTE: u64 = 1 << 61;
 /// How long the kernel may not cache an entry after `open` found it out of date. The kernel retries an
 /// `open` only once, so the retry must not depend on a cached entry again.
 const CONTENDED_FOR: Duration = Duration::from_secs(5);
-/// The kernel may process a listing after a later lookup, if they are closer together than this.
+/// The interval within which the kernel may process replies out of order: a listing after a lookup
+/// that was sent later.
 const REPLY_REORDER: Duration = Duration::from_millis(100);
 
 const MAX_REMOVED_NAMES: usize = 16_384;
@@ -81,13 +83,15 @@ pub(crate) struct InodeTable {
 #[derive(Debug)]
 struct Index {
     by_number: HashMap<u64, Arc<Inode>>,
-    /// The current inode of each name. An inode that another host replaced keeps its entry for
-    /// publishing, but is not in here.
+    /// The current inode of each directory entry. An inode that another host replaced still
+    /// remembers its entry, to upload its changes there, but is not in this index.
     by_name: NameIndex,
-    /// Files only. A directory that another host moved always gets a new inode, because the kernel
-    /// cannot move a directory entry while it holds a rename lock.
+    /// The inodes of files by file id. Directories are not included: one that another host moved
+    /// always gets a new inode, because the kernel cannot move a directory entry while it holds a
+    /// rename lock.
     by_id: HashMap<FileId, Arc<Inode>>,
-    /// Includes every inode with a writer or a staging file.
+    /// The inodes that were opened for writing, by inode number. Includes every inode with a writer
+    /// or a staging file.
     written: HashMap<u64, Arc<Inode>>,
     contended: HashMap<NameKey, Instant>,
     /// The names that this mount has removed most recently, for directory offsets that refer to them.
@@ -133,7 +137,8 @@ impl InodeTable {
         self.index.lock().by_name.get(entry).cloned()
     }
 
-    /// Returns the unpublished file at a name, and adds a kernel reference to it.
+    /// Returns the file at `entry` if it has local changes that the namespace lacks, and adds a
+    /// kernel reference to it.
     pub(crate) fn find_unpublished(&self, entry: &Entry) -> Option<Arc<Inode>> {
         let index = self.index.lock();
         let inode = index.by_name.get(entry);
@@ -141,8 +146,8 @@ impl InodeTable {
         inode.map(|inode| found_at(entry, inode))
     }
 
-    /// Merges what the namespace has at a name, and returns its inode with one more kernel reference.
-    /// Returns `None` if a newer response has shown the same file elsewhere.
+    /// Records that the namespace has `status` at `entry`, and returns its inode with one more
+    /// kernel reference. Returns `None` if a newer response has shown the same file elsewhere.
     pub(crate) fn observe(
         &self,
         entry: &Entry,
@@ -186,7 +191,8 @@ impl InodeTable {
         }
     }
 
-    /// Merges a response into one inode. Returns `false` if it describes another file or version.
+    /// Updates `inode` with a `status` from the namespace. Returns `false` if the status describes
+    /// another file or version.
     pub(crate) fn refresh(&self, inode: &Inode, status: FileStatus, observed: Observed) -> bool {
         let attributes = Attributes::of(&status, &self.owners);
         inode.merge(&Arc::new(status), attributes, observed)
@@ -244,7 +250,8 @@ impl InodeTable {
         index.written.values().cloned().collect()
     }
 
-    /// Returns the names of the unpublished files in a directory, sorted.
+    /// Returns the sorted names of the files in `directory` that have local changes that the
+    /// namespace lacks.
     pub(crate) fn unpublished_names(&self, directory: &Inode) -> Vec<Arc<str>> {
         let unpublished = self.written().into_iter().filter_map(|inode| {
             let entry = inode.entry()?;
@@ -262,7 +269,8 @@ impl InodeTable {
         current.is_some_and(|current| Arc::ptr_eq(&current, inode))
     }
 
-    /// Records that `inode` was published at `entry` as `status`.
+    /// Records that the local changes of `inode` were uploaded and committed at `entry`, with the
+    /// resulting `status`.
     pub(crate) fn published(&self, inode: &Arc<Inode>, entry: &Entry, status: Arc<FileStatus>) {
         let attributes = Attributes::of(&status, &self.owners);
         let mut index = self.index.lock();
@@ -424,7 +432,7 @@ impl InodeTable {
         self.index.lock().remove_if_unused(inode);
     }
 
-    /// Drops expired bookkeeping. Returns whether the table is over its limit.
+    /// Drops expired bookkeeping records. Returns whether the table has more inodes than its limit.
     pub(crate) fn trim(&self) -> bool {
         self.written();
         let mut index = self.index.lock();
@@ -476,7 +484,8 @@ impl InodeTable {
         }
     }
 
-    /// Under `names.ttl`, the kernel would otherwise use the entry of `inode` for a long time.
+    /// Makes the kernel drop its cached directory entry for `inode` if the path has `names.ttl`,
+    /// under which the kernel would otherwise use that entry for a long time.
     fn invalidate_entry(&self, inode: &Inode) {
         if let Some(entry) = inode.entry()
             && !inode.settings().names_ttl.is_zero()
@@ -502,7 +511,8 @@ fn found_at(entry: &Entry, inode: &Arc<Inode>) -> Arc<Inode> {
 }
 
 impl Index {
-    /// Returns the file id, or a substitute while the kernel uses that number for another inode.
+    /// Returns the inode number for a new inode: its file id, or a substitute while the kernel uses
+    /// that number for another inode.
     fn free_number(&self, entry: &Entry, id: FileId) -> u64 {
         if id.get() > ROOT && !self.by_number.contains_key(&id.get()) {
             return id.get();
@@ -619,8 +629,10 @@ impl Inode {
         })
     }
 
-    /// Returns whether this file may follow a rename by another host to `entry`. Writers publish to the
-    /// name that they opened, and a cached entry would let the old name reach the new one.
+    /// Returns whether this inode may be reused for `entry` after another host has renamed the file
+    /// there. A file with a writer may not, because its changes go to the name that was opened. Nor
+    /// may one whose old entry the kernel has cached, because the old name would then reach the new
+    /// one.
     fn can_appear_at(&self, entry: &Entry) -> bool {
         let state = self.state.lock();
         let io = self.io();
@@ -628,7 +640,8 @@ impl Inode {
         is_idle || state.entry.as_ref() == Some(entry)
     }
 
-    /// Merges a response. Returns `false` if it describes another file or version.
+    /// Updates this inode with a `status` from the namespace. Returns `false` if the status
+    /// describes another file or version.
     fn merge(&self, status: &Arc<FileStatus>, attributes: Attributes, observed: Observed) -> bool {
         let mut state = self.state.lock();
         if state.observed > observed.sent {

@@ -13,32 +13,40 @@ use crate::staging::{Record, Staging};
 
 const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
-/// How a publish continues.
+/// How a publish (the upload and commit of a file) continues after a failed attempt has been
+/// compared with the file's current version.
 #[derive(Debug)]
 pub(super) enum Resolution {
-    /// The namespace still has the base version. Retry after a backoff.
+    /// The namespace still has the version that the local changes are based on. Retry the upload
+    /// after a backoff.
     Unchanged,
-    /// An attempt that was in doubt has committed these contents.
+    /// An earlier attempt whose outcome was unknown turns out to have committed these contents.
     Committed(Arc<FileStatus>),
-    /// Nothing was written, and another host has created the file.
+    /// Another host has created the file and this mount wrote nothing to it, so that host's version
+    /// is used as it is.
     Adopted(Arc<FileStatus>),
-    /// The appends now follow the newest version. Retry.
+    /// Another host changed the file, and the local appends were moved to the end of its version.
+    /// Retry the upload.
     Rebased,
-    /// The contents now replace the newest version. Retry.
+    /// Another host changed the file, and the local contents will replace its version. Retry the
+    /// upload.
     Replacing,
 }
 
-/// What all users of a staging file may do with the file that has its name now.
+/// What all processes that use a locally written file may do with another file that has since taken
+/// its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rights {
     None,
-    /// Open it in the way that they opened their file.
+    /// The processes may open the other file in the way that they opened their own.
     Open,
-    /// Also change its mode and times.
+    /// The processes may open the other file, and also change its mode and times.
     Owner,
 }
 
-/// Updates `staging` for `newest`, the current version at its name.
+/// Decides how a failed upload continues, given `newest`, the current version at the file's name
+/// (`None` if there is none), and updates `staging` for it. `rights` is what the file's users may
+/// do with `newest`. Fails if the conflict cannot be resolved.
 pub(super) fn resolve(
     staging: &Staging,
     newest: Option<Arc<FileStatus>>,
@@ -89,7 +97,8 @@ pub(super) fn resolve(
     }
 }
 
-/// Returns whether `error` means that the base version is no longer the current one.
+/// Returns whether `error` means that the version on which the local changes are based is no longer
+/// the current one.
 pub(super) fn is_conflict(error: &FsError) -> bool {
     is_gone(error)
         || !error.is_busy()
@@ -125,8 +134,9 @@ fn is_same_version(base: Option<&FileStatus>, newest: Option<&FileStatus>) -> bo
     }
 }
 
-/// Handles the case that `newest` comes from an attempt that was in doubt. Each attempt has a random
-/// content id, and recovery assigns it only to the object with that attempt's write id.
+/// Checks whether `newest` was stored by one of this file's own commit attempts whose outcome was
+/// unknown, and if so returns how to continue. Each attempt has a random content id, and recovery
+/// assigns it only to the object that this attempt wrote.
 fn resolve_own_attempt(record: &mut Record, newest: &Arc<FileStatus>) -> Option<Resolution> {
     let mut attempts = record.in_doubt.iter();
     let attempt = *attempts.find(|attempt| Some(attempt.content) == newest.content_id())?;
@@ -164,8 +174,9 @@ fn keep_own_permissions(record: &mut Record, newest: Option<&FileStatus>) {
     }
 }
 
-/// Appends to another file leave its mode and owner alone, except that private data stays private. Fails
-/// if that takes a `chmod` that the writers may not make.
+/// Adjusts the pending attributes when local appends move onto `newest`, which may be another file.
+/// That file keeps its mode and owner, except that private data stays private. Fails if that takes
+/// a `chmod` that the writers may not make.
 fn rebase_attributes(
     record: &mut Record,
     newest: Option<&FileStatus>,

@@ -22,7 +22,8 @@ use crate::retry::Retry;
 use crate::staging::state::{Phase, WriteMode};
 use crate::staging::{Attempt, Staging, Upload};
 
-/// Streaming starts when this many new bytes are waiting. A smaller file is one request.
+/// The upload of a file that is still open starts when this many new bytes are waiting. A smaller
+/// file is one request.
 pub(crate) const PART_BYTES: u64 = 8 << 20;
 /// How many files are streamed at a time. Each holds up to one part in memory, even while it is idle.
 pub(crate) const MAX_STREAMS: usize = 16;
@@ -43,7 +44,8 @@ pub(super) async fn abort(upload: Option<Upload>) {
     }
 }
 
-/// Returns the error for an upload that cannot be repeated.
+/// Returns the error for a failed upload that cannot be restarted, because its bytes were already
+/// freed from the local disk.
 pub(super) fn released_error(cause: &FsError) -> FsError {
     let message = format!(
         "{}; the upload cannot be restarted because the file is larger than the cache directory; \
@@ -66,7 +68,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// Reserves the names of open `O_EXCL` files again after a rename of their directory.
+    /// Reserves the names of open `O_EXCL` files again after a rename of their directory, so that
+    /// no other host can create them.
     pub(crate) async fn restore_reservations(&self) {
         for inode in self.inodes.written() {
             let (Some(staging), Some(entry)) = (inode.staging(), inode.entry()) else {
@@ -87,7 +90,8 @@ impl Publisher {
         }
     }
 
-    /// Starts a task that streams the file, if enough bytes are waiting and none is running.
+    /// Starts a task that uploads the file while it is still being written, if enough bytes are
+    /// waiting and no such task is running.
     pub(crate) fn start_streaming(self: &Arc<Self>, inode: &Arc<Inode>, staging: &Arc<Staging>) {
         let mut record = staging.record();
         if record.streaming || record.state.streamable() < PART_BYTES {
@@ -158,7 +162,8 @@ impl Publisher {
         false
     }
 
-    /// Restarts streaming if a rename has moved the object of the base version. Returns whether it has.
+    /// Restarts the file's open upload if a rename has moved the object of the version that it is
+    /// based on. Returns whether it restarted the upload.
     async fn follow_moved_base(&self, inode: &Inode, staging: &Staging) -> bool {
         let Some(entry) = inode.entry() else {
             return false;
@@ -202,7 +207,8 @@ impl Publisher {
         }
     }
 
-    /// Uploads and commits once. `streamed` is the upload that was started before the publish.
+    /// Makes one attempt to upload and commit a locally written file. `streamed` is the upload that
+    /// was started while the file was being written, if any.
     pub(super) async fn attempt(
         &self,
         inode: &Inode,
@@ -262,7 +268,8 @@ impl Publisher {
         Ok(committed?.status)
     }
 
-    /// Records the intent to write. `inode` is `None` while the file is being created.
+    /// Starts an upload, which records the write in the metadata service. `inode` is `None` while
+    /// the file is being created. `length` is the file's final size, if known.
     async fn start(
         &self,
         inode: Option<&Inode>,
@@ -337,7 +344,7 @@ impl Publisher {
         }
     }
 
-    /// Sends the contents up to `end`.
+    /// Sends the file's remaining contents up to the offset `end` to `upload`.
     async fn send(
         &self,
         staging: &Arc<Staging>,

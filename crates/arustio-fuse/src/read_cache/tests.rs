@@ -61,7 +61,8 @@ fn a_file_is_not_taken_while_another_reader_has_it() {
     assert!(cache.open(id, 2).is_none());
 }
 
-/// A staging file is reused, so a mapping of it would show another user's data.
+/// A cached file that the kernel may have mapped must never become a staging file for writes.
+/// Staging files are reused, so the mapping would show another user's data.
 #[test]
 fn m16_a_backing_file_can_grow_but_is_never_taken() {
     let (_base, cache) = cache(100);

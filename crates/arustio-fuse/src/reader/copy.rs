@@ -11,10 +11,11 @@ use crate::read_cache::{Fill, ReadCache};
 
 /// Buffers are written to disk in batches of this size. A reader that stops earlier uses no disk space.
 const BATCH_BYTES: u64 = 2 << 20;
-/// A read this far past the copied prefix shows that the file is not read sequentially.
+/// A read this many bytes past the prefix that was copied to the read cache shows that the file is
+/// not read sequentially.
 const MAX_GAP: u64 = 4 << 20;
 
-/// A copy in progress.
+/// A copy of a file into the local read cache, built from the data of sequential reads.
 #[derive(Debug)]
 pub(super) struct CacheCopy {
     id: FileId,

@@ -4,14 +4,17 @@
 //! completely is in the page cache through its copy in the read cache anyway. Large files therefore
 //! bypass the page cache until their reads show that it would help.
 
-/// Smaller files always use the page cache.
+/// The minimum size of a file whose reads may bypass the page cache. Smaller files always use it.
 const MIN_BYPASS_BYTES: u64 = 64 << 20;
-/// Up to this size, the cost of a read is mostly the round trip to this process.
+/// The maximum size of a read that counts as small. Its cost is mostly the round trip from the
+/// kernel to this process.
 const SMALL_READ_BYTES: u64 = 64 << 10;
-/// Reading the footer of a columnar file takes fewer small reads than this.
+/// The minimum number of small reads before a file may bypass the page cache. Reading the footer of
+/// a columnar file takes fewer.
 const MIN_SMALL_READS: u64 = 256;
 
-/// The reads of one file.
+/// Statistics about the reads of one file, used to decide whether its handles should bypass the
+/// page cache.
 #[derive(Debug, Default)]
 pub(crate) struct ReadPattern {
     bytes: u64,
@@ -21,7 +24,8 @@ pub(crate) struct ReadPattern {
 }
 
 impl ReadPattern {
-    /// Records a read from a file of `size` bytes. `for_page_cache` is set for a mapping, too.
+    /// Records a read of `length` bytes from a file of `size` bytes. `for_page_cache` is whether
+    /// the kernel caches the result, which it also does for a memory mapping.
     pub(crate) fn record(&mut self, length: u64, size: u64, for_page_cache: bool) {
         self.bytes += length;
         if length <= SMALL_READ_BYTES {

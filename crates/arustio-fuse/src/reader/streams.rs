@@ -12,13 +12,16 @@ const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
 const MAX_STREAMS: usize = 16;
-/// Sixteen requests of the largest chunk size: 1.4 GB/s from a store with 90 MB/s per connection.
+/// The maximum read-ahead of one sequential stream, in bytes. That is sixteen requests of the
+/// largest size, which gives 1.4 GB/s from a store with 90 MB/s per connection.
 const MAX_WINDOW: u64 = 64 * MIB;
 const MAX_CHUNK: u64 = 4 * MIB;
 const MIN_CHUNK: u64 = 128 * KIB;
-/// The kernel's own read-ahead makes any read look sequential up to this length.
+/// The number of bytes that must be read in sequence before the access counts as sequential. The
+/// kernel's own read-ahead makes any read look sequential up to this length.
 const MIN_RUN: u64 = 256 * KIB;
-/// A stream of this length is not a column chunk, and is expected to continue.
+/// A sequence of reads that reaches this many bytes is expected to continue, because it is longer
+/// than a column chunk of a columnar file.
 const LONG_RUN: u64 = 3 * MIB;
 /// Concurrent requests of one stream arrive out of order by up to this many bytes.
 const MAX_REORDER: u64 = 512 * KIB;
@@ -34,10 +37,10 @@ struct Stream {
     last_read: Instant,
 }
 
-/// The active streams of one file.
+/// The sequential read streams that are currently detected in one file.
 #[derive(Debug, Default)]
 pub(super) struct Streams {
-    /// In order of last use.
+    /// The sequential read streams, in order of last use.
     streams: Vec<Stream>,
     longest_run: u64,
 }
@@ -107,7 +110,7 @@ impl Streams {
         window.min(MAX_WINDOW)
     }
 
-    /// Returns whether a stream may still read a part of `range`.
+    /// Returns whether one of the file's sequential read streams may still read a part of `range`.
     pub(super) fn wants(&self, range: &Range<u64>) -> bool {
         self.streams.iter().any(|stream| {
             range.end + MAX_REORDER > stream.next && range.start < stream.next + stream.window

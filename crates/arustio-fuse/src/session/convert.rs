@@ -27,7 +27,8 @@ pub(super) fn code(errno: Errno) -> fuser::Errno {
     fuser::Errno::from_i32(errno.raw_os_error())
 }
 
-/// Names in the namespace are UTF-8 (N6).
+/// Returns `name` as a string. Fails with `EILSEQ` if it is not UTF-8, which all names in the
+/// namespace must be (N6).
 pub(super) fn text(name: &OsStr) -> Result<&str> {
     name.to_str().ok_or(Errno::ILSEQ)
 }
@@ -132,7 +133,8 @@ pub(super) struct PlusListing<'a> {
 impl Sink for PlusListing<'_> {
     const WITH_ATTRIBUTES: bool = true;
 
-    /// Used for `.` and `..`, whose attributes the kernel ignores.
+    /// Adds an entry without real attributes, and returns `false` if the reply is full. Used for
+    /// `.` and `..`, whose attributes the kernel ignores.
     fn add_number(&mut self, offset: u64, name: &str, number: u64, kind: Kind) -> bool {
         let attributes = Attributes {
             kind,

@@ -19,26 +19,30 @@ use super::unchanged::Unchanged;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// The contents equal the base version.
+    /// The file has no local changes: its contents equal the stored version.
     Clean,
     Dirty,
-    /// A publish is in progress, and writes wait for it.
+    /// The file is being uploaded and committed, and writes wait for that.
     Uploading,
-    /// The last publish failed. The next `close` or `fsync` tries again.
+    /// The last attempt to upload and commit the file failed. The next `close` or `fsync` tries
+    /// again.
     Failed,
-    /// The file has no name anymore. It stays usable and is never published.
+    /// The file was unlinked or replaced by a rename. It stays usable and is never uploaded.
     Orphaned,
 }
 
-/// The kind of write, from the flags that the file was opened with. It decides what a publish does
+/// The kind of write, from the flags that the file was opened with. It decides what the commit does
 /// when another host has changed the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteMode {
-    /// `O_TRUNC`: replace the other version.
+    /// The file was opened with `O_TRUNC`. If another host has changed it, the commit replaces that
+    /// version.
     Replace,
-    /// `O_APPEND`: append the unpublished bytes to the other version.
+    /// The file was opened with `O_APPEND`. If another host has changed it, the commit appends the
+    /// new local bytes to that version.
     Append,
-    /// Anything else: fail with `ESTALE`.
+    /// The file was opened with neither `O_TRUNC` nor `O_APPEND`. If another host has changed it,
+    /// the commit fails with `ESTALE`.
     Edit,
 }
 
@@ -52,62 +56,70 @@ pub(crate) enum Edit {
 /// Why a modification cannot be applied now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Blocked {
-    /// Wait for the publish in progress.
+    /// The file is being uploaded and committed. The modification must wait for that.
     Uploading,
-    /// Publish the delayed appends first. This modification would put them at risk.
+    /// The appends that `append.delay` has deferred past their `close` must be committed first,
+    /// because this modification would put them at risk.
     DelayedAppends,
-    /// Download the bytes of the base version first.
+    /// The modification overwrites bytes that are only in the stored version, which must be
+    /// downloaded first.
     NeedsBase,
-    /// It changes bytes that were uploaded and then released from the local disk.
+    /// The modification changes bytes that were uploaded and then freed from the local disk.
     Released,
-    /// Fail with this error, which has already been logged.
+    /// The modification must fail with this earlier error, which has already been logged.
     Failed(Errno),
 }
 
-/// What a publish includes.
+/// Which local changes a publish (the upload and commit of a file) includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     All,
-    /// Only the appends whose `close` has already returned (`append.delay`).
+    /// Upload only the appends whose `close` has already returned, because `append.delay` deferred
+    /// them.
     Acknowledged,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct State {
     phase: Phase,
-    /// The combined mode of the unpublished modifications.
+    /// The combined write mode of the modifications that are not committed yet.
     mode: WriteMode,
     /// No later modification changes `mode`: the file was opened with `O_TRUNC` or `O_EXCL`.
     mode_is_fixed: bool,
     size: u64,
     base_size: u64,
     unchanged: Unchanged,
-    /// The base version is another client's file that these contents replace.
+    /// Whether the stored version that the next commit replaces is another client's file, from
+    /// which the local contents are not derived.
     base_is_foreign: bool,
     local_from: u64,
-    /// The bytes below `local_from` exist only in the open upload, not in the base version.
+    /// Whether the bytes below `local_from` were freed from the local disk and exist only in the
+    /// open upload, not in a stored version.
     released: bool,
     /// The end of the bytes that were written without a gap.
     frontier: u64,
     /// The bytes handed to the open upload.
     streamed: u64,
-    /// The open upload is invalid, and no new one starts before the next publish.
+    /// Whether the upload that was started during writing is invalid. No new one starts until the
+    /// file is committed.
     stream_stopped: bool,
-    /// The open upload has outdated attributes.
+    /// Whether the open upload must be restarted, because it has outdated attributes.
     restart: bool,
-    /// The size at the last delayed `close`.
+    /// The file size at the last `close` that returned before its appends were uploaded
+    /// (`append.delay`), if they are still pending.
     acknowledged: Option<u64>,
     scope: Scope,
-    /// The error of a failed write. The contents are incomplete and must not be published.
+    /// The error of a failed write. If set, the contents are incomplete and must not be committed.
     poison: Option<Errno>,
-    /// The error of a background publish that no call has returned yet.
+    /// The error of a background upload that has not been returned to the application yet.
     unreported: Option<Errno>,
     /// Increases with every modification.
     generation: u64,
 }
 
 impl State {
-    /// Returns the state of an unmodified file whose base version has `size` bytes.
+    /// Returns the state of an unmodified file whose stored version has `size` bytes. `is_local` is
+    /// whether those bytes are on the local disk.
     pub(crate) fn existing(size: u64, is_local: bool) -> Self {
         Self {
             phase: Phase::Clean,
@@ -131,7 +143,8 @@ impl State {
         }
     }
 
-    /// Returns the state of a new file, which is published even if nothing is written.
+    /// Returns the state of a new file, which is uploaded even if nothing is written. `exclusive`
+    /// and `truncate` are the `O_EXCL` and `O_TRUNC` flags.
     pub(crate) fn created(exclusive: bool, truncate: bool) -> Self {
         let mode = match (exclusive, truncate) {
             (true, _) => WriteMode::Edit,
@@ -192,7 +205,8 @@ impl State {
         self.unchanged.covers(range)
     }
 
-    /// Returns whether the base version is a prefix of the contents.
+    /// Returns whether the stored version that the changes are based on is a prefix of the current
+    /// contents, as after appends only.
     pub(crate) fn extends_base(&self) -> bool {
         !self.base_is_foreign && self.unchanged.covers(&(0..self.base_size))
     }
@@ -264,7 +278,7 @@ impl State {
         }
     }
 
-    /// Records a change that must be published.
+    /// Marks the file as modified, so that it must be uploaded and committed.
     pub(crate) fn touch(&mut self) {
         self.generation += 1;
         if matches!(self.phase, Phase::Clean | Phase::Failed) {
@@ -277,12 +291,13 @@ impl State {
         self.poison.get_or_insert(errno);
     }
 
-    /// Records that the bytes of the base version are now on the local disk.
+    /// Records that the bytes of the stored version, on which the changes are based, are now on the
+    /// local disk.
     pub(crate) fn base_downloaded(&mut self) {
         self.local_from = 0;
     }
 
-    /// Returns the range of local bytes that can be read from the base version instead.
+    /// Returns the range of local bytes that can be read from the stored version instead.
     pub(crate) fn stored_prefix(&self) -> Range<u64> {
         // After a failed publish, the base version may no longer be in the store.
         let is_stored = matches!(self.phase, Phase::Clean | Phase::Dirty)
@@ -295,7 +310,8 @@ impl State {
         }
     }
 
-    /// Records that the bytes of the base version are no longer on the local disk.
+    /// Records that the bytes of the stored version, on which the changes are based, are no longer
+    /// on the local disk.
     pub(crate) fn local_bytes_dropped(&mut self) {
         self.local_from = self.base_size;
     }
@@ -310,7 +326,8 @@ impl State {
         }
     }
 
-    /// Returns whether all local bytes can be uploaded and released before the file is closed.
+    /// Returns whether all local bytes can be uploaded, and then freed from the disk, before the
+    /// file is closed.
     pub(crate) fn can_stream_all(&self) -> bool {
         let is_healthy = !self.stream_stopped && self.poison.is_none();
         self.phase == Phase::Dirty
@@ -319,13 +336,15 @@ impl State {
             && self.frontier == self.size
     }
 
-    /// Hands the next `bytes` streamable bytes to the open upload, and returns its new length.
+    /// Records that `bytes` more bytes are passed to the open upload, and returns the upload's new
+    /// length.
     pub(crate) fn start_streaming(&mut self, bytes: u64) -> u64 {
         self.streamed = self.streamed.max(self.unchanged.end) + bytes;
         self.streamed
     }
 
-    /// Invalidates the open upload. If bytes were released, this loses the contents.
+    /// Invalidates the open upload. If uploaded bytes were already freed from the local disk, this
+    /// loses the contents.
     pub(crate) fn stop_streaming(&mut self) {
         self.stream_stopped = true;
     }
@@ -357,13 +376,15 @@ impl State {
         }
     }
 
-    /// Records that [`Self::releasable`] was removed from the local disk.
+    /// Records that the bytes that the open upload has received ([`Self::releasable`]) were removed
+    /// from the local disk.
     pub(crate) fn release(&mut self) {
         self.local_from = self.streamed;
         self.released = true;
     }
 
-    /// Lets `close` return before the publish. Returns `false` unless all changes are appends.
+    /// Lets `close` return before the file's changes are uploaded. Returns `false` if they cannot
+    /// be delayed, which requires that all of them are appends.
     pub(crate) fn acknowledge(&mut self) -> bool {
         let is_healthy = self.phase == Phase::Dirty && self.poison.is_none() && !self.released;
         let can_delay = is_healthy && self.mode == WriteMode::Append && self.unreported.is_none();
@@ -373,12 +394,14 @@ impl State {
         can_delay
     }
 
-    /// Extends a publish of the acknowledged appends to `size` bytes, which are known to be stored.
+    /// Extends the commit of delayed appends, whose `close` has already returned, to the first
+    /// `size` bytes of the file, which are known to be stored.
     pub(crate) fn acknowledge_up_to(&mut self, size: u64) {
         self.acknowledged = Some(size);
     }
 
-    /// Starts a publish. Returns `false` if there is nothing to publish.
+    /// Starts a publish (upload and commit) of the changes that `scope` selects. Returns `false` if
+    /// there are none.
     pub(crate) fn start_publish(&mut self, scope: Scope) -> Result<bool, Errno> {
         let has_work = match (scope, self.poison) {
             _ if self.phase == Phase::Orphaned => false,
@@ -392,7 +415,7 @@ impl State {
         Ok(has_work)
     }
 
-    /// Returns the size of the version that is being published.
+    /// Returns the size of the version that is being uploaded and committed.
     pub(crate) fn publish_size(&self) -> u64 {
         match self.scope {
             Scope::All => self.size,
@@ -400,7 +423,8 @@ impl State {
         }
     }
 
-    /// Moves the unpublished appends to the end of a version with `base_size` bytes.
+    /// Moves the appends that are not committed yet to the end of a newer stored version with
+    /// `base_size` bytes.
     pub(crate) fn rebase(&mut self, base_size: u64) {
         let shift = |offset: u64| offset - self.base_size + base_size;
         (self.size, self.acknowledged) = (shift(self.size), self.acknowledged.map(shift));
@@ -409,13 +433,14 @@ impl State {
         self.prefix_stored(base_size);
     }
 
-    /// Records that the new base version equals the first `size` bytes.
+    /// Records that the stored version now equals the first `size` bytes of the local contents.
     pub(crate) fn prefix_stored(&mut self, size: u64) {
         self.base_size = size;
         (self.unchanged, self.base_is_foreign) = (Unchanged::all(size), false);
     }
 
-    /// Records a new base version of `size` bytes that the contents are not derived from.
+    /// Records that the next commit replaces another stored version, of `size` bytes, from which
+    /// the local contents are not derived.
     pub(crate) fn base_replaced(&mut self, size: u64) {
         self.base_size = size;
         (self.unchanged, self.base_is_foreign) = (Unchanged::default(), true);
@@ -433,7 +458,8 @@ impl State {
         });
     }
 
-    /// Records a failed publish. `in_background` means that no call returns the error.
+    /// Records that uploading or committing the file failed. `in_background` means that no
+    /// application call has received the error.
     pub(crate) fn publish_failed(&mut self, errno: Errno, in_background: bool) {
         self.unreported = in_background.then_some(errno);
         if self.released {

@@ -4,19 +4,21 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// An open log is published after this long without a write.
+/// A file that stays open for appending, such as a log, is uploaded after this long without a
+/// write.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
-/// A log that is written continuously is published at this interval.
+/// A file that is appended to continuously, such as a log, is uploaded at this interval.
 const MAX_LOG_DELAY: Duration = Duration::from_secs(60);
-/// Every publish writes a whole object. Wait this many times its duration before the next one.
+/// After a background upload of an open file, the next one waits this many times its duration,
+/// because each upload writes a whole object.
 const IDLE_FACTOR: u32 = 10;
 
-/// The deadlines of one staging file.
+/// The deadlines at which the appends to one file are uploaded without a `close` or `fsync`.
 #[derive(Debug, Default)]
 pub(crate) struct Timer {
-    /// The times of the first and the last unpublished append.
+    /// The times of the first and the last append that have not been uploaded yet.
     appends: Option<(Instant, Instant)>,
-    /// When the appends of a delayed `close` are due.
+    /// When the appends that `append.delay` has deferred past their `close` must be uploaded.
     delayed: Option<Instant>,
     log_not_before: Option<Instant>,
 }
@@ -26,7 +28,7 @@ impl Timer {
         self.appends = Some((self.appends.map_or(now, |(first, _)| first), now));
     }
 
-    /// Schedules a publish for `due` at the latest.
+    /// Schedules the upload of the file's appends for `due` at the latest.
     pub(crate) fn delay_until(&mut self, due: Instant) {
         self.delayed = Some(self.delayed.map_or(due, |earlier| earlier.min(due)));
     }
@@ -35,7 +37,8 @@ impl Timer {
         self.delayed.is_some()
     }
 
-    /// Returns when to publish. A file that has grown by 10% does not wait for a quiet period.
+    /// Returns when to upload the file, or `None` if nothing is due. A file of `size` bytes of
+    /// which at least 10% are `new_bytes` does not wait for a pause in the writes.
     pub(crate) fn deadline(&self, new_bytes: u64, size: u64) -> Option<Instant> {
         let log = self.appends.map(|(first, last)| {
             let max_delay = if new_bytes.saturating_mul(10) >= size {
@@ -49,7 +52,7 @@ impl Timer {
         log.into_iter().chain(self.delayed).min()
     }
 
-    /// Records a publish that took `duration` and needs no retry.
+    /// Clears the deadlines after an upload that took `duration` and needs no retry.
     pub(crate) fn reset(&mut self, duration: Duration, now: Instant) {
         *self = Self {
             log_not_before: Some(now + duration.saturating_mul(IDLE_FACTOR)),
@@ -57,13 +60,14 @@ impl Timer {
         };
     }
 
-    /// Records a publish that failed and may succeed later.
+    /// Postpones the deadlines after an upload that failed and may succeed later.
     pub(crate) fn postpone(&mut self, now: Instant) {
         self.log_not_before = Some(now + QUIET_PERIOD);
         self.delayed = self.delayed.map(|_| now + QUIET_PERIOD);
     }
 
-    /// Cancels everything except the publish of delayed appends.
+    /// Cancels the periodic upload of an open file. Appends that `append.delay` has deferred past
+    /// their `close` stay scheduled.
     pub(crate) fn stop_log(&mut self) {
         self.appends = None;
     }

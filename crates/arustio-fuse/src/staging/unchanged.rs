@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// The granularity of tracking, in bytes.
+/// The granularity, in bytes, at which modified ranges of a file are tracked.
 const CELL: u64 = 1 << 20;
 
 /// A conservative set of unchanged bytes: it may omit some, but never includes a modified one.

@@ -11,17 +11,18 @@ use crate::engine::record::{Reader, Record, RecordError, Writer};
 pub(crate) const MAGIC: &[u8; 8] = b"ARUSTIOB";
 /// The backup format version that this release writes, and the newest that it reads.
 pub(crate) const FORMAT: u32 = 1;
-/// Maximum payload size of a frame, in bytes. The reader treats a larger length as corruption.
+/// Maximum payload size of a frame (one checksummed section of a backup file), in bytes. The reader
+/// treats a larger length as corruption.
 const MAX_FRAME_BYTES: u32 = 16 << 20;
 
-/// The type of a frame's payload.
+/// The type of a frame, which is one length-prefixed, checksummed section of a backup file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FrameKind {
-    /// The backup header, which is the first frame.
+    /// The first section of a backup file, which describes the cluster and the time of the backup.
     BackupHeader = 1,
     /// A batch of key/value records.
     Records = 2,
-    /// The [`Trailer`], which is the last frame.
+    /// The last section of a backup file, which holds the totals in a [`Trailer`].
     End = 3,
 }
 
@@ -32,13 +33,14 @@ impl FrameKind {
     }
 }
 
-/// The payload of a backup's last frame: totals that the reader compares with what it has read.
+/// The last section of a backup file: totals that the reader compares with what it has read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Trailer {
     pub(crate) records: u64,
-    /// Hash of all records in the backup, computed in the same way as the state hash.
+    /// Order-independent hash of all records in the backup, computed in the same way as the hash
+    /// that replicas use to compare their states.
     pub(crate) state_hash: u128,
-    /// XXH3-128 hash of every byte of the file before this frame.
+    /// XXH3-128 hash of every byte of the backup file before the trailer's own section.
     pub(crate) hash: u128,
 }
 
@@ -64,7 +66,8 @@ fn checksum(kind: u8, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&[kind]), payload)
 }
 
-/// Writes frames to a backup file, keeping a running hash and byte count.
+/// Writes frames (length-prefixed, checksummed sections) to a backup file, keeping a running hash
+/// and byte count.
 pub(crate) struct FrameWriter<'w> {
     to: &'w mut dyn Write,
     hash: Xxh3,
@@ -121,7 +124,7 @@ impl<'w> FrameWriter<'w> {
     }
 }
 
-/// Reads and verifies the frames of a backup file.
+/// Reads and verifies the frames (length-prefixed, checksummed sections) of a backup file.
 pub(crate) struct FrameReader<'r> {
     from: &'r mut dyn Read,
     hash: Xxh3,
@@ -173,7 +176,8 @@ impl<'r> FrameReader<'r> {
         Ok(())
     }
 
-    /// Reads the next frame, verifies its checksum, and returns its kind and payload.
+    /// Reads the next frame (section) of the backup file, verifies its checksum, and returns its
+    /// kind and payload.
     pub(crate) fn next(&mut self) -> Result<(FrameKind, Vec<u8>), BackupError> {
         let mut head = [0; 9];
         self.read_bytes(&mut head)?;

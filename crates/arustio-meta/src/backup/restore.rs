@@ -36,10 +36,11 @@ use crate::inspect;
 use crate::namespace::txn::Txn;
 use crate::namespace::{StateHash, VerifyReport};
 
-/// Amount by which a restore advances every ID counter, so that no ID is reused (N9).
+/// Amount by which a restore advances every ID counter, so that IDs allocated after the backup was
+/// taken are not reused (N9).
 const COUNTER_SKIP: u64 = 1 << 32;
-/// Minimum time before a restored intent or effect can be taken over, in milliseconds. It equals
-/// the session lease that clients request.
+/// Minimum time after a restore before a client may take over an unfinished write or store
+/// operation from the backup, in milliseconds. It equals the session lease that clients request.
 const MIN_TAKEOVER_DELAY_MS: u64 = 60_000;
 
 /// Approximate size of each write batch during a restore, in bytes.
@@ -215,8 +216,8 @@ struct StateWriter<'e> {
     batch: Batch,
     bytes: usize,
     state_hash: StateHash,
-    /// Replicated time, in milliseconds, before which no restored intent or effect may be taken
-    /// over.
+    /// Time on the cluster's logical clock, in milliseconds, before which no client may take over
+    /// an unfinished write or store operation from the backup.
     takeover_at: u64,
 }
 

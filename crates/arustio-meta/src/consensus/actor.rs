@@ -22,8 +22,8 @@ use crate::error::{FatalError, StoreError};
 use crate::state_machine::StateMachine;
 use crate::store::{RaftRole, StoreStatus};
 
-/// Maximum number of inputs handled before a round, so that a flood of small inputs cannot delay
-/// ticks indefinitely.
+/// Maximum number of inputs that the consensus thread handles before it writes and applies the
+/// queued work, so that a flood of small inputs cannot delay Raft ticks indefinitely.
 const MAX_INPUTS_PER_ROUND: usize = 4096;
 
 /// State shared between the consensus thread and its `Consensus` handle.
@@ -33,7 +33,8 @@ pub(crate) struct Shared {
     pub(crate) members: watch::Sender<Arc<Membership>>,
     pub(crate) exit_status: watch::Sender<Option<ExitStatus>>,
     pub(crate) stopping: AtomicBool,
-    /// Whether the applied state is known to be the latest because no other member can be elected.
+    /// Whether this member's applied state is known to be the latest, because it is the leader and
+    /// the only voter.
     pub(crate) is_up_to_date: AtomicBool,
     /// Free space on the log engine's disk, in bytes.
     pub(crate) free_space: AtomicU64,

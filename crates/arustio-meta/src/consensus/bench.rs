@@ -74,7 +74,7 @@ impl SteppedGroup {
         self.deliver()
     }
 
-    /// Proposes `commands` mkdir commands in one round and returns the number of directories
+    /// Proposes `commands` mkdir commands as one batch and returns the number of directories
     /// created.
     pub fn propose(&mut self, commands: u64) -> Result<u64, FatalError> {
         let payloads = (0..commands).map(|_| self.next_mkdir()).collect();
@@ -83,7 +83,8 @@ impl SteppedGroup {
         Ok(outcomes.iter().filter(is_created).count() as u64)
     }
 
-    /// Proposes all payloads in one round and returns the outcomes of those that were acknowledged.
+    /// Proposes the encoded commands in `payloads` as one batch, and returns the outcomes of those
+    /// that were acknowledged.
     fn replicate(&mut self, payloads: Vec<Vec<u8>>) -> Result<Vec<Outcome>, FatalError> {
         let mut responses = Vec::new();
         let leader = &mut self.members[self.leader];

@@ -17,20 +17,24 @@ use crate::consensus::membership::{MemberInfo, Membership, MembershipChange};
 use crate::error::FatalError;
 use crate::state_machine::{FeatureLevel, LogPosition, ReplicatedTime};
 
-/// Format version of all records that this release writes, except those that carry a feature level.
+/// Format version of the Raft log records that this release writes, except those that use
+/// `FORMAT_WITH_LEVELS`.
 const FORMAT: u8 = 1;
-/// Format version of membership changes and memberships that carry a feature level above the first.
+/// Format version of membership records that carry a feature level (the version of the rules for
+/// applying log entries) above the first.
 const FORMAT_WITH_LEVELS: u8 = 2;
 
 /// First byte of a normal entry that holds a timestamp and a state machine command.
 const COMMAND: u8 = 1;
-/// First byte of a normal entry that binds a member to its data directory.
+/// First byte of a Raft log entry that binds a member to its data directory, so that the member ID
+/// cannot be used with another directory.
 const BIND: u8 = 2;
-/// First byte of a state checkpoint entry from older releases, whose state hash included the text
-/// of rejection messages. Its hash is no longer comparable and is ignored.
+/// First byte of a state checkpoint entry (a log entry at which replicas compare state hashes) from
+/// older releases. Their hash included the text of rejection messages, so it is no longer
+/// comparable and is ignored.
 const LEGACY_CHECKPOINT: u8 = 3;
-/// First byte of a state checkpoint entry, which carries the state hash that all members should
-/// have had at an earlier checkpoint.
+/// First byte of a state checkpoint entry, a Raft log entry at which every member records a hash of
+/// its state. The entry carries the hash that all members should have had at an earlier checkpoint.
 const CHECKPOINT: u8 = 4;
 
 /// Size of the header before a command in an entry's data: the kind byte and the timestamp.
@@ -72,10 +76,11 @@ pub(crate) enum Payload<'a> {
     Empty,
     /// The leader's timestamp and an encoded state machine command.
     Command(ReplicatedTime, &'a [u8]),
-    /// A change that binds a member to its data directory.
+    /// A membership change that records which data directory a member uses, so that its ID cannot
+    /// be used with another.
     Bind(MembershipChange),
-    /// A state checkpoint, with the index of an earlier checkpoint and the leader's state hash
-    /// there.
+    /// A state checkpoint, at which every member records a hash of its state. Holds the index of an
+    /// earlier checkpoint and the leader's hash there, for members to compare with their own.
     Checkpoint(LogIndex, u128),
 }
 
@@ -124,8 +129,8 @@ pub(crate) fn decode_payload(bytes: &[u8]) -> Result<Payload<'_>, FatalError> {
     }
 }
 
-/// Encodes a membership change, as stored in the context of a raft-rs `ConfChangeV2` or in a bind
-/// entry.
+/// Encodes a membership change for the Raft log, where it is stored in the context of a raft-rs
+/// `ConfChangeV2` or in an entry that binds a member to its data directory.
 pub(crate) fn encode_change(change: &MembershipChange) -> Vec<u8> {
     let mut level = FeatureLevel::FIRST;
     let (kind, id, other, instance, address) = match change {
@@ -437,7 +442,8 @@ fn put_level(bytes: &mut Vec<u8>, level: FeatureLevel) {
     bytes.extend_from_slice(&u64::from(level.get()).to_be_bytes());
 }
 
-/// Reads the fields of a record in order. Errors name the record as `what`.
+/// Reads the fields of an encoded Raft log record in order. Its `what` field describes the record
+/// in error messages.
 struct FieldReader<'a> {
     what: &'static str,
     rest: &'a [u8],
@@ -463,8 +469,9 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    /// Like `new`, but also accepts `FORMAT_WITH_LEVELS`. Returns whether the record carries
-    /// feature levels, and the reader.
+    /// Like `new`, but also accepts the format `FORMAT_WITH_LEVELS`, in which a record also has
+    /// feature levels (versions of the rules for applying entries). Returns `true` for that format,
+    /// together with the reader.
     fn with_optional_levels(
         what: &'static str,
         bytes: &'a [u8],

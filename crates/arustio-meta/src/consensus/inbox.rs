@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Selects one of the inbox's two queues.
+/// Selects one of the consensus thread's two input queues: the one for Raft members or the one for
+/// clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lane {
     /// The priority queue, for messages from other members and results of background work.
@@ -20,7 +21,7 @@ pub(crate) enum Lane {
     Clients,
 }
 
-/// The reason an item could not be added to the inbox.
+/// The reason an item could not be queued for the consensus thread.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PushError<T> {
     /// The item's queue is full. The item is returned to the caller.

@@ -35,7 +35,8 @@ const MEMBERS: &[u8] = b"members";
 const TRUNCATED: &[u8] = b"truncated";
 const INSTALLING: &[u8] = b"installing";
 
-/// The position after which the log of a new group starts.
+/// The position (index 1, term 1) after which the log of a new Raft group starts, as if that entry
+/// had been compacted.
 pub(crate) const START: LogPosition = LogPosition::new(1, 1);
 
 /// Reads the member identity stored in a log engine. Returns `None` if the engine is empty.
@@ -57,7 +58,8 @@ pub fn committed(log: &dyn KvEngine) -> Result<LogIndex, FatalError> {
 pub(crate) struct RaftLog {
     engine: Arc<dyn KvEngine>,
     hard_state: HardState,
-    /// The membership at the start of the log, unless `set_members` has replaced it.
+    /// The Raft group's membership at the start of the log, unless `set_members` has replaced it
+    /// with a newer one.
     members: Membership,
     truncated: LogPosition,
     last: LogPosition,
@@ -120,8 +122,9 @@ impl RaftLog {
         Ok(log)
     }
 
-    /// Recovers from a crash during a snapshot installation. Completes the installation if
-    /// `applied` shows that the state was already replaced, and discards its marker otherwise.
+    /// Recovers from a crash during a snapshot installation. Completes the installation if the
+    /// state's `applied` index shows that the state was already replaced. Otherwise deletes the
+    /// record that an installation had started.
     pub(crate) fn recover_installation(&mut self, applied: LogIndex) -> Result<(), FatalError> {
         let Some(marker) = self.engine.get(Family::Meta, INSTALLING)? else {
             return Ok(());
@@ -204,7 +207,8 @@ impl RaftLog {
         self.offered_snapshot = snapshot;
     }
 
-    /// Returns whether raft-rs has requested a snapshot that was unavailable since the last call.
+    /// Returns `true` if, since the last call, raft-rs has requested a snapshot when none was
+    /// available. Clears that flag.
     pub(crate) fn take_snapshot_request(&self) -> bool {
         self.snapshot_requested.take()
     }

@@ -39,7 +39,7 @@ use checkpoints::StateCheckpoints;
 use compaction::Compaction;
 use snapshots::Snapshots;
 
-/// A request or event that a member handles.
+/// A request or event that a Raft member handles.
 #[derive(Debug)]
 pub(crate) enum Input<O> {
     /// Proposes an encoded command.
@@ -60,7 +60,8 @@ pub(crate) enum Input<O> {
     Copy(ReplySender<StateCopy>),
     /// Proposes a state checkpoint, a new entry at which every member records its state hash.
     CreateCheckpoint(ReplySender<StateCheckpoint>),
-    /// Requests the state checkpoint that this member recorded at the given index.
+    /// Requests the state checkpoint (a hash of the whole state) that this member recorded at the
+    /// given log index.
     CheckpointAt(LogIndex, ReplySender<StateCheckpoint>),
     /// Requests the status of the Raft group.
     Group(ReplySender<GroupStatus>),
@@ -76,7 +77,8 @@ pub(crate) enum Input<O> {
     Removed,
 }
 
-/// A Raft member: the peer, the state machine and all pending requests.
+/// A Raft member without its thread: the protocol state, the state machine and all pending
+/// requests.
 #[derive(Debug)]
 pub(crate) struct Member<S: StateMachine> {
     peer: Peer,
@@ -84,7 +86,7 @@ pub(crate) struct Member<S: StateMachine> {
     transport: Arc<dyn RaftTransport>,
     proposals: Proposals<S::Outcome>,
     reads: Reads,
-    /// Commands to propose in the next round. `queued_bytes` is their total size.
+    /// Commands to append to the Raft log in the next batch. `queued_bytes` is their total size.
     queued: Vec<Proposal>,
     queued_bytes: usize,
     config: CheckedMetaConfig,
@@ -100,7 +102,7 @@ pub(crate) struct Member<S: StateMachine> {
     mutations: Mutations,
 }
 
-/// The dependencies of a member other than its peer and state machine.
+/// What a Raft member needs in addition to its protocol state and its state machine.
 #[derive(Debug)]
 pub(crate) struct MemberDeps {
     pub(crate) transport: Arc<dyn RaftTransport>,
@@ -148,7 +150,7 @@ impl<S: StateMachine> Member<S> {
         self.peer.set_mutations(mutations);
     }
 
-    /// Returns the peer, for inspection by tests.
+    /// Returns this member's Raft protocol state, for inspection by tests.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn peer(&self) -> &Peer {
         &self.peer
@@ -164,7 +166,8 @@ impl<S: StateMachine> Member<S> {
         }
     }
 
-    /// Handles an input. Returns `true` if the next round's batch has capacity for more commands.
+    /// Handles a request or event by queuing the work for it. Returns `true` if the next log write
+    /// still has capacity for more commands.
     pub(crate) fn handle(&mut self, input: Input<S::Outcome>) -> bool {
         match input {
             Input::Propose(_, reply) if self.is_full() => {
@@ -226,7 +229,8 @@ impl<S: StateMachine> Member<S> {
         }
     }
 
-    /// Runs rounds until no work is left. `now` is the current time of the monotonic clock.
+    /// Repeatedly writes queued entries to the log, applies committed ones and sends responses,
+    /// until no work is left. `now` is the current time of the monotonic clock.
     pub(crate) fn run(&mut self, now: Duration) -> Result<(), FatalError> {
         self.propose(now);
         self.step_arrived_snapshot();
@@ -312,8 +316,9 @@ impl<S: StateMachine> Member<S> {
         }
     }
 
-    /// Applies committed entries in as few slices as possible. A state checkpoint ends a slice,
-    /// because the state hash is available only at the end of one.
+    /// Applies committed entries to the state machine in as few batches as possible. An entry that
+    /// records the state hash (a checkpoint) ends a batch, because the hash is available only
+    /// between batches.
     fn apply(&mut self, committed: &[CommittedEntry]) -> Result<(), FatalError> {
         let is_checkpoint =
             |entry: &CommittedEntry| matches!(entry.kind, EntryKind::Checkpoint(..));

@@ -29,7 +29,8 @@ use crate::state_machine::FeatureLevel;
 pub struct MemberInfo {
     /// The member's gRPC address as `host:port`, or empty if unknown.
     pub address: String,
-    /// The random ID of the member's data directory, or 0 until the member is bound to one.
+    /// The random ID of the member's data directory, or 0 until the group has recorded which
+    /// directory the member uses.
     pub instance: u128,
 }
 
@@ -51,11 +52,11 @@ pub struct Membership {
     pub members: BTreeMap<NodeId, MemberInfo>,
     /// IDs of removed members, which must never be reused.
     pub removed: BTreeSet<NodeId>,
-    /// The highest feature level that each member supports. A member without an entry supports only
-    /// the first level.
+    /// The highest feature level (version of the rules for applying log entries) that each member
+    /// supports. A member that is not in the map supports only the first level.
     pub levels: BTreeMap<NodeId, FeatureLevel>,
-    /// The feature level at which the group applies entries: the highest that all members have
-    /// supported at the same time.
+    /// The feature level (version of the rules for applying log entries) that the group uses: the
+    /// highest that all members have supported at the same time.
     pub level: FeatureLevel,
 }
 
@@ -81,15 +82,18 @@ pub enum MembershipChange {
         /// The member to remove.
         id: NodeId,
     },
-    /// Binds a member to its data directory, and updates its address and feature level.
+    /// Records which data directory a member uses, so that its ID cannot be used with another. Also
+    /// updates its address and its feature level (the newest version of the rules for applying
+    /// entries that it supports).
     Bind {
-        /// The member to bind.
+        /// The member whose data directory is being recorded.
         id: NodeId,
         /// The random ID of the member's data directory.
         instance: u128,
         /// The member's gRPC address as `host:port`.
         address: String,
-        /// The highest feature level that the member supports.
+        /// The highest feature level (version of the rules for applying log entries) that the
+        /// member supports.
         level: FeatureLevel,
     },
 }
@@ -152,13 +156,15 @@ impl Membership {
         (!info.address.is_empty()).then_some(info.address.as_str())
     }
 
-    /// Returns the highest feature level that member `id` supports.
+    /// Returns the highest feature level (version of the rules for applying log entries) that
+    /// member `id` supports.
     pub fn supported_level(&self, id: NodeId) -> FeatureLevel {
         self.levels.get(&id).copied().unwrap_or_default()
     }
 
-    /// Raises the group's feature level to the highest that all members support. The level never
-    /// decreases, because the state may hold data that a lower level cannot represent.
+    /// Raises the group's feature level (the version of the rules for applying log entries) to the
+    /// highest that all members support. The level never decreases, because the state may hold data
+    /// that a lower level cannot represent.
     fn raise_level(&mut self) {
         let min_level = self
             .members
@@ -219,8 +225,9 @@ impl Membership {
         self.raise_level();
     }
 
-    /// Binds a member to its data directory and updates its address and feature level. Fails if the
-    /// member is unknown, is bound to another directory, or does not support the group's feature
+    /// Records that member `id` uses the data directory with the ID `instance`, and updates its
+    /// address and its supported feature level (version of the rules for applying entries). Fails
+    /// if the member is unknown, is bound to another directory, or does not support the group's
     /// level.
     pub(crate) fn bind(
         &mut self,

@@ -85,19 +85,23 @@ pub(crate) struct Outgoing {
     pub(crate) snapshot: Option<LogPosition>,
 }
 
-/// The first half of a round: the work to do before writing to the log.
+/// The first half of a round (the processing of one raft-rs `Ready`): the work to do before writing
+/// to the log.
 #[derive(Debug)]
 pub(crate) struct StartedRound {
     pub(crate) send_now: Vec<Outgoing>,
-    /// Position and membership of a snapshot that must be installed before the round continues.
+    /// Position and membership of a received snapshot that must be installed before this batch of
+    /// Raft work is written to the log.
     pub(crate) install: Option<(LogPosition, Membership)>,
     ready: Ready,
 }
 
-/// The second half of a round: the work to do after the log has been written.
+/// The second half of a round (the processing of one raft-rs `Ready`): the work to do after the log
+/// has been written.
 #[derive(Debug, Default)]
 pub(crate) struct RoundOutput {
-    /// Messages such as votes and acknowledgments, which may only be sent after the write.
+    /// Raft messages such as votes and acknowledgments, which may only be sent after the log has
+    /// been written.
     pub(crate) send: Vec<Outgoing>,
     /// Committed entries to apply, in order.
     pub(crate) committed: Vec<CommittedEntry>,
@@ -123,10 +127,11 @@ pub(crate) enum EntryKind {
     Noop,
     /// A command for the state machine.
     Command,
-    /// A membership change: the new membership, or the reason a bind was rejected.
+    /// A membership change. Holds the new membership, or the reason why binding a member to its
+    /// data directory was rejected.
     Members(Result<Arc<Membership>, Rejection>),
-    /// A state checkpoint, with the index of an earlier checkpoint and the leader's state hash
-    /// there.
+    /// A state checkpoint, at which every member records a hash of its state. Holds the index of an
+    /// earlier checkpoint and the leader's hash there, for members to compare with their own.
     Checkpoint(LogIndex, u128),
 }
 
@@ -162,17 +167,18 @@ pub(crate) struct Peer {
     node: RawNode<RaftLog>,
     rng: StdRng,
     election_ticks: usize,
-    /// The current election timeout in ticks. `last_view` is the term, role and leader for which it
-    /// was drawn.
+    /// The current election timeout in ticks. It is drawn again when the term, role or leader
+    /// differs from `last_view`.
     timeout: usize,
     last_view: Option<(u64, StateRole, u64)>,
     timestamps: timestamps::Timestamps,
     activity: activity::MemberActivity,
-    /// The membership as of the last entry returned for applying.
+    /// The group's membership as of the last committed entry that was handed to the state machine.
     members: Arc<Membership>,
     promote_lag: u64,
     mutations: Mutations,
-    /// Index of the last entry returned for applying. Used only for mutation testing.
+    /// Index of the last entry that was handed to the state machine. Used only when a test injects
+    /// a bug.
     #[cfg(any(test, feature = "testing"))]
     last_released: u64,
 }
@@ -287,7 +293,7 @@ impl Peer {
     }
 
     /// Processes the Raft message of a snapshot whose data has been received, and returns the
-    /// snapshot's position. If raft-rs accepts the snapshot, the next round tells the caller to
+    /// snapshot's position. If raft-rs accepts the snapshot, the next `begin` tells the caller to
     /// install it.
     pub(crate) fn step_snapshot(&mut self, bytes: &[u8]) -> Result<LogPosition, &'static str> {
         let mut message = codec::decode_snapshot_message(bytes, self.identity.member)?;
@@ -355,7 +361,8 @@ impl Peer {
         self.node.mut_store().offer_snapshot(snapshot);
     }
 
-    /// Returns whether raft-rs has requested a snapshot that was unavailable since the last call.
+    /// Returns `true` if, since the last call, raft-rs has requested a snapshot when none was
+    /// available. Clears that flag.
     pub(crate) fn take_snapshot_request(&self) -> bool {
         self.node.store().take_snapshot_request()
     }
@@ -401,8 +408,9 @@ impl Peer {
         Ok(())
     }
 
-    /// Appends commands to the leader's log, timestamped with the replicated time derived from the
-    /// monotonic clock reading `now`. Fails if this member is not the leader or is busy.
+    /// Appends commands to the leader's log, stamped with the cluster's logical time, which is
+    /// derived from the monotonic clock reading `now`. Fails if this member is not the leader or is
+    /// busy.
     pub(crate) fn propose(
         &mut self,
         proposals: Vec<Proposal>,
@@ -451,12 +459,13 @@ impl Peer {
         self.randomize_election_timeout();
     }
 
-    /// Returns whether raft-rs has work for another round.
+    /// Returns whether raft-rs has messages to send, or entries to persist or apply.
     pub(crate) fn has_work(&self) -> bool {
         self.node.has_ready()
     }
 
-    /// Starts a round. Returns `None` if there is no work.
+    /// Starts a round, which processes one raft-rs `Ready`, and returns the work to do before the
+    /// log write. Returns `None` if raft-rs has no work.
     pub(crate) fn begin(&mut self) -> Option<StartedRound> {
         if !self.node.has_ready() {
             return None;
@@ -482,8 +491,8 @@ impl Peer {
         self.node.store().begin_installation(install.0, &install.1)
     }
 
-    /// Resets the log and the membership after a snapshot has replaced the state. Returns the hard
-    /// state that the round still has to write.
+    /// Resets the log and the membership after a snapshot has replaced the state. Returns the Raft
+    /// hard state that the caller still has to write, if any.
     fn restart(
         &mut self,
         install: (LogPosition, Membership),
@@ -505,13 +514,14 @@ impl Peer {
         Ok(hard_state)
     }
 
-    /// Advances the replicated time to that of a snapshot that was just installed.
+    /// Advances this member's copy of the cluster's logical clock to the time of a snapshot that
+    /// was just installed.
     pub(crate) fn installed(&mut self, applied: Applied) {
         self.timestamps.installed(applied.time);
     }
 
-    /// Persists the round's entries and hard state. Returns the messages to send, the entries to
-    /// apply and the completed reads.
+    /// Finishes the batch of Raft work that `begin` started, by persisting its entries and hard
+    /// state. Returns the messages to send, the entries to apply and the completed reads.
     pub(crate) fn finish(&mut self, started: StartedRound) -> Result<RoundOutput, FatalError> {
         let mut ready = started.ready;
         let must_sync = ready.must_sync() && !self.mutations.has(Mutation::SkipSync);
@@ -678,7 +688,8 @@ fn snapshot_position(message: &Message) -> Option<LogPosition> {
     Some(LogPosition::new(metadata.index, metadata.term))
 }
 
-/// Returns the position and membership of the snapshot that this round must install, if any.
+/// Returns the position and membership of the snapshot that `ready` requires this member to
+/// install, if any.
 fn installation(ready: &Ready) -> Option<(LogPosition, Membership)> {
     let snapshot = ready.snapshot();
     if snapshot.is_empty() {

@@ -13,7 +13,8 @@ use crate::consensus::{ReplySender, fail_all};
 use crate::error::StoreError;
 use crate::store::Proposed;
 
-/// The pending proposals, indexed by tag.
+/// The callers waiting for their Raft proposals to be applied, indexed by the tag (unique ID) that
+/// each log entry carries.
 #[derive(Debug)]
 pub(crate) struct Proposals<O> {
     last_tag: Tag,
@@ -21,7 +22,8 @@ pub(crate) struct Proposals<O> {
 }
 
 impl<O> Proposals<O> {
-    /// Creates an empty set of proposals. `run` distinguishes this process's tags from all others.
+    /// Creates an empty set of proposals. `run` is a random ID of this process, which makes its
+    /// proposal IDs (tags) unique.
     pub(crate) fn new(run: u64) -> Self {
         Self {
             last_tag: Tag { run, sequence: 0 },
@@ -29,7 +31,8 @@ impl<O> Proposals<O> {
         }
     }
 
-    /// Registers a waiting caller and returns the tag that its log entry must carry.
+    /// Registers a caller that waits for a proposal, and returns the tag (unique ID) that the log
+    /// entry must carry so that its result reaches this caller.
     pub(crate) fn register(&mut self, reply: ReplySender<Proposed<O>>) -> Tag {
         let tag = self.last_tag.next();
         self.waiting.insert(tag, reply);

@@ -23,14 +23,15 @@ pub(crate) struct Reads {
     last_tag: Tag,
     /// Readers waiting for the next ReadIndex request to be sent.
     waiting: Vec<ReplySender<()>>,
-    /// The ReadIndex request in flight: its tag, its readers and its age in ticks.
+    /// The ReadIndex request in flight: its ID, the readers waiting for it and its age in ticks.
     in_flight: Option<(Tag, Vec<ReplySender<()>>, u32)>,
     /// Readers waiting for the given index to be applied.
     awaiting_apply: Vec<(LogIndex, ReplySender<()>)>,
 }
 
 impl Reads {
-    /// Creates an empty set of reads. `run` distinguishes this process's tags from all others.
+    /// Creates an empty set of reads. `run` is a random ID of this process, which makes its
+    /// ReadIndex request IDs (tags) unique.
     pub(crate) fn new(run: u64) -> Self {
         Self {
             last_tag: Tag { run, sequence: 0 },

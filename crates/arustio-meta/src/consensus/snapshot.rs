@@ -93,7 +93,7 @@ pub(crate) trait SnapshotPreparer: Send + Sync + fmt::Debug {
     fn start_sync(&self) -> Result<(), StateMachineError>;
 
     /// Takes the result of the last `start_sync`. Returns `None` if the sync is still running or
-    /// its result was already taken. The member polls this in every round.
+    /// its result was already taken. The Raft member polls this whenever it processes work.
     fn take_sync_result(&self) -> Option<Result<(), StateMachineError>>;
 }
 

@@ -15,7 +15,7 @@ use crate::consensus::snapshot::OutgoingSnapshot;
 /// An encoded Raft message with its sender and recipient.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// The sender's cluster, incarnation and member ID.
+    /// The identity of the sending Raft member, including the cluster that it belongs to.
     pub from: MemberIdentity,
     /// The recipient's member ID.
     pub to: NodeId,

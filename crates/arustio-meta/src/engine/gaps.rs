@@ -21,7 +21,7 @@ use super::{
     Batch, Direction, Durability, EngineError, EngineKind, Family, KvEngine, Op, Scan, Visit,
 };
 
-/// Maximum number of empty ranges cached, which amounts to a few MiB.
+/// Maximum number of key ranges that are cached as known to be empty, which amounts to a few MiB.
 const MAX_RANGES: usize = 1 << 15;
 /// A key greater than every key in the tracked column families, whose keys all start with a small
 /// tag byte.
@@ -123,7 +123,8 @@ impl EmptyRanges {
         }
     }
 
-    /// Merges the deleted `key` into the adjacent empty ranges, if there are any.
+    /// Records that `key` was deleted, by joining it to the adjacent key ranges that are known to
+    /// be empty, if there are any.
     fn on_delete(&mut self, family: Family, key: &[u8]) {
         let next = successor(key);
         let is_adjacent = self.ranges.contains_key(&(family, next.clone()));
@@ -283,7 +284,8 @@ mod tests {
     }
 
     proptest! {
-        /// Also checks that no cached range contains a key.
+        /// Compares scans with those of the wrapped engine, and checks that no range cached as
+        /// empty contains a key.
         #[test]
         fn scans_match_the_underlying_engine(steps in prop::collection::vec(step(), 1..60)) {
             let plain = Arc::new(MemEngine::new(EngineKind::State));

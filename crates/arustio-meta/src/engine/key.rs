@@ -5,14 +5,14 @@
 //! terminated by a NUL, which no path contains, so that a lookup of `a` never matches `ab`. The
 //! meaning of a key never changes; a new meaning gets a new tag.
 //!
-//! The documentation of each item starts with the column families that it applies to.
+//! The documentation of each item names the column families that it applies to.
 
 use arustio_types::{InodeId, LogIndex, MountId, NodeId, SessionId, UfsKey};
 
 const RECORD: u8 = 0;
-/// `intents`, `effects`, `sessions`, `nodes` and `jobs`: the key prefix of all primary records, as
-/// opposed to index entries. In `jobs`, these records are unlinked trees awaiting garbage
-/// collection.
+/// The key prefix of all primary records, as opposed to index entries, in the `intents`, `effects`,
+/// `sessions`, `nodes` and `jobs` column families. In `jobs`, these records are unlinked trees
+/// awaiting garbage collection.
 pub const RECORDS: &[u8] = &[RECORD];
 const BY_KEY: u8 = 1;
 const BY_TREE: u8 = 2;
@@ -26,30 +26,36 @@ const NODE_INSTANCE: u8 = 1;
 
 const REMOVAL: u8 = 1;
 const REMOVAL_BY_INDEX: u8 = 2;
-/// `jobs`: the key prefix of the index that lists removed directory entries by log index, oldest
-/// first.
+/// Key prefix, in the `jobs` column family, of the index that lists removed directory entries by
+/// Raft log index, oldest first.
 pub const REMOVALS_BY_INDEX: &[u8] = &[REMOVAL_BY_INDEX];
 const DETACHED: u8 = 3;
 
-/// `meta`: the key of the position and time of the last applied log entry.
+/// Key in the `meta` column family that holds the position and time of the last applied log entry.
 pub const APPLIED: &[u8] = b"applied";
-/// `meta`: the key of the counters from which IDs are allocated.
+/// Key in the `meta` column family that holds the counters from which IDs are allocated.
 pub const COUNTERS: &[u8] = b"counters";
-/// `meta`: the key of the state hash, which covers all records.
+/// Key in the `meta` column family that holds the hash of all records, which replicas compare to
+/// detect divergence.
 pub const STATE_HASH: &[u8] = b"hash";
-/// `meta`: the key of the cluster ID and incarnation.
+/// Key in the `meta` column family that holds the cluster ID and the incarnation (which changes
+/// with every restore from a backup).
 pub const IDENTITY: &[u8] = b"identity";
-/// `meta`: the key of the log index of the newest entry removal whose tombstone has been discarded.
+/// Key in the `meta` column family that holds the log index of the newest removal of a directory
+/// entry whose tombstone has been discarded.
 pub const LAST_PRUNED_REMOVAL: &[u8] = b"forgotten";
-/// `meta`: the key of the log index of the most recent removal of a directory entry.
+/// Key in the `meta` column family that holds the log index of the most recent removal of a
+/// directory entry.
 pub const LAST_REMOVAL: &[u8] = b"removed";
-/// `meta`: the key of the Raft group's membership, as encoded by the consensus layer.
+/// Key in the `meta` column family that holds the Raft group's membership, as encoded by the
+/// consensus layer.
 pub const MEMBERS: &[u8] = b"members";
-/// `meta`: the key of the root directory's inode ID.
+/// Key in the `meta` column family that holds the root directory's inode ID.
 pub const ROOT: &[u8] = b"root";
-/// `meta`: a key that is present once every directory record has a parent pointer.
+/// Key in the `meta` column family that is present once every directory record has a pointer to its
+/// parent.
 pub const PARENTS: &[u8] = b"parents";
-/// `meta`: all valid keys of this column family.
+/// All valid keys of the `meta` column family.
 pub const ALL_META: &[&[u8]] = &[
     APPLIED,
     COUNTERS,
@@ -72,69 +78,75 @@ fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     key
 }
 
-/// `dentries`: returns the key of the entry `name` in the directory `parent`.
+/// Returns the key of the entry `name` of the directory `parent`, in the `dentries` column family.
 pub fn dentry(parent: InodeId, name: &str) -> Vec<u8> {
     [&parent.get().to_be_bytes()[..], name.as_bytes()].concat()
 }
 
-/// `dentries`: returns the key prefix of all entries in the directory `parent`.
+/// Returns the key prefix of all entries of the directory `parent`, in the `dentries` column
+/// family.
 pub fn dentries_of(parent: InodeId) -> Vec<u8> {
     parent.get().to_be_bytes().to_vec()
 }
 
-/// `dentries`: returns the entry name in `key`, or `None` if the key is malformed.
+/// Returns the entry name in a key of the `dentries` column family, or `None` if the key is
+/// malformed.
 pub fn name_of_dentry(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key.get(8..)?).ok()
 }
 
-/// `dentries`: returns the parent directory in `key`, or `None` if the key is too short.
+/// Returns the parent directory in a key of the `dentries` column family, or `None` if the key is
+/// too short.
 pub fn parent_of_dentry(key: &[u8]) -> Option<InodeId> {
     number(key).map(InodeId::new)
 }
 
-/// `inodes`: returns the key of an inode record.
+/// Returns the key of an inode record in the `inodes` column family.
 pub fn inode(id: InodeId) -> Vec<u8> {
     id.get().to_be_bytes().to_vec()
 }
 
-/// `mounts` and `credentials`: returns the key of a mount's record or credential.
+/// Returns the key of a mount's record in the `mounts` column family, and of its credential in
+/// `credentials`.
 pub fn mount(id: MountId) -> Vec<u8> {
     id.get().to_be_bytes().to_vec()
 }
 
-/// `intents` and `effects`: returns the key of a pending operation's record.
+/// Returns the key of a pending operation's record: an unfinished write in the `intents` column
+/// family, or a change that the object store still needs in `effects`.
 pub fn pending_op(id: u64) -> Vec<u8> {
     tagged(RECORD, &[&id.to_be_bytes()])
 }
 
-/// `intents` and `effects`: returns the index key that links an object key to the pending operation
-/// `id`.
+/// Returns the index key that links an object key to the pending operation `id`: an unfinished
+/// write in the `intents` column family, or a change that the object store still needs in
+/// `effects`.
 pub fn pending_op_by_key(mount: MountId, key: &UfsKey, id: u64) -> Vec<u8> {
     let (mount, id) = (mount.get().to_be_bytes(), id.to_be_bytes());
     tagged(BY_KEY, &[&mount, key.as_str().as_bytes(), &[0], &id])
 }
 
-/// `intents` and `effects`: returns the index prefix of all pending operations on exactly this
-/// object key.
+/// Returns the index prefix of all unfinished writes (in the `intents` column family) or pending
+/// store changes (in `effects`) on exactly this object key.
 pub fn pending_ops_on_key(mount: MountId, key: &str) -> Vec<u8> {
     tagged(BY_KEY, &[&mount.get().to_be_bytes(), key.as_bytes(), &[0]])
 }
 
-/// `intents` and `effects`: returns the index prefix of all pending operations on object keys that
-/// start with `prefix`.
+/// Returns the index prefix of all unfinished writes (in the `intents` column family) or pending
+/// store changes (in `effects`) on object keys that start with `prefix`.
 pub fn pending_ops_under(mount: MountId, prefix: &str) -> Vec<u8> {
     tagged(BY_KEY, &[&mount.get().to_be_bytes(), prefix.as_bytes()])
 }
 
-/// `effects`: returns the index key that links an object key prefix to the effect `id`, which
-/// deletes or renames the tree at that prefix.
+/// Returns the index key, in the `effects` column family, that links an object key prefix to the
+/// pending operation `id`, which deletes or renames all objects under that prefix.
 pub fn tree_op_by_prefix(mount: MountId, prefix: &UfsKey, id: u64) -> Vec<u8> {
     let (mount, id) = (mount.get().to_be_bytes(), id.to_be_bytes());
     tagged(BY_TREE, &[&mount, prefix.as_str().as_bytes(), &[0], &id])
 }
 
-/// `effects`: returns the index prefix of all effects that delete or rename the tree at exactly
-/// `prefix`.
+/// Returns the index prefix, in the `effects` column family, of all pending deletes and renames of
+/// the directory tree at exactly the object key prefix `prefix`.
 pub fn tree_ops_on_prefix(mount: MountId, prefix: &str) -> Vec<u8> {
     tagged(
         BY_TREE,
@@ -142,18 +154,20 @@ pub fn tree_ops_on_prefix(mount: MountId, prefix: &str) -> Vec<u8> {
     )
 }
 
-/// `effects`: returns the index prefix of all effects that delete or rename a tree at or under
-/// `prefix`.
+/// Returns the index prefix, in the `effects` column family, of all pending deletes and renames of
+/// directory trees at or under the object key prefix `prefix`.
 pub fn tree_ops_under(mount: MountId, prefix: &str) -> Vec<u8> {
     tagged(BY_TREE, &[&mount.get().to_be_bytes(), prefix.as_bytes()])
 }
 
-/// `effects`: returns the index key of the report of a lost file.
+/// Returns the index key, in the `effects` column family, of the report `id` that a file was lost
+/// during a rename.
 pub fn lost_file(mount: MountId, id: u64) -> Vec<u8> {
     tagged(LOST_FILE, &[&mount.get().to_be_bytes(), &id.to_be_bytes()])
 }
 
-/// `effects`: returns the prefix of all [`lost_file`] keys of a mount.
+/// Returns the prefix, in the `effects` column family, of all [`lost_file`] keys of a mount, which
+/// index the reports of files lost during renames.
 pub fn lost_files(mount: MountId) -> Vec<u8> {
     tagged(LOST_FILE, &[&mount.get().to_be_bytes()])
 }
@@ -165,7 +179,8 @@ pub fn last_number(key: &[u8]) -> Option<u64> {
     number(&key[tail..])
 }
 
-/// Returns the big-endian `u64` after a key's tag byte, or `None` if the key is too short.
+/// Returns the big-endian `u64` after a key's first byte (the tag for its kind), or `None` if the
+/// key is too short.
 pub fn tagged_number(key: &[u8]) -> Option<u64> {
     number(key.get(1..)?)
 }
@@ -176,12 +191,13 @@ pub fn number(bytes: &[u8]) -> Option<u64> {
     bytes.first_chunk::<8>().map(|raw| u64::from_be_bytes(*raw))
 }
 
-/// `sessions`: returns the key of a session record.
+/// Returns the key of a client session's record in the `sessions` column family.
 pub fn session(id: SessionId) -> Vec<u8> {
     tagged(RECORD, &[&id.get().to_be_bytes()])
 }
 
-/// `sessions`: returns the key of the recorded outcome of a session's request.
+/// Returns the key, in the `sessions` column family, of the stored result of a session's request
+/// number `sequence`. A retry of the request gets that result.
 pub fn outcome(session: SessionId, sequence: u64) -> Vec<u8> {
     tagged(
         SESSION_OUTCOME,
@@ -189,23 +205,25 @@ pub fn outcome(session: SessionId, sequence: u64) -> Vec<u8> {
     )
 }
 
-/// `sessions`: returns whether `key` is the key of a recorded outcome.
+/// Returns whether a key of the `sessions` column family holds the stored result of a request.
 pub fn is_outcome(key: &[u8]) -> bool {
     key.first() == Some(&SESSION_OUTCOME)
 }
 
-/// `sessions`: returns the index key that maps a client's nonce to the session opened with it.
+/// Returns the index key, in the `sessions` column family, that maps a client's nonce to the
+/// session opened with it.
 pub fn session_nonce(nonce: u128) -> Vec<u8> {
     tagged(SESSION_NONCE, &[&nonce.to_be_bytes()])
 }
 
-/// `sessions`: returns the prefix of the [`session_nonce`] keys of one client.
+/// Returns the prefix, in the `sessions` column family, of the [`session_nonce`] keys of one
+/// client, by which its sessions can be listed.
 pub fn client_sessions(client: arustio_types::ClientId) -> Vec<u8> {
     tagged(SESSION_NONCE, &[&client.get().to_be_bytes()])
 }
 
-/// `sessions`: returns the index key that orders a session by its expiry, in milliseconds of
-/// replicated time.
+/// Returns the index key, in the `sessions` column family, that orders a session by its expiry.
+/// `expires_at` is in milliseconds on the cluster's logical clock.
 pub fn session_expiry(expires_at: u64, id: SessionId) -> Vec<u8> {
     tagged(
         SESSION_EXPIRY,
@@ -220,13 +238,14 @@ pub enum SessionEntry {
     Record(SessionId),
     /// The key of a request's recorded outcome, with its session and sequence number.
     Outcome(SessionId, u64),
-    /// An index key that maps a nonce to its session.
+    /// An index key that maps the nonce with which a client opened a session to that session.
     Nonce,
-    /// An expiry index key, with the expiry in milliseconds of replicated time and the session.
+    /// A key of the index of sessions by expiry. Holds the expiry, in milliseconds on the cluster's
+    /// logical clock, and the session.
     Expiry(u64, SessionId),
 }
 
-/// `sessions`: parses `key`. Returns `None` if it is malformed.
+/// Parses a key of the `sessions` column family. Returns `None` if it is malformed.
 pub fn session_entry(key: &[u8]) -> Option<SessionEntry> {
     let (tag, rest) = key.split_first()?;
     let first = number(rest);
@@ -240,47 +259,51 @@ pub fn session_entry(key: &[u8]) -> Option<SessionEntry> {
     })
 }
 
-/// `nodes`: returns the key of a block node's record.
+/// Returns the key of a block node's record in the `nodes` column family.
 pub fn node(id: NodeId) -> Vec<u8> {
     tagged(RECORD, &[&id.get().to_be_bytes()])
 }
 
-/// `nodes`: returns the index key that maps a data directory's ID to its block node.
+/// Returns the index key, in the `nodes` column family, that maps a data directory's ID to its
+/// block node.
 pub fn node_instance(instance: u128) -> Vec<u8> {
     tagged(NODE_INSTANCE, &[&instance.to_be_bytes()])
 }
 
-/// `jobs`: returns the key that queues the unlinked tree at `root` for garbage collection.
+/// Returns the key, in the `jobs` column family, that queues the unlinked directory tree at `root`
+/// for garbage collection.
 pub fn garbage(root: InodeId) -> Vec<u8> {
     tagged(RECORD, &[&root.get().to_be_bytes()])
 }
 
-/// `jobs`: returns the key of the bookkeeping record for the unlinked tree at `root`.
+/// Returns the key, in the `jobs` column family, of the record that tracks how far the unlinked
+/// directory tree at `root` has been freed.
 pub fn detached(root: InodeId) -> Vec<u8> {
     tagged(DETACHED, &[&root.get().to_be_bytes()])
 }
 
-/// `jobs`: returns the key of the tombstone that records when the entry `name` was removed from
-/// `dir`.
+/// Returns the key, in the `jobs` column family, of the tombstone that records when the entry
+/// `name` was removed from `dir`.
 pub fn removal(dir: InodeId, name: &str) -> Vec<u8> {
     tagged(REMOVAL, &[&dir.get().to_be_bytes(), name.as_bytes()])
 }
 
-/// `jobs`: returns the index key that orders the tombstone of a removed entry by the log index of
-/// its removal.
+/// Returns the index key, in the `jobs` column family, that orders the tombstone of a removed
+/// directory entry by the log index of its removal.
 pub fn removal_by_index(index: LogIndex, dir: InodeId, name: &str) -> Vec<u8> {
     let (index, dir) = (index.get().to_be_bytes(), dir.get().to_be_bytes());
     tagged(REMOVAL_BY_INDEX, &[&index, &dir, name.as_bytes()])
 }
 
-/// `jobs`: returns the index key at which to start a scan of entries removed at or after log index
-/// `index`.
+/// Returns the index key, in the `jobs` column family, at which to start a scan of directory
+/// entries removed at or after log index `index`.
 pub fn removals_since(index: LogIndex) -> Vec<u8> {
     tagged(REMOVAL_BY_INDEX, &[&index.get().to_be_bytes()])
 }
 
-/// `jobs`: parses a [`removal_by_index`] key into the log index of the removal and the tombstone's
-/// [`removal`] key. Returns `None` for any other key.
+/// Parses a [`removal_by_index`] key of the `jobs` column family into the log index at which a
+/// directory entry was removed and the [`removal`] key of its tombstone. Returns `None` for any
+/// other key.
 pub fn removal_of_index(key: &[u8]) -> Option<(LogIndex, Vec<u8>)> {
     let rest = key.strip_prefix(&[REMOVAL_BY_INDEX])?;
     let dir_and_name = rest.get(8..).filter(|rest| rest.len() > 8)?;
@@ -297,11 +320,12 @@ pub enum JobEntry {
     Garbage(InodeId),
     /// The tombstone of a removed directory entry, or its index entry.
     Removal,
-    /// The bookkeeping record of an unlinked tree, identified by its root.
+    /// The record that tracks how far an unlinked directory tree has been freed. Holds the tree's
+    /// root.
     Detached(InodeId),
 }
 
-/// `jobs`: parses `key`. Returns `None` if it is malformed.
+/// Parses a key of the `jobs` column family. Returns `None` if it is malformed.
 pub fn job_entry(key: &[u8]) -> Option<JobEntry> {
     let (tag, rest) = key.split_first()?;
     let first = number(rest).map(InodeId::new);

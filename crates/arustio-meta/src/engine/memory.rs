@@ -49,7 +49,8 @@ const MAGIC: &[u8; 8] = b"ARUMEM\x00\x01";
 #[derive(Debug)]
 pub struct MemEngine {
     kind: EngineKind,
-    /// Readers lock this recursively, because a scan's visitor may read other keys.
+    /// The engine's contents. Readers take the lock recursively, because a scan's visitor may read
+    /// other keys.
     inner: RwLock<Inner>,
     /// The simulated disk for checkpoints. If `None`, they are written to real files.
     files: Option<Arc<MemFiles>>,

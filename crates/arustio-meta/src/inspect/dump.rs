@@ -256,8 +256,9 @@ fn mount(entry: &MountEntry) -> Value {
     })
 }
 
-/// Converts an entry of the intent or effect family to JSON. The entry is either a record, which
-/// `record` decodes, or an index entry that points to one.
+/// Converts a key/value pair from the column family of unfinished writes (`intents`) or pending
+/// store changes (`effects`) to JSON. The pair is either a record, which `record` decodes, or an
+/// index entry that points to one.
 fn pending_op_or_index(
     record_key: &[u8],
     value: &[u8],

@@ -18,8 +18,8 @@ use super::{
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::Growth;
 
-/// Applies the command of the log entry at `log_index`, whose replicated time is `time` (in
-/// milliseconds), and returns its outcome.
+/// Applies the command of the log entry at `log_index` and returns its outcome. `time` is the
+/// entry's time on the cluster's logical clock, in milliseconds.
 pub(crate) fn apply(
     txn: &mut Txn<'_>,
     (log_index, time): (LogIndex, u64),

@@ -8,8 +8,8 @@ use arustio_types::{ErrorKind, MountId};
 use super::txn::{Read, Step, Txn};
 use crate::engine::{Family, key};
 
-/// Stores a mount's sealed credential, or deletes it if the mount uses each client's own provider.
-/// Rejects a plaintext credential.
+/// Stores a mount's sealed (encrypted) credential, or deletes it if each client is to use its own
+/// credentials for the mount. Rejects a plaintext credential.
 pub(crate) fn store(txn: &mut Txn<'_>, mount: MountId, credential: &Credential) -> Step<()> {
     match credential {
         Credential::Provider => txn.delete(Family::Credentials, key::mount(mount)),
@@ -24,7 +24,8 @@ pub(crate) fn store(txn: &mut Txn<'_>, mount: MountId, credential: &Credential) 
     Ok(())
 }
 
-/// Returns a mount's sealed credential, or `Credential::Provider` if it has none.
+/// Returns a mount's sealed (encrypted) credential. If it has none, returns `Credential::Provider`,
+/// which means that each client uses its own.
 pub(crate) fn load(txn: &Txn<'_>, mount: MountId) -> Read<Credential> {
     let sealed = txn.raw(Family::Credentials, &key::mount(mount))?;
     Ok(sealed.map_or(Credential::Provider, Credential::Sealed))

@@ -18,7 +18,7 @@ use super::resolve::{self, MissingPath, MountContext, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
 use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, tree};
 
-/// The arguments of a `DeleteArgs` command.
+/// The arguments of a command that deletes a file or directory.
 #[derive(Debug)]
 pub(crate) struct DeleteArgs<'c> {
     pub(crate) path: &'c FsPath,
@@ -28,8 +28,8 @@ pub(crate) struct DeleteArgs<'c> {
     pub(crate) keep_parent: Option<WriteId>,
 }
 
-/// Deletes a file, an empty directory or a whole tree, and records the effects that delete the
-/// objects.
+/// Deletes a file, an empty directory or a whole tree from the namespace, and records effects
+/// (pending store operations) to delete its objects.
 pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs<'_>) -> Step<Outcome> {
     let resolved = match resolve::lookup(txn, request.path)? {
         Ok(resolved) => resolved,
@@ -66,8 +66,9 @@ pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs<'_>)
     Ok(outcome)
 }
 
-/// Returns the `NotFound` rejection for a missing path. Aborts the command first if a sync is
-/// needed to confirm that the store does not have the path either.
+/// Returns the `NotFound` rejection for a path that is not in the namespace. Aborts the command
+/// instead if the client must first check that the object store does not have the path either.
+/// `proofs` show which paths it has just checked.
 pub(crate) fn reject_not_found(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -246,8 +247,9 @@ fn record_delete_tree_effect(
     pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)
 }
 
-/// Frees the records of a detached tree's entries whose objects have been deleted, so that an
-/// executor that resumes the effect starts after them.
+/// Frees the records of `inodes`, which belong to a deleted directory tree and whose objects are
+/// now deleted from the store. A client that resumes `effect`, the pending delete of that tree,
+/// then starts after them.
 pub(crate) fn free_detached(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -79,7 +79,7 @@ pub(crate) fn link(
 /// Advances a directory's mtime and ctime after an entry was added, removed or replaced.
 ///
 /// Each call adds at least a millisecond, so a command calls this once per directory, not once per
-/// entry. Otherwise a large merge would push the times into the future.
+/// entry. Otherwise applying a large store listing would push the times into the future.
 pub(crate) fn entries_changed(txn: &mut Txn<'_>, ctx: &Context, directory: InodeId) -> Read<()> {
     let mut record = dir_record(txn, directory)?;
     record.attributes.modified = inode::next_time(record.attributes.modified, ctx.now);
@@ -144,8 +144,8 @@ pub(crate) fn unlink_resolved(
     }
 }
 
-/// Marks the path of `key` as both changed and removed by this command, so that older listings are
-/// not trusted for it. See [`touch_path`].
+/// Marks the path of the object `key` as both changed and removed by this command, so that a store
+/// listing that started earlier cannot overwrite or recreate it. See [`touch_path`].
 pub(crate) fn touch(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -158,9 +158,9 @@ pub(crate) fn touch(
     }
 }
 
-/// Marks the entry of `path` as both changed and removed by this command, so that older listings
-/// are not trusted for it. If the path does not exist, records a tombstone for the component at
-/// which resolution stops.
+/// Marks the entry of `path` as both changed and removed by this command, so that a store listing
+/// that started earlier cannot overwrite or recreate it. If the path does not exist, records a
+/// tombstone for the component at which resolution stops.
 pub(crate) fn touch_path(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Read<()> {
     match resolve::find(txn, path)? {
         Resolution::Exists(resolved) => {

@@ -11,11 +11,12 @@ use super::txn::{Read, Txn};
 use crate::engine::{Family, key};
 use crate::error::StateMachineError;
 
-/// The key prefix and the freeing cursor of a detached tree.
+/// Bookkeeping for a directory tree that has been unlinked from the namespace: the key prefix of
+/// its objects, and how far its records have been freed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DetachedTree {
-    /// The key prefix of the tree's objects, used for records that store no key. `None` if the tree
-    /// has no objects, or if an earlier release detached it.
+    /// The key prefix of the unlinked tree's objects, used for inodes that store no key. `None` if
+    /// the tree has no objects, or if an earlier release unlinked it.
     pub(crate) prefix: Option<UfsKey>,
     /// The path, relative to the tree's root, up to which all entries have been freed. `None` if
     /// freeing has not started.

@@ -11,7 +11,7 @@ use super::txn::{Context, Read, Step, Txn};
 use super::{dentry, inode, move_conflicts, pending_ops, settings};
 use crate::engine::record::{InodeRecord, Loaded};
 
-/// The arguments of a `MkdirArgs` command.
+/// The arguments of a command that creates a directory.
 #[derive(Debug)]
 pub(crate) struct MkdirArgs<'c> {
     pub(crate) path: &'c FsPath,
@@ -22,8 +22,8 @@ pub(crate) struct MkdirArgs<'c> {
     pub(crate) proofs: &'c [Proof],
 }
 
-/// Creates a directory. Under a mount, also records an effect that writes its marker to the store
-/// (U2).
+/// Creates a directory. Under a mount, also records an effect (a pending store operation) to write
+/// the marker object that represents the directory in the store (U2).
 pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, request: &MkdirArgs<'_>) -> Step<Outcome> {
     match resolve::lookup(txn, request.path)? {
         Ok(resolved) => mkdir_existing(txn, ctx, request, &resolved),
@@ -93,7 +93,8 @@ fn mkdir_missing(
     }
 }
 
-/// Records an effect that writes the marker object of `dir`.
+/// Records and returns an effect (a pending store operation) to write the marker object that
+/// represents `dir` in the store.
 pub(crate) fn record_marker_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -109,8 +110,9 @@ pub(crate) fn record_marker_effect(
     pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)
 }
 
-/// Records a marker for the parent of `removed` if the parent is now empty and has no marker.
-/// Without one, the store would have no trace of the directory and the next sync would drop it.
+/// Records and returns a pending store operation that writes a marker object for the parent of
+/// `removed`, if the parent is now empty and has none. Without one, the store would have no trace
+/// of the directory and the next sync would drop it. Does nothing if `write_id` is `None`.
 pub(crate) fn keep_parent(
     txn: &mut Txn<'_>,
     ctx: &Context,

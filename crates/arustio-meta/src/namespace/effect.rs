@@ -16,10 +16,12 @@ use super::txn::{Context, Step, Txn};
 use super::{dentry, directory, pending_ops, tree};
 use crate::engine::record::{InodeRecord, Marker};
 
-/// The maximum length of an effect's stored error message, in characters.
+/// The maximum length, in characters, of the error message that is stored with a failed store
+/// operation.
 const MAX_ERROR_CHARS: usize = 1_000;
 
-/// The fields of an `EffectKind::Rename` that are needed to complete, undo or drop it.
+/// The fields of a pending object rename (`EffectKind::Rename`) that are needed to complete, undo
+/// or drop it.
 struct RenameParts {
     from: UfsKey,
     version: ObjectVersion,
@@ -29,8 +31,9 @@ struct RenameParts {
     new_path: FsPath,
 }
 
-/// Returns an effect and its mount. Aborts the command unless the caller is the executor and all of
-/// the effect's in-doubt requests have expired.
+/// Returns the effect (pending store operation) `id` and its mount. Aborts the command unless the
+/// caller's session is executing the effect, and all of its store requests that got no response
+/// have expired.
 fn completable_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<(Effect, MountContext)> {
     let effect = pending_ops::held_effect(txn, ctx, id)?;
     let target = pending_ops::describe_target(txn, &effect)?;
@@ -67,8 +70,8 @@ fn rename_parts(effect: &Effect) -> Step<RenameParts> {
     }
 }
 
-/// Makes the verified copy of a renamed object the inode's source, and turns the effect into a
-/// delete of the old object.
+/// Completes the copy step of the pending rename `id`: points the inode at the verified copy, which
+/// has `version`, and turns the rename into a pending delete of the old object.
 pub(crate) fn complete_copy(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -116,8 +119,9 @@ fn set_source(
     Ok(())
 }
 
-/// Completes an effect that the executor has applied to the store, or dismisses a lost-file report.
-/// `marker` is the version that a `PutMarker` effect wrote. Rejects rename effects.
+/// Completes an effect (a pending store operation) that the caller has applied to the store, or
+/// dismisses the report of a lost file. `marker` is the version of the directory object that a
+/// `PutMarker` effect wrote. Rejects rename effects.
 pub(crate) fn finish(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -195,8 +199,9 @@ fn restore_file(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<(
     Ok(())
 }
 
-/// Gives a marker that could not be copied back to the directory at the old path, recreating that
-/// directory if necessary.
+/// Handles a directory marker (the object that represents a directory in the store) that a rename
+/// could not copy: assigns it to the directory at the old path again, recreating that directory if
+/// necessary.
 fn restore_marker(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -219,8 +224,9 @@ fn restore_marker(
     Ok(())
 }
 
-/// Drops a rename whose source object disappeared before it was copied. A file is deleted from the
-/// namespace, and reported as lost if `report` is set. A directory only loses its marker.
+/// Drops a pending rename whose source object disappeared before it was copied. A file is deleted
+/// from the namespace, and reported as lost if `report` is set. A directory only loses its marker
+/// (the object that represented it in the store).
 pub(crate) fn drop_rename(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -269,8 +275,9 @@ fn touch_both_keys(
     Ok(Outcome::Done)
 }
 
-/// Records that the executor cannot complete an effect for now. The effect stays pending with its
-/// error and has no executor, so the next client that needs it can claim it immediately.
+/// Records that the caller cannot complete an effect (a pending store operation) for now. The
+/// effect stays pending with its error and is released, so the next client that needs it can claim
+/// it immediately.
 pub(crate) fn record_failure(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -284,9 +291,9 @@ pub(crate) fn record_failure(
     Ok(Outcome::Done)
 }
 
-/// Returns the key and version of the object of an inode in a detached tree, or `None` if it has no
-/// object. Unless the record stores a key, the key is `prefix` followed by `relative`, the inode's
-/// path within the tree.
+/// Returns the key and version of the object of an inode in an unlinked directory tree, or `None`
+/// if it has no object. Unless the record stores a key, the key is `prefix` followed by `relative`,
+/// the inode's path within the tree.
 pub(crate) fn detached_source(
     inode: &InodeRecord,
     prefix: &UfsKey,

@@ -9,7 +9,8 @@ use arustio_types::meta::{Guard, Rejection};
 use super::resolve::{self, Resolution};
 use super::txn::{Read, Txn};
 
-/// Returns a `Moved` error for the first guard that fails, or `None` if all hold.
+/// Checks a request's guards, each of which requires that a path still resolves to a given ID.
+/// Returns a `Moved` error for the first that fails, or `None` if all hold.
 pub(crate) fn first_failure(txn: &Txn<'_>, guards: &[Guard]) -> Read<Option<Rejection>> {
     for Guard { path, id } in guards {
         let found = resolve::find(txn, path)?;

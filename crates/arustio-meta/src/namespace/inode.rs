@@ -57,8 +57,8 @@ pub(crate) fn advance_ctime(attributes: &mut Attributes, now: Timestamp) {
     attributes.changed = next_time(attributes.changed, now);
 }
 
-/// Returns the record of a new, empty directory. It has no history of removals before
-/// `listed_since`.
+/// Returns the record of a new, empty directory. Store listings that started before the log index
+/// `listed_since` cannot add entries to it, because it has no history of earlier removals.
 pub(crate) fn new_dir(attributes: Attributes, listed_since: LogIndex, loaded: Loaded) -> DirRecord {
     DirRecord {
         attributes,
@@ -107,7 +107,8 @@ pub(crate) fn source_of(
     Some(Source { key, version })
 }
 
-/// Returns the key and version of a directory's marker, or `None` if it has no marker.
+/// Returns the key and version of a directory's marker (the object that represents it in the
+/// store), or `None` if it has none.
 pub(crate) fn marker_of(
     dir: &DirRecord,
     path: &FsPath,
@@ -123,8 +124,9 @@ pub(crate) fn marker_of(
     })
 }
 
-/// Returns how a file's content id is reported to clients: the id that its writer chose, or else a
-/// derivation from its source. A file with neither has no content.
+/// Returns how a file's content id (the ID under which its blocks are cached) is reported to
+/// clients: the `explicit_id` that its writer chose, or else, if `has_source` says that it has an
+/// object, the inputs for deriving one. A file with neither has no content.
 pub(crate) fn content(
     explicit_id: Option<ContentId>,
     has_source: bool,
@@ -138,7 +140,8 @@ pub(crate) fn content(
     }
 }
 
-/// Returns the per-mount inputs from which content ids are derived.
+/// Returns the per-mount inputs for deriving an object's content id, the ID under which its blocks
+/// are cached.
 pub(crate) fn derivation(mount_ctx: &MountContext, incarnation: Incarnation) -> Derivation {
     Derivation {
         incarnation,
@@ -146,8 +149,8 @@ pub(crate) fn derivation(mount_ctx: &MountContext, incarnation: Incarnation) -> 
     }
 }
 
-/// Returns a file's content id: the stored one, or else one derived from its source. Returns `None`
-/// if it has neither.
+/// Returns a file's content id (the ID under which its blocks are cached): the stored one, or else
+/// one derived from its object's key and version. Returns `None` if it has neither.
 pub(crate) fn content_of(
     file: &FileRecord,
     path: &FsPath,
@@ -244,8 +247,11 @@ pub(crate) fn child_key(name: &str, kind: FileKind) -> String {
 /// The maximum length of an owner or group name, in bytes.
 const MAX_PRINCIPAL_LEN: usize = 255;
 
-/// Changes the mode, owner, group or mtime of `path`. These are kept in the namespace and no
-/// listing can undo them, so this does not count as a change of the entry (L2).
+/// Changes the mode, owner, group or mtime of `path`. Rejects the change with `Conflict` if a value
+/// in `expected` is no longer current.
+///
+/// These attributes are kept in the namespace and no store listing can undo them, so this does not
+/// count as a change of the directory entry (L2).
 pub(crate) fn set_attributes(
     txn: &mut Txn<'_>,
     ctx: &Context,

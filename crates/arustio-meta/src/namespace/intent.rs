@@ -23,13 +23,14 @@ use super::txn::{Context, Step, Txn};
 use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, settings};
 use crate::engine::record::{Attributes, FileRecord, InodeRecord};
 
-/// The maximum number of multipart uploads recorded in one intent. A writer starts one upload, and
-/// another after each request that gets no response.
+/// The maximum number of multipart uploads recorded for one unfinished file write. A writer starts
+/// one upload, and another after each request that gets no response.
 const MAX_UPLOADS: usize = 64;
 /// The maximum length of an upload id, in bytes.
 const MAX_UPLOAD_ID_LEN: usize = 4096;
 
-/// Records a writer's intent (W3).
+/// Starts a file write by recording an intent, the record that lets another client complete or
+/// abort the write if the writer dies (W3).
 pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> Step<Outcome> {
     // The commit supplies the mtime.
     let attributes = AttributeChange {
@@ -81,11 +82,12 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> S
     }))
 }
 
-/// Returns the id that the writer requested, if it may have it.
+/// Returns the file id that the writer requested for the new version, or `None` if it requested
+/// none or may not have it.
 ///
-/// The current id stays only with a writer that has read the current content, because no other
-/// writer can know that it only appends. Any other id from the inode counter may belong to another
-/// file.
+/// The file's current id stays only with a writer that has read the current content, because no
+/// other writer can know that it only appends. Any other id from the inode counter may belong to
+/// another file.
 fn granted_id(
     ctx: &Context,
     request: &BeginWrite,
@@ -100,7 +102,9 @@ fn granted_id(
     (request.replaces == Some(content)).then_some(id)
 }
 
-/// Returns the id of the version that replaces `old`.
+/// Returns the file id for the version that replaces `old`: the one granted when the write started
+/// if it is still allowed, and otherwise a new one. The old id is kept only if the write can be an
+/// append.
 fn id_of_new_version(
     txn: &mut Txn<'_>,
     request: &CommitWrite,
@@ -155,8 +159,8 @@ fn prepare_replace(
     Ok((mount_ctx.clone(), file.version.clone()))
 }
 
-/// Checks that a missing path may be created, which requires proof that the store does not have it,
-/// and creates its parents if requested. Returns its mount.
+/// Checks that a missing path may be created, which requires that the client has just confirmed
+/// that the store does not have it, and creates its parents if requested. Returns its mount.
 fn prepare_create(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -182,7 +186,8 @@ fn prepare_create(
     Ok(mount_ctx.clone())
 }
 
-/// Adds a multipart upload's id to the caller's intent, before the first part is sent.
+/// Adds a multipart upload's id to the caller's intent (the record of its unfinished write), before
+/// the first part is sent.
 pub(crate) fn record_upload(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -207,8 +212,9 @@ pub(crate) fn record_upload(
     Ok(Outcome::Done)
 }
 
-/// Publishes the file that the caller has written (W1). If another version has taken the path,
-/// clears the intent and rejects the commit with `Conflict`.
+/// Makes the file that the caller has written visible in the namespace (W1). If another version has
+/// taken the path, deletes the record of the unfinished write and rejects the commit with
+/// `Conflict`.
 pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, request: &CommitWrite) -> Step<Outcome> {
     let mut intent = pending_ops::held_intent(txn, ctx, request.intent)?;
     if intent.published && !ctx.limits.publishes_on_merge {
@@ -249,7 +255,8 @@ pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, request: &CommitWrite) ->
     Ok(outcome)
 }
 
-/// An object with a write id, as a `HEAD` request returned it.
+/// An object as a `HEAD` request returned it, with the write id that identifies the Arustio write
+/// that created it.
 #[derive(Debug)]
 pub(crate) struct StoredWrite {
     pub(crate) write_id: WriteId,
@@ -259,9 +266,11 @@ pub(crate) struct StoredWrite {
     pub(crate) target: Option<String>,
 }
 
-/// Publishes `object` if it belongs to an unfinished overwrite of `path`, and returns whether it did.
+/// Makes `object` the visible version of `path` if it comes from an unfinished overwrite of that
+/// path, and returns whether it did.
 ///
-/// The intent stays with its holder, which may still have requests in flight (P5).
+/// The intent (the record of that write) stays with its holder, which may still have requests in
+/// flight (P5).
 pub(crate) fn publish_stored(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -311,8 +320,9 @@ pub(crate) fn publish_stored(
     Ok(true)
 }
 
-/// Applies the writer's commit to a file that a merge has already published. Returns the attributes
-/// that the writer requested, if a later change has replaced any of them.
+/// Applies the writer's commit to a file that is already visible, because a store listing found its
+/// object first. Returns the attributes that the writer requested if a later change has replaced
+/// any of them, and `None` otherwise.
 fn amend(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -353,7 +363,8 @@ fn amend(
     Ok(replaced)
 }
 
-/// Returns `written` with each attribute of `current` that has changed since the file was `merged`.
+/// Returns the writer's attributes `written`, overridden by each attribute of `current` that
+/// differs from `merged`, the values that the file had when a store listing made it visible.
 fn with_later_changes(
     mut written: Attributes,
     merged: &AttributeChange,
@@ -479,8 +490,9 @@ fn committed_outcome(txn: &Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Outcom
     }
 }
 
-/// Clears an intent whose object is proven never to appear, or a published intent that was only
-/// waiting for an in-doubt request to expire.
+/// Deletes an intent (the record of an unfinished write) whose object is proven never to appear, or
+/// whose file is already visible and that was only waiting for a store request with no response to
+/// expire.
 pub(crate) fn abort(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Outcome> {
     let intent = pending_ops::held_intent(txn, ctx, id)?;
     let target = intent.path.to_string();
@@ -489,8 +501,9 @@ pub(crate) fn abort(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Outc
     Ok(Outcome::Done)
 }
 
-/// Deletes an intent. This counts as both a change and a removal of its entry, so older listings
-/// are not trusted for it.
+/// Deletes an intent (the record of an unfinished write). This counts as both a change and a
+/// removal of its directory entry, so store listings that started earlier are not trusted for that
+/// path.
 fn clear_intent(txn: &mut Txn<'_>, ctx: &Context, intent: &Intent) -> Step<()> {
     pending_ops::delete_intent(txn, intent);
     dentry::touch_path(txn, ctx, &intent.path)?;

@@ -12,34 +12,37 @@ use std::time::Duration;
 
 use crate::state_machine::{FeatureLevel, ReplicatedTime};
 
-/// The per-command limits and the behavior flags of one feature level.
+/// The per-command work limits and the behavior flags of one feature level, which is a version of
+/// the rules for applying commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// The maximum number of namespace entries that one merge compares with a listing. A merge that
-    /// reaches this limit reports where it stopped.
+    /// The maximum number of namespace entries that one merge (a command that applies a store
+    /// listing) compares with the listing. A merge that reaches this limit reports where it
+    /// stopped.
     pub max_merged_entries: usize,
     /// The maximum number of entries under a directory that are inspected before it is deleted or
     /// dropped from the namespace.
     pub max_surveyed_entries: u64,
     /// The maximum number of entries under a directory for which the rename command itself records
-    /// the effects. A larger directory is moved in steps.
+    /// the object moves that the store needs. A larger directory is moved in steps.
     pub max_inline_move_entries: usize,
     /// The maximum number of entries that one step of a large directory move processes.
     pub max_entries_per_move_step: usize,
-    /// The maximum number of entries of discarded trees that one command frees.
+    /// The maximum number of entries of deleted directory trees that one command garbage-collects.
     pub max_freed_entries: usize,
     /// Only one command per interval of this length frees entries, so that deleting a tree of a
     /// million files does not slow down other clients. If zero, every command frees entries.
     pub free_interval: Duration,
-    /// How long the tombstone of a removed entry is kept. A listing that started before an expired
-    /// tombstone cannot add entries.
+    /// How long the tombstone of a removed directory entry is kept. Once it has expired, a store
+    /// listing that started before the removal can no longer add any entries.
     pub removal_retention: Duration,
-    /// If `true`, a merge does not add a newly listed directory while an intent or effect is
-    /// pending under it. The directory may be listed only because of objects that are being moved
-    /// out of it (U4).
+    /// If `true`, a directory that is new in a store listing is not added while a write or store
+    /// operation is pending under it. The directory may be listed only because of objects that are
+    /// being moved out of it (U4).
     pub pending_ops_hide_new_dirs: bool,
-    /// If `true`, a directory that a sync discovers dates from the start of that sync, so the same
-    /// sync can also load its contents. Otherwise it dates from the merge and needs another sync.
+    /// If `true`, a directory that a sync with the store discovers counts as existing since the
+    /// start of that sync, so the same sync can also load its contents. Otherwise it exists only
+    /// since the listing was applied, and needs another sync.
     pub dates_dirs_by_sync: bool,
     /// If `true`, a file's record can mark it as a symbolic link. Otherwise links are stored as
     /// regular files.
@@ -53,31 +56,37 @@ pub struct Limits {
     /// If `true`, individual entries under the old and the new path of a moving directory can be
     /// changed. Otherwise such commands wait for the whole move.
     pub allows_changes_during_moves: bool,
-    /// A writer can release its intent. Otherwise the intent is held until its session ends.
+    /// If `true`, a writer can release its unfinished write for another client to take over.
+    /// Otherwise it holds the write until its session ends.
     pub releases_intents: bool,
-    /// A merge with an empty range records which of its files are symbolic links. Otherwise it is
-    /// rejected if it has entries.
+    /// If `true`, a merge (a command that applies a store listing) with an empty key range records
+    /// which of its files are symbolic links. Otherwise such a merge is rejected if it has entries.
     pub link_merges: bool,
-    /// New contents clear a file's setuid and setgid bits, and a change of attributes checks the
-    /// expected ones. Otherwise the bits stay, and the change is unconditional.
+    /// If `true`, writing new contents clears a file's setuid and setgid bits, and a change of
+    /// attributes checks the values that the caller expects. Otherwise the bits stay, and the
+    /// change is unconditional.
     pub protects_permissions: bool,
-    /// A merge that finds the object of an unfinished overwrite publishes it. Otherwise the file
-    /// keeps its old version until the writer or recovery commits.
+    /// If `true`, a store listing that shows the object of an unfinished overwrite makes that
+    /// version visible. Otherwise the file keeps its old version until the writer, or a client that
+    /// recovers the write, commits.
     pub publishes_on_merge: bool,
-    /// How many files that dropped out of a move are reported by name, per mount. Further ones are
-    /// only counted. With zero, none are reported.
+    /// How many files that were lost during a rename are reported by name, per mount. Further ones
+    /// are only counted. With zero, none are reported.
     pub max_lost_files: usize,
-    /// A client can revoke the sessions of one that has exited. Otherwise they last until they expire.
+    /// If `true`, a client can revoke the sessions of another client that has exited. Otherwise
+    /// they last until they expire.
     pub revokes_sessions: bool,
-    /// Paths whose key exceeds the store's limit are rejected. Otherwise only the store rejects them.
+    /// If `true`, the namespace rejects paths whose object key exceeds the store's length limit.
+    /// Otherwise only the store rejects them.
     pub checks_key_length: bool,
-    /// The commit of a write that a merge has published keeps the attributes that were changed since.
-    /// Otherwise it overwrites them.
+    /// If `true`, committing a write that a store listing has already made visible keeps the
+    /// attributes that were changed since then. Otherwise the commit overwrites them.
     pub keeps_later_attributes: bool,
 }
 
 impl Limits {
-    /// The rules of level 1.
+    /// The limits and behavior of feature level 1, the first version of the rules for applying
+    /// commands.
     const LEVEL_1: Self = Self {
         max_merged_entries: 10_000,
         max_surveyed_entries: 20_000,
@@ -102,47 +111,53 @@ impl Limits {
         keeps_later_attributes: false,
     };
 
-    /// The rules of level 2.
+    /// Version 2 of the rules for applying commands, which rate-limits the freeing of deleted
+    /// trees.
     const LEVEL_2: Self = Self {
         // Freeing 256 entries takes about 4 ms.
         free_interval: Duration::from_millis(128),
         ..Self::LEVEL_1
     };
 
-    /// The rules of level 3.
+    /// Version 3 of the rules for applying commands, which changes how directories discovered in a
+    /// store listing are added.
     const LEVEL_3: Self = Self {
         pending_ops_hide_new_dirs: true,
         dates_dirs_by_sync: true,
         ..Self::LEVEL_2
     };
 
-    /// The rules of level 4.
+    /// Version 4 of the rules for applying commands, which adds symbolic links.
     const LEVEL_4: Self = Self {
         supports_symlinks: true,
         ..Self::LEVEL_3
     };
 
-    /// The rules of level 5.
+    /// Version 5 of the rules for applying commands, which adds attributes at creation and the
+    /// `names.ttl` setting.
     const LEVEL_5: Self = Self {
         attributes_on_create: true,
         supports_names_ttl: true,
         ..Self::LEVEL_4
     };
 
-    /// The rules of level 6.
+    /// Version 6 of the rules for applying commands, which allows changes inside a directory that
+    /// is being moved.
     const LEVEL_6: Self = Self {
         allows_changes_during_moves: true,
         ..Self::LEVEL_5
     };
 
-    /// The rules of level 7.
+    /// Version 7 of the rules for applying commands, which lets writers release unfinished writes
+    /// and lets clients record which listed files are symbolic links.
     const LEVEL_7: Self = Self {
         releases_intents: true,
         link_merges: true,
         ..Self::LEVEL_6
     };
 
-    /// The rules of level 8.
+    /// Version 8 of the rules for applying commands, which adds lost-file reports, session
+    /// revocation and key length checks, among other changes.
     const LEVEL_8: Self = Self {
         protects_permissions: true,
         publishes_on_merge: true,
@@ -152,13 +167,14 @@ impl Limits {
         ..Self::LEVEL_7
     };
 
-    /// The rules of the newest level.
+    /// The newest version of the rules for applying commands that this release supports.
     pub const SERVER: Self = Self {
         keeps_later_attributes: true,
         ..Self::LEVEL_8
     };
 
-    /// The rules of each feature level, starting with level 1. An existing row must never change.
+    /// The limits and behavior of each feature level (version of the rules for applying commands),
+    /// starting with level 1. An existing row must never change.
     pub const BY_LEVEL: &[Self] = &[
         Self::LEVEL_1,
         Self::LEVEL_2,
@@ -171,7 +187,8 @@ impl Limits {
         Self::SERVER,
     ];
 
-    /// The newest feature level that this release supports.
+    /// The newest feature level (version of the rules for applying commands) that this release
+    /// supports.
     pub const NEWEST: FeatureLevel = FeatureLevel::new(Self::BY_LEVEL.len() as u32);
 
     /// The smallest limits with which every operation still completes, for tests.
@@ -201,10 +218,10 @@ impl Limits {
 }
 
 impl Limits {
-    /// Returns how many entries of discarded trees a command at time `now` may free, given the time
-    /// `before` of the previous command.
+    /// Returns how many entries of deleted directory trees a command at time `now` may
+    /// garbage-collect, given the time `before` of the previous command.
     ///
-    /// Both times are in the log, so every member frees the same entries.
+    /// Both times are in the Raft log, so every member frees the same entries.
     pub(crate) fn free_budget(&self, before: ReplicatedTime, now: ReplicatedTime) -> usize {
         let interval_of = |time: ReplicatedTime| {
             u128::from(time.millis()).checked_div(self.free_interval.as_millis())

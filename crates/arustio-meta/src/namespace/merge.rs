@@ -38,8 +38,8 @@ use crate::mutation::Mutation;
 #[derive(Debug, Clone, Default)]
 struct ListedEntry {
     file: Option<ListedFile>,
-    /// `Some` if the name was listed as a directory. The inner value is the version of its marker,
-    /// if the listing showed one.
+    /// `Some` if the name was listed as a directory. The inner value is the version of its marker
+    /// (the object that represents the directory), if the listing showed one.
     dir: Option<Option<ObjectVersion>>,
 }
 
@@ -62,17 +62,19 @@ impl ListedFile {
     }
 }
 
-/// The working state of one merge command.
+/// The working state of one merge command, which applies a page of a store listing to a directory.
 struct MergeState<'m> {
     dir: ResolvedPath,
     mount_ctx: MountContext,
     seen: LogIndex,
     range: KeyRange,
-    /// Whether an intent or effect is pending under the directory, or on a tree that contains it.
+    /// Whether an unfinished write or store operation is pending under the listed directory, or on
+    /// a tree that contains it.
     has_pending_ops: bool,
     removals: Removals,
     report: MergeReport,
-    /// The merge found that an entry was added, removed or replaced in the store.
+    /// Whether the store listing showed that an entry of the directory was added, removed or
+    /// replaced.
     entries_changed: bool,
     ctx: &'m Context,
 }
@@ -139,8 +141,8 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
     Ok(Outcome::Merged(work.report))
 }
 
-/// Records the results of `HEAD` requests for files that may be symbolic links. A result applies only
-/// to the version that it describes, so a stale one changes nothing (L2).
+/// Records the results of `HEAD` requests for files that may be symbolic links. A result applies
+/// only to the object version that it describes, so a stale one changes nothing (L2).
 fn record_links(txn: &mut Txn<'_>, dir: &ResolvedPath, entries: &[MergeEntry]) -> Read<()> {
     for (name, found) in group_by_name(&dir.path, entries, &KeyRange::all(), true) {
         let (Some(found), Some(entry)) = (found.file, txn.dentry(dir.id, &name)?) else {
@@ -188,8 +190,8 @@ fn entry_key(entry: &MergeEntry) -> String {
     child_key(&entry.name, kind)
 }
 
-/// Returns the directory and its mount, or `None` if the path no longer resolves to the inode and
-/// mount that were listed.
+/// Returns the directory that the store listing in `request` is for, and its mount. Returns `None`
+/// if the path no longer resolves to the inode and mount that were listed.
 fn listed_directory(txn: &Txn<'_>, request: &Merge) -> Read<Option<(ResolvedPath, MountContext)>> {
     let Resolution::Exists(resolved) = resolve::find(txn, &request.dir)? else {
         return Ok(None);
@@ -203,8 +205,9 @@ fn listed_directory(txn: &Txn<'_>, request: &Merge) -> Read<Option<(ResolvedPath
     Ok(same.then_some((resolved, mount_ctx)))
 }
 
-/// Returns the entries of `dir` whose child keys are in `range`, and the part of the range that
-/// they cover. The covered range ends early if the scan reaches `limit` entries.
+/// Returns the entries of `dir` whose sort keys (the name, plus `/` for a directory) are in
+/// `range`, and the part of the range that they cover. The covered range ends early if the scan
+/// reaches `limit` entries.
 fn entries_in_range(
     txn: &Txn<'_>,
     dir: &ResolvedPath,
@@ -284,8 +287,9 @@ impl MergeState<'_> {
         self.report.skipped.push(name.to_owned());
     }
 
-    /// Returns `true` if this listing may change the entry `name`: it has not changed since the
-    /// listing started, and no intent or effect covers it.
+    /// Returns `true` if the store listing may change the directory entry `name`, last changed at
+    /// `changed_at`: the entry has not changed since the listing started, and no write or store
+    /// operation is pending on it.
     fn is_trusted(&self, txn: &Txn<'_>, name: &str, changed_at: LogIndex) -> Read<bool> {
         if changed_at > self.seen {
             return Ok(false);
@@ -296,8 +300,9 @@ impl MergeState<'_> {
         Ok(pending_ops::covering_path(txn, &self.mount_ctx, &self.path(name)?)?.is_none())
     }
 
-    /// Publishes the unfinished overwrites whose objects are among `entries`. The write id proves
-    /// that the store accepted the write, so the age of the merge does not matter.
+    /// Makes the new versions of unfinished overwrites visible if their objects are among the
+    /// listed `entries`. The write id on an object proves that the store accepted the write, so the
+    /// age of the listing does not matter.
     fn publish_overwrites(
         &mut self,
         txn: &mut Txn<'_>,
@@ -332,7 +337,8 @@ impl MergeState<'_> {
         Ok(())
     }
 
-    /// Reconciles an existing entry in the merge's range with what the listing shows for its name.
+    /// Reconciles an existing directory entry with `found`, which is what the store listing shows
+    /// for its name.
     fn merge_known(
         &mut self,
         txn: &mut Txn<'_>,
@@ -458,8 +464,9 @@ impl MergeState<'_> {
         }
     }
 
-    /// Updates a directory's marker if the listing shows a different one. A `marker` of `None`
-    /// changes nothing, because it means that the listing did not check for one.
+    /// Updates a directory's marker (the object that represents it in the store) if the listing
+    /// shows a different one. A `marker` of `None` changes nothing, because it means that the
+    /// listing did not check for one.
     fn refresh_marker(
         &mut self,
         txn: &mut Txn<'_>,
@@ -532,8 +539,8 @@ impl MergeState<'_> {
         Ok(true)
     }
 
-    /// Merges a listed name that the namespace does not have, or has only as the other kind (file
-    /// or directory) with a key outside the range.
+    /// Adds a name from the store listing that the namespace does not have, or has only as the
+    /// other kind (file or directory) with a key outside the listed range.
     fn merge_new(&mut self, txn: &mut Txn<'_>, name: &str, found: ListedEntry) -> Read<()> {
         if let Some(entry) = txn.dentry(self.dir.id, name)? {
             // The entry is already handled, or its key is outside the range. A directory stays if a
@@ -577,8 +584,8 @@ impl MergeState<'_> {
         })
     }
 
-    /// Returns `true` if an intent or effect is pending under the directory `name`. The directory
-    /// may then be listed only because of objects that are about to leave it.
+    /// Returns `true` if a write or store operation is pending under the directory `name`. The
+    /// store may then list the directory only because of objects that are about to leave it.
     fn has_pending_ops_below(&self, txn: &Txn<'_>, name: &str) -> Read<bool> {
         if !self.has_pending_ops || !self.ctx.limits.pending_ops_hide_new_dirs {
             return Ok(false);
@@ -586,8 +593,8 @@ impl MergeState<'_> {
         Ok(pending_ops::first_below(txn, &self.mount_ctx, &self.path(name)?)?.is_some())
     }
 
-    /// Returns the log index from which a directory that this merge discovers is considered to
-    /// exist.
+    /// Returns the log index from which a directory that is new in this store listing is considered
+    /// to exist. Listings that started earlier cannot add entries to it.
     fn new_dir_index(&self) -> LogIndex {
         if self.ctx.limits.dates_dirs_by_sync {
             self.seen.min(self.ctx.log_index)
@@ -620,8 +627,8 @@ impl MergeState<'_> {
         dentry::link(txn, self.dir.id, name, id, &inode, self.ctx.log_index)
     }
 
-    /// Extends the directory's loaded key range by the range of this merge, unless the merge is
-    /// stale.
+    /// Records that the directory is now also loaded for the key range of this store listing,
+    /// unless the listing is stale.
     fn update_loaded_range(&mut self, txn: &mut Txn<'_>) -> Read<()> {
         if self.report.stale {
             return Ok(());

@@ -14,8 +14,8 @@ use crate::engine::{Family, key};
 
 /// The maximum number of mounts in a cluster.
 const MAX_MOUNTS: usize = 10_000;
-/// The maximum number of intents and effects that a forced unmount abandons. With more, the unmount
-/// is rejected.
+/// The maximum number of unfinished writes and store operations that a forced unmount abandons.
+/// With more, the unmount is rejected.
 const MAX_ABANDONED: usize = 100_000;
 /// The maximum number of abandoned operations that an unmount lists in its outcome. The rest are
 /// only counted.
@@ -222,8 +222,9 @@ pub(crate) fn update(txn: &mut Txn<'_>, spec: &MountSpec) -> Step<Outcome> {
     })
 }
 
-/// Removes a mount and its subtree from the namespace, without changing the store (N8). Pending
-/// operations cause a rejection, unless `force` is set to abandon them.
+/// Removes a mount and its subtree from the namespace, without changing the store (N8). Unfinished
+/// writes or store operations on the mount cause a rejection, unless `force` is set to abandon
+/// them.
 pub(crate) fn unmount(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -20,15 +20,17 @@ use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::{pending_ops, permission, rename};
 use crate::engine::record::Loaded;
 
-/// A directory move in progress, in which some objects do not have their own effects yet.
+/// A directory move in progress, in which the moves of some objects have not been recorded as
+/// individual store operations yet.
 struct MovingTree {
     effect: Effect,
     tree: TreeRename,
 }
 
 impl MovingTree {
-    /// Returns the move whose old or new location contains `path`, if any. Returns `None` if the
-    /// feature level does not allow changes during moves.
+    /// Returns the directory move in progress whose old or new location contains `path`, if any.
+    /// Returns `None` if the cluster's current rules (its feature level) do not allow changes
+    /// during moves.
     fn enclosing(
         txn: &Txn<'_>,
         ctx: &Context,
@@ -48,8 +50,8 @@ impl MovingTree {
         }))
     }
 
-    /// Resolves `path` in the tree's new location, using its twin if `path` is under the old one.
-    /// Returns `None` if nothing exists there.
+    /// Resolves `path` in the moving directory's new location. A path under the old location is
+    /// first mapped to the new one. Returns `None` if nothing exists there.
     fn resolve_at_new_path(&self, txn: &Txn<'_>, path: &FsPath) -> Read<Option<ResolvedPath>> {
         let twin = match path.relative_to(&self.tree.old_path) {
             Some(relative) => self.tree.new_path.join_relative(relative).ok(),
@@ -63,8 +65,9 @@ impl MovingTree {
     }
 }
 
-/// Aborts with `Outcome::Pending` if an operation is pending on the keys of `path`, or if the path
-/// is in a tree that is being deleted. Does not wait for an enclosing directory move.
+/// Aborts the command with `Outcome::Pending` if a write or store operation is pending on the
+/// object keys of `path`, or if the path is in a tree that is being deleted. Does not wait for an
+/// enclosing directory move.
 pub(crate) fn await_name(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -74,8 +77,9 @@ pub(crate) fn await_name(
     await_own_keys(txn, ctx, mount_ctx, path).map(drop)
 }
 
-/// Waits like [`await_name`], and returns the enclosing directory move that the command need not
-/// wait for, if any.
+/// Like [`await_name`], aborts the command if a write or store operation is pending on the object
+/// keys of `path`. Otherwise returns the enclosing directory move in progress, if any, which the
+/// command need not wait for.
 fn await_own_keys(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -91,8 +95,9 @@ fn await_own_keys(
     }
 }
 
-/// Aborts a command that writes the key of `path` until no object has to move to or from that key.
-/// If a directory move has not reached that object yet, records an effect that moves it early.
+/// Aborts a command that writes the object key of `path`, for the client to retry, while an object
+/// still has to move to or from that key. If a directory move has not reached that object yet,
+/// records a store operation that moves it early.
 pub(crate) fn await_key_free(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -109,9 +114,9 @@ pub(crate) fn await_key_free(
     Ok(())
 }
 
-/// Aborts a command that creates `path` and its missing ancestors until their keys are free and
-/// their absence from the store is proven (L3). Returns the initial loaded state for the
-/// directories that it creates.
+/// Aborts a command that creates `path` and its missing ancestors, for the client to retry, until
+/// no operation is pending on their keys and `proofs` show that a recent sync did not find them in
+/// the store (L3). Returns how much of the new directories' listings counts as loaded.
 pub(crate) fn await_creatable(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -146,8 +151,9 @@ pub(crate) fn await_creatable(
     Ok(Loaded::Complete)
 }
 
-/// Aborts a command that is about to fail with `NotFound` until it is certain that `path` does not
-/// exist in the store.
+/// Aborts a command that is about to fail with `NotFound`, for the client to retry, until it is
+/// certain that `path` does not exist in the store. `proofs` show which paths the client has just
+/// synced.
 pub(crate) fn confirm_missing(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -173,8 +179,9 @@ pub(crate) fn confirm_missing(
     }
 }
 
-/// Aborts the deletion of a directory without entries until no objects remain under its marker
-/// either. A real directory cannot be deleted before its contents.
+/// Aborts the deletion of an empty directory, for the client to retry, while the store still has
+/// objects under it. In a store with real directories, such as a local disk, a directory cannot be
+/// deleted before its contents.
 pub(crate) fn await_empty_dir(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -191,8 +198,8 @@ pub(crate) fn await_empty_dir(
     }
 }
 
-/// Returns the pending operation that still keeps objects under `path` in the store, although the
-/// namespace has no entries there. Returns `None` if there is none.
+/// Returns the unfinished store operation because of which objects still exist under `path`,
+/// although the namespace has no entries there. Returns `None` if there is none.
 fn pending_departure(
     txn: &Txn<'_>,
     ctx: &Context,

@@ -107,7 +107,8 @@ pub(crate) fn change(txn: &mut Txn<'_>, id: NodeId, change: NodeChange) -> Step<
     Ok(Outcome::Done)
 }
 
-/// Stores a changed node record and advances the epoch of the cluster view.
+/// Stores a changed block node record and advances the epoch, the version number of the set of
+/// block nodes that clients use.
 fn put(txn: &mut Txn<'_>, record: &NodeRecord) -> Read<()> {
     txn.put(Family::Nodes, key::node(record.id), record);
     let mut counters = txn.counters()?;
@@ -134,7 +135,8 @@ pub(crate) fn entries(txn: &Txn<'_>) -> Read<Vec<NodeEntry>> {
     Ok(records.into_iter().map(entry).collect())
 }
 
-/// Returns the cluster view: the current epoch and all registered nodes that have not been removed.
+/// Returns the cluster view: all registered block nodes that have not been removed, and the epoch
+/// (version number) of that set.
 pub(crate) fn view(txn: &Txn<'_>) -> Read<ClusterView> {
     let active = entries(txn)?.into_iter().filter(|entry| !entry.removed);
     Ok(ClusterView {

@@ -15,10 +15,12 @@ use super::txn::{Read, Txn};
 use crate::engine::record::{DentryRecord, InodeRecord, Parent, Record as _};
 use crate::engine::{Durability, Family, KvEngine, key};
 
-/// The number of entries that the backfill reads for one write batch, which bounds its memory.
+/// The number of directory entries read per write batch when parent pointers are added to an older
+/// state. It bounds the memory used.
 const BACKFILL_BATCH: usize = 10_000;
 
-/// Returns the current path of a directory, or the error to respond with.
+/// Returns the current path of a directory by following its parent pointers, or the error to
+/// respond with.
 ///
 /// Each step adds at least two bytes to the path, so `MAX_PATH` bounds the walk even if the
 /// pointers form a cycle.
@@ -87,8 +89,8 @@ pub(crate) fn backfill(engine: &dyn KvEngine) -> Read<()> {
     Ok(())
 }
 
-/// Backfills one batch of entries from the key `start` on. Returns the start of the next batch, or
-/// `None` if no entries were left.
+/// Adds the missing parent pointers for one batch of directory entries, from the key `start` on.
+/// Returns the start of the next batch, or `None` if no entries were left.
 fn backfill_batch(txn: &mut Txn<'_>, start: &[u8]) -> Read<Option<Vec<u8>>> {
     let (mut directories, mut next) = (Vec::new(), None);
     txn.each(

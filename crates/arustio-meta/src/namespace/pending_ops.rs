@@ -19,8 +19,9 @@ use crate::engine::{Family, key};
 use crate::error::StateMachineError;
 use crate::mutation::Mutation;
 
-/// The longest time for which a request is considered in doubt. It covers the lease, the 15 minutes
-/// after which S3 rejects a signed request, and twice the clock skew.
+/// The longest time for which a store request that got no response is assumed to be able to still
+/// execute. It covers the session lease, the 15 minutes after which S3 rejects a signed request,
+/// and twice the clock skew.
 const MAX_IN_DOUBT: Duration = Duration::from_secs(20 * 60);
 
 // ---------- storage ----------
@@ -41,7 +42,8 @@ pub(crate) fn delete_intent(txn: &mut Txn<'_>, intent: &Intent) {
     );
 }
 
-/// Records a new effect with the caller's session as its executor, and returns it (P1).
+/// Records and returns a new effect (a change that the object store still needs), which the
+/// caller's session is to execute (P1).
 pub(crate) fn new_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -62,8 +64,8 @@ pub(crate) fn new_effect(
     Ok(effect)
 }
 
-/// Records that a file dropped out of an acknowledged move (U4). Beyond the limit, the mount's newest
-/// report counts it instead.
+/// Records a report that a file was lost during a rename that had already been acknowledged (U4).
+/// Once the mount has the maximum number of reports, its newest report counts the file instead.
 pub(crate) fn report_lost_file(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -112,8 +114,8 @@ pub(crate) fn delete_effect(txn: &mut Txn<'_>, effect: &Effect) {
     }
 }
 
-/// Returns the index keys by which an effect is found from the object keys or prefixes that it
-/// covers.
+/// Returns the index keys by which an effect (a pending store operation) is found from the object
+/// keys or prefixes that it covers.
 pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
     let (mount, id) = (effect.mount, effect.id.get());
     match &effect.kind {
@@ -137,8 +139,8 @@ pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
 
 // ---------- conflicts ----------
 
-/// Returns a pending operation that covers `path`, if any: one on its file key, on its directory
-/// key, or on a tree that contains it.
+/// Returns an unfinished write or store operation that covers `path`, if any: one on its file key,
+/// on its directory key, or on a tree that contains it.
 pub(crate) fn covering_path(
     txn: &Txn<'_>,
     mount_ctx: &MountContext,
@@ -159,14 +161,15 @@ pub(crate) fn covering_path(
     enclosing_tree_effect(txn, mount_ctx, path)
 }
 
-/// Returns `true` if an effect is pending on exactly this key.
+/// Returns `true` if an effect (a recorded change that the store still needs) is pending on exactly
+/// this object key.
 pub(crate) fn has_effect(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read<bool> {
     let prefix = key::pending_ops_on_key(mount, key.as_str());
     Ok(first_id(txn, Family::Effects, &prefix)?.is_some())
 }
 
-/// Returns `true` if a pending operation may cover an entry of `dir`: one is pending under the
-/// directory, or the directory is part of a tree that is being deleted or moved.
+/// Returns `true` if an unfinished write or store operation may cover an entry of `dir`: one is
+/// pending under the directory, or the directory is part of a tree that is being deleted or moved.
 pub(crate) fn affects_dir(txn: &Txn<'_>, mount_ctx: &MountContext, dir: &FsPath) -> Read<bool> {
     Ok(enclosing_tree_effect(txn, mount_ctx, dir)?.is_some()
         || first_below(txn, mount_ctx, dir)?.is_some())
@@ -189,8 +192,8 @@ pub(crate) fn enclosing_tree_effect(
     Ok(None)
 }
 
-/// Returns a pending operation on any key under `dir`, including the directory's own marker, if
-/// there is one.
+/// Returns an unfinished write or store operation on any object key under `dir`, including the
+/// object that represents the directory itself, if there is one.
 pub(crate) fn first_below(
     txn: &Txn<'_>,
     mount_ctx: &MountContext,
@@ -212,7 +215,8 @@ pub(crate) fn first_below(
     Ok(None)
 }
 
-/// Returns up to `limit` single-object effects on keys under `prefix`, in key order.
+/// Returns up to `limit` effects (pending store operations) on single objects whose keys are under
+/// `prefix`, in key order.
 pub(crate) fn effects_below(
     txn: &Txn<'_>,
     mount: MountId,
@@ -233,8 +237,8 @@ fn first_id(txn: &Txn<'_>, family: Family, prefix: &[u8]) -> Read<Option<u64>> {
     Ok(keys.first().and_then(|found| key::last_number(found)))
 }
 
-/// Aborts the command with `Outcome::Pending` if an intent or effect covers `path`, including an
-/// effect on a tree that contains it.
+/// Aborts the command with `Outcome::Pending` if an unfinished write or store operation covers
+/// `path`, including a delete or move of a tree that contains it.
 pub(crate) fn await_name(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -247,8 +251,8 @@ pub(crate) fn await_name(
     }
 }
 
-/// Aborts the command with `Outcome::Pending` if an intent or effect is pending anywhere under
-/// `dir`.
+/// Aborts the command with `Outcome::Pending` if a write or store operation is unfinished anywhere
+/// under `dir`.
 pub(crate) fn await_below(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -261,8 +265,8 @@ pub(crate) fn await_below(
     }
 }
 
-/// Builds the `Outcome::Pending` for a command that must wait for `pending_op`, including how soon
-/// the caller may take it over.
+/// Builds the `Outcome::Pending` for a command that must wait for `pending_op`, an unfinished write
+/// or store operation. It includes how soon the caller may take that operation over.
 pub(crate) fn pending_outcome(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -295,7 +299,8 @@ pub(crate) fn pending_outcome(
     }))
 }
 
-/// Returns the path that identifies an effect in messages, or its key if the key maps to no path.
+/// Returns the path that identifies an effect (a pending store operation) in messages, or its
+/// object key if the key maps to no path.
 pub(crate) fn describe_target(txn: &Txn<'_>, effect: &Effect) -> Read<String> {
     let key = match &effect.kind {
         EffectKind::Delete { key, .. } | EffectKind::PutMarker { key, .. } => key,
@@ -313,8 +318,9 @@ pub(crate) fn describe_target(txn: &Txn<'_>, effect: &Effect) -> Read<String> {
 
 // ---------- takeover ----------
 
-/// Returns the number of milliseconds until the caller may take over an operation from `holder`, or
-/// 0 if it may do so now.
+/// Returns the number of milliseconds until the caller may take over an unfinished operation from
+/// the session `holder`, or 0 if it may do so now. `in_doubt_until` is the time until which the
+/// store may still execute a request that got no response.
 fn millis_until_claimable(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -333,8 +339,9 @@ fn millis_until_claimable(
     Ok(lease.max(in_doubt_until).saturating_sub(ctx.time))
 }
 
-/// Transfers an intent or effect to the caller's session (P4, W3). Aborts with `Outcome::Pending`
-/// until the holder's lease and in-doubt requests have expired.
+/// Transfers an unfinished write or store operation to the caller's session (P4, W3). Aborts with
+/// `Outcome::Pending` until the holder's lease has expired, as well as its store requests that got
+/// no response.
 pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, pending_op: PendingOp) -> Step<Outcome> {
     match pending_op {
         PendingOp::Intent(id) => {
@@ -359,8 +366,8 @@ pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, pending_op: PendingOp) -> 
     }
 }
 
-/// Returns an intent that the caller holds. Aborts with `Outcome::Superseded` if it no longer
-/// exists or has another holder.
+/// Returns the intent (the record of an unfinished write) `id`, which the caller's session must
+/// hold. Aborts with `Outcome::Superseded` if it no longer exists or has another holder.
 pub(crate) fn held_intent(txn: &Txn<'_>, ctx: &Context, id: IntentId) -> Step<Intent> {
     let intent = txn.intent(id)?.ok_or(Outcome::Superseded)?;
     if intent.holder == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
@@ -370,8 +377,8 @@ pub(crate) fn held_intent(txn: &Txn<'_>, ctx: &Context, id: IntentId) -> Step<In
     }
 }
 
-/// Returns an effect that the caller executes. Aborts with `Outcome::Superseded` if it no longer
-/// exists or has another executor.
+/// Returns the effect (pending store operation) `id`, which the caller's session must be executing.
+/// Aborts with `Outcome::Superseded` if it no longer exists or another session has taken it over.
 pub(crate) fn held_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<Effect> {
     let effect = txn.effect(id)?.ok_or(Outcome::Superseded)?;
     if effect.executor == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
@@ -381,8 +388,9 @@ pub(crate) fn held_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<Ef
     }
 }
 
-/// Aborts a command that would complete `pending_op` while the store may still execute an in-doubt
-/// request (P5). `target` is the path to show in messages.
+/// Aborts a command that would complete the write or store operation `pending_op` before
+/// `in_doubt_until`, while the store may still execute a request that got no response (P5).
+/// `target` is the path to show in messages.
 pub(crate) fn await_in_doubt_expiry(
     ctx: &Context,
     pending_op: PendingOp,
@@ -402,21 +410,23 @@ pub(crate) fn await_in_doubt_expiry(
     Err(Outcome::Pending(pending).into())
 }
 
-/// Returns `true` if the replicated time has reached `in_doubt_until`, so that the store can no
-/// longer execute an in-doubt request.
+/// Returns `true` if the cluster's logical clock has reached `in_doubt_until`, so that the store
+/// can no longer execute a request that got no response.
 pub(crate) fn in_doubt_expired(ctx: &Context, in_doubt_until: u64) -> bool {
     in_doubt_until <= ctx.time || ctx.mutations.has(Mutation::EndTooEarly)
 }
 
-/// Returns the replicated time, in milliseconds, at which a request expires if it can reach the
-/// store for `in_doubt_for` from now. The duration is capped at [`MAX_IN_DOUBT`].
+/// Returns the time on the cluster's logical clock, in milliseconds, at which a request expires if
+/// it can still reach the store for `at_most` from now. The duration is capped at [`MAX_IN_DOUBT`].
 pub(crate) fn in_doubt_deadline(ctx: &Context, at_most: Duration) -> u64 {
     let millis = at_most.min(MAX_IN_DOUBT).as_millis();
     ctx.time
         .saturating_add(u64::try_from(millis).unwrap_or(u64::MAX))
 }
 
-/// Records that a request got no response (P5), and optionally releases an intent (P4).
+/// Records that a store request for the write or store operation `pending_op` got no response and
+/// may still execute for `at_most` (P5). If `release` is set, the caller also releases its
+/// unfinished write for another client to take over (P4).
 pub(crate) fn record_in_doubt(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -443,8 +453,8 @@ pub(crate) fn record_in_doubt(
     Ok(Outcome::Done)
 }
 
-/// Returns the pending intents and effects of a mount, including lost-file reports. Reads at most
-/// `limit` entries of each index.
+/// Returns a mount's intents (unfinished writes) and effects (pending store operations, including
+/// reports of lost files). Reads at most `limit` entries of each index.
 pub(crate) fn list_for_mount(
     txn: &Txn<'_>,
     mount: MountId,

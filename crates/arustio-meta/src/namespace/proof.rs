@@ -10,17 +10,20 @@ use arustio_types::meta::command::{Outcome, Proof};
 use super::resolve::{MissingPath, ResolvedPath};
 use super::txn::{Context, Read, Step};
 
-/// The number of log entries after which a proof is too old. A sync is run for one command,
-/// milliseconds before it. Changes to other paths in between say nothing about this path, and the
-/// namespace knows this path's own changes.
+/// The number of log entries after which a proof (a client's evidence that it has just synced a
+/// path with the store) is too old. A sync is run for one command, milliseconds before it. Changes
+/// to other paths in between say nothing about this path, and the namespace knows this path's own
+/// changes.
 const MAX_PROOF_AGE_ENTRIES: u64 = 100_000;
 
-/// The proofs of recent syncs that the caller attached to a command.
+/// The proofs that a client attached to a command. Each states that the client has just synced a
+/// path with the object store.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Proofs<'p>(pub(crate) &'p [Proof]);
 
 impl Proofs<'_> {
-    /// Returns `true` if there is a proof of a recent sync of exactly `path`.
+    /// Returns `true` if the client has attached evidence that it recently synced exactly `path`
+    /// with the object store.
     pub(crate) fn covers(self, ctx: &Context, path: &FsPath) -> bool {
         let is_recent = |proof: &Proof| {
             proof.seen <= ctx.log_index
@@ -31,8 +34,9 @@ impl Proofs<'_> {
             .any(|proof| proof.path == *path && is_recent(proof))
     }
 
-    /// Aborts with `NeedsSync` unless the first missing component was synced recently. No proof is
-    /// needed outside mounts, where the namespace is authoritative.
+    /// Aborts the command with `NeedsSync` unless the client recently confirmed with the store that
+    /// the first missing path component does not exist. No check is needed outside mounts, where
+    /// the namespace is authoritative.
     pub(crate) fn require_absence(self, ctx: &Context, missing: &MissingPath) -> Step<()> {
         if missing.dir.mount_ctx.is_none() || self.covers(ctx, &first_missing(missing)?) {
             return Ok(());
@@ -40,7 +44,8 @@ impl Proofs<'_> {
         Err(needs_name_sync(&missing.dir, missing.name()).into())
     }
 
-    /// Aborts with `NeedsSync` unless the whole directory was synced recently.
+    /// Aborts the command with `NeedsSync` unless the client recently synced the whole directory
+    /// `dir` with the object store.
     pub(crate) fn require_dir_sync(self, ctx: &Context, dir: &FsPath) -> Step<()> {
         if self.covers(ctx, dir) {
             Ok(())
@@ -61,7 +66,7 @@ fn needs_name_sync(dir: &ResolvedPath, name: &str) -> Outcome {
     }
 }
 
-/// Returns the path of the first missing component.
+/// Returns the path up to and including the first component that does not exist.
 pub(crate) fn first_missing(missing: &MissingPath) -> Read<FsPath> {
     super::resolve::path_in(&missing.dir.path, missing.name())
 }

@@ -28,7 +28,7 @@ pub(crate) struct QueryView<'e> {
     pub(crate) identity: IdentityRecord,
 }
 
-/// Checks a query's guards, runs it and returns its response.
+/// Checks a query's guards (preconditions on its paths), runs it and returns its response.
 pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> {
     if let Query::Stat { guards, .. } | Query::List { guards, .. } = query
         && let Some(rejection) = guard::first_failure(&view.txn, guards)?
@@ -113,8 +113,8 @@ fn page_size(limit: usize) -> usize {
     limit.clamp(1, MAX_PAGE)
 }
 
-/// Returns a mount's entry without its secrets. The server, which holds the cluster key, opens the
-/// sealed credential separately.
+/// Returns a mount's entry without its secrets. The server, which holds the cluster key, decrypts
+/// the stored credential separately.
 fn open_mount(view: &QueryView<'_>, mount: MountId) -> Read<QueryResponse> {
     Ok(match view.txn.mount(mount)? {
         Some(entry) => QueryResponse::OpenedMount {
@@ -128,8 +128,8 @@ fn open_mount(view: &QueryView<'_>, mount: MountId) -> Read<QueryResponse> {
     })
 }
 
-/// Returns a page of the pending operations that follow `after`: first intents, then effects, each
-/// oldest first.
+/// Returns a page of the pending operations that follow `after`: first intents (unfinished writes),
+/// then effects (changes that a store still needs), each oldest first.
 fn list_pending(
     view: &QueryView<'_>,
     after: Option<PendingOp>,
@@ -178,8 +178,8 @@ fn page_of<R: Record>(
     txn.records(family, key::RECORDS, &key::pending_op(start), limit)
 }
 
-/// Returns a page of the objects of a detached tree. A directory's contents come before its marker,
-/// and the root comes last.
+/// Returns a page of the objects of the unlinked directory tree at `root`. A directory's contents
+/// come before the marker object that represents the directory, and the root comes last.
 fn list_detached(
     view: &QueryView<'_>,
     root: InodeId,

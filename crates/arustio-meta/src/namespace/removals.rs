@@ -13,13 +13,14 @@ use super::txn::{Context, Read, Txn};
 use crate::engine::{Family, key};
 use crate::error::StateMachineError;
 
-/// Expired tombstones are deleted once per this many log entries.
+/// The number of Raft log entries between two cleanups of the expired tombstones of removed
+/// directory entries.
 const EXPIRY_INTERVAL_ENTRIES: u64 = 16;
 /// The maximum number of tombstones that one command deletes.
 const MAX_EXPIRED_PER_BATCH: usize = 1024;
 
-/// Records a tombstone for `name` in `dir`, because the entry was removed or an operation that
-/// covered it has completed.
+/// Records a tombstone for `name` in `dir`, so that an older store listing cannot bring the entry
+/// back. Called when the entry was removed or an operation that covered it has completed.
 pub(crate) fn record(txn: &mut Txn<'_>, ctx: &Context, dir: InodeId, name: &str) {
     let index_bytes = ctx.log_index.get().to_be_bytes().to_vec();
     txn.put_raw(Family::Jobs, key::removal(dir, name), index_bytes);
@@ -33,7 +34,8 @@ pub(crate) fn record(txn: &mut Txn<'_>, ctx: &Context, dir: InodeId, name: &str)
     txn.put_raw(Family::Meta, key::LAST_REMOVAL.to_vec(), newest);
 }
 
-/// Checks a listing of one directory against the tombstones.
+/// Checks a store listing of one directory against the tombstones of removed entries, so that a
+/// stale listing does not bring them back.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Removals {
     dir: InodeId,

@@ -24,7 +24,7 @@ use crate::engine::record::{InodeRecord, Loaded, Marker};
 
 pub(crate) use large::{expand, move_early};
 
-/// The arguments of a `RenameArgs` command.
+/// The arguments of a command that renames a file or directory.
 #[derive(Debug)]
 pub(crate) struct RenameArgs<'c> {
     pub(crate) from: &'c FsPath,
@@ -42,7 +42,8 @@ struct RenameTarget {
     replaced: Option<ResolvedPath>,
 }
 
-/// Renames a file or directory, and records the effects that move its objects in the store.
+/// Renames a file or directory in the namespace, and records effects (pending store operations) to
+/// move its objects.
 pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs<'_>) -> Step<Outcome> {
     let source = match resolve::lookup(txn, request.from)? {
         Ok(resolved) => resolved,
@@ -238,7 +239,8 @@ fn move_file(
     }
 }
 
-/// Records one effect for each of `kinds` on `mount`, in order, and returns them.
+/// Records one effect (pending store operation) for each of `kinds` on `mount`, in order, and
+/// returns them.
 fn record_effects(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -333,8 +335,9 @@ fn move_small_dir(
     Ok(record_effects(txn, ctx, mount_ctx.id(), moves)?)
 }
 
-/// Resolves `nodes` and the directory itself, children first. Aborts with `NeedsSync` unless the
-/// directory, and each subdirectory that is not fully loaded, was synced recently.
+/// Resolves `nodes`, the entries under the directory `source`, and the directory itself, children
+/// first. Aborts with `NeedsSync` unless the directory, and each subdirectory that is not fully
+/// loaded, was recently synced with the store.
 fn loaded_entries(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -392,14 +395,16 @@ struct TreeMove<'t> {
     old: &'t FsPath,
     /// The directory's path after the move.
     new: &'t FsPath,
-    /// The base value from which the write ids of the copies are derived.
+    /// The base value for the write ids of the copied objects. A write id is stored with an object
+    /// to identify the write attempt that created it.
     write_id: WriteId,
 }
 
-/// Stores the current key of an inode's object in its record, and returns the rename effect that
-/// moves the object. Returns `None` if the inode has no object or needs no move.
+/// Stores the current key of an inode's object in its record, and returns the store operation that
+/// moves the object to its new key. Returns `None` if the inode has no object or needs no move.
 ///
-/// `resolved` has the inode's old path. `sequence` is added to the base write id.
+/// `resolved` has the inode's old path. `sequence` is added to the move's base write id to give
+/// this copy a unique id.
 fn pin_source(
     txn: &mut Txn<'_>,
     ctx: &Context,

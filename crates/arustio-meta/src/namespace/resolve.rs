@@ -30,7 +30,7 @@ pub(crate) struct MountContext {
 struct MoveOrigin {
     /// The directory's new path.
     dir: FsPath,
-    /// The old key prefix, which its objects still have.
+    /// The key prefix that the directory had before the rename, which its objects still have.
     prefix: UfsKey,
 }
 
@@ -63,16 +63,16 @@ impl MountContext {
         }
     }
 
-    /// Returns the current key of a file whose record stores none. This is the old key while an
-    /// enclosing directory is being moved.
+    /// Returns the current object key of a file whose inode stores no explicit key. This is the old
+    /// key while an enclosing directory is being moved.
     pub(crate) fn current_file_key(&self, path: &FsPath) -> UfsKey {
         self.key_before_move(path, "")
             .unwrap_or_else(|| self.file_key(path))
     }
 
-    /// Returns the current key of a directory's marker if its record stores none. This is also the
-    /// key prefix of the entries that store no key, and is the old prefix while the directory or an
-    /// ancestor is being moved.
+    /// Returns the current key of the object that represents the directory `path`, if its inode
+    /// stores no explicit key. This is also the key prefix of the entries that store no key, and is
+    /// the old prefix while the directory or an ancestor is being moved.
     pub(crate) fn current_dir_key(&self, path: &FsPath) -> UfsKey {
         self.key_before_move(path, "/")
             .unwrap_or_else(|| self.dir_key(path))
@@ -96,8 +96,8 @@ impl MountContext {
         UfsKey::new(self.relative(path))
     }
 
-    /// Returns the key prefix of a directory's contents, which is also the key of its marker. It is
-    /// empty for the mount point.
+    /// Returns the key prefix of a directory's contents, which is also the key of the marker object
+    /// that represents the directory. It is empty for the mount point.
     pub(crate) fn dir_key(&self, path: &FsPath) -> UfsKey {
         match self.relative(path) {
             "" => UfsKey::new(""),
@@ -105,7 +105,8 @@ impl MountContext {
         }
     }
 
-    /// Rejects a path whose key the store would not accept. Its effects could never complete.
+    /// Rejects a path whose object key is too long for the store, because store operations on it
+    /// could never complete.
     pub(crate) fn check_key_len(
         &self,
         ctx: &Context,
@@ -201,7 +202,7 @@ impl ResolvedPath {
 pub(crate) struct MissingPath {
     /// The deepest directory of the path that exists.
     pub(crate) dir: ResolvedPath,
-    /// The remaining components, starting with the one that `dir` does not contain.
+    /// The path components that do not exist, starting with the one that `dir` does not contain.
     pub(crate) names: Vec<String>,
 }
 

@@ -28,13 +28,13 @@ const MAX_UNACKED: u64 = 4_096;
 /// The maximum length of a recorded rejection message, in bytes. A message can quote arbitrary
 /// input from the caller.
 const MAX_MESSAGE_LEN: usize = 4_096;
-/// Up to this many acknowledged outcomes are deleted by sequence number. A larger range is scanned
-/// for the keys that exist.
+/// If a client acknowledges up to this many requests at once, their stored results are deleted by
+/// sequence number. A larger range is scanned for the keys that exist.
 const MAX_DELETES_WITHOUT_SCAN: u64 = 16;
 /// The maximum number of expired sessions that are deleted each time a session is opened.
 const MAX_SWEPT_SESSIONS: usize = 16;
-/// The maximum number of sessions that one command revokes. A client has one at a time, plus
-/// expired ones not yet swept.
+/// The maximum number of a client's sessions that one command revokes. A client has one at a time,
+/// plus expired ones that have not been deleted yet.
 const MAX_REVOKED: usize = 64;
 
 /// The decision whether to apply a request.
@@ -42,7 +42,8 @@ const MAX_REVOKED: usize = 64;
 pub(crate) enum Admission {
     /// Apply the request.
     Apply {
-        /// Whether to record the outcome under the request's sequence number.
+        /// Whether to store the request's result under its sequence number, so that a retry gets
+        /// the same result.
         record: bool,
     },
     /// Do not apply the request; respond with this outcome.
@@ -242,8 +243,9 @@ pub(crate) fn revoke(txn: &mut Txn<'_>, client: ClientId, lease_end: u64) -> Ste
     Ok(Outcome::SessionsRevoked(revoked))
 }
 
-/// Returns the replicated time, in milliseconds, at which a session's lease expires and its
-/// operations can be taken over. Returns 0 for an unknown session.
+/// Returns the time on the cluster's logical clock, in milliseconds, at which a session's lease
+/// expires and other clients can take over its unfinished operations. Returns 0 for an unknown
+/// session.
 pub(crate) fn lease_end(txn: &Txn<'_>, id: SessionId) -> Read<u64> {
     Ok(load(txn, id)?.map_or(0, |record| record.expires_at))
 }

@@ -62,8 +62,9 @@ fn child_prefix(path: &FsPath) -> String {
     }
 }
 
-/// Rejects a write type that this release does not support. The check also runs when the setting is
-/// changed, so that a user cannot store a value that would make every later write fail.
+/// Rejects a write type (the setting that selects where written data goes) that this release does
+/// not support. The check also runs when the setting is changed, so that a user cannot store a
+/// value that would make every later write fail.
 pub(crate) fn check_write_type(write_type: WriteType, path: &FsPath) -> Result<(), Rejection> {
     match write_type {
         WriteType::Through | WriteType::CacheThrough => Ok(()),

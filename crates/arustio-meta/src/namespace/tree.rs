@@ -175,8 +175,8 @@ impl Iterator for Walk<'_, '_> {
 pub(crate) struct SubtreeSurvey {
     /// The number of entries visited under the root.
     pub(crate) names: u64,
-    /// The number of objects that the store has for the visited entries, including directory
-    /// markers.
+    /// The number of objects that the store has for the visited entries, including the objects that
+    /// represent directories.
     pub(crate) objects: u64,
     /// The first directory found that has not been listed completely, if any.
     pub(crate) unloaded: Option<FsPath>,
@@ -234,7 +234,8 @@ pub(crate) fn discard(txn: &mut Txn<'_>, root: InodeId) {
     txn.put_raw(Family::Jobs, key::garbage(root), Vec::new());
 }
 
-/// Returns the root of the next discarded tree to free, or `None` if there is none.
+/// Returns the root of the next deleted directory tree whose records are to be freed, or `None` if
+/// there is none.
 pub(crate) fn first_discarded(txn: &Txn<'_>) -> Read<Option<InodeId>> {
     let next = txn.keys(Family::Jobs, key::RECORDS, 1)?;
     let root = next
@@ -243,7 +244,7 @@ pub(crate) fn first_discarded(txn: &Txn<'_>) -> Read<Option<InodeId>> {
     Ok(root.map(InodeId::new))
 }
 
-/// Frees up to `limit` entries of discarded trees.
+/// Frees the records of up to `limit` entries of deleted directory trees.
 pub(crate) fn free_discarded(txn: &mut Txn<'_>, limit: usize) -> Read<()> {
     let mut budget = limit;
     while budget > 0 {
@@ -275,8 +276,8 @@ fn free_below(txn: &mut Txn<'_>, root: InodeId, limit: usize) -> Read<usize> {
     Ok(to_delete.len())
 }
 
-/// Deletes one entry of a detached tree and its inode. Directory counts are not maintained in
-/// detached trees.
+/// Deletes one entry of an unlinked directory tree, and its inode. Directory counts are not
+/// maintained in such trees.
 pub(crate) fn free(txn: &mut Txn<'_>, node: &TreeEntry) {
     txn.delete(Family::Dentries, key::dentry(node.parent, &node.name));
     txn.delete_inode(node.id);

@@ -24,8 +24,8 @@ use crate::namespace::limits::Limits;
 pub(crate) enum CommandAbort {
     /// Roll back the command's changes and respond with this outcome.
     Respond(Box<Outcome>),
-    /// Respond with this outcome but keep the command's changes. The caller executes the effect
-    /// that was recorded, and then retries the command.
+    /// End the command and respond with this outcome, but keep its changes. The client executes the
+    /// store operation that the command recorded, and then retries the command.
     RespondKeepingChanges(Box<Outcome>),
     /// A fatal error, after which this replica cannot continue.
     Fault(StateMachineError),
@@ -66,7 +66,7 @@ pub(crate) type Read<T> = Result<T, StateMachineError>;
 /// times cheaper than a point lookup.
 const MAX_DENSE_IDS_PER_INODE: u64 = 4;
 
-/// A callback for each key/value pair of a scan. Returning `Abort` ends the scan.
+/// A callback for each key/value pair of a scan. Returning `ControlFlow::Break` ends the scan.
 pub(crate) type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> Read<ControlFlow<()>> + 'v;
 
 /// A transaction that provides typed access to records. Reads see its uncommitted changes.
@@ -424,7 +424,7 @@ fn missing_inode(id: InodeId) -> StateMachineError {
 pub(crate) struct Context {
     /// The entry's log index. Every change that the command makes is stamped with it.
     pub(crate) log_index: LogIndex,
-    /// The entry's replicated time, in milliseconds.
+    /// The log entry's time on the cluster's logical clock, in milliseconds.
     pub(crate) time: u64,
     /// The caller's session, or 0 for a command outside a session.
     pub(crate) session: SessionId,
@@ -434,9 +434,10 @@ pub(crate) struct Context {
     pub(crate) group: String,
     /// The proposer's wall-clock time, used only for file timestamps.
     pub(crate) now: arustio_types::Timestamp,
-    /// The cluster's incarnation, an input to every derived content id.
+    /// The cluster's incarnation, which changes with every restore from a backup. It is an input to
+    /// the derived IDs under which blocks are cached.
     pub(crate) incarnation: arustio_types::Incarnation,
-    /// The limits and rules of the entry's feature level.
+    /// The work limits and behavior flags with which this log entry is applied.
     pub(crate) limits: Limits,
     /// The bug that a test has injected, if any.
     pub(crate) mutations: Mutations,

@@ -31,8 +31,8 @@ struct Walk<'t, 'e> {
     stack: Vec<Frame>,
 }
 
-/// Counts one bounded part of the usage at and under `resolved`. `after` is the cursor returned
-/// with the previous part, or `None` for the first part.
+/// Counts one bounded part of the disk usage (files, directories and bytes) at and under
+/// `resolved`. `after` is the cursor returned with the previous part, or `None` for the first part.
 pub(crate) fn count_part(
     txn: &Txn<'_>,
     resolved: ResolvedPath,

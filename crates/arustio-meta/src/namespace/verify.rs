@@ -125,14 +125,15 @@ struct Verifier<'e> {
     counters: Counters,
     root: InodeId,
     mounts: BTreeMap<MountId, MountEntry>,
-    /// The roots of the trees that have been detached from the namespace.
+    /// The roots of the directory trees that have been unlinked from the namespace but not freed
+    /// yet.
     detached: BTreeSet<InodeId>,
-    /// The inodes whose objects have a pending rename effect.
+    /// The inodes whose objects still have to be moved in the store after a rename.
     moving: BTreeSet<InodeId>,
     /// The large directories whose objects are being moved in steps.
     moving_trees: BTreeSet<InodeId>,
-    /// Problems that are reported only if the inode is not in a detached tree, because counts are
-    /// not maintained in those.
+    /// Problems by inode, which are reported only if the inode is not in an unlinked tree awaiting
+    /// deletion, because counts are not maintained in those.
     suspects: BTreeMap<InodeId, Vec<String>>,
     /// The explicit keys stored in inodes that have no pending rename. Each must match the key that
     /// the inode's path implies.
@@ -241,9 +242,9 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Checks that every entry is reachable from the root or from a detached tree. Also drops the
-    /// deferred problems of inodes in detached trees, reports the others, and adds paths to the
-    /// problems.
+    /// Checks that every directory entry is reachable from the root or from an unlinked tree
+    /// awaiting deletion. Also drops the deferred problems of inodes in such trees, reports the
+    /// others, and adds paths to the problems.
     ///
     /// The walks are skipped unless `no_duplicate_links` is set, because an inode with two entries
     /// can form a cycle.

@@ -17,15 +17,17 @@ pub const MAX_EVENTS: usize = 128;
 /// file or directory that a name refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call<T> {
-    /// Creates the name with the given token. The name must not exist.
+    /// Creates the name with the given index, for a new file or directory that the token
+    /// identifies. The name must not exist.
     Create(usize, T),
-    /// Sets the name to the given token, whether or not the name exists.
+    /// Makes the name with the given index refer to the file that the token identifies, whether or
+    /// not the name exists.
     Write(usize, T),
-    /// Reads the token of the name.
+    /// Reads which file or directory the name with the given index refers to.
     Stat(usize),
     /// Lists the names that exist.
     List,
-    /// Deletes the name.
+    /// Deletes the file or directory whose name has the given index.
     Delete(usize),
     /// Renames the first name to the second, which must not exist.
     Rename(usize, usize),
@@ -38,9 +40,9 @@ pub enum Call<T> {
 pub enum CallOutcome<T> {
     /// The modification succeeded.
     Done,
-    /// A stat found the name, with this token.
+    /// A stat found the name. Holds the token that identifies the file or directory it refers to.
     Seen(T),
-    /// A listing returned these names.
+    /// A listing returned the names with these indexes.
     Listed(Vec<usize>),
     /// The name does not exist.
     NotFound,

@@ -48,8 +48,9 @@ impl Register {
         })
     }
 
-    /// Simulates an upgrade to a release that supports `supported_level`. From the second feature
-    /// level on, numbers are multiplied by 10 before they are appended.
+    /// Simulates an upgrade to a release that supports `supported_level`, a version of the rules
+    /// for applying entries. From level 2 on, numbers are multiplied by 10 before they are
+    /// appended.
     pub fn upgrade(&mut self, supported_level: FeatureLevel) {
         self.supported_level = supported_level;
     }

@@ -89,7 +89,8 @@ fn p4_tree_removal_cost_is_linear_in_the_number_of_objects() {
     });
 }
 
-/// Asserts that `line` reads about as many keys after 1,500 rounds of `churn` as after 10.
+/// Asserts that the scripted command `line` reads about as many keys after 1,500 calls of `churn`
+/// as after 10.
 fn assert_cost_unaffected(line: &str, churn: impl Fn(&mut World, usize)) {
     let (mut world, reads) = mounted(10);
     for index in 0..10 {

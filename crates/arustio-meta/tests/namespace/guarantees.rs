@@ -279,7 +279,8 @@ fn n5_every_name_is_listed_exactly_once_across_pages() {
     assert_eq!(seen, expected);
 }
 
-/// Generates a random script line. It uses few paths, so that commands conflict.
+/// Generates a random namespace command as a line of a test script. It uses few paths, so that
+/// commands conflict.
 fn line() -> impl Strategy<Value = String> {
     let name = prop::sample::select(vec!["a", "b", "d", "d/x", "d/s", "d/s/y", "e", "e/x"]);
     let names = (name.clone(), name.clone());
@@ -338,8 +339,8 @@ fn line() -> impl Strategy<Value = String> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// [`World::run`] checks the invariants after each line: every inode has a name, counts are
-    /// consistent, and no pending operation has a dangling reference.
+    /// Runs random commands. [`World::run`] checks the invariants after each one: every inode has a
+    /// name, counts are consistent, and no unfinished operation has a dangling reference.
     #[test]
     fn random_commands_keep_every_invariant(lines in prop::collection::vec(line(), 1..120)) {
         let mut world = World::default();

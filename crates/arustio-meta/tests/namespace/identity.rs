@@ -19,7 +19,8 @@ fn stat(world: &World, at: &str) -> FileStatus {
     world.status(&path(at)).unwrap()
 }
 
-/// Runs a line and asserts that the response starts with `expected`.
+/// Runs the scripted command `line`, asserts that the response starts with `expected`, and returns
+/// the response.
 #[track_caller]
 fn expect(world: &mut World, line: &str, expected: &str) -> String {
     let response = world.run(line);
@@ -27,8 +28,8 @@ fn expect(world: &mut World, line: &str, expected: &str) -> String {
     response
 }
 
-/// A mount with the file `a`, and the directory `d` that contains `x` and `s/y`. No directory has
-/// a marker, and every file has three bytes.
+/// Returns a namespace with a mount that has the file `a`, and the directory `d` that contains `x`
+/// and `s/y`. No directory has its own object in the store, and every file has three bytes.
 fn populated(limits: Limits) -> World {
     let mut world = World::with(limits);
     world.run("c1 mount /data mem://b");
@@ -55,7 +56,7 @@ fn write(world: &mut World, at: &str, begin: &str, commit: &str) -> FileStatus {
     stat(world, at)
 }
 
-/// Completes all pending effects, and calls `after_step` after every command.
+/// Completes all pending store operations, and calls `after_step` after every command.
 fn drain(world: &mut World, mut after_step: impl FnMut(&mut World)) {
     for _ in 0..100 {
         let pending = world.run("pending");

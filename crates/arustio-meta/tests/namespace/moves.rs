@@ -12,7 +12,8 @@ use arustio_types::{FsPath, Source};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// A namespace, a model object store and a client that executes the pending effects.
+/// A namespace, a model object store, and a client that applies the namespace's pending changes to
+/// that store.
 #[derive(Debug)]
 struct Harness {
     world: World,
@@ -21,13 +22,13 @@ struct Harness {
     written: u32,
     /// Maps the version of each copied object to the version that it was copied from.
     copied_from: BTreeMap<String, String>,
-    /// The pending effects: the text description of each, by effect ID.
+    /// The text description of each effect (a change that the store still needs), by effect ID.
     pending: BTreeMap<String, String>,
 }
 
 impl Harness {
     /// Creates `files` files in two levels of directories under `/data/d`. Some of the directories
-    /// have markers.
+    /// have marker objects that represent them in the store.
     fn new(limits: Limits, files: usize) -> Self {
         let mut harness = Self {
             world: World::with(limits),
@@ -97,7 +98,8 @@ impl Harness {
         }
     }
 
-    /// Runs a script line and records the effects in its response.
+    /// Runs a scripted command, remembers the pending store operations in its response, and returns
+    /// the response.
     fn run(&mut self, line: &str) -> String {
         let response = self.world.run(line);
         for effect in response.lines() {
@@ -114,8 +116,8 @@ impl Harness {
         response
     }
 
-    /// Runs a script line like a real client: executes any effect that blocks it, then retries.
-    /// Asserts that the blocking effect is never a whole-tree operation.
+    /// Runs a scripted command like a real client: executes any pending store operation that blocks
+    /// it, then retries. Asserts that the blocking operation is never one on a whole tree.
     fn run_until_unblocked(&mut self, line: &str) -> String {
         loop {
             let response = self.run(line);
@@ -129,8 +131,8 @@ impl Harness {
         }
     }
 
-    /// Returns the `proof=` arguments that a sync would yield for `key`: one for each path along it
-    /// that has no objects under it in the store.
+    /// Returns the `proof=` script arguments, which state that a path was just synced with the
+    /// store: one for each path along `key` that has no objects under it.
     fn proofs(&self, key: &str) -> String {
         let ends = key.match_indices('/').map(|(at, _)| at).chain([key.len()]);
         let is_free = |name: &&str| {
@@ -183,7 +185,7 @@ impl Harness {
         files.map(bytes).collect()
     }
 
-    /// Executes the pending effect that `which` selects.
+    /// Executes one of the pending store operations, chosen by the random index `which`.
     fn execute_one(&mut self, which: Index) {
         let ids: Vec<String> = self.pending.keys().cloned().collect();
         self.execute(which.get::<String>(&ids));

@@ -14,10 +14,11 @@ fn transcript_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/namespace")
 }
 
-/// Runs a transcript and returns it with the actual responses.
+/// Runs a transcript (a script of commands with their expected responses) and returns it with the
+/// actual responses.
 ///
 /// A `---` line starts over with an empty namespace. `--- tiny` does so with very small per-command
-/// work limits, and `--- level 3` with the limits of that earlier feature level.
+/// work limits, and `--- level 3` with that earlier version of the rules.
 fn replay(text: &str) -> String {
     let mut world = World::default();
     let mut actual = String::new();

@@ -15,7 +15,7 @@ use arustio_types::{
 };
 use proptest::prelude::*;
 
-/// Returns a namespace with files, directories, a pending intent and pending effects.
+/// Returns a namespace with files, directories, an unfinished write and pending store operations.
 fn populated(limits: Limits) -> World {
     let mut world = World::with(limits);
     for line in [

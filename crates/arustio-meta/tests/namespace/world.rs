@@ -63,7 +63,8 @@ pub(crate) struct World {
     index: u64,
     now: u64,
     last_id: u128,
-    /// The clients' wall clock, if it is stopped.
+    /// The fixed time that the clients' wall clock shows if the test has stopped it, or `None` if
+    /// it is running.
     stopped_clock: Option<Timestamp>,
 }
 
@@ -482,7 +483,8 @@ impl World {
         }
     }
 
-    /// The flag `replaces` stands for the file's current content, `replaces_other` for another one.
+    /// Returns the content id that a scripted write claims to replace: the file's current one for
+    /// the flag `replaces`, a different one for `replaces_other`, and otherwise `None`.
     fn replaced_content(&self, args: &ScriptLine<'_>) -> Option<ContentId> {
         if args.flag("replaces_other") {
             return Some(ContentId::new(u128::MAX));
@@ -569,7 +571,8 @@ impl World {
     }
 }
 
-/// Parses every `guard=/path@id`.
+/// Parses every `guard=/path@id` argument of a script line. A guard requires that the path resolves
+/// to that ID.
 fn guards(args: &ScriptLine<'_>) -> Vec<Guard> {
     let given = args.pairs.iter().filter(|(key, _)| *key == "guard");
     let guard = |text: &str| {
@@ -711,8 +714,8 @@ fn pending_op_command(args: &ScriptLine<'_>) -> Command {
     }
 }
 
-/// Parses a merge entry. `name=version` is a file, `name=version->target` a symbolic link, `name/`
-/// a directory, and `name/=version` a directory with a marker.
+/// Parses one entry of a scripted store listing. `name=version` is a file, `name=version->target` a
+/// symbolic link, `name/` a directory, and `name/=version` a directory with a marker object.
 fn merge_entry(text: &str, args: &ScriptLine<'_>) -> MergeEntry {
     let mut halves = text.splitn(2, "->");
     let text = halves.next().unwrap_or_default();

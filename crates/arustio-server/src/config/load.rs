@@ -158,7 +158,7 @@ fn use_free_http_port(config: &mut ServerConfig, sources: &mut Sources) {
 }
 
 /// Drops the settings listed in `REMOVED_SETTINGS` from `table` and adds a warning for each one
-/// found.
+/// found. `source` names the origin of `table` in the warnings.
 fn drop_removed_settings(table: &mut Table, source: &str, warnings: &mut Vec<String>) {
     for (key, explanation) in REMOVED_SETTINGS {
         if remove_key(table, key).is_some() {

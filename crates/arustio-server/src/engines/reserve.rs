@@ -14,14 +14,16 @@ use rustix::fs::{FallocateFlags, fallocate};
 use crate::data_dir::ignore_not_found;
 use crate::raft_transport::free_space;
 
-/// Maximum size of the reserve file, in bytes. This is how much an engine may write while it opens.
+/// Maximum size in bytes of the reserve file, a placeholder that is deleted to let the server start
+/// on a full disk. This is how much RocksDB may write while it opens.
 const MAX_RESERVE_BYTES: u64 = 128 << 20;
-/// The reserve file takes at most the free disk space divided by this number.
+/// The reserve file (a placeholder that is deleted to let the server start on a full disk) takes at
+/// most the free disk space divided by this number.
 const FREE_SPACE_DIVISOR: u64 = 256;
 const FILE_NAME: &str = "reserve";
 
-/// Deletes the reserve file in `dir` if the disk is almost full. Call this before opening the
-/// engines.
+/// Deletes the reserve file (a placeholder that holds disk space) in `dir` if the disk is almost
+/// full. Call this before opening the metadata databases, which need free space to open.
 pub(super) fn release_if_disk_full(dir: &Path) {
     let released = free_space(dir).and_then(|free_bytes| release(dir, free_bytes.get()));
     match ignore_not_found(released) {
@@ -35,8 +37,8 @@ pub(super) fn release_if_disk_full(dir: &Path) {
     }
 }
 
-/// Creates the reserve file in `dir` if there is enough free space. Call this after opening the
-/// engines.
+/// Creates the reserve file in `dir` if there is enough free space. This placeholder is deleted at
+/// a later startup if the disk is full. Call this after opening the metadata databases.
 pub(super) fn reserve_if_space_available(dir: &Path) {
     let result = free_space(dir).and_then(|free_bytes| reserve(dir, free_bytes.get()));
     if let Err(error) = result {
@@ -44,8 +46,8 @@ pub(super) fn reserve_if_space_available(dir: &Path) {
     }
 }
 
-/// Deletes the reserve file if `free_bytes` is below `MAX_RESERVE_BYTES`. Returns whether a file
-/// was deleted.
+/// Deletes the reserve file (a placeholder that holds disk space) if `free_bytes` is below
+/// `MAX_RESERVE_BYTES`. Returns whether a file was deleted.
 fn release(dir: &Path, free_bytes: u64) -> io::Result<bool> {
     if free_bytes >= MAX_RESERVE_BYTES {
         return Ok(false);
@@ -54,8 +56,9 @@ fn release(dir: &Path, free_bytes: u64) -> io::Result<bool> {
     Ok(removed.is_some())
 }
 
-/// Creates the reserve file if it does not exist and there is enough free space. Creates nothing on
-/// a file system that does not support `fallocate`.
+/// Creates the reserve file (a placeholder that holds disk space for a later startup) if it does
+/// not exist and there is enough free space. Creates nothing on a file system that does not support
+/// `fallocate`.
 fn reserve(dir: &Path, free_bytes: u64) -> io::Result<()> {
     let (path, size) = (
         dir.join(FILE_NAME),

@@ -44,10 +44,12 @@ use crate::token::Token;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for in-flight responses to be sent when a connection closes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of reads per connection that wait for another client's fill. Waiting reads hold
-/// no resources, and a client has at most one for each of its cache-miss readers.
+/// Maximum number of reads per connection that wait for another client to fetch their data from the
+/// store into the cache. Waiting reads hold no resources, and a client has at most one for each of
+/// its cache-miss readers.
 const MAX_FILL_WAITERS: usize = 256;
-/// Retry delay suggested to a writer when the receive budget is exhausted, in milliseconds.
+/// Retry delay suggested to a writer when the memory budget for incoming block data is exhausted,
+/// in milliseconds.
 const RETRY_AFTER_MILLIS: u32 = 50;
 
 /// The reason why a connection ended without a clean close by the peer.
@@ -132,16 +134,19 @@ struct Connection<R> {
     permits: Arc<Semaphore>,
     /// Limits the bytes of this connection's disk reads that are in progress or queued for sending.
     read_budget: ByteBudget,
-    /// Blocks pinned for the descriptors shared with the peer. `None` if it may not receive
-    /// descriptors.
+    /// The cached blocks that are protected from eviction because the peer holds their file
+    /// descriptors. `None` if the peer may not receive descriptors.
     shared_blocks: Option<Arc<SharedBlocks>>,
     /// The token that the peer must present, if any.
     token: Option<Arc<Token>>,
-    /// Limits the number of reads that wait for another client's fill.
+    /// Limits the number of reads that wait for another client to fetch their data from the store
+    /// into the cache.
     fill_waiter_permits: Arc<Semaphore>,
-    /// Cancelled when the connection closes, to abort reads that wait for a fill.
+    /// Cancelled when the connection closes, to abort reads that are waiting for another client to
+    /// fill the cache.
     closed: CancellationToken,
-    /// The ID under which this connection holds fill leases.
+    /// The ID under which this connection holds fill leases (rights to fetch missing ranges from
+    /// the store into the cache).
     holder: FillHolder,
     may_hold_leases: bool,
     /// Traffic metrics for this connection's transport.
@@ -194,7 +199,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         self.release_leases();
     }
 
-    /// Releases all fill leases held by this connection.
+    /// Releases all fill leases (rights to fetch missing ranges from the store) held by this
+    /// connection, so that other clients can fetch those ranges.
     fn release_leases(&self) {
         if self.may_hold_leases {
             self.endpoint.fills.abandon(self.holder);
@@ -396,8 +402,9 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             .await
     }
 
-    /// Handles a `Read` with `WANT_FILL`. It may wait for another client's fill, so it has a
-    /// separate concurrency limit and cannot block other requests.
+    /// Handles a `Read` with `WANT_FILL`, whose client offers to fetch uncached data from the
+    /// store. The read may wait for another client's fetch, so it has a separate concurrency limit
+    /// and cannot block other requests.
     fn read_or_lease(&mut self, header: Header) -> Result<(), ProtocolError> {
         let Ok(permit) = Arc::clone(&self.fill_waiter_permits).try_acquire_owned() else {
             return self.send_frame(
@@ -441,7 +448,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         self.spawn_request(header, work).await
     }
 
-    /// Handles a `Write` or `Fill` whose data is in the frame payload.
+    /// Handles a `Write` or a `Fill` (data that the client fetched from the store after a cache
+    /// miss) whose data is in the frame payload.
     async fn write(&mut self, header: Header) -> Result<(), ProtocolError> {
         let Some((payload, permits_held)) = self.receive_write_payload(&header).await? else {
             memfd_write::end_lease(&self.endpoint, &header, LeaseEndReason::NoCapacity);
@@ -591,8 +599,8 @@ async fn with_stall_timeout<T>(
     Ok(timeout(stall_timeout, work).await.map_err(timed_out)??)
 }
 
-/// Stores the data of a `Write` or `Fill` in the cache. `sealed` is the memfd that holds the data,
-/// if it was passed as a descriptor.
+/// Stores the data of a `Write` or a `Fill` (data fetched from the store after a cache miss) in the
+/// cache. `sealed` is the memfd that holds the data, if it was passed as a descriptor.
 async fn store_payload(
     endpoint: &Endpoint,
     header: &Header,

@@ -28,8 +28,9 @@ pub(super) fn may_receive_descriptors(
     }
 }
 
-/// The guards for one shared block: its eviction pin, its share of the tier's limit, and its slot
-/// in the connection's limit.
+/// The guards held while a client has a block's file descriptor: the pin that prevents eviction,
+/// the block's share of the cache tier's limit on pinned bytes, and its slot in the connection's
+/// descriptor limit.
 pub(super) type PinnedBlock = (BlockPin, SharedBytesGuard, OwnedSemaphorePermit);
 
 /// The blocks whose descriptors one connection holds, by request ID.

@@ -19,9 +19,10 @@ use super::request::{RETRY_AFTER_MILLIS, Reply, apply_eviction_hint, busy, key, 
 use crate::blocks::{self, ByteBudget, MAX_FILL_WAIT};
 use crate::error::failure;
 
-/// Handles a `Read` with `WANT_FILL`, and returns the response and the leases that it grants.
+/// Handles a `Read` with `WANT_FILL`, whose client offers to fetch uncached data from the store.
+/// Returns the response and the fill leases (rights to fetch a missing range) that it grants.
 ///
-/// Waits if another client is already filling the range. Cancel safe.
+/// Waits if another client is already fetching the range. Cancel safe.
 pub(super) async fn read_or_lease(
     endpoint: &Endpoint,
     read_budget: &ByteBudget,
@@ -44,8 +45,9 @@ pub(super) async fn read_or_lease(
     Ok((reply, leases))
 }
 
-/// Builds the response for `offer`: one frame per cached part, and a final frame with the granted
-/// leases or the rejection, if any.
+/// Builds the response to a read from `offer`: one frame per cached part and, if needed, a final
+/// frame that either grants leases to fetch the missing ranges from the store or gives the reason
+/// for granting none.
 fn offer_to_reply(header: &Header, offer: FillOffer, permits: Vec<OwnedSemaphorePermit>) -> Reply {
     let response = |status| Header::response(FrameOperation::Read, header.request_id, status);
     let with_reason = |status, reason| {
@@ -78,7 +80,8 @@ fn offer_to_reply(header: &Header, offer: FillOffer, permits: Vec<OwnedSemaphore
     Reply::parts(header, offer.parts, permits).with_final_frame(last)
 }
 
-/// Handles a `Fill` with data by storing it under the request's lease.
+/// Handles a `Fill` request, which delivers data that the client fetched from the store, by caching
+/// the data under the lease that was granted for that range.
 pub(super) async fn fill(
     endpoint: &Endpoint,
     header: &Header,
@@ -106,8 +109,9 @@ pub(super) async fn fill(
     Ok(reply.awaited(awaited))
 }
 
-/// Handles a `Fill` without data, which renews or ends a lease depending on its status. Responds
-/// with `Miss` if the lease is no longer held.
+/// Handles a `Fill` request without data, which renews or ends a fill lease (the right to fetch a
+/// missing range from the store), depending on the header's status. Responds with `Miss` if the
+/// lease is no longer held.
 pub(super) fn update_lease(endpoint: &Arc<Endpoint>, header: &Header) -> Result<Reply, Failure> {
     let (fills, lease) = (&endpoint.fills, LeaseId(header.epoch));
     let was_held = match header.status {
@@ -133,7 +137,8 @@ pub(super) fn update_lease(endpoint: &Arc<Endpoint>, header: &Header) -> Result<
     })
 }
 
-/// Returns whether the request is a `Read` whose client offers to fill the missing data.
+/// Returns whether the request is a `Read` whose client offers to fetch any missing data from the
+/// store and add it to the cache.
 pub(super) fn is_lease_request(header: &Header) -> bool {
     header.operation == FrameOperation::Read && header.flags.has(Flags::WANT_FILL)
 }

@@ -22,8 +22,8 @@ use crate::metrics::TrafficMetrics;
 /// Upper limit on a request's timeout, and the default if the client sets none.
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Retry delay suggested to a client that has reached its descriptor or fill waiter limit, in
-/// milliseconds.
+/// Retry delay in milliseconds suggested to a client that holds too many block descriptors, or has
+/// too many reads waiting for other clients to fill the cache.
 pub(super) const RETRY_AFTER_MILLIS: u32 = 1000;
 
 /// The response frames for one request.
@@ -62,8 +62,9 @@ impl Reply {
         Self::message(request, Status::Failed(failure.kind), &failure.message)
     }
 
-    /// Creates a read response with one frame per part, or a single `Miss` frame if there are no
-    /// parts.
+    /// Creates a read response with one frame per cached part of the requested range, or a single
+    /// `Miss` frame if nothing is cached. `permits` are memory budget permits, held until the
+    /// frames are sent.
     pub(super) fn parts(
         request: &Header,
         parts: Parts,
@@ -105,7 +106,8 @@ impl Reply {
         }
     }
 
-    /// Appends `final_frame`, if any. It replaces a preceding `Miss` frame, which it implies.
+    /// Appends `final_frame` (a header and its payload) to the response, if it is set. It replaces
+    /// a preceding `Miss` frame, because it already implies a cache miss.
     pub(super) fn with_final_frame(mut self, final_frame: Option<(Header, Bytes)>) -> Self {
         let Some(final_frame) = final_frame else {
             return self;
@@ -119,8 +121,8 @@ impl Reply {
         self
     }
 
-    /// Optionally sets the `AWAITED` flag, which notifies a filling client that readers are waiting
-    /// for more of the block.
+    /// Sets the `AWAITED` flag if `awaited` is `true`. The flag notifies a client that is copying a
+    /// block from the store into the cache that readers are waiting for more of it.
     pub(super) fn awaited(mut self, awaited: bool) -> Self {
         if let Some((header, _)) = self.frames.first_mut().filter(|_| awaited) {
             header.flags = header.flags.with(Flags::AWAITED);
@@ -128,7 +130,8 @@ impl Reply {
         self
     }
 
-    /// Sets the epoch in every frame, so that the client can detect an outdated cluster view.
+    /// Sets the epoch (the version number of the set of block nodes) in every frame, so that the
+    /// client can detect that its own list of nodes is outdated.
     pub(super) fn at_epoch(mut self, epoch: u64) -> Self {
         for (header, _) in &mut self.frames {
             header.epoch = epoch;
@@ -197,7 +200,8 @@ pub(super) fn try_read_memory(endpoint: &Endpoint, header: &Header) -> Option<Re
     Some(reply.at_epoch(endpoint.identity.epoch()))
 }
 
-/// Serves a read from any tier. `permits` are held until the response has been sent.
+/// Serves a read from the memory or disk cache. `permits` reserve memory for the response and are
+/// held until it has been sent.
 pub(super) async fn read(
     endpoint: &Endpoint,
     header: &Header,
@@ -212,9 +216,9 @@ pub(super) async fn read(
     Ok(Reply::parts(header, parts, permits).at_epoch(endpoint.identity.epoch()))
 }
 
-/// Handles a `Pass` by sharing the descriptor of a complete block and pinning the block for the
-/// peer. Responds with `Miss` if the block cannot be shared, and `Busy` at the connection's
-/// descriptor limit.
+/// Handles a `Pass` request, in which a local client requests the file descriptor of a fully cached
+/// block, and pins the block against eviction. Responds with `Miss` if the block cannot be shared,
+/// and `Busy` at the connection's descriptor limit.
 pub(super) async fn pass(
     endpoint: &Endpoint,
     shared_blocks: &SharedBlocks,
@@ -303,7 +307,7 @@ pub(super) fn to_block_write(
     })
 }
 
-/// Handles a `Write` whose data has been received.
+/// Handles a `Write` request whose data has been received, by storing the data in the block cache.
 pub(super) async fn write(
     endpoint: &Endpoint,
     header: &Header,
@@ -344,7 +348,8 @@ pub(super) fn apply_eviction_hint(endpoint: &Endpoint, header: &Header, key: Blo
     }
 }
 
-/// Handles a `Stat` by returning the number of cached bytes for each extent in the payload.
+/// Handles a `Stat` request by returning the number of cached bytes for each extent (a run of
+/// blocks of one file) listed in the payload.
 pub(super) async fn stat(
     endpoint: &Endpoint,
     header: &Header,
@@ -377,7 +382,8 @@ pub(super) async fn stat(
     ))
 }
 
-/// Handles a `Remove` by dropping one block, all blocks of a content, or all blocks of a mount.
+/// Handles a `Remove` request by dropping from the cache one block, all blocks of one file version,
+/// or all blocks of a mount.
 pub(super) async fn remove(endpoint: &Endpoint, header: &Header) -> Result<Reply, Failure> {
     let has_flag = |flag| header.flags.has(flag);
     let selector = match (has_flag(Flags::OF_CONTENT), has_flag(Flags::OF_MOUNT)) {

@@ -19,8 +19,9 @@ use tokio_util::sync::CancellationToken;
 use super::request::Reply;
 use crate::metrics::TrafficMetrics;
 
-/// Number of recent lease-granting responses that are tracked for cancellation. A small number
-/// suffices, because a `Cancel` follows its read closely.
+/// Number of recent responses whose fill leases (rights to fetch a missing range from the store)
+/// are remembered, so that a `Cancel` can release them. A small number suffices, because a `Cancel`
+/// follows its read closely.
 const MAX_TRACKED_GRANTS: usize = 64;
 
 /// The in-flight reads of one connection.
@@ -33,7 +34,8 @@ pub(super) struct RunningReads {
 #[derive(Debug, Default)]
 struct State {
     reads: HashMap<u64, CancellationToken>,
-    /// The leases granted by recent responses, by request ID, oldest first.
+    /// The fill leases (rights to fetch a missing range from the store) granted by recent
+    /// responses, by request ID, oldest first.
     granted: VecDeque<(u64, Vec<LeaseId>)>,
 }
 
@@ -56,7 +58,7 @@ impl State {
 }
 
 impl RunningReads {
-    /// Creates an empty registry for the connection that `sender` writes to.
+    /// Creates an empty registry of in-flight reads for the connection that `sender` writes to.
     pub(super) fn new(sender: Arc<FrameSender>) -> Arc<Self> {
         Arc::new(Self {
             sender,
@@ -77,7 +79,8 @@ impl RunningReads {
         }
     }
 
-    /// Cancels a read. Returns the leases that its response granted, which the caller must release.
+    /// Cancels the read with this request ID. Returns the fill leases (rights to fetch a missing
+    /// range from the store) that its response granted, which the caller must release.
     pub(super) fn cancel(&self, request: u64) -> Vec<LeaseId> {
         let mut state = self.state.lock();
         if let Some(read) = state.reads.remove(&request) {
@@ -107,8 +110,9 @@ impl ReadGuard {
         self.cancellation.run_until_cancelled(work).await
     }
 
-    /// Queues the response and records the leases that it grants. If the read was cancelled, sends
-    /// nothing and returns the leases, which the caller must release.
+    /// Queues the read's response and records the fill leases (rights to fetch a missing range from
+    /// the store) that it grants. If the read was cancelled, sends nothing and returns the leases,
+    /// which the caller must release.
     #[must_use]
     pub(super) fn respond(
         self,

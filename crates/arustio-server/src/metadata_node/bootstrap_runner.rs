@@ -23,9 +23,11 @@ use crate::handshake::PeerHandshake;
 use crate::random::random;
 use crate::tasks::blocking;
 
-/// Delay between rounds of requests to the other servers.
+/// Delay between rounds of requests to the other servers while this server bootstraps or joins a
+/// cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// Interval at which the waiting message is logged again if it has not changed.
+/// Interval at which the message about what startup is waiting for is logged again if it has not
+/// changed.
 const LOG_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Runs the process of bootstrapping or joining a cluster for this server.
@@ -123,8 +125,8 @@ impl Bootstrap<'_> {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 
-    /// Requests that the leader bind this member ID to its data directory. Retries on
-    /// unavailability and timeouts, following leader hints.
+    /// Requests that the leader record in the Raft membership that this member ID belongs to this
+    /// data directory. Retries on unavailability and timeouts, following leader hints.
     async fn bind(&self, identity: MemberIdentity, members: &Members) -> Result<(), ServerError> {
         let mut candidates = candidate_servers(self.local_member(), members);
         let mut index = 0;

@@ -43,9 +43,11 @@ use crate::tasks::blocking;
 const NO_LEADER_WARNING_DELAY: Duration = Duration::from_secs(3);
 /// Interval between further warnings while the group has no leader.
 const NO_LEADER_WARNING_INTERVAL: Duration = Duration::from_secs(15);
-/// Delay between attempts to bind this member to its data directory and address.
+/// Delay between attempts to record this member's data directory and address in the Raft
+/// membership.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for the membership change that binds this member.
+/// Timeout for the change that records this member's data directory and address in the Raft
+/// membership.
 const BIND_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Holds everything needed to start a metadata node.
@@ -258,8 +260,9 @@ fn open_engines(
     Ok((log, state))
 }
 
-/// Keeps this member's instance ID, address and feature level up to date in the Raft membership.
-/// Returns only if the group rejects them permanently.
+/// Keeps this member's instance ID (which identifies its data directory), address and feature level
+/// (the newest state machine behavior that it supports) up to date in the Raft membership. Returns
+/// only if the group rejects them permanently.
 async fn keep_bound(node: &MetadataNode, introduction: &PeerHandshake) -> JoinError {
     let local = &introduction.me;
     let wanted = MemberInfo {

@@ -15,7 +15,7 @@ use prometheus_client::registry::Registry;
 
 use super::Labels;
 
-/// The transport of a frame connection.
+/// The kind of socket over which a client transfers block data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FrameTransport {
     /// A TCP connection.

@@ -49,7 +49,7 @@ pub(crate) struct IncomingSnapshot {
     staging_dir: PathBuf,
     final_dir: PathBuf,
     files: Vec<wire::SnapshotFile>,
-    /// Length and checksum of the files left by earlier attempts.
+    /// Length and checksum of the partial files left by earlier attempts to transfer this snapshot.
     parts: Vec<wire::SnapshotPart>,
     /// Index in `files` of the file being written.
     file_index: usize,
@@ -292,8 +292,8 @@ impl IncomingSnapshot {
         Ok(())
     }
 
-    /// Opens the current file for writing. Appends if `offset` is where an earlier attempt ended,
-    /// and truncates otherwise.
+    /// Opens the snapshot file at `path` for writing. Appends if `offset` is where an earlier
+    /// transfer attempt ended, and truncates otherwise.
     fn open(&self, path: &Path, offset: u64) -> io::Result<OpenFile> {
         let part = self
             .parts

@@ -33,7 +33,8 @@ const MAX_QUEUED_CHUNKS: usize = 2;
 /// Maximum number of attempts per snapshot. After that, the leader starts a new snapshot if it
 /// still needs one.
 const MAX_ATTEMPTS: u32 = 6;
-/// An attempt fails if the receiver neither accepts data nor responds for this long.
+/// An attempt to send a snapshot fails if the receiver neither accepts data nor responds for this
+/// long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a snapshot to its target member, with retries. Returns whether it was delivered.
@@ -236,7 +237,8 @@ struct FileChunker {
 }
 
 impl FileChunker {
-    /// Opens a file and seeks past the receiver's `part` if its checksum matches the local data.
+    /// Opens the snapshot file with index `file` and length `bytes`. Skips `part`, the prefix that
+    /// the receiver already has, if its checksum matches the local data.
     fn open(
         path: &Path,
         file: u32,

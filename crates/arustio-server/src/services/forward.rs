@@ -32,20 +32,21 @@ use crate::handshake::endpoint;
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
 
-/// The metadata key with the caller's timeout.
+/// The gRPC header that carries the caller's timeout.
 const GRPC_TIMEOUT: &str = "grpc-timeout";
 
 /// The server that has to execute a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Destination {
-    /// This server.
+    /// This server executes the request itself.
     Local,
-    /// The leader. The request fails as soon as another server is the leader, so that the client
-    /// retries instead of waiting for a leader that has hung.
+    /// The leader executes the request. It fails as soon as another server is the leader, so that
+    /// the client retries instead of waiting for a leader that has hung.
     Leader,
-    /// The leader, for a request that the client cannot retry and that may itself change the leader.
+    /// The leader executes the request, which does not fail on a leader change. For a request that
+    /// the client cannot retry and that may itself change the leader.
     LeaderWithoutRetry,
-    /// The member with this ID.
+    /// The member with this ID executes the request.
     Member(NodeId),
 }
 
@@ -202,12 +203,14 @@ async fn leader_replaced(node: &MetadataNode, leader: NodeId) {
     }
 }
 
-/// Returns whether a request certainly did not get past the target's connection and token checks.
+/// Returns whether `status` shows that a forwarded request was certainly not executed, because it
+/// did not get past the target server's connection and token checks.
 fn was_not_admitted(status: &Status) -> bool {
     net::is_connect_error(status) || status.code() == Code::Unauthenticated
 }
 
-/// Returns the target's own error unchanged, and marks a transport error as undecided.
+/// Converts the error of a request that was forwarded to `target`. The target's own error is
+/// unchanged; a transport error is marked as having an unknown outcome.
 fn relayed_failure(target: NodeId, status: &Status) -> Failure {
     let failure = Failure::from(status);
     if failure.from_service {

@@ -25,7 +25,7 @@ use crate::liveness::{LastHeartbeat, Liveness, NodeConflict};
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
 
-/// Maximum number of tiers retained from a heartbeat.
+/// Maximum number of cache tiers whose usage is retained from a block node's heartbeat.
 const MAX_TIERS: usize = 8;
 /// Maximum length of a tier name in a heartbeat, in bytes. Tiers with longer names are ignored.
 const MAX_TIER_NAME_LEN: usize = 32;
@@ -100,8 +100,8 @@ impl NodeHandler {
     }
 }
 
-/// Returns the view of all registered nodes that were not removed, live or not, with the replicated
-/// epoch.
+/// Returns all registered block nodes that were not removed, live or not, with the epoch (version
+/// number) that the replicated state has for that set.
 pub(super) async fn registered_view(store: &Consensus<Namespace>) -> Result<ClusterView, Failure> {
     match query_local(store, Query::ClusterView).await? {
         QueryResponse::ClusterView(view) => Ok(view),
@@ -122,8 +122,8 @@ async fn query_local(store: &Consensus<Namespace>, query: Query) -> Result<Query
     map_store_result(store, store.query(query, options).await)
 }
 
-/// Fails with `Conflict` if another live block node uses the data directory `instance` or
-/// `address`.
+/// Fails with `Conflict` if another live block node uses the same data directory (identified by
+/// `instance`) or the same `address`.
 pub(super) async fn check_no_conflict(
     store: &Consensus<Namespace>,
     liveness: &Liveness,

@@ -38,7 +38,8 @@ use crate::metrics::Metrics;
 use crate::raft_transport::{IncomingSnapshot, SnapshotReceiver, free_space};
 use crate::tasks::blocking;
 
-/// Timeout for the membership change that a `Bind` request proposes.
+/// Timeout for the membership change that a `Bind` request proposes, which records a member's data
+/// directory and address.
 const BIND_TIMEOUT: Duration = Duration::from_secs(8);
 /// A snapshot transfer fails if the sender sends nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -33,7 +33,7 @@ const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
 /// Length of the gRPC message prefix: a compression flag and a 4-byte length.
 const PREFIX_LEN: usize = 5;
 
-/// A Tower layer that applies the receive limits to every request body.
+/// A Tower layer that limits the memory and time that each partially received gRPC message may use.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReceiveLimitLayer(BufferedBytes);
 
@@ -46,7 +46,7 @@ impl<S> Layer<S> for ReceiveLimitLayer {
     }
 }
 
-/// A service that applies the receive limits to its request bodies.
+/// A service that limits the memory and time that each partially received gRPC message may use.
 #[derive(Debug, Clone)]
 pub(crate) struct ReceiveLimitService<S> {
     inner: S,
@@ -80,7 +80,8 @@ struct LimitedBody {
     message: PartialMessage,
     total: BufferedBytes,
     connection: BufferedBytes,
-    /// The number of bytes currently charged to both limits for this body.
+    /// The number of this body's bytes that currently count against the per-connection and
+    /// server-wide buffer limits.
     counted: u64,
     /// When the current wait for data started, and its timeout. `None` while not waiting.
     waiting: Option<(Instant, Pin<Box<Sleep>>)>,

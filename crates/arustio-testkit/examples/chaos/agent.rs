@@ -37,7 +37,7 @@ pub(crate) enum Interface {
 pub(crate) struct AgentConfig {
     pub(crate) interface: Interface,
     pub(crate) servers: Vec<String>,
-    /// The local disk of the host.
+    /// The directory that serves as the simulated client host's local disk.
     pub(crate) home: PathBuf,
 }
 
@@ -47,7 +47,8 @@ enum Backend {
     Mount { dir: PathBuf, _daemon: Process },
 }
 
-/// Prints one line when the client is ready, and then serves requests until stdin is closed.
+/// Runs the agent, the process that executes file system operations on a client host. Prints one
+/// line when it is ready, and then serves requests from stdin until that is closed.
 pub(crate) async fn run(bin_dir: &Path, config: AgentConfig) -> Result<()> {
     let backend = Arc::new(Backend::start(bin_dir, &config).await?);
     println!("ready");
@@ -120,7 +121,8 @@ fn verified(bytes: &[u8]) -> Reply {
     }
 }
 
-/// Returns the reply for an error of the library or the CLI.
+/// Converts an error of the client library or the CLI to a reply, which is `Failed` only if the
+/// operation is guaranteed to have had no effect.
 fn classify(operation: &Operation, kind: ErrorKind, message: String) -> Reply {
     match (operation, kind) {
         (_, ErrorKind::Internal | ErrorKind::Corrupt) => Reply::Violation(message),
@@ -133,7 +135,8 @@ fn classify(operation: &Operation, kind: ErrorKind, message: String) -> Reply {
     }
 }
 
-/// Returns the reply for a failed system call.
+/// Converts the error of a system call to a reply, which is `Failed` only if the operation is
+/// guaranteed to have had no effect.
 fn classify_errno(operation: &Operation, error: &io::Error) -> Reply {
     let message = error.to_string();
     match (operation, error.kind()) {

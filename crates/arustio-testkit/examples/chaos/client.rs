@@ -21,7 +21,8 @@ use crate::agent::AgentConfig;
 use crate::operation::{Operation, Reply};
 use crate::wait::RECOVERY_LIMIT;
 
-/// More requests than the workload has in flight on one client.
+/// Capacity of a client's request queue. It exceeds the number of requests that the workload has in
+/// flight on one client.
 const QUEUE_LENGTH: usize = 256;
 
 /// A network namespace and its address.
@@ -38,12 +39,13 @@ pub(crate) struct Client {
     bin_dir: PathBuf,
     log: File,
     next_id: AtomicU64,
-    /// `None` while the client is killed.
+    /// The process that executes this client's operations; `None` while the client is killed.
     agent: Mutex<Option<Agent>>,
 }
 
 struct Agent {
-    /// The leader of a process group that includes the FUSE daemon and the CLI processes.
+    /// The agent process, which executes the client's operations. It leads a process group that
+    /// includes the FUSE daemon and the CLI processes.
     process: Child,
     requests: mpsc::Sender<(u64, Operation, oneshot::Sender<Reply>)>,
 }
@@ -60,7 +62,8 @@ impl Client {
         }
     }
 
-    /// Starts the agent and waits until it is ready.
+    /// Starts the agent (the process that executes this client's operations) and waits until it is
+    /// ready.
     pub(crate) async fn start(&self) -> Result<()> {
         let program = std::env::current_exe()?;
         let mut command = Command::from(network::command_in(Some(&self.host.namespace), &program));
@@ -121,7 +124,8 @@ impl Client {
         reply.await.unwrap_or_else(killed)
     }
 
-    /// Returns whether the agent was started and has neither been killed nor exited.
+    /// Returns whether the agent (the process that executes this client's operations) was started
+    /// and has neither been killed nor exited.
     pub(crate) fn is_running(&self) -> bool {
         let mut agent = self.agent.lock();
         let status = agent.as_mut().map(|agent| agent.process.try_wait());

@@ -8,10 +8,12 @@ use anyhow::{Context as _, Result, ensure};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 
-/// The length of the repeated pattern. It is prime, so it never lines up with chunks or parts.
+/// The length of the byte pattern that a test file repeats. It is prime, so it never lines up with
+/// checksum chunks or multipart upload parts.
 const PATTERN_BYTES: usize = 1021;
 
-/// Returns the content for `token`.
+/// Returns the file content for `token`, a write's unique number, which determines the length and
+/// all bytes.
 pub(crate) fn generate(token: u64) -> Vec<u8> {
     let mut rng = SmallRng::seed_from_u64(token);
     let length = match rng.random_range(0..200) {
@@ -33,7 +35,8 @@ pub(crate) fn generate(token: u64) -> Vec<u8> {
     bytes
 }
 
-/// Returns the token of `bytes`, or an error unless they are exactly the content for that token.
+/// Returns the token (a write's unique number) from which `bytes` were generated, or an error
+/// unless they are exactly the content for that token.
 pub(crate) fn verify(bytes: &[u8]) -> Result<u64> {
     let length = bytes.len();
     let header = bytes.first_chunk();

@@ -23,26 +23,28 @@ use crate::workload::{self, Recorder};
 
 const PENDING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The measurements of one round.
+/// The measurements of one round, in which one fault is injected and then healed.
 struct Outcome {
     round: Round,
     injected: Instant,
     healed: Instant,
-    /// The time from healing until all clients and servers worked again.
+    /// The time from healing the fault until all clients and servers worked again.
     recovery: Duration,
 }
 
-/// The lifetime of a pending intent or effect.
+/// When an intent (the record of an unfinished write) or an effect (a change that the store still
+/// needs) was created and last seen pending.
 struct PendingSpan {
     created: Instant,
     last_seen: Instant,
     item: PendingItem,
 }
 
-/// All pending work that was observed, by kind and ID.
+/// All unfinished writes and store changes that were observed during the run, by kind and ID.
 type PendingSpans = Mutex<BTreeMap<(&'static str, u64), PendingSpan>>;
 
-/// Runs `rounds` and all checks, with logs and histories in `dir`.
+/// Injects the fault of each of `rounds` under load and runs all checks. Writes logs and operation
+/// histories to `dir`.
 pub(crate) async fn run(bin_dir: &Path, dir: &Path, seed: u64, rounds: &[Round]) -> Result<()> {
     let mut testbed = Testbed::start(bin_dir, dir).await?;
     let recorder = Arc::new(Recorder::new());
@@ -142,7 +144,8 @@ async fn inject(testbed: &mut Testbed, recorder: &Recorder, round: &Round) -> Re
     })
 }
 
-/// Returns the results of the checks that follow the last fault.
+/// Checks that the cluster recovers after the last fault, which ended at `healed`. Returns one
+/// result per check.
 async fn check_liveness(
     testbed: &mut Testbed,
     recorder: &Arc<Recorder>,

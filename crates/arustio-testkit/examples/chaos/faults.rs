@@ -35,7 +35,7 @@ const DROP: &str = "counter drop";
 const DROP_SOME: &str = "numgen random mod 100 < 10 counter drop";
 const RESET_SOME: &str =
     "meta l4proto tcp numgen random mod 100 < 10 counter reject with tcp reset";
-/// The file that fills a disk.
+/// The name of the file that the disk-full fault writes to use up a disk's free space.
 const BALLAST: &str = "ballast";
 
 /// An active fault, and what is needed to heal it.
@@ -351,8 +351,8 @@ impl<'a> Injection<'a> {
         }
     }
 
-    /// Replaces the newest member with a new server. The other two stay, so that the addresses that
-    /// clients were configured with remain usable.
+    /// Replaces the newest member of the metadata group with a new server. The other two stay, so
+    /// that the addresses that clients were configured with remain usable.
     async fn replace_member(&mut self) -> Result<()> {
         let testbed = &mut *self.testbed;
         let old_name = testbed.members.pop().context("no members")?;

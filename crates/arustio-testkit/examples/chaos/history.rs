@@ -16,14 +16,15 @@ pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
 /// Maximum number of states that the linearizability search may visit. The workload keeps histories
 /// far below this limit.
 const MAX_SEARCH_STATES: usize = 5_000_000;
-/// How many histories are falsified in each way to prove that the check can fail.
+/// How many recorded histories are deliberately corrupted in each way, to prove that the
+/// linearizability check can fail.
 const MAX_FALSIFIED: usize = 10;
 
-/// What the names of a history refer to.
+/// Whether the operations in a recorded history act on files or on directory trees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Subject {
     Files,
-    /// Directories, each with [`TREE_FILES`].
+    /// The operations act on directories, each of which contains [`TREE_FILES`].
     Trees,
 }
 
@@ -113,7 +114,8 @@ impl History {
     }
 
     /// Fails if an operation returned an unacceptable result or if the history is not linearizable.
-    /// Prints a note if it is linearizable only with the exception that M6 makes for `rename(2)`.
+    /// Prints a note if it is linearizable only by assuming that the kernel skipped a `rename(2)`,
+    /// an exception that guarantee M6 allows.
     pub(crate) fn check(&self) -> Result<()> {
         for record in &self.records {
             if let Some(Reply::Violation(message)) = record.reply() {
@@ -192,7 +194,8 @@ fn first_unexplained(events: &[Event<u64>]) -> usize {
     by_return[explained.min(events.len() - 1)]
 }
 
-/// Falsifies real histories, and fails unless the checker rejects every one. Returns their number.
+/// Deliberately corrupts copies of real histories, and fails unless the linearizability checker
+/// rejects every one. Returns the number of corrupted histories.
 pub(crate) fn check_falsified(histories: &[History]) -> Result<usize> {
     type Falsify = fn(Vec<Event<u64>>) -> Option<Vec<Event<u64>>>;
     let methods: [(&str, Falsify); 2] = [
@@ -219,7 +222,8 @@ pub(crate) fn check_falsified(histories: &[History]) -> Result<usize> {
     Ok(total)
 }
 
-/// Returns the name and the token of a successful write.
+/// Returns the index of the file name and the token (the number that determines the content) of a
+/// successful write, or `None` for any other event.
 fn written(event: &Event<u64>) -> Option<(usize, u64)> {
     match (event.call, &event.outcome) {
         (Call::Create(name, token) | Call::Write(name, token), CallOutcome::Done) => {
@@ -229,7 +233,8 @@ fn written(event: &Event<u64>) -> Option<(usize, u64)> {
     }
 }
 
-/// Makes a read return a version that was overwritten before the read started.
+/// Corrupts a history so that a read returns a version that was overwritten before the read
+/// started. Returns `None` if the history has no suitable read.
 fn with_stale_read(mut events: Vec<Event<u64>>) -> Option<Vec<Event<u64>>> {
     let (read, token) = events.iter().find_map(|old| {
         let (name, token) = written(old)?;
@@ -250,7 +255,8 @@ fn with_stale_read(mut events: Vec<Event<u64>>) -> Option<Vec<Event<u64>>> {
     Some(events)
 }
 
-/// Marks a write as failed although a read has returned its content.
+/// Corrupts a history by marking a write as failed although a read has returned its content.
+/// Returns `None` if the history has no such write.
 fn with_visible_failed_write(mut events: Vec<Event<u64>>) -> Option<Vec<Event<u64>>> {
     let was_read = |token| events.iter().any(|e| e.outcome == CallOutcome::Seen(token));
     let is_visible = |event| written(event).is_some_and(|(_, token)| was_read(token));

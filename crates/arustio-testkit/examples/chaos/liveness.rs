@@ -64,7 +64,8 @@ async fn probe(client: &Client, recorder: &Recorder, deadline: Instant) -> Resul
     Ok(())
 }
 
-/// Waits until every operation has returned and no intent or effect is pending.
+/// Waits until every operation has returned and the metadata service records no unfinished write or
+/// store change.
 pub(crate) async fn wait_until_idle(
     testbed: &Testbed,
     recorder: &Recorder,
@@ -152,8 +153,8 @@ fn compare_listings(
     Ok(())
 }
 
-/// Reads every name of every history, and then deletes or creates it. These operations are recorded too, so the
-/// linearizability check also covers the final state.
+/// Reads every path that the recorded histories used, and then deletes or creates it. These
+/// operations are recorded too, so the linearizability check also covers the final state.
 pub(crate) async fn use_every_name(
     testbed: &Testbed,
     recorder: &Arc<Recorder>,

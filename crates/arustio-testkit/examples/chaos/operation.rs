@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// Where the bucket is mounted in the namespace.
 pub(crate) const ROOT: &str = "/data";
-/// The files of a tree. Both have the content of the tree's token.
+/// The relative paths of the files in each test directory tree. Both have the same content,
+/// generated from the tree's token (a unique number).
 pub(crate) const TREE_FILES: [&str; 2] = ["file", "sub/file"];
 
 /// A file system operation. Paths are relative to [`ROOT`].
@@ -41,7 +42,8 @@ pub(crate) enum Operation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     Done,
-    /// The file has exactly the content of this token.
+    /// The file that was read has exactly the content generated from this token (a write's unique
+    /// number).
     Content(u64),
     Entries(Vec<String>),
     NotFound,

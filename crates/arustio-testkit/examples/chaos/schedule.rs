@@ -10,10 +10,11 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-/// The nominal length of a round with a short fault. One cycle fits into two minutes.
+/// The nominal length of a round that injects one short fault. A cycle, which injects every fault
+/// once, fits into two minutes.
 const ROUND_TIME: Duration = Duration::from_secs(5);
 const SHORT_FAULT_MILLIS: std::ops::Range<u64> = 1_500..3_500;
-/// Longer than the 60 s lease of a session.
+/// The duration of a long fault, in milliseconds. It exceeds the 60 s lease of a client session.
 const LONG_FAULT_MILLIS: std::ops::Range<u64> = 65_000..85_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -72,7 +73,8 @@ pub(crate) struct Round {
     pub(crate) duration: Duration,
     /// The earliest end of the round, measured from the start of the run.
     pub(crate) end: Duration,
-    /// Whether the round belongs to the first cycle, which runs even if the time is up.
+    /// Whether the round belongs to the first cycle through all faults, which runs even if the time
+    /// is up.
     pub(crate) is_required: bool,
     /// The seed for choosing the targets of the fault.
     pub(crate) seed: u64,
@@ -84,7 +86,8 @@ impl Round {
     }
 }
 
-/// Returns the rounds of a run. An empty `faults` selects all faults.
+/// Returns the schedule of a run of `minutes` minutes, as rounds that each inject one fault. An
+/// empty `faults` selects all faults.
 pub(crate) fn generate(seed: u64, minutes: u64, faults: &[Fault]) -> Vec<Round> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut cycle = match faults {

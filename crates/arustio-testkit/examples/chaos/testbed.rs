@@ -27,7 +27,8 @@ use crate::wait::eventually;
 pub(crate) const BUCKET: &str = "chaos";
 /// The block node without a memory tier, which serves every read from its cache files.
 pub(crate) const DISK_ONLY_NODE: &str = "block-1";
-/// The number of files whose content never changes. The token of each is its index.
+/// The number of files whose content never changes. Each file's content is generated from its
+/// index.
 pub(crate) const STATIC_FILES: u64 = 32;
 /// The size of a disk that is not full. A `tmpfs` uses memory only for its contents.
 pub(crate) const DISK_SIZE: &str = "size=8g";
@@ -45,13 +46,13 @@ pub(crate) struct Testbed {
     pub(crate) members: Vec<String>,
     pub(crate) store: Store,
     pub(crate) clients: Vec<Arc<Client>>,
-    /// The controller's own connections to the cluster.
+    /// The test controller's own client of the cluster, which no injected partition affects.
     pub(crate) fs: ArustioFileSystem,
     pub(crate) admin: Admin,
     pub(crate) cli: ArustioCommand,
 }
 
-/// MinIO.
+/// The MinIO server that acts as the object store under test.
 pub(crate) struct Store {
     pub(crate) host: Host,
     pub(crate) endpoint: String,

@@ -27,18 +27,23 @@ use crate::testbed::{STATIC_FILES, create_directory};
 
 const BURST_PAUSE: Duration = Duration::from_millis(300);
 const MAX_BURST_WAIT: Duration = Duration::from_millis(700);
-/// The spread of the start times within a burst, which is about the duration of an operation.
+/// The spread of the start times within a burst (operations that all clients issue together), which
+/// is about the duration of an operation.
 const MAX_JITTER_MILLIS: u64 = 40;
-/// Every CLI operation starts a process, so that client skips most bursts.
+/// The probability that the CLI client takes part in a burst of operations. It skips most, because
+/// every CLI operation starts a process.
 const CLI_PROBABILITY: f64 = 0.35;
-/// The directories that are in use at the same time.
+/// One element for each directory that the workload uses concurrently, specifying whether it holds
+/// files or directory trees.
 const ACTIVE: [Subject; 3] = [Subject::Files, Subject::Files, Subject::Trees];
-/// The checker takes 128 operations, and the final checks add some.
+/// Maximum number of operations that the workload records for one directory. The linearizability
+/// checker accepts 128, and the final checks add some.
 const MAX_HISTORY_LENGTH: usize = 90;
-/// Each operation that is in flight or has an unknown outcome can double the checker's work.
+/// Maximum number of operations on one directory that are in flight or have an unknown outcome.
+/// Each can double the linearizability checker's work.
 const MAX_UNRESOLVED: usize = 8;
 const MAX_IN_FLIGHT_PER_CLIENT: usize = 32;
-/// Directories that are created in advance, for use during an outage.
+/// The number of directories that are created in advance, for the workload to use during an outage.
 const SPARE_DIRECTORIES: usize = 8;
 /// The minimum number of successful changes, and of verified reads, of each client.
 const MIN_SUCCESSES_PER_CLIENT: usize = 10;
@@ -58,12 +63,13 @@ impl Recorder {
         }
     }
 
-    /// Returns a token that no other write has.
+    /// Returns a unique number for a write, from which the file's content is generated.
     pub(crate) fn token(&self) -> u64 {
         self.next_token.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Records `call` in a history now, and returns a future that runs it after `delay`.
+    /// Records `call` now in the operation history with index `history`, and returns a future that
+    /// runs it on `client` after `delay`.
     pub(crate) fn call(
         self: &Arc<Self>,
         history: usize,
@@ -131,7 +137,8 @@ pub(crate) async fn run(
     tokio::join!(create_directories, join_all(issuers));
 }
 
-/// Issues bursts of operations on one directory at a time.
+/// Issues bursts of operations, in which all clients use the same directory at about the same time.
+/// Uses one directory from `directories` at a time.
 async fn issue(
     recorder: &Arc<Recorder>,
     clients: &[Arc<Client>],

@@ -52,7 +52,7 @@ pub struct Node {
     pub member: Option<u64>,
     /// The address of the gRPC listener.
     pub grpc: SocketAddr,
-    /// The address of the frame protocol listener, if there is one.
+    /// The address of the listener for block data (the frame protocol), if there is one.
     #[serde(default)]
     pub frames: Option<SocketAddr>,
     /// The address of the HTTP listener for health checks and metrics.

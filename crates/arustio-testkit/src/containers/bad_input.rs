@@ -12,7 +12,8 @@ use super::{Fixture, eventually};
 const QUICK_START: &str = "docker-compose.yml";
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs the checks in order. The quick start must be running, with its bucket mounted.
+/// Checks the error messages for common setup problems. The quick start Compose project must be
+/// running, with its bucket mounted.
 pub(super) async fn run_checks(fixture: &Fixture) -> Result<()> {
     let project = fixture.quick_start();
     wrong_credentials(fixture, &project).await?;

@@ -36,8 +36,8 @@ pub(super) struct Images {
 }
 
 impl Images {
-    /// Downloads the inputs that need network access. Does nothing if `can_pull` is set, because
-    /// the daemon then has network access too.
+    /// Downloads into `dir` the image build inputs that need network access. Does nothing if
+    /// `can_pull` is set, because the Docker daemon then has network access too.
     pub(super) async fn prepare(dir: &Path, can_pull: bool) -> Result<Self> {
         let images = Self {
             dir: dir.to_owned(),

@@ -9,7 +9,8 @@ use crate::processes::{ACCESS_KEY, SECRET_KEY};
 
 const TEXT: &str = "from the bucket to a container";
 
-/// Runs the sidecar checks in order. The quick start must be running.
+/// Tests the sidecar container, which provides a FUSE mount to another container. The quick start
+/// Compose project must be running.
 pub(super) async fn run_checks(fixture: &Fixture) -> Result<()> {
     let shared = fixture.dir.join("shared");
     std::fs::create_dir(&shared)?;

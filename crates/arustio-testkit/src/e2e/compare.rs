@@ -21,8 +21,8 @@ const READ_CONCURRENCY: usize = 16;
 /// all of them.
 const SAMPLE_INTERVAL: usize = 3;
 
-/// Checks that the namespace and the bucket contain exactly the model's files. Compares every byte
-/// in the bucket, and a sample of the files through a client.
+/// Checks that the namespace and the bucket contain exactly the files that the test expects.
+/// Compares every byte in the bucket, and a sample of the files through a client.
 pub(crate) async fn verify_all(fixture: &mut Fixture) -> Result<StepCounters> {
     let fs = fixture.client().await?;
     verify_listing(&fs, &fixture.model).await?;
@@ -41,8 +41,8 @@ pub(crate) async fn verify_listing(fs: &ArustioFileSystem, model: &Tree) -> Resu
     model.check(&found, "the listing of the mount")
 }
 
-/// Lists the mount recursively and returns its files and directories. A file gets the model's
-/// digest if the sizes match, and a placeholder digest otherwise.
+/// Lists the mount recursively and returns its files and directories. A file gets its expected
+/// digest from `model` if the sizes match, and a placeholder digest otherwise.
 async fn list(fs: &ArustioFileSystem, model: &Tree) -> Result<(Tree, BTreeSet<String>)> {
     let options = ListOptions {
         recursive: true,
@@ -117,7 +117,7 @@ pub(crate) async fn verify_file(
     Ok((expected.size, reader.stats()))
 }
 
-/// Checks that the bucket contains exactly the model's files under `dir`, byte for byte. An empty
+/// Checks that the bucket contains exactly the expected files under `dir`, byte for byte. An empty
 /// `dir` checks the whole mount.
 pub(crate) async fn verify_bucket(fixture: &Fixture, dir: &str) -> Result<StepCounters> {
     let (prefix, model) = match dir {
@@ -157,8 +157,8 @@ fn path_of(key: &Key) -> &str {
     path.trim_start_matches('/')
 }
 
-/// Returns whether the object is the marker of a directory in the namespace. A marker's key ends in
-/// a slash, but `object_store` strips that.
+/// Returns whether the object is a directory marker: an empty object that represents one of
+/// `directories`. A marker's key ends in a slash, but `object_store` strips that.
 fn is_dir_marker(meta: &ObjectMeta, directories: &BTreeSet<String>) -> bool {
     let path = path_of(&meta.location);
     meta.size == 0 && (path.is_empty() || directories.contains(path))

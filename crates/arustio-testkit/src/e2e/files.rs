@@ -11,7 +11,8 @@ use super::table::StepCounters;
 use super::tree::{FileDigest, Tree};
 use crate::demo::data;
 
-/// The name of the first step. Its log check also covers the cluster's startup.
+/// The name of the first step of the end-to-end test. The log check after that step also covers the
+/// cluster's startup.
 pub(crate) const MOUNT_STEP: &str = "mount a bucket and a directory";
 /// The directory under the mount that holds the uploaded tree.
 pub(crate) const TREE_DIR: &str = "tree";

@@ -33,7 +33,7 @@ pub(crate) const BUCKET: &str = "e2e-bucket";
 /// The namespace path at which the bucket's `PREFIX` is mounted.
 pub(crate) const MOUNT: &str = "/data";
 pub(crate) const PREFIX: &str = "from/here";
-/// The name of the last step.
+/// The name of the last step of the end-to-end test, which stops all servers.
 pub(crate) const STOP_STEP: &str = "stop all servers";
 /// Maximum number of files in a run with `--small`.
 const SMALL_RUN_FILES: usize = 1500;
@@ -185,7 +185,8 @@ impl Fixture {
         self.logs.check(step, cluster)
     }
 
-    /// Stops all servers gracefully, block nodes first. This is the last step.
+    /// Stops all servers gracefully, block nodes first. This is the last step of the end-to-end
+    /// test.
     pub(crate) async fn stop(&mut self) -> Result<StepCounters> {
         let nodes = self.cluster.plan().nodes.iter().rev();
         let running = nodes.filter(|node| node.is_running());

@@ -120,7 +120,8 @@ impl Load {
         Ok(())
     }
 
-    /// Stops the workers and adds the files that they left behind to the model.
+    /// Stops the workers and adds the files that they left behind to the fixture's expected
+    /// contents of the mount.
     pub(crate) async fn stop(mut self, fixture: &mut Fixture) -> Result<StepCounters> {
         self.shared.stop.store(true, Ordering::Release);
         let mut counters = StepCounters::default();

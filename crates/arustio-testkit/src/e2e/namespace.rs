@@ -32,8 +32,8 @@ pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
         .await
 }
 
-/// Returns the tree's top-level directories that have at least `MANY` files, largest first, each
-/// with its files.
+/// Returns the uploaded tree's top-level directories that have at least `MIN_FILES_PER_DIR` files,
+/// largest first, each with its files.
 fn large_dirs(fixture: &Fixture) -> Vec<(String, Tree)> {
     let names = fixture
         .sources
@@ -168,8 +168,8 @@ async fn remove(fixture: &mut Fixture) -> Result<StepCounters> {
     Ok(counters)
 }
 
-/// Waits until no operation is pending, then verifies the namespace, and the files under `dir` both
-/// through a client and in the bucket.
+/// Waits until no write or store change is unfinished, then verifies the namespace, and the files
+/// under `dir` both through a client and in the bucket.
 async fn wait_and_verify(fixture: &Fixture, dir: &str) -> Result<StepCounters> {
     eventually("operations are still pending", async || {
         let output = fixture.arustio(&["fs", "pending"]).await?;

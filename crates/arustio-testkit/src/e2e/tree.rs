@@ -11,12 +11,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use sha2::{Digest as _, Sha256};
 
-/// A directory is skipped if it has more files than the run's file limit divided by this number.
+/// A directory is not used as test input if it has more files than the run's file limit divided by
+/// this number.
 const MAX_DIR_SHARE_DIVISOR: usize = 10;
-/// Minimum number of files in a directory that the namespace steps can use.
+/// Minimum number of files in a directory for the test steps that change the namespace to use it.
 pub(crate) const MIN_FILES_PER_DIR: usize = 60;
-/// Number of large directories that the namespace steps consume. One of them loses a file before it
-/// is used.
+/// Number of large directories that the test steps that change the namespace use up. One of them
+/// loses a file before it is used.
 const MIN_LARGE_DIRS: usize = 5;
 const CHUNK_BYTES: usize = 1 << 20;
 

@@ -148,7 +148,8 @@ impl S3Access for AccessCheck {
     }
 }
 
-/// Returns the `Exchange` that the frontend attached to a request's extensions.
+/// Returns the per-request state (`Exchange`) that the HTTP frontend attached to a request's
+/// extensions.
 pub(crate) fn exchange_of(extensions: &http::Extensions) -> Option<Arc<Exchange>> {
     extensions.get::<Arc<Exchange>>().map(Arc::clone)
 }

@@ -16,7 +16,8 @@ use tokio_util::task::TaskTracker;
 
 use super::stats::Stats;
 
-/// The server state that the control port uses.
+/// The S3 server state that the control port (the HTTP endpoint that reads and resets the request
+/// counters) uses.
 #[derive(Clone, Debug)]
 pub(crate) struct Control {
     pub(crate) stats: Stats,
@@ -24,7 +25,7 @@ pub(crate) struct Control {
     pub(crate) stopping: CancellationToken,
 }
 
-/// Serves the control port until the server stops.
+/// Serves the HTTP endpoint that reads and resets the request counters, until the server stops.
 pub(crate) async fn serve(listener: TcpListener, control: Control) {
     let stopping = control.stopping.clone();
     let accepting = async {

@@ -42,8 +42,8 @@ impl Exchange {
         })
     }
 
-    /// Records the request's operation and faults, and updates the counters. Only the first call
-    /// has an effect.
+    /// Records the request's S3 operation and the faults to inject into it, and updates the
+    /// counters. Only the first call has an effect.
     pub(crate) fn classify(&self, operation: S3Operation, verdict: FaultDecision) {
         if self
             .classification

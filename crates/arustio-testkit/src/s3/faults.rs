@@ -21,17 +21,18 @@ use super::operation::S3Operation;
 /// The fault that a [`FaultRule`] injects into a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultAction {
-    /// Not executed; the response is 503 `SlowDown`.
+    /// The request is not executed; the response is 503 `SlowDown`.
     SlowDown,
-    /// Not executed; the response is 500 `InternalError`.
+    /// The request is not executed; the response is 500 `InternalError`.
     InternalError,
-    /// Not executed; the response is 429 `TooManyRequests`.
+    /// The request is not executed; the response is 429 `TooManyRequests`.
     TooManyRequests,
-    /// Not executed; the response is 403 `AccessDenied`, as for a missing permission.
+    /// The request is not executed; the response is 403 `AccessDenied`, as for a missing
+    /// permission.
     Deny,
-    /// Not executed; the response is 507 `XMinioStorageFull`.
+    /// The request is not executed; the response is 507 `XMinioStorageFull`.
     StorageFull,
-    /// Not executed; the connection is reset.
+    /// The request is not executed; the connection is reset.
     Reset,
     /// The request is executed, but the connection is reset instead of sending the response.
     ApplyThenReset,
@@ -46,7 +47,7 @@ pub enum FaultAction {
     /// The request is executed and the response is well-formed, but its body and its
     /// `Content-Length` are one byte shorter than the requested object or range.
     WrongLength,
-    /// Not executed; the request hangs until the client disconnects or the server stops.
+    /// The request is not executed, and hangs until the client disconnects or the server stops.
     Hang,
 }
 

@@ -136,8 +136,9 @@ fn is_skipped(group: &str, resume: &Resume) -> bool {
     matches!(resume, Resume::Past(last) if group <= last.as_str())
 }
 
-/// Returns a bound after every key that starts with `group`. Appending `char::MAX` skips all such
-/// keys except those that continue with that character, and the loop skips those one by one.
+/// Returns a bound after every key that starts with the common prefix `group`. Appending
+/// `char::MAX` skips all such keys except those that continue with that character, which the
+/// listing skips one by one.
 fn bound_after_group(objects: &BTreeMap<String, Arc<Object>>, group: &str) -> Bound<String> {
     let mut from = Bound::Excluded(format!("{group}{}", char::MAX));
     while let Some((key, _)) = first_from(objects, &from, group) {

@@ -70,7 +70,7 @@ operations! {
     list_parts(ListPartsInput) -> ListPartsOutput = list::parts;
 }
 
-/// Returns the `Exchange` that the frontend attached to the request.
+/// Returns the per-request state (`Exchange`) that the HTTP frontend attached to the request.
 fn exchange<T>(request: &S3Request<T>) -> S3Result<Arc<Exchange>> {
     exchange_of(&request.extensions)
         .ok_or_else(|| s3_error!(InternalError, "the request bypassed the frontend"))

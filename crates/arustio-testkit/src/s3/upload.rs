@@ -55,8 +55,9 @@ impl Upload {
         }
     }
 
-    /// Concatenates the `requested` parts into an object. They are given as (part number, ETag), in
-    /// ascending order.
+    /// Concatenates the `requested` parts, given as (part number, ETag) in ascending order, into an
+    /// object. All parts except the last must have at least `min_part_bytes` and, if `equal_parts`
+    /// is set, the same size.
     pub(crate) fn assemble(
         &self,
         requested: &[(i32, Option<String>)],

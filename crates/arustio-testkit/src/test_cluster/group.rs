@@ -55,8 +55,8 @@ impl TestCluster {
     }
 
     /// Starts all servers and waits until they are ready and have all reached the newest feature
-    /// level. Members report their feature level only after they are ready, and that changes the
-    /// membership.
+    /// level (the version of the state machine's behavior). Members report their level only after
+    /// they are ready, and that changes the membership.
     pub async fn start_all(&mut self) {
         for server in &mut self.servers {
             server.open().await.unwrap();

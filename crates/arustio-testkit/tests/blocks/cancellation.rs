@@ -12,8 +12,8 @@ use super::peer::{BlockNode as _, Peer, key, read, start, whole_write};
 const LENGTH: usize = 1 << 20;
 /// A timeout that is longer than any test runs.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
-/// The request ID of a read that holds a fill lease. Another peer detects its cancellation by
-/// receiving that lease.
+/// The request ID of a read that holds a fill lease (the right to fetch a missing range from the
+/// store). Another peer detects that the read was cancelled by receiving that lease.
 const LEASE_REQUEST_ID: u64 = 5000;
 
 async fn server(memory: ByteSize) -> TestServer {
@@ -45,7 +45,8 @@ async fn send_cancel<S: AsyncRead + AsyncWrite>(peer: &mut Peer<S>, request: u64
     peer.send(cancel, &[]).await;
 }
 
-/// Asserts that the next response grants a fill lease to the request with ID `request`.
+/// Asserts that the next response grants a fill lease (the right to fetch a missing range from the
+/// store) to the request with ID `request`.
 async fn expect_lease<S: AsyncRead + AsyncWrite>(peer: &mut Peer<S>, request: u64) {
     let (response, _) = peer.receive().await.unwrap();
     assert_eq!(

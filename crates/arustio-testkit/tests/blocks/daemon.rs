@@ -74,7 +74,7 @@ impl Daemon {
         words.next().unwrap()
     }
 
-    /// Connects to the frames port and completes the handshake.
+    /// Connects to the server's port for block data and completes the handshake.
     pub(crate) async fn peer(&self) -> Peer<TcpStream> {
         let mut peer = Peer::new(self.connect("frames").await);
         peer.handshake().await;

@@ -49,7 +49,8 @@ impl Fixture<'_> {
         offer.unwrap()
     }
 
-    /// Acquires a single fill lease that covers the whole of an uncached block.
+    /// Acquires a single fill lease (the right to fetch missing data from the store) that covers
+    /// the whole of an uncached block.
     async fn lease(&self, key: BlockKey) -> BlockLease {
         let mut offer = self.want(key, 0..LENGTH, TEST_TIMEOUT).await;
         assert!(
@@ -81,7 +82,7 @@ impl Fixture<'_> {
     }
 }
 
-/// Returns the bytes of `offer`, and asserts that it contains only cached data.
+/// Returns the bytes in the read response `offer`, and asserts that it contains only cached data.
 fn bytes(offer: ReadOrLeaseResponse) -> Vec<u8> {
     assert!(
         offer.leases.is_empty() && offer.bypass.is_none(),

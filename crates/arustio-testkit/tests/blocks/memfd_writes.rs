@@ -104,7 +104,8 @@ impl LocalPeer {
         response.is_some_and(|(response, _)| response.status == Status::Ok)
     }
 
-    /// Acquires a single fill lease that covers the whole block, and returns its ID.
+    /// Acquires a single fill lease (the right to fetch missing data from the store) that covers
+    /// the whole block, and returns its ID.
     async fn lease(&mut self, key: &BlockKey) -> u64 {
         let (header, _) = read(key, 0, LENGTH as u64);
         let want = Header {

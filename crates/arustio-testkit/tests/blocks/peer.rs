@@ -104,8 +104,8 @@ pub(crate) fn framed() -> FramedBlocks {
     FramedBlocks::new(ClusterIdentity::default())
 }
 
-/// Returns the ID of the running system, or an empty string if it has none. That is safe because
-/// only the tests of this crate compare it.
+/// Returns the ID by which a client recognizes a block node on its own host, or an empty string if
+/// the system has none. That is safe because only the tests of this crate compare it.
 fn host_id() -> String {
     boot_id().unwrap_or_default()
 }

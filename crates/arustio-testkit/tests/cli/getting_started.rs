@@ -22,14 +22,15 @@ const BLOCK_TIMEOUT: Duration = Duration::from_secs(300);
 const MACHINES: [&str; 3] = ["node1", "node2", "node3"];
 const END_MARKER: &str = "--- the block has ended";
 
-/// A code block of the page, and the machine that it runs on.
+/// A code block of the getting started guide, and the machine that it runs on.
 #[derive(Debug)]
 struct CodeBlock {
     machine_name: String,
     commands: String,
 }
 
-/// Returns the page's code blocks. Each block's machine comes from the `**On ...:**` line above it.
+/// Returns the code blocks of the Markdown text `page`. The machine on which each block runs comes
+/// from the `**On ...:**` line above it.
 fn code_blocks(page: &str) -> Vec<CodeBlock> {
     let mut parsed = Vec::new();
     let mut machine_name = String::new();
@@ -121,7 +122,7 @@ impl Drop for Machine {
 }
 
 /// Creates a `bin` directory with a fake `scp` and with links to the binaries under the names that
-/// the page uses. Returns its path.
+/// the getting started guide uses. Returns its path.
 fn install_programs(dir: &Path) -> PathBuf {
     let bin = dir.join("bin");
     std::fs::create_dir_all(&bin).unwrap();

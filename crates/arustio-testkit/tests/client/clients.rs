@@ -31,7 +31,7 @@ use tokio::task::JoinHandle;
 use crate::process::Process;
 
 /// The session TTL of clients that a test kills. Other clients wait at most this long before taking
-/// over their pending operations.
+/// over their unfinished writes and store changes.
 pub(crate) const SHORT_SESSION_TTL: Duration = Duration::from_secs(5);
 
 /// One store that enforces all request preconditions, and one that does not.
@@ -52,7 +52,8 @@ pub(crate) fn builder_with_view(view: ClusterView, config: ClientConfig) -> Buil
     Builder::new().config(config).metadata(Arc::new(metadata))
 }
 
-/// Returns a client and the notices in which it reports what it is waiting for.
+/// Returns a client, and a collector of the messages in which the client reports what it is waiting
+/// for.
 pub(crate) async fn client_with_notices(
     cluster: &TestCluster,
     configure: impl FnOnce(&mut ClientConfig),
@@ -90,10 +91,12 @@ pub(crate) async fn client_of_mixed_version_group(
     builder.connect().await.unwrap()
 }
 
-/// A metadata command that fails once.
+/// Describes a metadata command that fails once, because either the request or its response is
+/// lost.
 pub(crate) struct CommandLoss {
     pub(crate) matches: fn(&Command) -> bool,
-    /// The service applies the command and only the response is lost.
+    /// If `true`, the service applies the command and only the response is lost. If `false`, the
+    /// command never reaches the service.
     pub(crate) applied: bool,
 }
 
@@ -132,7 +135,7 @@ async fn connect(
         .await
 }
 
-/// The notices that a client has emitted.
+/// The messages that a client has emitted to report what it is waiting for.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Notices(Arc<Mutex<Vec<String>>>);
 
@@ -214,7 +217,8 @@ impl PausingClient {
         }
     }
 
-    /// Pauses after `rpcs` more RPCs, unless one of them applies a guarded command.
+    /// Makes the client pause after `rpcs` more metadata RPCs, unless one of them applies a guarded
+    /// command (one that requires a path to still refer to a given file or directory).
     pub(crate) fn pause_after(&self, rpcs: u64) {
         let sent = self.link.sent.load(Ordering::Relaxed);
         self.link.pause_at.store(sent + rpcs, Ordering::Relaxed);
@@ -235,7 +239,8 @@ impl PausingClient {
 struct MetadataLink {
     up: watch::Sender<bool>,
     sent: Arc<AtomicU64>,
-    /// The link goes down before the RPC with this number.
+    /// The client's connection to the metadata service goes down before the RPC with this sequence
+    /// number.
     pause_at: Arc<AtomicU64>,
 }
 
@@ -272,11 +277,11 @@ struct InterceptedMetadata {
     /// If set, the cluster view to return instead of the metadata service's.
     view: Option<Arc<ClusterView>>,
     loses_attributes: bool,
-    /// The loss to inject. The first matching command consumes it.
+    /// The command or response to lose, if any. The first matching command consumes it.
     loss: Mutex<Option<CommandLoss>>,
 }
 
-/// Returns `command` as an older release decodes it, without its attributes.
+/// Returns `command` as an older release decodes it, without the file attributes that it carries.
 fn without_attributes(mut command: Command) -> Command {
     match &mut command {
         Command::CommitWrite(commit) => commit.attributes = AttributeChange::default(),
@@ -505,7 +510,8 @@ impl FileSystemExt for ArustioFileSystem {
         .await;
     }
 
-    /// Takes over the pending operations of dead clients, as a server does, until none remain.
+    /// Completes the writes and store changes that dead clients left unfinished, as a server's
+    /// recovery does, until none remain.
     async fn take_over_all(&self) {
         let rounds = tokio::sync::Mutex::new(arustio_client::RecoveryScanState::default());
         eventually(async || {

@@ -21,7 +21,8 @@ fn attributes() -> ObjectAttributes {
     }
 }
 
-/// Returns the attributes of an object without its write id.
+/// Returns the headers, metadata and tags of an object, without the `arustio-write-id` metadata
+/// entry.
 fn stored(cluster: &TestCluster, key: &str) -> ObjectAttributes {
     let mut attributes = cluster.bucket().attributes(BUCKET, key).unwrap();
     attributes.metadata.remove("arustio-write-id");

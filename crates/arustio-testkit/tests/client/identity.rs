@@ -81,7 +81,8 @@ enum Request {
 }
 
 impl Request {
-    /// Sends the request. Every one of them succeeds in the guarded directory.
+    /// Sends the request with `guards`, which require a path to still refer to a given directory.
+    /// Every kind of request succeeds while that directory is in place.
     async fn send(self, fs: &ArustioFileSystem, guards: Vec<Guard>) -> Result<()> {
         let dir = guards[0].path.clone();
         let [file, new, sub] = ["f", "new", "sub"].map(|name| dir.join(name).unwrap());
@@ -161,8 +162,8 @@ impl Request {
 }
 
 /// Runs `request` repeatedly, pausing it before a different metadata RPC each time. During the
-/// pause, another client moves the guarded directory away and, if `replace` is set, creates another
-/// one at its path.
+/// pause, another client moves away the directory that the request requires at its path and, if
+/// `replace` is set, creates another one there.
 async fn move_directory_at_every_step(
     cluster: &TestCluster,
     other: &ArustioFileSystem,

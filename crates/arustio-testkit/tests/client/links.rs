@@ -102,7 +102,8 @@ async fn invalid_link_operations_are_rejected() {
 
 const LISTED_FILES: usize = 600;
 
-/// Returns a cluster whose namespace has only listed `/data/000` and so on. Every 100th is a link.
+/// Returns a cluster with the files `/data/000` and so on, which the namespace knows only from a
+/// listing of the store. Every 100th is a symbolic link.
 async fn listed_directory() -> TestCluster {
     let (cluster, fs) = TestCluster::mounted().await;
     let never = PathConf {

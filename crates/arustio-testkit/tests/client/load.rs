@@ -28,7 +28,7 @@ use crate::fake_blocks::{FakeBlocks, ResponseOverrides};
 
 const MIB: usize = 1 << 20;
 
-/// The events of a load, collected.
+/// The collected events of one load of files into the cache.
 #[derive(Debug, Default)]
 struct LoadReport {
     replicas: usize,
@@ -180,8 +180,8 @@ fn in_memory(config: &mut ServerConfig) {
     config.block.disk.capacity = Some(ByteSize::mib(0));
 }
 
-/// Without eviction hints, the file that was loaded before the obsolete files would be evicted
-/// first.
+/// Checks that obsolete blocks are evicted first. Without the client's eviction hints, the file
+/// that was loaded before the obsolete files would be evicted first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blocks_of_deleted_or_replaced_files_are_evicted_first() {
     for obsoletion in Obsoletion::ALL {
@@ -218,7 +218,8 @@ async fn blocks_of_deleted_or_replaced_files_are_evicted_first() {
     }
 }
 
-/// Loaded blocks take priority, because the user requested them explicitly.
+/// Checks that blocks loaded into the cache in advance displace frequently read ones, because the
+/// user requested them explicitly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loaded_blocks_displace_frequently_read_blocks() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, in_memory).await;

@@ -29,7 +29,8 @@ const PATHS: [&str; 3] = ["/data/a", "/data/b", "/data/d/c"];
 const CLIENTS: u64 = 4;
 const CALLS: usize = 16;
 const SYNC_ALWAYS: SyncInterval = SyncInterval::Every(Duration::ZERO);
-/// The content id in a `Create` call until the call has returned the real one.
+/// A placeholder for the content id (the id of a file version's bytes) in a `Create` call, until
+/// the call has returned the real one.
 const PLACEHOLDER_CONTENT: ContentId = ContentId::new(0);
 
 type Call = history::Call<ContentId>;
@@ -225,7 +226,8 @@ async fn p4_a_removed_tree_leaves_no_directory_in_a_local_store() {
     assert!(!fs.exists("/local/c").await);
 }
 
-/// The deletion spans several pages, so directories end up in different pages than their contents.
+/// Removes a tree so large that its deletion from the store spans several pages of a listing, so
+/// directories end up in different pages than their contents.
 #[tokio::test]
 async fn p4_a_large_removed_tree_leaves_no_directory_in_a_local_store() {
     let (_cluster, fs) = TestCluster::mounted().await;
@@ -246,8 +248,8 @@ async fn p4_a_large_removed_tree_leaves_no_directory_in_a_local_store() {
     fs.wait_until_no_pending_ops().await;
 }
 
-/// Parent directories that the store creates implicitly for a file are not markers, but are deleted
-/// too.
+/// Checks that removing a tree also deletes the parent directories that the store created
+/// implicitly for a file, although they were never created as directories of their own.
 #[tokio::test]
 async fn p4_a_removed_tree_leaves_no_directory_that_files_were_written_into() {
     let (_cluster, fs) = TestCluster::mounted().await;

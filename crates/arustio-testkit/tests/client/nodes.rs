@@ -375,7 +375,8 @@ impl ResponseOverrides for CorruptNode {
         })
     }
 
-    /// Disables fill leases, so that readers send plain reads for cached data.
+    /// Disables fill leases (rights to fetch a missing range from the store), so that readers send
+    /// plain reads for cached data.
     fn want(&self, _: &ReadOrLeaseRequest) -> Option<Result<ReadOrLeaseResponse, NodeError>> {
         Some(Ok(ReadOrLeaseResponse::bypass(
             CacheBypassReason::Unsupported,

@@ -22,7 +22,8 @@ use crate::clients::{
     client_with_loss, multipart_content,
 };
 
-/// More failures of one request than the UFS layers retry.
+/// The number of store requests that fail in a simulated outage. It exceeds the number of retries
+/// in the store access layers.
 const OUTAGE_REQUESTS: u64 = 7;
 
 async fn retrying_client(cluster: &TestCluster, late_request: Duration) -> ArustioFileSystem {
@@ -35,7 +36,8 @@ async fn retrying_client(cluster: &TestCluster, late_request: Duration) -> Arust
     client.await
 }
 
-/// Runs `operation` while the first requests of one kind fail, and checks that it outlasts them.
+/// Runs `operation` while the first store requests of type `request` fail with `action`, and checks
+/// that it still succeeds.
 async fn outlasts<T: std::fmt::Debug>(
     cluster: &TestCluster,
     (action, request): (FaultAction, S3Operation),

@@ -176,8 +176,8 @@ async fn run_until_hung(
     ))
 }
 
-/// Runs all `scenarios` on one client, and kills it once each has finished or hangs. Returns the
-/// results of those that finished.
+/// Runs all `scenarios` on one client with the session TTL `lease`, and kills the client once each
+/// has finished or hangs. Returns the results of those that finished.
 async fn run_and_kill(
     cluster: &TestCluster,
     lease: Duration,
@@ -429,8 +429,8 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
     }
 }
 
-/// The number of files in a large directory: more than one command can create individual effects
-/// for.
+/// The number of files in a large directory: too many for one command to record a separate effect
+/// (a change that the store still needs) for each.
 const LARGE_DIR_FILES: usize = 600;
 
 fn fill(cluster: &TestCluster, dir: &str) {
@@ -497,6 +497,7 @@ async fn u4_foreign_object_undoes_only_its_own_file_in_a_large_directory_move() 
     assert_eq!(cluster.keys().len(), LARGE_DIR_FILES + 1);
 }
 
+/// Checks that the server's recovery accesses only the local stores listed in `recovery.stores`.
 /// Otherwise any user who can create a mount could make the server move or delete anything that it
 /// has access to.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

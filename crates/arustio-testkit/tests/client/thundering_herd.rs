@@ -27,8 +27,9 @@ use crate::nodes::{admin, wait_for_node_state};
 
 const MIB: usize = 1 << 20;
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
-/// A `read.fill_wait` that is effectively unlimited. Until a reader learns that others are waiting
-/// for it, it waits only a fraction of this time for space in its fill buffer.
+/// A `read.fill_wait` (how long a reader waits for another client to cache the data) that is
+/// effectively unlimited. Until a reader learns that others are waiting for it, it waits only a
+/// fraction of this time for space in its buffer of data to cache.
 const UNLIMITED_FILL_WAIT: Duration = Duration::from_secs(24 * 3600);
 const CLIENTS: usize = 8;
 
@@ -42,7 +43,8 @@ fn pattern(salt: u64, length: usize) -> Bytes {
     words.take(length).collect()
 }
 
-/// Starts a cluster with long fill leases and a bucket mounted at `/data`.
+/// Starts a cluster with a bucket mounted at `/data` and long fill leases (rights to fetch a
+/// missing range from the store).
 async fn cluster(configure: impl FnOnce(&mut ServerConfig)) -> TestCluster {
     let with_long_leases = |config: &mut ServerConfig| {
         config.block.fill.lease = LONG_TIMEOUT;
@@ -52,7 +54,8 @@ async fn cluster(configure: impl FnOnce(&mut ServerConfig)) -> TestCluster {
     cluster
 }
 
-/// Connects `CLIENTS` clients that wait for each other's fills for longer than any test runs.
+/// Connects `CLIENTS` clients. On a cache miss, each waits longer than any test runs for another
+/// client that is already fetching the data.
 async fn herd(cluster: &TestCluster) -> Vec<ArustioFileSystem> {
     let connect = |_| cluster.client_with(|config| config.read.fill_wait = LONG_TIMEOUT);
     join_all((0..CLIENTS).map(connect)).await
@@ -134,8 +137,8 @@ async fn r5_a_large_file_is_read_from_the_store_once() {
     assert_eq!(take_get_stats(&cluster).bytes_out, bytes.len() as u64);
 }
 
-/// When the store is faster than the node, the lease holder waits for space in its fill buffer
-/// instead of dropping fills.
+/// When the store is faster than the block node, the client that fetches data for the others waits
+/// for space in its buffer instead of leaving data uncached.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r5_small_fill_buffer_causes_no_extra_store_reads_while_others_wait() {
     let cluster = cluster(|_| ()).await;
@@ -372,24 +375,29 @@ async fn r4_reads_stay_correct_while_all_nodes_stop_one_by_one() {
     );
 }
 
-/// How a fake node that never stores anything responds to a request for a fill lease.
+/// How a fake node that never stores anything responds to a request for a fill lease (the right to
+/// fetch a missing range from the store).
 #[derive(Debug, Clone, Copy)]
 enum Misbehavior {
-    /// Returns an empty offer immediately, as if the wait had timed out.
+    /// The node immediately responds with neither data nor a lease, as if the wait for another
+    /// client had timed out.
     EmptyOffer,
-    /// Returns all bytes, some of them twice, and also a lease on the whole range.
+    /// The node returns all bytes, some of them twice, and also a lease to fetch the whole range
+    /// from the store.
     Overlap,
-    /// Always grants a lease on only the middle of the range.
+    /// The node always grants a lease to fetch only the middle of the requested range from the
+    /// store.
     Middle,
-    /// Does not respond.
+    /// The node does not respond to the lease request.
     Timeout,
-    /// Grants leases, but then accepts no fills.
+    /// The node grants leases to fetch ranges from the store, but then rejects the fetched data.
     RejectsFills,
     /// Directs every reader to bypass the cache, for the given reason.
     Bypass(CacheBypassReason),
 }
 
-/// A fake node that mishandles leases. Any bytes that it returns are correct.
+/// A fake block node that mishandles fill leases (rights to fetch a missing range from the store).
+/// Any bytes that it returns are correct.
 #[derive(Debug)]
 struct MisbehavingNode {
     misbehavior: Misbehavior,

@@ -16,7 +16,8 @@ use crate::clients::{
 
 const WRITERS: usize = 6;
 const KILLS: usize = 2;
-/// Number of directories to create before, between and after the kills.
+/// Number of directories that the writers create before, between and after the test's kills of
+/// servers.
 const DIRS_PER_PHASE: usize = 10 * WRITERS;
 
 /// State shared by all writers: the stop flag and the number of directories created.

@@ -145,7 +145,8 @@ fn report_mismatches(subject: &str, mismatches: Vec<String>) -> Result<(), Strin
 }
 
 /// Compares the whole namespace, the contents of one in `stride` files, and all stores with the
-/// model, and checks that no operation is pending.
+/// expected state in `tree`, using the client with index `client`. Also checks that no write or
+/// store change is unfinished.
 pub(crate) async fn everything(
     world: &World,
     tree: &Tree,

@@ -31,7 +31,8 @@ use crate::runner::Seed;
 use crate::step::{ExternalChange, Step};
 use crate::tree::Content;
 
-/// The number of steps per seed. Each seed runs in its own `World`.
+/// The number of random operations per seed. Each seed runs in its own `World` (a server with its
+/// stores and clients).
 const STEPS_PER_SEED: usize = 500;
 /// The total number of steps unless `ARUSTIO_MODEL_STEPS` overrides it, as `cargo xtask ci` does.
 const DEFAULT_TOTAL_STEPS: usize = 2_000;

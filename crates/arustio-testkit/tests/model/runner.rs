@@ -19,7 +19,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum number of replays used to shrink a failing sequence.
 const MAX_SHRINK_ATTEMPTS: usize = 120;
 
-/// The seed number that determines a `World` and its steps, and the number of steps to generate.
+/// The seed number that determines a `World` (a server with its stores and clients) and its random
+/// operations, and the number of operations to generate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Seed {
     pub(crate) number: u64,
@@ -39,13 +40,15 @@ impl Seed {
             .await
     }
 
-    /// Runs `steps` with a full comparison after each one, and panics on a mismatch.
+    /// Runs `steps`, comparing the whole file system with the model after each one, and panics on a
+    /// mismatch.
     pub(crate) async fn check(self, steps: Vec<Step>) {
         self.run_isolated(steps, 1).await.unwrap();
     }
 
-    /// Runs `steps` in a new `World`, with a full comparison every `check_interval` steps. A panic
-    /// is also returned as a failure.
+    /// Runs `steps` in a new `World` (a server with its stores and clients), comparing the whole
+    /// file system with the model every `check_interval` steps. A panic is also returned as a
+    /// failure.
     async fn run_isolated(self, steps: Vec<Step>, check_interval: usize) -> Result<(), Failure> {
         let last = steps.len() - 1;
         let task =

@@ -11,7 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 
 use crate::tree::{Content, MOUNTS, Node, Tree, mount_index_of};
 
-/// The number of clients in each `World`.
+/// The number of clients in each run of the model test.
 pub(crate) const CLIENTS: usize = 3;
 /// The number of files in a large directory: more than any limit allows one command to read, change
 /// or free.
@@ -99,7 +99,7 @@ pub(crate) enum ExternalChange {
     Remove(String),
     /// Deletes a directory and everything under it.
     RemoveAll(String),
-    /// Creates the marker of an empty directory.
+    /// Creates a directory marker, the entry that represents an empty directory in the store.
     PutMarker(String),
 }
 

@@ -20,7 +20,8 @@ pub(crate) struct TestMount {
     pub(crate) always_sync: bool,
 }
 
-/// The mounts of every `World`. A nested mount comes after the mount that contains it.
+/// The mounts that every run of the model test creates. A nested mount comes after the mount that
+/// contains it.
 pub(crate) const MOUNTS: [TestMount; 5] = [
     mount("/s3", true, false),
     mount("/s3/in", true, false),
@@ -149,7 +150,8 @@ impl Tree {
         dirs
     }
 
-    /// Models a full sync of a mount by removing its empty implicit directories.
+    /// Models a full sync of a mount by removing its empty implicit directories, which existed in
+    /// the store only as prefixes of other keys.
     pub(crate) fn drop_empty_implicit_dirs(&mut self, mount_index: usize) {
         for path in self.empty_implicit_dirs() {
             if mount_index_of(&path) == Some(mount_index) {
@@ -277,8 +279,9 @@ impl Tree {
         }
     }
 
-    /// Creates the missing parent directories of `path`. Fails if an ancestor is a file, or if one
-    /// is missing and `create_missing` is not set.
+    /// Creates the missing parent directories of `path`; `explicit` is whether the store persists
+    /// them even when empty. Fails if an ancestor is a file, or if one is missing and
+    /// `create_missing` is not set.
     fn ensure_parents(
         &mut self,
         path: &str,

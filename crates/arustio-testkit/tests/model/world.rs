@@ -30,14 +30,16 @@ const BUCKETS: [&str; 2] = ["first-bucket", "second-bucket"];
 const PAGE_SIZE: usize = 4;
 /// The number of consecutive reads in a step that reads part of a file.
 pub(crate) const READS_PER_STEP: usize = 6;
-/// The key of an object in the S3 server that is not mounted.
+/// The key of an object in the decoy S3 server, which is not mounted and which no client should
+/// access.
 const DECOY_KEY: &str = "a";
 
 /// The output of a step, for comparison with the model.
 #[derive(Debug)]
 pub(crate) enum StepOutput {
     Nothing,
-    /// A load failed because there is no block node, whether or not the path exists.
+    /// Loading files into the cache failed because there is no block node, whether or not the path
+    /// exists.
     NoNode,
     Bytes(Bytes),
     Entries(Vec<FileStatus>),
@@ -232,7 +234,7 @@ impl World {
         }
     }
 
-    /// Returns the contents of each store, in the order of [`PLACES`].
+    /// Returns the contents of each store, in the order of `MOUNTS`.
     pub(crate) async fn objects(&self) -> Vec<Objects> {
         let mut found = Vec::new();
         for store in &self.stores {
@@ -241,8 +243,8 @@ impl World {
         found
     }
 
-    /// Returns the keys that clients wrongly wrote to the decoy server, which only a client's
-    /// environment refers to.
+    /// Returns the keys that clients wrongly wrote to the decoy S3 server, which no mount uses but
+    /// one client's environment variables point to.
     pub(crate) fn misdirected_keys(&self) -> Vec<String> {
         let other = self.s3[1].backdoor();
         let keys = BUCKETS.iter().flat_map(|bucket| other.list(bucket, ""));

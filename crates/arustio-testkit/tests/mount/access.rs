@@ -55,7 +55,7 @@ fn open_as_user(mount: &Mount, flags: OFlags) -> io::Result<File> {
     as_user(|| Ok(rustix::fs::openat(&directory, "f", flags, 0o666.into())?.into()))
 }
 
-/// Renames a new file of root and [`GROUP`] over `d/f`.
+/// Creates a file with `text` and `mode`, owned by root and [`GROUP`], and renames it over `d/f`.
 fn replace(mount: &Mount, text: &str, mode: u32) {
     let new = mount.path("d/new");
     write(&new, text).unwrap();

@@ -31,7 +31,8 @@ use crate::syscalls::close;
 
 pub(crate) const MIB: usize = 1 << 20;
 
-/// Names a directory with the `arustio` and `arustio-server` binaries to test.
+/// The environment variable that names a directory with the `arustio` and `arustio-server` binaries
+/// to test.
 pub(crate) const BIN_DIR: &str = "ARUSTIO_MOUNT_BIN_DIR";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,8 +42,8 @@ pub(crate) fn parameter<T: FromStr<Err: Debug>>(name: &str, default: T) -> T {
     std::env::var(name).map_or(default, |text| text.parse().expect(name))
 }
 
-/// Polls `check` until it succeeds. Panics with its last error after half of [`LIMIT`], before
-/// the watchdog fires.
+/// Polls `check` until it succeeds. Panics with its last error after half of `HANG_TIMEOUT`, before
+/// the watchdog kills the test's mounts.
 #[track_caller]
 pub(crate) fn eventually<T, E: Debug>(mut check: impl FnMut() -> Result<T, E>) -> T {
     let deadline = Instant::now() + HANG_TIMEOUT / 2;
@@ -158,7 +159,7 @@ impl Cluster {
         cluster
     }
 
-    /// Sets the lease of all clients that start from now on.
+    /// Sets the session TTL, such as `5s`, of all clients that start from now on.
     pub(crate) fn set_session_ttl(&self, ttl: &str) {
         // The test store never applies a request late, so `late_request` can be zero.
         let config = format!(
@@ -179,7 +180,7 @@ impl Cluster {
         self.cli(&[&options.split(' ').collect::<Vec<_>>(), flags].concat());
     }
 
-    /// Resets the watchdog.
+    /// Resets the watchdog timer, which kills the mounts of a test that makes no progress.
     pub(crate) fn report_progress(&self) {
         let _already_reported = self.progress.try_send(());
     }
@@ -293,8 +294,8 @@ impl Cluster {
     }
 }
 
-/// Starts a thread that kills `mounts` after [`LIMIT`] without a message. It exits when the
-/// returned sender is dropped.
+/// Starts a thread that kills the `mounts` processes if the returned sender sends no message for
+/// `HANG_TIMEOUT`. The thread exits when the sender is dropped.
 fn start_watchdog(mounts: Arc<Mutex<Vec<Pid>>>) -> mpsc::SyncSender<()> {
     let (sender, receiver) = mpsc::sync_channel(1);
     thread::spawn(move || {
@@ -316,7 +317,7 @@ fn start_watchdog(mounts: Arc<Mutex<Vec<Pid>>>) -> mpsc::SyncSender<()> {
 
 #[derive(Default)]
 pub(crate) struct MountOptions<'a> {
-    /// The values of `-o`.
+    /// The FUSE mount options, each passed with `-o`.
     pub(crate) options: &'a [&'a str],
     /// The namespace path to mount, if not `/data`.
     pub(crate) root: Option<&'a str>,
@@ -393,7 +394,8 @@ impl Mount {
         prlimit(Some(Pid::from_child(&self.process)), Resource::Data, limit).unwrap();
     }
 
-    /// Asserts that a staging file with exactly this content exists.
+    /// Asserts that the mount has a staging file (a local file with data not yet uploaded) with
+    /// exactly this content.
     #[track_caller]
     pub(crate) fn assert_staged(&self, content: &[u8]) {
         // The mount may be renaming the file during a walk.

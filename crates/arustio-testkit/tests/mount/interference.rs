@@ -147,7 +147,8 @@ fn m4_exclusive_file_stays_reserved_when_its_directory_is_renamed() {
 }
 
 /// Closes `file` and suspends its mount while the `PUT` of the object `f` is in flight. Calls
-/// `while_suspended` once recovery has published the object, and returns the result of `close`.
+/// `while_suspended` once crash recovery has completed the write in place of that mount, and
+/// returns the result of `close`.
 fn close_in_doubt(
     cluster: &Cluster,
     [suspended, other]: [&Mount; 2],

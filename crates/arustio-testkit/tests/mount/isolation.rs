@@ -16,7 +16,7 @@ use std::sync::OnceLock;
 use crate::cli_env::can_mount;
 use crate::syscalls::with_mapping;
 
-/// Tells a re-executed test binary what to do.
+/// The environment variable that specifies what a re-executed test binary should do.
 const ROLE: &str = "ARUSTIO_MOUNT_ROLE";
 
 /// The name of the one test that this process runs.

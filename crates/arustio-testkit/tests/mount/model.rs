@@ -27,7 +27,7 @@ const CONFIGS: &str = "ARUSTIO_MOUNT_CONFIGS";
 
 const DEFAULT_CONFIGS: &str = "default,names-ttl,passthrough,pid-namespace,faults";
 const THREADS: u64 = 4;
-/// Just above the 1 MiB from which the mount uses passthrough.
+/// The size of a large test file: just above the 1 MiB from which the mount uses FUSE passthrough.
 const LARGE_BYTES: usize = (1 << 20) + 8192;
 
 #[test]
@@ -40,11 +40,12 @@ fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write() {
     isolated(|| run_configs(150, two_mounts::run));
 }
 
-/// A combination of features, such as `names-ttl+faults`.
+/// The combination of features that a run of the model test enables, such as `names-ttl+faults`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Config {
     names_ttl: bool,
-    /// Without it, the mounts do not use passthrough, because their store is writable.
+    /// Whether to enable FUSE passthrough. By default the mounts do not use it, because their store
+    /// is writable.
     passthrough: bool,
     pid_namespace: bool,
     faults: bool,
@@ -67,7 +68,7 @@ impl Config {
     }
 }
 
-/// One mode in one configuration.
+/// One run of the model test: one mode (one mount or two mounts) with one combination of features.
 struct Run {
     config: Config,
     seed: u64,
@@ -162,7 +163,7 @@ fn inject_faults(faults: &Faults, seed: u64, stopped: &mpsc::Receiver<()>) {
 }
 
 /// Runs `worker` on [`THREADS`] threads, each with its index and its own RNG, and returns the first
-/// violation. The flag tells a worker that another one has failed.
+/// violation. The `AtomicBool` passed to a worker is set when another one has failed.
 fn run_workers(
     seed: u64,
     worker: impl Fn(usize, StdRng, &AtomicBool) -> Result<(), String> + Sync,
@@ -184,7 +185,9 @@ fn run_workers(
     first_violation.into_inner().map_or(Ok(()), Err)
 }
 
-/// Runs `mode` in every selected configuration, and reports each failure with its replay command.
+/// Runs the test function `mode` with every selected combination of features, and reports each
+/// failure with its replay command. `default_ops` is the number of operations unless the
+/// environment overrides it.
 fn run_configs(default_ops: u64, mode: fn(&Run) -> Result<(), String>) {
     let (seed, ops) = (parameter(SEED, 1), parameter(OPS, default_ops));
     let mut failed = Vec::new();

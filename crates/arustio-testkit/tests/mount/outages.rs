@@ -17,7 +17,8 @@ use crate::fixture::{
 use crate::isolation::isolated;
 use crate::syscalls::close;
 
-/// Starts one call of each kind while every store request fails, and checks that all succeed.
+/// Starts one system call of each kind while every store request fails with `action`, and checks
+/// that all succeed once the outage ends.
 fn assert_calls_outlast(action: FaultAction) {
     let outage = Duration::from_secs(parameter("ARUSTIO_MOUNT_OUTAGE_SECS", 3));
     let cluster = Cluster::start();

@@ -97,7 +97,8 @@ fn m3_close_publishes_while_a_file_is_open_on_another_mount() {
     });
 }
 
-/// Checks that `interrupt` does not publish a half-written file, and that the last close does.
+/// Checks that running `interrupt` on a half-written file does not upload it to the bucket, and
+/// that the last close does. `create` opens the file for writing.
 fn assert_only_last_close_publishes(
     cluster: &Cluster,
     mount: &Mount,

@@ -23,7 +23,7 @@ const MAX_RSS_BYTES: usize = 512 * MIB;
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts `mib` MiB where the mount named `name` will put its cache.
+    /// Mounts a tmpfs of `mib` MiB where the FUSE mount named `name` will put its cache.
     fn for_mount(cluster: &Cluster, name: &str, mib: usize) -> Self {
         Self::at(cluster.path(&format!("{name}.cache")), mib)
     }
@@ -62,7 +62,8 @@ fn disk_usage(dir: &Path) -> usize {
     sizes.sum()
 }
 
-/// Writes 100 MiB to `checkpoint` in order, through a mount with 64 MiB of disk.
+/// Writes 100 MiB sequentially to the file `checkpoint`, through a mount with 64 MiB of local disk.
+/// Returns the open file and its content.
 fn write_more_than_fits(mount: &Mount) -> (File, Vec<u8>) {
     let content = random_bytes(0, 100 * MIB);
     let mut file = File::create(mount.path("checkpoint")).unwrap();
@@ -117,7 +118,8 @@ fn m15_open_for_writing_downloads_nothing() {
     });
 }
 
-/// Writes 32 MiB backward, so that no part can be released, through a mount with 8 MiB of disk.
+/// Writes 32 MiB backward through a mount with 8 MiB of local disk, so that no part can be uploaded
+/// early to free space, and checks that the file keeps its old version.
 fn assert_full_disk_keeps_the_old_version(cluster: &Cluster, mount: &Mount) {
     write(mount.path("report"), "old").unwrap();
     let (file, chunk) = (File::create(mount.path("report")).unwrap(), vec![7; MIB]);

@@ -26,7 +26,8 @@ use crate::meta::status::FileStatus;
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
-/// The maximum number of [`Proof`]s in one command.
+/// The maximum number of [`Proof`]s (claims that the sender has just checked a path in the store)
+/// in one command.
 pub const MAX_PROOFS: usize = 20_000;
 
 /// The user on whose behalf a request is made.
@@ -43,8 +44,8 @@ pub struct Principal {
 pub struct RequestContext {
     /// The ID of the cluster that the client expects to be connected to.
     pub cluster: ClusterId,
-    /// The cluster incarnation that the client expects. A restored cluster rejects clients of the
-    /// previous incarnation (N9).
+    /// The cluster incarnation that the client expects. The incarnation changes when the cluster is
+    /// restored from a backup, and a restored cluster rejects clients of the previous one (N9).
     pub incarnation: Incarnation,
     /// The ID of the Raft group. It is always 0 while a cluster has only one group.
     pub group: u32,
@@ -55,17 +56,19 @@ pub struct RequestContext {
     pub deadline: Duration,
     /// The user on whose behalf the command is sent.
     pub principal: Principal,
-    /// The proposer's wall-clock time, used only for modification times.
+    /// The wall-clock time at which the command was proposed, used only for modification times.
     pub now: Timestamp,
 }
 
-/// Evidence that a path does not exist in the store, or that a directory is empty there. It refers
-/// to a merge that the sender has just proposed (L3).
+/// Evidence, attached to a command, that a path does not exist in the store or that a directory is
+/// empty there. It refers to a store listing that the sender has just submitted to the namespace in
+/// a merge command (L3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proof {
     /// The path that was checked in the store.
     pub path: FsPath,
-    /// The log index that the sender read before it sent the request to the store.
+    /// The metadata log index that the sender read just before it checked the path in the store. It
+    /// shows how recent the check is.
     pub seen: LogIndex,
 }
 
@@ -74,7 +77,8 @@ pub struct Proof {
 pub enum CreateMode {
     /// Creates the file, and fails if the path exists.
     Exclusive,
-    /// Creates the file, or replaces the version that exists when the intent is recorded.
+    /// Creates the file, or replaces the version that exists when the write is registered with the
+    /// metadata service.
     Overwrite,
 }
 
@@ -88,16 +92,19 @@ pub enum Command {
         /// How long the session stays valid without being renewed.
         ttl: Duration,
     },
-    /// Renews the session, and with it the lease on every intent and effect that it holds.
+    /// Renews the client's session. This also renews its lease on every unfinished write (intent)
+    /// and pending store operation (effect) that it holds.
     KeepSession,
-    /// Closes the session. Other sessions can claim its remaining intents and effects once its
-    /// lease would have expired.
+    /// Closes the client's session. Other sessions can take over its unfinished writes (intents)
+    /// and pending store operations (effects) once its lease would have expired.
     CloseSession,
-    /// Closes the sessions of a client that has exited, and shortens their leases (ADR 0045).
+    /// Closes the sessions of a client that has exited, and shortens their leases so that other
+    /// clients can take over its unfinished work sooner (ADR 0045).
     RevokeSessions {
         /// The client whose sessions to close. The sender must know that it has exited.
         client: ClientId,
-        /// How long from now a request from that client may still reach a store (P5).
+        /// How long from now a request that the exited client has already sent may still reach a
+        /// store (P5).
         in_doubt_for: Duration,
     },
 
@@ -110,12 +117,13 @@ pub enum Command {
     Unmount {
         /// The mount point to remove.
         path: FsPath,
-        /// Whether to abandon the mount's open intents and pending effects.
+        /// Whether to unmount even if the mount has unfinished writes (intents) or pending store
+        /// operations (effects), which are then abandoned.
         force: bool,
     },
 
-    /// Creates a directory. Under a mount, this also records an effect that writes a directory
-    /// marker object to the store (U2).
+    /// Creates a directory. Under a mount, this also records a pending store operation (an effect)
+    /// that writes a marker, the empty object that represents the directory in the store (U2).
     Mkdir {
         /// The path of the directory to create.
         path: FsPath,
@@ -123,48 +131,54 @@ pub enum Command {
         parents: bool,
         /// Whether to succeed if the directory already exists.
         exist_ok: bool,
-        /// The write id for the directory marker, by which a retry recognizes its own marker.
+        /// A random ID to store with the directory's marker object, by which a retry recognizes a
+        /// marker that it wrote itself.
         write_id: WriteId,
         /// Attributes that override the defaults for the new directory. Parents that are created
         /// get the defaults.
         attributes: AttributeChange,
-        /// Proofs that the paths to create do not exist in the store.
+        /// Evidence from the sender's recent store requests that the paths to create do not exist
+        /// in the store.
         proofs: Vec<Proof>,
-        /// Preconditions of the request.
+        /// Preconditions of the request: each requires that a path still resolves to a given file
+        /// ID.
         guards: Vec<Guard>,
     },
-    /// Records a writer's intent, before the writer sends its first request to the store (W3).
+    /// Records a write intent (the durable record of a write in progress), before the writer sends
+    /// its first request to the store (W3).
     BeginWrite(BeginWrite),
     /// Records the ID of a multipart upload, before its first part is sent.
     RecordUpload {
-        /// The intent that the upload belongs to.
+        /// The intent (the record of a write in progress) that the multipart upload belongs to.
         intent: IntentId,
         /// The upload ID that the store assigned.
         upload_id: String,
     },
-    /// Publishes a written file: checks the intent's holder and the expected version, sets the
-    /// file's content and source, and clears the intent (W1).
+    /// Publishes a file whose object has been written to the store (W1). Checks that the sender
+    /// holds the write's intent (its in-progress record) and that the file has the expected
+    /// version, points the file at the new data, and clears the intent.
     CommitWrite(CommitWrite),
-    /// Clears an intent after the sender has established that its object was not written and never
-    /// will be.
+    /// Clears an intent (the record of a write in progress) after the sender has established that
+    /// its object was not written and never will be.
     AbortWrite {
-        /// The intent to clear.
+        /// The intent (the record of a write in progress) to clear.
         intent: IntentId,
     },
-    /// Records that a store request for an intent or effect is in doubt: it got no response, and
-    /// the store may still execute it (P5).
+    /// Records that a store request for an unfinished write (intent) or pending store operation
+    /// (effect) is in doubt: it got no response, and the store may still execute it (P5).
     NoteInDoubt {
-        /// The intent or effect that the request was sent for.
+        /// The unfinished write or pending store operation that the in-doubt request was sent for.
         pending_op: PendingOp,
         /// How long from now the request may still reach the store.
         in_doubt_for: Duration,
-        /// Whether to also release an intent, so that any session can claim it once `in_doubt_for`
-        /// has passed (P4). An effect is released by [`Command::EffectFailed`] instead.
+        /// Whether to also give up an intent (the record of a write in progress), so that any
+        /// session can take it over once `in_doubt_for` has passed (P4). Other pending store
+        /// operations are released by [`Command::EffectFailed`] instead.
         release: bool,
     },
 
-    /// Removes a file or directory from the namespace, and records effects that delete its objects
-    /// from the store.
+    /// Removes a file or directory from the namespace, and records pending store operations
+    /// (effects) that delete its objects from the store.
     Delete {
         /// The path to remove.
         path: FsPath,
@@ -172,16 +186,19 @@ pub enum Command {
         recursive: bool,
         /// Whether to remove the path from the namespace only, and keep its objects in the store.
         arustio_only: bool,
-        /// Proofs that the directory is empty in the store.
+        /// Evidence from the sender's recent store requests that the directory to delete is empty
+        /// in the store.
         proofs: Vec<Proof>,
-        /// Preconditions of the request.
+        /// Preconditions of the request: each requires that a path still resolves to a given file
+        /// ID.
         guards: Vec<Guard>,
-        /// If set, a marker with this write id is written for a parent directory that is left empty
-        /// and has no marker.
+        /// If set, and the deletion leaves the parent directory empty and without a marker (the
+        /// object that represents it in the store), a marker with this write id is written so that
+        /// the parent continues to exist.
         keep_parent: Option<WriteId>,
     },
-    /// Renames a file or directory within one mount, and records effects that copy its objects to
-    /// their new keys and delete the old ones (U4).
+    /// Renames a file or directory within one mount, and records pending store operations (effects)
+    /// that copy its objects to their new keys and delete the old ones (U4).
     Rename {
         /// The source path.
         from: FsPath,
@@ -189,15 +206,18 @@ pub enum Command {
         to: FsPath,
         /// Whether to replace an existing file at the destination.
         replace: bool,
-        /// The seed from which the write ids of the copied objects are derived.
+        /// The seed from which the write id of each copied object is derived. A write id is stored
+        /// with an object so that a retry recognizes its own copy.
         write_id: WriteId,
-        /// Proofs that the destination does not exist in the store, or that a directory's entries
-        /// are fully loaded.
+        /// Evidence from the sender's recent store requests that the destination does not exist in
+        /// the store, or that a directory's entries are fully loaded.
         proofs: Vec<Proof>,
-        /// Preconditions of the request.
+        /// Preconditions of the request: each requires that a path still resolves to a given file
+        /// ID.
         guards: Vec<Guard>,
-        /// If set, a marker with this write id is written for the source's parent if it is left empty
-        /// and has no marker.
+        /// If set, and the rename leaves the source's parent empty and without a marker (the object
+        /// that represents a directory in the store), a marker with this write id is written so
+        /// that the parent continues to exist.
         keep_parent: Option<WriteId>,
     },
     /// Changes attributes that are stored in the namespace instead of being derived from the store.
@@ -208,7 +228,8 @@ pub enum Command {
         change: AttributeChange,
         /// The command fails with `Conflict` unless the attributes that are set here have these values.
         expected: AttributeChange,
-        /// Preconditions of the request.
+        /// Preconditions of the request: each requires that a path still resolves to a given file
+        /// ID.
         guards: Vec<Guard>,
     },
     /// Changes the settings of a path.
@@ -224,59 +245,62 @@ pub enum Command {
     /// Updates the namespace with the result of listing a key range in a store (L1, L2).
     Merge(Merge),
 
-    /// Makes the caller's session the holder of an intent or effect that has no holder yet, or
-    /// whose holder's lease has expired (P4, W3).
+    /// Makes the caller's session responsible for an unfinished write (intent) or pending store
+    /// operation (effect) that has no holder yet, or whose holder's lease has expired (P4, W3).
     Claim {
-        /// The intent or effect to claim.
+        /// The unfinished write or pending store operation to take over.
         pending_op: PendingOp,
     },
-    /// Records that a rename's copy has been verified. The copy becomes the file's source, and the
-    /// effect turns into the deletion of the old object (U4).
+    /// Records that a renamed file's object has been copied to its new key and verified. The file
+    /// is now read from the copy, and the pending operation turns into the deletion of the old
+    /// object (U4).
     CopyCompleted {
-        /// The rename effect that made the copy.
+        /// The pending rename operation (effect) that made the copy.
         effect: EffectId,
         /// The object version of the copy.
         version: ObjectVersion,
     },
-    /// Completes an effect, after its object has been deleted or its directory marker written.
+    /// Completes a pending store operation (effect), after its object has been deleted or its
+    /// directory marker written.
     FinishEffect {
-        /// The effect to complete.
+        /// The pending store operation (effect) to mark as complete.
         effect: EffectId,
-        /// The version of the directory marker that was written or found, if the effect was for a
-        /// marker.
+        /// If the completed operation was to write a directory's marker object, the version of the
+        /// marker that was written or found.
         marker: Option<ObjectVersion>,
     },
     /// Frees inodes of a detached (deleted) tree whose objects have been deleted from the store.
     FreeDetached {
-        /// The effect that is deleting the tree.
+        /// The pending store operation (effect) that is deleting the tree's objects.
         effect: EffectId,
         /// The inodes whose objects have been deleted.
         inodes: Vec<InodeId>,
     },
-    /// Creates a rename effect for each object in the next batch of a renamed directory.
+    /// Advances a directory rename in the store, by recording a pending rename operation (effect)
+    /// for each object in the directory's next batch.
     ExpandRename {
-        /// The effect that is renaming the tree.
+        /// The pending store operation (effect) that is renaming the directory tree.
         effect: EffectId,
     },
     /// Rolls back a rename because another writer's object is at the destination. The file returns
     /// to its old path (U4).
     UndoRename {
-        /// The rename effect to roll back.
+        /// The pending rename operation (effect) to roll back.
         effect: EffectId,
     },
     /// Abandons a rename whose source object disappeared before it was copied. The file is removed
     /// from the namespace and reported as lost (U4).
     DropRename {
-        /// The rename effect to abandon.
+        /// The pending rename operation (effect) to abandon.
         effect: EffectId,
-        /// Whether to record the loss in the list of pending operations, because the rename has
-        /// already returned to its caller.
+        /// Whether to record the lost file in the list of pending operations. Set if the rename has
+        /// already returned to its caller, which therefore cannot get an error.
         report: bool,
     },
-    /// Records that the store rejected an effect's request. The effect stays pending, with the
-    /// error attached.
+    /// Records that the store rejected the request of a pending operation (effect). The operation
+    /// stays pending, with the error attached.
     EffectFailed {
-        /// The effect that failed.
+        /// The pending store operation (effect) that the store rejected.
         effect: EffectId,
         /// A one-line error message that contains no secrets.
         error: String,
@@ -290,7 +314,8 @@ pub enum Command {
         address: String,
         /// The node's share of the blocks, relative to other nodes.
         weight: u32,
-        /// The endpoints for transferring block data, which are faster than gRPC.
+        /// The node's optional TCP and UNIX socket endpoints for transferring block data, which are
+        /// faster than gRPC.
         data: DataEndpoints,
     },
     /// Applies an operator's change to a block node. The change specifies the target state, so the
@@ -304,7 +329,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// Returns the guards that must hold when the command is applied.
+    /// Returns the command's guards: preconditions that given paths still resolve to given file IDs
+    /// when the command is applied.
     pub fn guards(&self) -> &[Guard] {
         match self {
             Self::Mkdir { guards, .. }
@@ -317,7 +343,8 @@ impl Command {
     }
 }
 
-/// The ID of a pending operation, which is either an intent or an effect.
+/// The ID of a pending operation, which is either an unfinished write (an intent) or a change that
+/// the store still needs (an effect).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PendingOp {
     /// An intent: a write that has started but not finished.
@@ -335,23 +362,28 @@ pub struct BeginWrite {
     pub mode: CreateMode,
     /// Whether to create missing parent directories.
     pub parents: bool,
-    /// A random ID for this write attempt, which is stored in the object's metadata (W2).
+    /// A random ID for this write attempt. It is stored in the object's metadata, so that a retry
+    /// can distinguish its own object from another writer's (W2).
     pub write_id: WriteId,
-    /// The content id of the new data, which the writer generates before it caches the first byte.
+    /// The ID under which the new data is cached, which the writer generates before it caches the
+    /// first byte.
     pub content: ContentId,
-    /// The write type, or `None` to use the path's `write.type` setting.
+    /// Whether the data goes to the store, the cache or both, or `None` to use the path's
+    /// `write.type` setting.
     pub write_type: Option<WriteType>,
     /// The block size, or `None` to use the path's `block.size` setting.
     pub block_size: Option<BlockSize>,
-    /// Proofs that the paths to create do not exist in the store.
+    /// Evidence from the sender's recent store requests that the paths to create do not exist in
+    /// the store.
     pub proofs: Vec<Proof>,
-    /// Preconditions of the request.
+    /// Preconditions of the request: each requires that a path still resolves to a given file ID.
     pub guards: Vec<Guard>,
-    /// The id that the writer requests for the new version: one from [`FileId::MINTED`], or the id
-    /// of the version that it appends to. Any other id is replaced by a fresh one.
+    /// The file ID that the writer requests for the new version: one that it generated in the range
+    /// [`FileId::MINTED`], or the ID of the version that it appends to. Any other ID is replaced by
+    /// a fresh one.
     pub id: Option<FileId>,
-    /// The content that the writer has read and expects to replace. The file keeps its current id
-    /// only if this is its current content.
+    /// The content id of the file version that the writer has read and expects to replace. The file
+    /// keeps its file ID only if this is still its current version.
     pub replaces: Option<ContentId>,
     /// The mode, owner and group that the file gets when it is committed, whether by the writer or
     /// by recovery.
@@ -361,7 +393,7 @@ pub struct BeginWrite {
 /// The arguments of [`Command::CommitWrite`], which publishes a written file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CommitWrite {
-    /// The intent of the write to publish.
+    /// The intent (the in-progress record) of the write to publish.
     pub intent: IntentId,
     /// The file's size in bytes.
     pub length: u64,
@@ -374,14 +406,16 @@ pub struct CommitWrite {
     /// Attributes that override the defaults, or the attributes of the file that is replaced.
     pub attributes: AttributeChange,
     /// If an earlier attempt of this write got no response, how long the store may still execute
-    /// it. The file is published immediately, but the intent remains until then (P5).
+    /// it. The file is published immediately, but the write's in-progress record (its intent)
+    /// remains until then (P5).
     pub in_doubt: Option<Duration>,
 }
 
-/// The parameters that the metadata service gives a writer after recording its intent.
+/// The parameters that the metadata service gives a writer after recording its intent (the durable
+/// record of a write in progress).
 #[derive(Debug, Clone, PartialEq)]
 pub struct WriteGrant {
-    /// The ID of the recorded intent.
+    /// The ID of the intent, the metadata service's record of this write in progress.
     pub intent: IntentId,
     /// The mount whose store receives the write.
     pub mount: MountId,
@@ -420,7 +454,7 @@ pub enum Outcome {
         /// The ID of the session.
         session: SessionId,
     },
-    /// These sessions were revoked.
+    /// The IDs of the sessions that were closed because their client has exited.
     SessionsRevoked(Vec<SessionId>),
     /// The store is mounted.
     Mounted {
@@ -433,76 +467,83 @@ pub enum Outcome {
     Unmounted {
         /// The ID of the removed mount, so that the caller can evict its cached blocks.
         mount: MountId,
-        /// A one-line description of each intent and effect that was abandoned.
+        /// A one-line description of each unfinished write and pending store operation that the
+        /// unmount abandoned.
         abandoned: Vec<String>,
     },
-    /// The directory exists in the namespace. Its markers are written to the store by `effects`.
+    /// The directory was created in the namespace. The caller still has to execute `effects`, which
+    /// write the marker objects that represent it in the store.
     DirectoryCreated {
         /// The directory's status.
         status: FileStatus,
-        /// The pending marker writes, which the caller's session holds and must execute.
+        /// The pending writes of directory marker objects to the store. The caller's session holds
+        /// them and must execute them.
         effects: Vec<Effect>,
     },
-    /// The intent was recorded, and the writer may start writing to the store.
+    /// The write was recorded as in progress, and the writer may start writing to the store.
     WriteStarted(WriteGrant),
     /// The file was published; this is its new status.
     Committed(FileStatus),
     /// The attributes were changed; this is the resulting status.
     AttributesSet(FileStatus),
-    /// The entries were removed from the namespace. Their objects are deleted from the store by
-    /// `effects`.
+    /// The files and directories were removed from the namespace. The caller still has to execute
+    /// `effects`, which delete their objects from the store.
     Deleted {
         /// The pending deletions, which the caller's session holds and must execute.
         effects: Vec<Effect>,
-        /// The number of entries that were removed.
+        /// The number of files and directories that were removed.
         names: u64,
     },
-    /// The entry was renamed in the namespace. Its objects are moved in the store by `effects`.
+    /// The file or directory was renamed in the namespace. The pending store operations in
+    /// `effects` move its objects to their new keys.
     Renamed {
-        /// The pending copies and deletions, which the caller's session holds.
+        /// The object copies and deletions that the rename still needs in the store. The caller's
+        /// session is responsible for them.
         effects: Vec<Effect>,
     },
-    /// The merge was applied; the report describes what changed.
+    /// The store listing was applied to the namespace; the report describes what changed.
     Merged(MergeReport),
-    /// The caller's session now holds this intent.
+    /// The caller's session has taken over this unfinished write (intent).
     IntentClaimed(Intent),
-    /// The caller's session now holds this effect.
+    /// The caller's session has taken over this pending store operation (effect).
     EffectClaimed(Effect),
-    /// The rename's copy is now the file's source. This is the updated effect, which deletes the
-    /// old object.
+    /// The renamed file is now read from its copy at the new key. This is the updated pending
+    /// operation, which deletes the old object.
     CopyCompleted(Effect),
     /// The block node was registered with this ID.
     NodeRegistered(NodeId),
 
     /// The command was rejected, and nothing changed.
     Rejected(Rejection),
-    /// The namespace lacks the metadata to decide the command. The caller must check the store,
-    /// merge the result and retry (L3).
+    /// The namespace lacks the metadata to decide the command. The caller must check the path in
+    /// the store, submit the result in a merge command, and retry (L3).
     NeedsSync {
-        /// The directory to sync, which exists in the namespace.
+        /// The directory to refresh from the store. It exists in the namespace.
         dir: FsPath,
-        /// The entry of `dir` to sync, or `None` to sync the whole directory.
+        /// The name in `dir` to check in the store, or `None` to list the whole directory.
         name: Option<String>,
     },
-    /// A pending operation covers a key that the command needs. The caller must complete it or wait
-    /// for it, and then retry (P2).
+    /// An unfinished write or pending store operation affects an object key that the command needs.
+    /// The caller must complete it or wait for it, and then retry (P2).
     Pending(PendingOn),
-    /// Another session now holds this intent or effect, or it has already completed (P4).
+    /// The caller no longer holds this unfinished write or pending store operation: another session
+    /// has taken it over, or it has already completed (P4).
     Superseded,
     /// The request's session is unknown or has expired (N2).
     SessionExpired,
 }
 
-/// The pending operation that blocks a command.
+/// The unfinished write or pending store operation that blocks a command.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PendingOn {
     /// The path or object key that the operation applies to.
     pub on: String,
     /// A one-line, human-readable description of the operation.
     pub what: String,
-    /// The ID of the blocking intent or effect.
+    /// The ID of the unfinished write or pending store operation that blocks the command.
     pub pending_op: PendingOp,
-    /// The time until the holder's lease expires, or zero if the operation can be claimed now.
+    /// The time until the lease of the session that holds the blocking operation expires, or zero
+    /// if another session can take it over now.
     pub claimable_in: Duration,
 }
 

@@ -16,7 +16,8 @@ impl SecretOptions {
         Self(values)
     }
 
-    /// Returns the plaintext values. Use them only to open the store or to seal them.
+    /// Returns the plaintext secrets by option name. Use them only to open the store or to encrypt
+    /// them.
     pub fn reveal(&self) -> &BTreeMap<String, String> {
         &self.0
     }

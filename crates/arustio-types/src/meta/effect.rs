@@ -5,31 +5,34 @@ use crate::content::{ObjectVersion, UfsKey, WriteId};
 use crate::id::{EffectId, InodeId, LogIndex, MountId, SessionId};
 use crate::path::FsPath;
 
-/// A pending operation on a store. It is recorded atomically with the command that requires it.
+/// A change that an object store still needs, such as deleting the object of a deleted file. It is
+/// recorded atomically with the namespace command that requires it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Effect {
-    /// The effect's ID.
+    /// The ID of this pending store operation.
     pub id: EffectId,
-    /// The mount whose store the effect changes.
+    /// The mount whose store this pending operation changes.
     pub mount: MountId,
-    /// The operation to execute.
+    /// The store operation to execute, such as a delete or a rename.
     pub kind: EffectKind,
-    /// The only session that may execute the effect. The effect's lease is that session's lease
-    /// (P4).
+    /// The only client session that may execute this store operation. Another session can take it
+    /// over once that session's lease has expired (P4).
     pub executor: SessionId,
-    /// The replicated time, in milliseconds, until which a request that got no response may still
-    /// reach the store.
+    /// The time until which a request that got no response may still reach the store, in
+    /// milliseconds of replicated time (the cluster clock that the Raft log carries).
     pub in_doubt_until: u64,
-    /// The log index at which the effect was recorded.
+    /// The metadata log index at which this pending store operation was recorded.
     pub recorded_at: LogIndex,
-    /// The replicated time at which the effect was recorded, in milliseconds.
+    /// When this pending store operation was recorded, in milliseconds of replicated time (the
+    /// cluster clock that the Raft log carries).
     pub recorded_time: u64,
     /// The error message from the last failed attempt, if the store rejected one.
     pub last_error: Option<String>,
 }
 
-/// The store operation that an [`Effect`] performs. Effects modify only the (key, version) pairs
-/// that were recorded (P3).
+/// The store operation that an [`Effect`] (a recorded change that the store still needs) performs.
+/// It modifies only the (key, version) pairs that were recorded, never another writer's object
+/// (P3).
 #[derive(Debug, Clone, PartialEq)]
 pub enum EffectKind {
     /// Deletes one version of an object.
@@ -39,8 +42,9 @@ pub enum EffectKind {
         /// The only version that may be deleted.
         version: ObjectVersion,
     },
-    /// Deletes every object of a tree that was detached from the namespace. The tree's inodes still
-    /// hold the (key, version) pairs, which the executor reads page by page.
+    /// Deletes every object of a directory tree that was removed from the namespace. The tree's
+    /// detached inodes still hold the (key, version) pairs, which the executing client reads page
+    /// by page.
     DeleteTree {
         /// The common prefix of all object keys in the tree.
         prefix: UfsKey,
@@ -58,7 +62,8 @@ pub enum EffectKind {
         /// The version at the destination that may be replaced, or `None` if the destination must
         /// not exist.
         expected: Option<ObjectVersion>,
-        /// The write id to store with the copy. It always differs from the original's.
+        /// The ID to store in the copy's metadata, by which a retry recognizes its own copy. It
+        /// always differs from the original's write id.
         write_id: WriteId,
         /// The inode whose object is being moved.
         inode: InodeId,
@@ -74,16 +79,17 @@ pub enum EffectKind {
     RenameTree(TreeRename),
     /// Writes a directory marker, the object that represents a directory in the store.
     PutMarker {
-        /// The marker's key, which ends with `/`.
+        /// The key of the marker object that represents the directory, which ends with `/`.
         key: UfsKey,
         /// The inode of the directory.
         dir: InodeId,
-        /// The write id to store with the marker, by which a retry recognizes it.
+        /// The ID to store with the directory's marker object, by which a retry recognizes a marker
+        /// that it wrote itself.
         write_id: WriteId,
     },
-    /// Reports a file that was lost from a move that had already been acknowledged (U4). It has no
-    /// executor and blocks no key, and it remains until a user dismisses it. [`Effect::last_error`]
-    /// has the reason.
+    /// Reports a file that was lost from a move that had already been acknowledged (U4). This is
+    /// only a notice: no session executes it, it blocks no key, and it remains until a user
+    /// dismisses it. [`Effect::last_error`] has the reason.
     LostFile {
         /// The path before the move.
         old_path: FsPath,
@@ -103,21 +109,23 @@ pub struct TreeRename {
     pub to: UfsKey,
     /// The inode of the renamed directory.
     pub root: InodeId,
-    /// The seed from which the write ids of the copied objects are derived.
+    /// The seed from which the write id of each copied object is derived. A write id is stored with
+    /// an object so that a retry recognizes its own copy.
     pub write_id: WriteId,
     /// The directory's path before the rename.
     pub old_path: FsPath,
     /// The directory's path after the rename.
     pub new_path: FsPath,
-    /// The last path, relative to the directory, for which a per-object effect has been created.
-    /// `None` if there is none yet.
+    /// The progress cursor of the directory rename: the last path, relative to the directory, whose
+    /// object has been scheduled to move. `None` if there is none yet.
     pub after: Option<String>,
-    /// The number of per-object effects created so far, including completed ones.
+    /// The number of objects that have been scheduled to move so far, including those already
+    /// moved.
     pub moved: u64,
 }
 
 impl EffectKind {
-    /// Returns a short name for the kind of effect, such as `delete-tree`.
+    /// Returns a short name for this kind of pending store operation, such as `delete-tree`.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Delete { .. } => "delete",
@@ -129,7 +137,8 @@ impl EffectKind {
         }
     }
 
-    /// Returns `true` if an operation on `key` must wait for this effect to complete (P2).
+    /// Returns `true` if this pending store operation affects `key`, so that other operations on
+    /// `key` must wait for it to complete (P2).
     pub fn covers(&self, key: &UfsKey) -> bool {
         match self {
             Self::Delete { key: own, .. } | Self::PutMarker { key: own, .. } => own == key,

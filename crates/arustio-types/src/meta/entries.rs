@@ -61,7 +61,8 @@ impl SharedEntryFields {
         &self.prefix
     }
 
-    /// Returns the parameters for deriving the entries' content ids, if there are any.
+    /// Returns the parameters for computing the content ids (cache IDs) of the listed files, if
+    /// there are any.
     pub fn derivation(&self) -> Option<Derivation> {
         self.derivation
     }
@@ -124,7 +125,8 @@ pub struct Entry<'a> {
     pub owner: &'a str,
     /// The group's name, or an empty string if it is unknown.
     pub group: &'a str,
-    /// The file's content id, or the parameters to derive it.
+    /// The file's content id (the ID under which its bytes are cached), or the parameters to derive
+    /// it.
     pub content: Content,
     /// The block size with which the file is split for caching.
     pub block_size: BlockSize,
@@ -138,7 +140,7 @@ pub struct Entry<'a> {
     pub mount_point: bool,
     /// For a directory, whether all of its entries have been loaded from the store.
     pub loaded: bool,
-    /// The log index of the last change to this entry.
+    /// The metadata log index of the last change to this file or directory.
     pub changed_at: LogIndex,
     /// When the entry was last checked against the store, if known.
     pub checked_at: Option<Timestamp>,
@@ -185,7 +187,7 @@ impl<'a> Entry<'a> {
 pub struct Entries {
     shared: SharedEntryFields,
     rows: Vec<Row>,
-    /// The strings of all rows, concatenated.
+    /// The names and other strings of all directory entries in the page, concatenated.
     text: String,
 }
 
@@ -227,7 +229,7 @@ struct SourceRow {
 impl Entries {
     /// Creates an empty page with capacity for `entries` entries.
     pub fn with_capacity(shared: SharedEntryFields, entries: usize) -> Self {
-        /// The estimated string bytes per entry: roughly one name and one identity.
+        /// The estimated string bytes per directory entry: roughly one name and one ETag.
         const TEXT_BYTES_PER_ENTRY: usize = 64;
         Self {
             shared,

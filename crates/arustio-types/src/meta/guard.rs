@@ -3,7 +3,8 @@
 use crate::id::FileId;
 use crate::path::FsPath;
 
-/// The maximum number of guards in one request. A rename needs four: two parents and two entries.
+/// The maximum number of guards (preconditions that a path resolves to a given file ID) in one
+/// request. A rename needs four: two parents and two entries.
 pub const MAX_GUARDS: usize = 16;
 
 /// Requires that `path` resolves to `id`.

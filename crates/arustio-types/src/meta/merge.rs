@@ -6,25 +6,26 @@ use crate::id::{InodeId, LogIndex, MountId};
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
-/// The maximum number of entries in one merge.
+/// The maximum number of directory entries in one merge, the command that applies a store listing
+/// to the namespace.
 pub const MAX_MERGE_ENTRIES: usize = 1_000;
 
-/// The contents of a key range of one directory, as returned by a store request that started after
-/// log index `seen`.
+/// A store listing to apply to the namespace: the contents of a key range of one directory, as
+/// returned by a store request that started after metadata log index `seen`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Merge {
     /// The path of the directory to update.
     pub dir: FsPath,
-    /// The inode that `dir` must still resolve to for the merge to apply.
+    /// The inode that `dir` must still resolve to for this store listing to be applied.
     pub dir_inode: InodeId,
-    /// The mount that must still contain `dir` for the merge to apply.
+    /// The mount that must still contain `dir` for this store listing to be applied.
     pub mount: MountId,
-    /// The log index that the sender read before it sent the request to the store. The merge does
-    /// not undo later changes.
+    /// The metadata log index that the sender read before it listed the store. Applying the listing
+    /// does not undo namespace changes made after this index.
     pub seen: LogIndex,
-    /// The key range that `entries` covers completely. With [`KeyRange::none`], the merge only
-    /// records which of its files are symbolic links, for the versions that the namespace already
-    /// has.
+    /// The key range that the listing in `entries` covers completely. With [`KeyRange::none`],
+    /// applying it only records which of its files are symbolic links, for the versions that the
+    /// namespace already has.
     pub range: KeyRange,
     /// The entries that the store has in `range`, in key order.
     pub entries: Vec<MergeEntry>,
@@ -83,8 +84,8 @@ pub enum MergeKind {
         version: ObjectVersion,
         /// The modification time that the store reported.
         modified: Timestamp,
-        /// The write id from the object's metadata. Only a HEAD request returns it; a LIST does
-        /// not.
+        /// The ID of the write that created the object, from the object's metadata. Only a HEAD
+        /// request returns it; a LIST does not.
         write_id: Option<WriteId>,
         /// The link target, if the object is a symbolic link. A LIST does not return it.
         target: Option<String>,
@@ -94,34 +95,38 @@ pub enum MergeKind {
     },
     /// A directory, which is a common key prefix in the store.
     Directory {
-        /// The version of the directory's marker object, if one was seen.
+        /// The version of the directory's marker (the empty object that represents it in the
+        /// store), if one was seen.
         marker: Option<ObjectVersion>,
     },
 }
 
-/// The result of applying a [`Merge`].
+/// The changes that resulted from applying a store listing (a [`Merge`]) to the namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MergeReport {
-    /// The number of entries that were added.
+    /// The number of files and directories that the store listing added to the namespace.
     pub added: u64,
-    /// The number of entries whose content changed.
+    /// The number of files whose content changed according to the store listing.
     pub changed: u64,
-    /// The number of entries that were removed.
+    /// The number of files and directories that were removed from the namespace because the store
+    /// no longer has them.
     pub removed: u64,
-    /// The names that the caller must check again individually, because they changed after the
-    /// store request started or are covered by an intent or effect.
+    /// The names that the caller must check in the store again individually, because they changed
+    /// after the listing started or have an unfinished write or pending store operation.
     pub skipped: Vec<String>,
-    /// Subdirectories that no longer exist in the store but have more entries than one merge may
-    /// process. Each is removed once separate merges have emptied it.
+    /// Subdirectories that no longer exist in the store but have too many entries to remove in one
+    /// merge (a command that applies a store listing). Each is removed once separate merges have
+    /// emptied it.
     pub full: Vec<String>,
-    /// The child key at which the merge stopped, if the namespace has more entries in the range
-    /// than one merge may process. The caller must merge the rest of the range again. `None` if the
-    /// whole range was merged.
+    /// The child key at which applying the store listing stopped, because the namespace has more
+    /// entries in the range than one command may process. The caller must submit the rest of the
+    /// range again. `None` if the whole range was applied.
     pub reached: Option<String>,
     /// Whether the store request is too old to add entries: it started before the directory
     /// existed, or before the oldest deletion that the namespace remembers. No entries were added,
     /// and the caller must sync again.
     pub stale: bool,
-    /// Whether the directory was deleted or replaced, in which case nothing was merged.
+    /// Whether the directory was deleted or replaced after it was listed, in which case the store
+    /// listing was not applied.
     pub moved_on: bool,
 }

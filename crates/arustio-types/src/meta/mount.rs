@@ -154,7 +154,7 @@ pub struct MountEntry {
     pub generation: u32,
     /// The inode of the mount point.
     pub root: InodeId,
-    /// The mount's definition, with the credential either sealed or omitted.
+    /// The mount's definition, with the credential either encrypted or omitted.
     pub spec: MountSpec,
 }
 
@@ -178,11 +178,12 @@ pub struct MountCapabilities {
     pub delete_if: bool,
     /// Whether the store can rename atomically.
     pub atomic_rename: bool,
-    /// Whether every version of an object has a distinct identity.
+    /// Whether every version of an object has a distinct version string, such as its ETag.
     pub strong_identity: bool,
     /// Whether these values come from probing the store. Otherwise they are the known values for
     /// this type of store.
     pub probed: bool,
-    /// A one-line, human-readable summary that also describes each race window that remains.
+    /// A one-line, human-readable summary of the store's capabilities. It also describes each race
+    /// that remains possible because the store does not enforce a precondition.
     pub line: String,
 }

@@ -41,7 +41,8 @@ pub enum Query {
     Stat {
         /// The path to resolve.
         path: FsPath,
-        /// Preconditions of the request.
+        /// Preconditions of the request: each requires that a path still resolves to a given file
+        /// ID.
         guards: Vec<Guard>,
     },
     /// Requests one page of a directory's entries, in name order.
@@ -52,7 +53,8 @@ pub enum Query {
         after: Option<String>,
         /// The maximum number of entries to return, capped at [`MAX_LIST_ENTRIES`].
         limit: usize,
-        /// Preconditions of the request.
+        /// Preconditions of the request: each requires that a path still resolves to a given file
+        /// ID.
         guards: Vec<Guard>,
     },
     /// Requests the current status and path of a directory. Fails with `NotFound` if it was
@@ -73,7 +75,8 @@ pub enum Query {
         /// The path whose settings to return.
         path: FsPath,
     },
-    /// Requests one page of the pending intents and effects, oldest first.
+    /// Requests one page of the unfinished writes (intents) and pending store operations (effects),
+    /// oldest first.
     Pending {
         /// The operation after which the page starts, or `None` for the first page.
         after: Option<PendingOp>,
@@ -102,7 +105,8 @@ pub enum Query {
     ClusterView,
     /// Requests the records of all block nodes, including removed ones.
     Nodes,
-    /// Requests the cluster's ID and incarnation, and the responding server's applied log index.
+    /// Requests the cluster's ID, its incarnation (which changes when it is restored from a
+    /// backup), and the responding server's applied log index.
     Identity,
 }
 
@@ -136,25 +140,27 @@ pub enum QueryResponse {
         /// their defaults.
         origins: Vec<Origin>,
     },
-    /// One page of the pending operations.
+    /// One page of the unfinished writes and pending store operations.
     Pending {
         /// The unfinished writes in this page.
         intents: Vec<Intent>,
         /// The pending store operations in this page.
         effects: Vec<Effect>,
-        /// The replicated time of the response in milliseconds, for computing the operations' ages.
+        /// The current time on the cluster clock that the Raft log carries, in milliseconds, for
+        /// computing the ages of the pending operations.
         now: u64,
         /// The `after` cursor for the next page, or `None` if this is the last page.
         next: Option<PendingOp>,
     },
     /// One page of the files in a detached (deleted) tree.
     Detached {
-        /// The files in this page. Each file's source is the object version that may be deleted.
+        /// The deleted files in this page, each with the object version that may be deleted from
+        /// the store.
         files: Vec<DetachedFile>,
         /// The `after` cursor for the next page, or `None` if this is the last page.
         next: Option<InodeId>,
-        /// The cluster's incarnation, which is needed to derive the content ids of files that have
-        /// no explicit one.
+        /// The cluster's incarnation, which changes when it is restored from a backup. It is an
+        /// input for deriving the content id (cache ID) of a file that has no explicit one.
         incarnation: Incarnation,
     },
     /// The file, directory and byte counts for one part of a tree.
@@ -167,7 +173,8 @@ pub enum QueryResponse {
     Identity {
         /// The cluster's ID.
         cluster: ClusterId,
-        /// The cluster's current incarnation.
+        /// The cluster's current incarnation, a value that changes each time the cluster is
+        /// restored from a backup.
         incarnation: Incarnation,
         /// The last log index that the responding server has applied.
         applied: LogIndex,
@@ -188,7 +195,8 @@ pub struct Absent {
     pub mount: Option<MountId>,
     /// The first missing path component, which is a child of `dir`.
     pub name: String,
-    /// The log index that the response reflects. A subsequent merge passes it as `seen`.
+    /// The metadata log index that the response reflects. If the client then checks the store, it
+    /// submits this index with the result, so that later changes are not undone.
     pub position: LogIndex,
     /// How long a client may cache the finding that the store also lacks the path, or `None` if the
     /// server did not report it.
@@ -236,11 +244,13 @@ pub struct UsagePart {
 pub struct DetachedFile {
     /// The inode number of the file or directory.
     pub inode: InodeId,
-    /// The object version to delete, or `None` for a directory that has no marker.
+    /// The object version to delete, or `None` for a directory that has no marker object in the
+    /// store.
     pub source: Option<Source>,
     /// The file's size in bytes, or 0 for a directory.
     pub size: u64,
-    /// The content id that the file's writer assigned, or `None` if it has no explicit one.
+    /// The content id (cache ID) that the file's writer assigned, or `None` if the id is derived
+    /// from the object instead.
     pub content: Option<ContentId>,
     /// The block size that the file's writer chose, or `None` if it did not fix one.
     pub block_size: Option<BlockSize>,

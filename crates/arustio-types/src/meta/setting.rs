@@ -12,15 +12,16 @@ use crate::unit::{ByteSize, InvalidUnit, format_duration, parse_duration};
 /// the `sync.interval` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncInterval {
-    /// Checks the store when the metadata is older than this. With zero, every open checks the
-    /// store.
+    /// Checks the store when the cached metadata is older than this. With zero, every open checks
+    /// the store.
     Every(Duration),
-    /// Never checks the store again automatically.
+    /// Never checks cached metadata against the store again automatically.
     Never,
 }
 
 impl SyncInterval {
-    /// The default sync interval, one minute.
+    /// The default time for which cached metadata is trusted before it is checked against the
+    /// store: one minute.
     pub const DEFAULT: SyncInterval = SyncInterval::Every(Duration::from_secs(60));
 }
 
@@ -174,12 +175,14 @@ impl PathConf {
         }
     }
 
-    /// Returns the write type, or the default if it is not set.
+    /// Returns the `write.type` setting (whether writes go to the store, the cache or both), or the
+    /// default if it is not set.
     pub fn effective_write_type(&self) -> WriteType {
         self.write_type.unwrap_or_default()
     }
 
-    /// Returns the sync interval, or the default if it is not set.
+    /// Returns the `sync.interval` setting (how long cached metadata is trusted), or the default if
+    /// it is not set.
     pub fn effective_sync_interval(&self) -> SyncInterval {
         self.sync_interval.unwrap_or(SyncInterval::DEFAULT)
     }

@@ -40,26 +40,30 @@ impl Persistence {
     }
 }
 
-/// The inputs that are needed to derive a file's content id, in addition to its mount, source and
-/// size.
+/// The inputs that are needed to derive a file's content id (the ID under which its bytes are
+/// cached), in addition to its mount, object key, object version and size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Derivation {
-    /// The cluster's incarnation.
+    /// The cluster's incarnation, a value that changes each time the cluster is restored from a
+    /// backup.
     pub incarnation: Incarnation,
-    /// The generation of the file's mount.
+    /// The generation of the file's mount, a counter that increases when the mount changes in a way
+    /// that could make a key refer to different bytes.
     pub generation: u32,
 }
 
-/// A file's content id, either stored explicitly or derived on demand. Deriving it costs a hash, so
-/// that is deferred until [`FileStatus::content_id`] is called.
+/// A file's content id (the ID under which its bytes are cached), either stored explicitly or
+/// derived on demand. Deriving it costs a hash, so that is deferred until
+/// [`FileStatus::content_id`] is called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Content {
     /// The entry has no content, as is the case for a directory.
     #[default]
     None,
-    /// The content id is given explicitly.
+    /// The file's content id (the ID under which its bytes are cached) is stored explicitly.
     Explicit(ContentId),
-    /// The content id is derived from the file's source and these parameters.
+    /// The file's content id (the ID under which its bytes are cached) is a hash of its object's
+    /// key and version and these parameters.
     Derived(Derivation),
 }
 
@@ -104,8 +108,8 @@ pub struct FileStatus {
     pub owner: String,
     /// The group's name, or an empty string if it is unknown.
     pub group: String,
-    /// The file's content id, or the parameters to derive it. Use [`FileStatus::content_id`] to get
-    /// the id.
+    /// The file's content id (the ID under which its bytes are cached), or the parameters to derive
+    /// it. Use [`FileStatus::content_id`] to get the id.
     pub content: Content,
     /// The block size with which the file is split for caching.
     pub block_size: BlockSize,
@@ -119,7 +123,7 @@ pub struct FileStatus {
     pub mount_point: bool,
     /// For a directory, whether all of its entries have been loaded from the store.
     pub loaded: bool,
-    /// The log index of the last change to this entry.
+    /// The metadata log index of the last change to this file or directory.
     pub changed_at: LogIndex,
     /// The wall-clock time at which the entry was last checked against the store, if known. This is
     /// soft state and is not replicated (R3).
@@ -135,11 +139,13 @@ pub struct FileStatus {
 pub struct Freshness {
     /// The maximum age at which the metadata is trusted (`sync.interval`).
     pub interval: SyncInterval,
-    /// The time since the start of the latest sync that covered the entry, by the server's
-    /// monotonic clock. `None` if the server knows of no sync, in which case the age is unknown.
+    /// The time since the entry was last refreshed from the store, measured from the start of that
+    /// refresh by the server's monotonic clock. `None` if the server knows of no refresh, in which
+    /// case the age is unknown.
     pub age: Option<Duration>,
-    /// The inode of the parent directory, which is needed to request the sync lock. `None` for the
-    /// root, and in responses from servers of earlier releases.
+    /// The inode of the parent directory, which is needed to request the sync lock (the exclusive
+    /// right to refresh the entry from the store). `None` for the root, and in responses from
+    /// servers of earlier releases.
     pub dir: Option<InodeId>,
     /// How long a FUSE mount may cache the entry (`names.ttl`).
     pub names_ttl: Duration,
@@ -173,8 +179,8 @@ impl FileStatus {
         self.target.is_some()
     }
 
-    /// Returns the file's content id, deriving it if necessary, or `None` if the entry has no
-    /// content.
+    /// Returns the file's content id (the ID under which its bytes are cached), deriving it if
+    /// necessary, or `None` if the entry has no content.
     pub fn content_id(&self) -> Option<ContentId> {
         let derivation = match self.content {
             Content::None => return None,

@@ -59,7 +59,8 @@ struct State {
     excess_permits: u32,
     /// Number of responses since the limit last changed.
     responses: u32,
-    /// `true` until the store first signals congestion.
+    /// Whether the limiter is in its initial slow-start phase, as in TCP. It is `true` until the
+    /// store first signals congestion.
     slow_start: bool,
 }
 

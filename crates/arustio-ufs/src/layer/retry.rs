@@ -27,10 +27,11 @@ const BACKOFF: Backoff = Backoff {
 };
 /// How long reads and listings are retried. Mutations specify their own deadline.
 const READ_DEADLINE: Duration = Duration::from_secs(60);
-/// The initial and maximum retry budget, in tenths of a retry.
+/// The initial and maximum size of the retry budget, a token bucket that limits the retries to one
+/// store, in tenths of a retry.
 const MAX_RETRY_BUDGET: i64 = 200;
-/// Budget earned by each logical request, in tenths of a retry. Earning 1.5 retries keeps
-/// amplification below 3.
+/// The retry budget that each logical request earns, in tenths of a retry. Earning 1.5 retries
+/// keeps the average below 3 attempts per request.
 const BUDGET_PER_REQUEST: i64 = 15;
 /// Budget consumed by one retry, in tenths of a retry.
 const BUDGET_PER_RETRY: i64 = 10;
@@ -112,8 +113,8 @@ pub(super) struct RetryState {
     attempts: u32,
     /// Whether an earlier attempt got no response and may still take effect.
     pub(super) in_doubt: bool,
-    /// The generation of the secrets when the request started. `None` if there are no secrets or a
-    /// refresh was already tried.
+    /// The number of times the mount's secrets had changed when the request started, for detecting
+    /// newer ones. `None` if there are no secrets or a refresh was already tried.
     secrets_generation: Option<u64>,
 }
 
@@ -158,8 +159,9 @@ impl RetryState {
         }
     }
 
-    /// Builds the error for the caller by adding the number of attempts, the elapsed time and the
-    /// in-doubt flag. A permanent error is returned unchanged unless that would lose the flag.
+    /// Builds the error for the caller by adding the number of attempts, the elapsed time and
+    /// whether an attempt may still take effect. A permanent error is returned unchanged unless an
+    /// attempt may still take effect and the error would not show it.
     pub(super) fn final_error(&self, error: UfsError) -> UfsError {
         let in_doubt = self.in_doubt || error.in_doubt();
         let is_permanent = error.advice() == RetryAdvice::Never;

@@ -25,12 +25,13 @@ use crate::upload::UploadId;
 
 /// The directory in the store's root that holds the staging directories. Listings hide it.
 pub(super) const STAGING_ROOT: &str = ".arustio-tmp";
-/// The file in a staging directory that records the write ID and the target key.
+/// The file in a write's staging directory that records the ID of the write attempt and the target
+/// key.
 const MANIFEST_FILE: &str = "for";
 /// The file in a staging directory that holds the object's data.
 const DATA_FILE: &str = "data";
-/// The lock file that every Arustio process holds from a precondition check until the change that
-/// depends on it.
+/// The name of the lock file that makes conditional changes to a local store atomic. Every Arustio
+/// process holds it from a precondition check until the change that depends on it.
 const LOCK_FILE: &str = "lock";
 /// Maximum number of bytes read from a manifest file.
 const MAX_MANIFEST_BYTES: usize = 16 << 10;
@@ -186,7 +187,8 @@ pub(super) fn rename_noreplace(
     }
 }
 
-/// A lock guard that is held from a precondition check until the change that depends on it.
+/// A guard for the lock that makes conditional changes to a local store atomic. It is held from a
+/// precondition check until the change that depends on it.
 pub(super) struct CommitLock<'a> {
     _process_lock: MutexGuard<'a, ()>,
     _file_lock: OwnedFd,

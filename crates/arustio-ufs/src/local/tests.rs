@@ -307,8 +307,8 @@ async fn paginated_recursive_listing_is_complete_and_sorted() {
     );
 }
 
-/// Root can read any directory, so when run as root this test reruns itself as an unprivileged
-/// user.
+/// Checks that a listing succeeds even if one of its directories is unreadable. Root can read any
+/// directory, so when run as root this test reruns itself as an unprivileged user.
 #[tokio::test]
 async fn u3_an_unreadable_directory_does_not_break_the_listing() {
     if rustix::process::geteuid().is_root() {

@@ -21,14 +21,16 @@ use crate::error::{KeyLocation, Result, UfsError};
 use crate::key::{KeyTarget, classify_key};
 use crate::ufs::{Deleted, EntryKind, ObjectEntry, UfsWriteOptions, WriteMode, Written};
 
-/// The extended attribute that holds an object's write ID (W2).
+/// The extended attribute that holds an object's write ID, by which a writer that retries
+/// recognizes its own object (W2).
 const WRITE_ID_XATTR: &str = "user.arustio.write-id";
 /// The extended attribute that marks a file's content as the target of a symbolic link.
 const LINK_XATTR: &str = "user.arustio.link";
 /// A file modified within this time may change again without getting a new version, so it is not
 /// cached (U8).
 const RECENT_MODIFICATION_WINDOW: Duration = Duration::from_secs(2);
-/// Shallower directories are opened level by level, which is cheap and works on every kernel.
+/// The minimum path depth at which a directory is opened with one `openat2` call. Shallower
+/// directories are opened level by level, which is cheap and works on every kernel.
 const MIN_OPENAT2_DEPTH: usize = 16;
 
 /// Returns the flags for opening a directory without following symbolic links.
@@ -50,8 +52,8 @@ pub(super) struct Tree {
     root_uri: Arc<str>,
     clock: Arc<dyn WallClock>,
     supports_xattrs: bool,
-    /// Held within this process from a precondition check until the rename or unlink that depends
-    /// on it.
+    /// Makes conditional changes atomic among this process's threads. It is held from a
+    /// precondition check until the rename or unlink that depends on it.
     pub(super) commit_lock: Mutex<()>,
 }
 
@@ -178,7 +180,7 @@ impl Tree {
     }
 
     /// Opens the object `key` and returns its descriptor and metadata, or `None` if it does not
-    /// exist. A directory is returned as a marker without a descriptor.
+    /// exist. A directory is reported as an empty marker object, without a descriptor.
     pub(super) fn open_object(
         &self,
         key: &UfsKey,

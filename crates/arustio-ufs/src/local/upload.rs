@@ -24,7 +24,8 @@ use crate::error::{Result, UfsError};
 use crate::ufs::{Payload, Written};
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
-/// The file in the staging directory into which misplaced parts are copied in order.
+/// The staging file into which an upload's parts are copied in order if they were not written at
+/// their final offsets.
 const ASSEMBLED_FILE: &str = "whole";
 
 /// A multipart upload to a local store.
@@ -60,8 +61,9 @@ struct Part {
 }
 
 impl PartLayout {
-    /// Chooses and reserves an offset in the data file for a part. The offset is `None` if the part
-    /// does not fit at its predicted position.
+    /// Chooses and reserves an offset in the upload's data file for part `number`. The offset in
+    /// the result is `None` if the part does not fit at the position predicted from equal part
+    /// sizes.
     fn assign_offset(&mut self, number: u32, length: u64) -> Part {
         match self.placed.get(&number) {
             Some(part) if part.length == length => return *part,

@@ -27,8 +27,8 @@ use crate::ufs::{ListPage, Skipped, UfsListOptions};
 const PAGE_SIZE: usize = 1000;
 /// Maximum directory depth of a listing. No valid path is deeper than this.
 const MAX_DEPTH: usize = 4096;
-/// Directories that a listing keeps open. A path can have 2,048 levels, and the usual limit is 1,024
-/// descriptors per process.
+/// Maximum number of directories that a listing keeps open. A path can have 2,048 levels, and the
+/// usual limit is 1,024 descriptors per process.
 const MAX_OPEN_DIRECTORIES: usize = 16;
 
 /// Returns a stream of the pages of the listing described by `options`.

@@ -178,7 +178,8 @@ pub(super) struct RequestContext {
     pub(super) at: KeyLocation,
     /// The endpoint, bucket and proxy that the request was sent to.
     pub(super) route: Arc<BucketRoute>,
-    /// Whether the request modifies the store. If so, a lost response leaves it in doubt.
+    /// Whether the request modifies the store. If so, a lost response means that it is unknown
+    /// whether the request took effect.
     pub(super) mutates: bool,
     /// The error to report if the request's precondition fails.
     pub(super) on_precondition_failure: PreconditionFailure,

@@ -35,7 +35,8 @@ const TRANSFER_TIMEOUTS: TransferTimeouts = TransferTimeouts {
     idle: Duration::from_secs(30),
     response: Duration::from_secs(60),
 };
-/// How long sent data may remain unacknowledged before TCP closes the connection (P5).
+/// How long sent data may remain unacknowledged before TCP closes the connection. This limits how
+/// late a request can still reach the store (P5).
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of idle connections pooled per host. It equals the maximum request concurrency.
 const MAX_IDLE_CONNECTIONS_PER_HOST: usize = 256;
@@ -248,8 +249,9 @@ mod tests {
         endpoint
     }
 
-    /// Trusted certificates are configured by an environment variable, so this test reruns itself
-    /// in a child process with `SSL_CERT_FILE` set.
+    /// Checks that a TLS connection to a store succeeds only if its certificate is trusted. Trust
+    /// is configured by an environment variable, so the test reruns itself in a child process with
+    /// `SSL_CERT_FILE` set.
     #[tokio::test]
     async fn a_store_behind_tls_needs_a_certificate_that_is_trusted() {
         let endpoint = empty_store().await;

@@ -46,7 +46,8 @@ use crate::ufs::{
 };
 use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
 
-/// The user metadata header that holds an object's write ID (W2).
+/// The user metadata header that holds an object's write ID, by which a writer that retries
+/// recognizes its own object (W2).
 pub(super) const WRITE_ID_HEADER: &str = "x-amz-meta-arustio-write-id";
 /// The user metadata header in which s3fs stores a file's `st_mode`, in decimal. Using the same
 /// header lets Arustio and s3fs recognize each other's symbolic links.
@@ -330,8 +331,9 @@ impl Shared {
         })
     }
 
-    /// Checks the precondition `mode` with a `HEAD`, for a store that may not enforce it. Does
-    /// nothing if `support` is atomic or the check is `StoreOnly`.
+    /// Checks the write precondition `mode` with a `HEAD`, for a store that may not enforce it.
+    /// Does nothing if `support` indicates that the store enforces it, or if `condition_check` is
+    /// `StoreOnly`.
     pub(super) async fn check_precondition(
         &self,
         key: &UfsKey,

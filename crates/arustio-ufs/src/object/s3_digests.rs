@@ -18,14 +18,14 @@ use super::fault::Fault;
 use super::s3_requests::Header;
 use crate::ufs::Payload;
 
-/// The digests to send with one upload.
+/// Which digests of the request body (SHA-256, MD5) to send with one upload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct DigestSet {
     pub(super) sha256: bool,
     pub(super) md5: bool,
 }
 
-/// The digests that uploads to one store currently require.
+/// Tracks which digests of the request body (SHA-256, MD5) uploads to one store currently require.
 #[derive(Debug)]
 pub(super) struct DigestPolicy(Mutex<DigestSet>);
 

@@ -14,19 +14,20 @@ use crate::ufs::WriteMode;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Feature {
-    /// `If-None-Match` on `PutObject`.
+    /// Create-only writes, with `If-None-Match` on `PutObject`.
     Create = 1,
-    /// `If-Match` on `PutObject`.
+    /// Conditional replacement of an object, with `If-Match` on `PutObject`.
     Replace = 2,
-    /// `If-None-Match` on `CompleteMultipartUpload`.
+    /// Create-only multipart uploads, with `If-None-Match` on `CompleteMultipartUpload`.
     CompleteCreate = 4,
-    /// `If-Match` on `CompleteMultipartUpload`.
+    /// Conditional replacement by a multipart upload, with `If-Match` on `CompleteMultipartUpload`.
     CompleteReplace = 8,
-    /// `If-Match` on `DeleteObject`.
+    /// Conditional deletes, with `If-Match` on `DeleteObject`.
     Delete = 16,
-    /// `x-amz-copy-source-if-match` on `UploadPartCopy`.
+    /// A version precondition on the source of a part copy, with `x-amz-copy-source-if-match` on
+    /// `UploadPartCopy`.
     PartSource = 32,
-    /// The `UploadPartCopy` operation.
+    /// Server-side copying into a part of a multipart upload, with `UploadPartCopy`.
     PartCopy = 64,
     /// The `DeleteObjects` operation, which deletes several objects in one request.
     DeleteBatch = 128,

@@ -23,7 +23,8 @@ use super::s3_requests::{QUERY_ENCODE_SET, S3Request, with_timeout};
 use super::s3_xml::{TaggingResponse, parse};
 use crate::error::{Result, UfsError};
 
-/// Headers that are kept, in addition to user metadata.
+/// The HTTP headers that are carried over when an object is edited or copied, in addition to its
+/// user metadata.
 const STANDARD_HEADERS: [&str; 7] = [
     "cache-control",
     "content-disposition",
@@ -33,7 +34,8 @@ const STANDARD_HEADERS: [&str; 7] = [
     "expires",
     "x-amz-website-redirect-location",
 ];
-/// Metadata in which rclone and s3fs describe the content. It would be wrong after an edit.
+/// The user metadata headers in which rclone and s3fs record an object's checksum and mtime. They
+/// would be wrong after an edit, so an edit does not carry them over.
 const CONTENT_METADATA: [&str; 2] = ["x-amz-meta-md5chksum", "x-amz-meta-mtime"];
 const TAGS_HEADER: &str = "x-amz-tagging";
 const TAG_COUNT_HEADER: &str = "x-amz-tagging-count";
@@ -44,11 +46,11 @@ const MAX_CACHED_OBJECTS: usize = 1024;
 /// Maximum size of one object's cached headers, in bytes. S3 limits the headers of a PUT to this
 /// size.
 const MAX_ENTRY_BYTES: usize = 8 << 10;
-/// Headers and tags can change while the ETag stays the same, so a cached entry has to expire. This
-/// is the default `sync.interval`.
+/// How long an object's cached headers and tags are used. They have to expire because they can
+/// change while the ETag stays the same. The value is the default `sync.interval`.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(60);
 
-/// The headers for a new version of an object.
+/// The HTTP headers, user metadata and tags with which a new version of an object is written.
 #[derive(Debug, Clone)]
 pub(super) struct ObjectHeaders {
     pub(super) headers: HeaderMap,
@@ -57,7 +59,7 @@ pub(super) struct ObjectHeaders {
 }
 
 impl ObjectHeaders {
-    /// Wraps headers that are current.
+    /// Wraps an object's `headers` and records that they are up to date as of now.
     pub(super) fn new(headers: HeaderMap) -> Self {
         Self {
             headers,
@@ -168,7 +170,8 @@ pub(super) async fn add_tags(shared: &Shared, key: &UfsKey, headers: &mut Header
     Ok(())
 }
 
-/// The headers of objects that this client wrote recently, so that an append costs one PUT.
+/// A cache of the headers of objects that this client wrote recently, so that an append can
+/// preserve them with one PUT and no request to fetch them.
 #[derive(Debug, Default)]
 pub(super) struct HeaderCache(Mutex<HashMap<UfsKey, CacheEntry>>);
 
@@ -243,7 +246,8 @@ fn kept_by_edit_with_tags(request: &HeaderMap) -> HeaderMap {
     headers
 }
 
-/// Copies the values, which would otherwise keep a connection's whole read buffer alive.
+/// Returns a deep copy of `headers`. The original values would keep a connection's whole read
+/// buffer alive.
 fn detached(headers: &HeaderMap) -> HeaderMap {
     let copy = |(name, value): (&HeaderName, &HeaderValue)| {
         Some((

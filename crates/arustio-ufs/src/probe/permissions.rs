@@ -19,9 +19,9 @@ const NONEXISTENT_UPLOAD_ID: &str = "arustio-probe-of-an-upload-that-is-not";
 /// User-facing warnings about missing permissions that a mount can work without.
 #[derive(Debug, Default)]
 pub(super) struct PermissionWarnings {
-    /// Set if the credentials cannot delete objects.
+    /// The warning to show if the credentials cannot delete objects.
     pub(super) delete: Option<String>,
-    /// Set if the credentials cannot list incomplete multipart uploads.
+    /// The warning to show if the credentials cannot list incomplete multipart uploads.
     pub(super) uploads: Option<String>,
 }
 

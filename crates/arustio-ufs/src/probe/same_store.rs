@@ -13,7 +13,8 @@ use crate::ufs::{
     Payload, UfsDeleteOptions, UfsListOptions, UfsWriteOptions, UnderFileSystem, WriteMode,
 };
 
-/// Maximum number of objects compared per store if no probe object can be written.
+/// Maximum number of objects per listing that are compared to determine whether two handles refer
+/// to the same store, if no test object can be written.
 const MAX_COMPARED_OBJECTS: usize = 1000;
 
 /// Two handles that may refer to the same store, possibly at different prefixes.

@@ -19,15 +19,16 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// The smallest size class, in bytes. The allocator already reuses smaller allocations.
+/// The size of the smallest pooled buffers, in bytes. The allocator already reuses smaller
+/// allocations.
 const MIN_CLASS_SIZE: usize = 64 << 10;
-/// The largest size class, in bytes.
+/// The size of the largest pooled buffers, in bytes.
 const MAX_CLASS_SIZE: usize = 16 << 20;
 /// Default limit on the total size of a pool's idle buffers.
 const DEFAULT_MAX_IDLE_BYTES: usize = 32 << 20;
 /// The memory page size on most systems, in bytes.
 const PAGE_SIZE: usize = 4096;
-/// The number of size classes.
+/// The number of buffer sizes that the pool distinguishes, one for each power of two.
 const CLASS_COUNT: usize = (MAX_CLASS_SIZE.ilog2() - MIN_CLASS_SIZE.ilog2() + 1) as usize;
 
 /// A pool of reusable payload buffers. Clones share the same pool.

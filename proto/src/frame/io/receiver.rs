@@ -17,10 +17,12 @@ use crate::frame::{HEADER_LEN, Header};
 const READ_BUFFER_SIZE: usize = 16 << 10;
 /// Maximum number of payload bytes read and checksummed at a time.
 const CHECKSUM_SEGMENT_SIZE: usize = 256 << 10;
-/// Number of payload bytes that `payload_within` reserves at a time.
+/// Number of payload bytes that `payload_within` has its caller reserve at a time, before it reads
+/// them.
 const RESERVATION_SIZE: usize = 1 << 20;
 
-/// The receiving half of a frame connection.
+/// The receiving half of a connection that carries frames (the messages of the block data
+/// protocol).
 #[derive(Debug)]
 pub struct FrameReceiver<R> {
     reader: BufReader<R>,

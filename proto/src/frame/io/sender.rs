@@ -108,7 +108,8 @@ impl WriteHalf {
     }
 }
 
-/// The sending half of a frame connection, with a queue for data that the socket cannot accept yet.
+/// The sending half of a connection that carries frames (the messages of the block data protocol),
+/// with a queue for data that the socket cannot accept yet.
 #[derive(Debug)]
 pub struct FrameSender {
     half: WriteHalf,
@@ -452,8 +453,9 @@ impl Queue {
         }
     }
 
-    /// Removes and returns the unstarted response frames of a read. If one of its frames is
-    /// partially sent, their permits move to that frame.
+    /// Removes and returns the queued response frames of the read with ID `request` that have not
+    /// started sending. If one of the read's frames is partially sent, the removed frames'
+    /// semaphore permits move to it.
     fn remove_response(&mut self, request: u64) -> Vec<Frame> {
         let is_for_request = |frame: &Frame| frame.read_id == Some(request);
         if !self.frames.iter().any(is_for_request) {

@@ -210,7 +210,8 @@ async fn open_fails_if_another_process_uses_a_directory() {
     first.close().await;
 }
 
-/// Wraps `tier` in a member whose path does not exist, so that it cannot be reopened.
+/// Wraps `tier` as one cache directory of a multi-directory set. Its path does not exist, so that
+/// it cannot be reopened after a failure.
 fn member_without_dir(tier: DiskTier, config: &CheckedDisk) -> Member {
     let directory = Directory {
         path: "/no/such/directory".into(),

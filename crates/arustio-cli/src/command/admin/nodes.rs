@@ -145,7 +145,7 @@ fn ago(heartbeat_age: Option<Duration>) -> String {
     }
 }
 
-/// Returns each tier of each live node.
+/// Returns a `(node, tier)` pair for each cache tier (memory or disk) of each live block node.
 pub(super) fn tiers(nodes: &BlockNodes) -> impl Iterator<Item = (&BlockNode, &NodeTier)> {
     let live = nodes.nodes.iter().filter(|node| node.is_alive);
     live.flat_map(|node| node.tiers.iter().map(move |tier| (node, tier)))

@@ -37,9 +37,10 @@ pub(super) struct ReadPlan {
     pub(super) cache: bool,
     /// Whether to fill the cache with data read from the store.
     pub(super) fill: bool,
-    /// Whether to evict the file from the cache before each pass.
+    /// Whether to evict the file from the cache before each pass (one timed read through the file).
     pub(super) cold: bool,
-    /// Whether to read through shared descriptors. `None` uses the `local.enabled` setting.
+    /// Whether to read blocks cached on this host through file descriptors that the block node
+    /// shares, instead of a socket. `None` uses the `local.enabled` setting.
     pub(super) local: Option<bool>,
 }
 
@@ -74,8 +75,9 @@ impl ReadPlan {
         }
     }
 
-    /// Returns the number of bytes to read in each pass, where `None` means the file's size. A warm
-    /// run has one pass; a cold run reads the file at most once per pass.
+    /// Splits the run into passes (timed rounds of reads) and returns the bytes to read in each,
+    /// where `None` means the file's `size`. A warm run has one pass; a cold run reads the file at
+    /// most once per pass.
     fn passes(&self, size: u64) -> Vec<Option<u64>> {
         if !self.cold {
             return vec![self.total];
@@ -129,14 +131,14 @@ impl ReadPlan {
     }
 }
 
-/// The combined results of all passes.
+/// The combined results of all passes (timed rounds of reads) of `bench read`.
 #[derive(Default)]
 struct PassTotals {
     bytes: u64,
     elapsed: Duration,
     latencies: Vec<u32>,
     stats: Vec<ReadStats>,
-    /// The JSON report of each fixed-rate pass.
+    /// The JSON report of each round of reads that ran at a fixed request rate.
     paced: Vec<Value>,
 }
 
@@ -225,8 +227,8 @@ async fn pass(
 type Readers = [Box<dyn FileReader>];
 type BytesAndLatencies = (u64, Vec<u32>);
 
-/// Runs a closed-loop pass, in which each stream sends its next request when the previous one
-/// completes.
+/// Runs one round of reads in a closed loop, in which each stream sends its next request when the
+/// previous one completes, and adds the results to `totals`.
 async fn closed_loop(
     readers: &Readers,
     plan: &ReadPlan,
@@ -247,8 +249,8 @@ async fn closed_loop(
     Ok(())
 }
 
-/// Runs an open-loop pass, in which random reads start at a fixed rate, each on the next free
-/// stream.
+/// Runs one round of random reads in an open loop, in which `rate` reads start per second, each on
+/// the next free stream, and adds the results to `totals`.
 async fn open_loop(
     readers: &Readers,
     plan: &ReadPlan,

@@ -22,7 +22,8 @@ pub(super) struct Plan {
     pub(super) directory: FsPath,
     pub(super) streams: usize,
     pub(super) epochs: u32,
-    /// Whether to read through shared descriptors, provided that `local.enabled` is set.
+    /// Whether to read blocks cached on this host through file descriptors that the block node
+    /// shares, provided that `local.enabled` is set.
     pub(super) local: bool,
 }
 
@@ -35,8 +36,8 @@ struct ReaderTotals {
     latencies: Vec<u32>,
 }
 
-/// Runs `bench epoch` and returns one measurement per epoch. Each has the throughput and the
-/// latency per file, from opening it to its last byte.
+/// Runs `bench epoch` and returns one measurement per epoch (one read of all files, as in ML
+/// training). Each has the throughput and the latency per file, from opening it to its last byte.
 pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measurement>, FsError> {
     let options = ListOptions {
         recursive: true,

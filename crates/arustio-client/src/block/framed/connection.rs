@@ -43,7 +43,7 @@ const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// (backpressure).
 const SEND_WINDOW_BYTES: usize = 16 << 20;
 
-/// The address at which a block node serves the framed protocol.
+/// The address at which a block node serves the binary protocol for block data.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum NodeEndpoint {
     /// A TCP address, as `host:port`.
@@ -72,9 +72,11 @@ pub(super) struct FrameRequest {
     /// For a read, receives the parts as they arrive. With `None`, they are collected in the
     /// response.
     pub(super) sink: Option<PartSink>,
-    /// Requests with the same lane share a connection, so that their responses arrive in order.
+    /// The ID of the sequential stream that the request belongs to, if any. Requests with the same
+    /// ID share a connection, so that their responses arrive in order.
     pub(super) lane: Option<u32>,
-    /// The protocol features that the node must support, as `Hello` feature bits.
+    /// The protocol features that the node must support, as the feature bits of the `Hello`
+    /// handshake message.
     pub(super) required_features: u32,
 }
 
@@ -95,18 +97,21 @@ impl FrameRequest {
 /// A complete response from a block node.
 #[derive(Debug)]
 pub(super) struct FrameResponse {
-    /// The header of the response's last frame.
+    /// The header of the last frame (protocol message) of the response, which may consist of
+    /// several.
     pub(super) header: Header,
-    /// For a read, the verified parts in ascending order, except those already passed to the sink.
+    /// For a read, the verified data in ascending order, except the parts that were already passed
+    /// to the request's callback (`sink`).
     pub(super) parts: Vec<BlockPart>,
-    /// The number of bytes passed to the request's sink.
+    /// The number of bytes that were passed to the request's callback (`sink`) as they arrived.
     pub(super) streamed_bytes: u64,
     /// The payload of a response that is not block data, such as an error message or a list of
     /// leases.
     pub(super) payload: Bytes,
     /// Whether block data failed checksum verification. If so, `parts` is empty.
     pub(super) corrupt: bool,
-    /// The file descriptor received in response to a `Pass` request.
+    /// The file descriptor that the node sent in response to a `Pass` request, which asks for a
+    /// block as an open file.
     pub(super) received_file: Option<ReceivedFile>,
 }
 
@@ -117,7 +122,8 @@ pub(super) struct ReceivedFile {
     pub(super) release_guard: ReleaseGuard,
 }
 
-/// Sends a `Release` frame when dropped, so that the node can stop retaining a shared block.
+/// Sends a `Release` message to the node when dropped, so that the node can stop retaining a block
+/// whose file descriptor it shared.
 #[derive(Debug)]
 pub(super) struct ReleaseGuard {
     shared: Weak<Shared>,
@@ -152,7 +158,8 @@ impl From<io::Error> for ConnectError {
 #[derive(Debug)]
 pub(super) struct Connection {
     shared: Arc<Shared>,
-    /// The optional protocol features that the node supports, as `Hello` feature bits.
+    /// The optional protocol features that the node supports, as the feature bits of its `Hello`
+    /// handshake message.
     features: u32,
     _reader: AbortOnDropHandle<()>,
     _writer: AbortOnDropHandle<()>,
@@ -163,7 +170,8 @@ struct Shared {
     sender: FrameSender,
     /// The id to assign to the next request.
     next_request_id: AtomicU64,
-    /// File descriptors that were received but not yet matched to their frames.
+    /// File descriptors that were received on the socket but not yet matched to the response
+    /// messages that they accompany.
     descriptors: ReceivedFds,
     opened: Instant,
     /// When data was last received, in milliseconds since `opened`.
@@ -337,7 +345,8 @@ impl Connection {
 struct RequestGuard<'a> {
     shared: &'a Shared,
     id: u64,
-    /// Whether to send a `Cancel` frame if the guard is dropped before the response arrives.
+    /// Whether to send the node a `Cancel` message if the guard is dropped before the response
+    /// arrives.
     cancel_on_drop: bool,
 }
 
@@ -376,9 +385,9 @@ impl InFlightRequest {
             && end.is_some_and(|end| end <= self.expected_range.end)
     }
 
-    /// Returns the buffer for the part that `header` describes: the current buffer if the part
-    /// continues it, or else a new one. Parts for a sink each get their own buffer, because they
-    /// are freed soon after delivery.
+    /// Returns the buffer for the block data that `header` announces: the current buffer if the
+    /// data continues it, or else a new one. Parts that are streamed to a callback each get their
+    /// own buffer, because they are freed soon after delivery.
     fn receive_buffer(&mut self, header: &Header, buffers: &BufferPool) -> Buffer {
         let length = header.payload_length as usize;
         if let Some((start, buffer)) = self.partial.take() {
@@ -402,7 +411,8 @@ impl InFlightRequest {
         });
     }
 
-    /// Records a received part. Returns it if it should be passed to the sink now.
+    /// Records a received part of a read's data. Returns the part if it should be passed to the
+    /// request's callback (`sink`) now, or else `None`.
     fn record_part(
         &mut self,
         header: &Header,
@@ -429,7 +439,7 @@ impl InFlightRequest {
     }
 }
 
-/// How the reader task handles the payload of a response frame.
+/// How the connection's reader task handles the payload of a message from the node.
 enum PayloadAction {
     /// The payload is block data, to be received into this buffer.
     Part(Buffer),
@@ -476,7 +486,7 @@ impl Shared {
         self.sender.close();
     }
 
-    /// Sends a `Release` or `Cancel` frame to notify the node that the descriptor or data of
+    /// Sends a `Release` or `Cancel` message to notify the node that the descriptor or data of
     /// `request_id` is no longer needed. Does not wait for a response.
     fn send_notification(&self, operation: FrameOperation, request_id: u64) {
         let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
@@ -489,8 +499,9 @@ impl Shared {
         }
     }
 
-    /// Returns the file descriptor that accompanies a successful `Pass` response, or `None` for any
-    /// other frame. Fails if the descriptor is missing.
+    /// Returns the file descriptor that accompanies a successful response to `Pass` (a request for
+    /// a block as an open file), or `None` for any other message. Fails if the descriptor is
+    /// missing.
     fn take_received_file(self: &Arc<Self>, header: &Header) -> io::Result<Option<ReceivedFile>> {
         if header.operation != FrameOperation::Pass || header.status != Status::Ok {
             return Ok(None);

@@ -39,7 +39,8 @@ const MEMFD_NAME: &str = "arustio-brought";
 /// cgroup v1 reports "no memory limit" as a number above this value.
 const CGROUP_V1_UNLIMITED: u64 = 1 << 60;
 
-/// Selects the nodes and blocks for which descriptors are passed.
+/// Selects the writes that are passed to a block node as a memfd's file descriptor instead of being
+/// copied through the socket.
 #[derive(Debug)]
 pub(super) struct FdPassingConfig {
     /// This host's boot id. Only nodes with the same boot id are passed descriptors.

@@ -50,14 +50,16 @@ struct State {
     backoff: Option<(Instant, String)>,
 }
 
-/// An open connection and the lane that it serves. Each connection in a pool has a different lane.
+/// An open connection and its lane, the number by which sequential streams are assigned to it. Each
+/// connection in a pool has a different lane.
 #[derive(Debug)]
 struct PooledConnection {
     lane: u32,
     connection: Arc<Connection>,
 }
 
-/// Maps a request's lane to the lane of the pooled connection that serves it.
+/// Maps a request's lane (the ID of its sequential stream) to the number of the pooled connection
+/// that serves it.
 fn connection_slot(lane: u32) -> u32 {
     lane % MAX_CONNECTIONS_PER_NODE as u32
 }
@@ -65,7 +67,8 @@ fn connection_slot(lane: u32) -> u32 {
 /// The pool's decision on how to serve a request.
 enum Choice {
     Use(Arc<Connection>),
-    /// Open a new connection. If that is not possible, fall back to this existing one.
+    /// Open a new connection. If that is not possible, fall back to the existing connection given
+    /// here, if any.
     Open(Option<Arc<Connection>>),
     Backoff(String),
 }
@@ -87,8 +90,9 @@ impl Pool {
         }
     }
 
-    /// Returns a connection for `lane`, opening one if needed, or the reason why none is available.
-    /// Cancel safe.
+    /// Returns a connection to `node`, opening one if needed, or the reason why none is available.
+    /// Requests with the same `lane` (the ID of a sequential stream) share a connection. Cancel
+    /// safe.
     pub(super) async fn connection(
         &self,
         node: NodeId,

@@ -22,7 +22,8 @@ pub(crate) trait FakeNodeReceiver {
     /// Returns the header of the next request and discards its payload.
     async fn next_request(&mut self) -> Header;
 
-    /// Waits for the next frame, and returns `true` if the client closed the connection instead.
+    /// Waits for the client's next message, and returns `true` if the client closed the connection
+    /// instead.
     async fn is_closed(&mut self) -> bool;
 }
 
@@ -96,7 +97,8 @@ async fn listen() -> (TcpListener, NodeInfo) {
     (listener, node)
 }
 
-/// Describes a node that only listens at `frames`. Nothing listens at its gRPC address.
+/// Describes a node that serves the block protocol at the address `frames`. Nothing listens at its
+/// gRPC address.
 fn node(frames: SocketAddr) -> NodeInfo {
     NodeInfo {
         id: NodeId::new(NODE),

@@ -16,8 +16,8 @@ const MISS_BACKOFF: Duration = Duration::from_secs(1);
 const NODE_ERROR_BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum number of mapped blocks. By default, Linux allows a process 65,530 mappings.
 const MAX_MAPPED_BLOCKS: usize = 16_384;
-/// The maximum size of each backoff map. A full map is cleared, which costs one extra request per
-/// entry.
+/// The maximum number of blocks, and of nodes, for which a backoff from descriptor requests is
+/// remembered. A full map is cleared, which costs one extra request per entry.
 const MAX_BACKOFF_ENTRIES: usize = 1024;
 
 /// An LRU cache of shared blocks, which also tracks in-flight descriptor requests and backoffs.
@@ -208,8 +208,8 @@ impl FdCache {
         keys.iter().filter_map(|key| self.remove(key)).collect()
     }
 
-    /// Records that the node does not have the complete block, which starts a backoff for that
-    /// block.
+    /// Records that the node does not have the complete block, so that the block's descriptor is
+    /// not requested again for a while.
     pub(super) fn record_miss(&mut self, key: BlockKey, now: Instant) {
         if self.miss_backoff.len() >= MAX_BACKOFF_ENTRIES {
             self.miss_backoff.clear();
@@ -217,7 +217,8 @@ impl FdCache {
         self.miss_backoff.insert(key, now + MISS_BACKOFF);
     }
 
-    /// Ends the backoff for a block, because data was written to it and it may be complete now.
+    /// Allows the block's descriptor to be requested again after a miss, because data was written
+    /// to the block and it may be complete now.
     pub(super) fn clear_miss(&mut self, key: BlockKey) {
         self.miss_backoff.remove(&key);
     }

@@ -22,9 +22,10 @@ use crate::effects::{LARGE_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 
-/// The parameters of a rename effect.
+/// The parameters for moving one object in the store after it was renamed in the namespace.
 pub(super) struct RenameParams<'a> {
-    /// When the effect was recorded, in milliseconds of replicated time.
+    /// When the rename was recorded, in milliseconds of replicated time (the metadata service's
+    /// clock, which advances through the Raft log).
     pub(super) recorded_at: u64,
     pub(super) from: &'a UfsKey,
     pub(super) version: &'a ObjectVersion,
@@ -36,13 +37,15 @@ pub(super) struct RenameParams<'a> {
 }
 
 impl RenameParams<'_> {
-    /// Returns whether the object being renamed is a directory marker.
+    /// Returns whether the object being renamed is a directory marker (an empty object that
+    /// represents a directory).
     fn is_marker(&self) -> bool {
         self.from.as_str().ends_with('/')
     }
 }
 
-/// The state of a rename's destination.
+/// What the store has at a rename's destination key: this rename's copy, the state expected before
+/// the copy, or another writer's object.
 enum Destination {
     Ours(ObjectVersion),
     AsExpected,
@@ -50,8 +53,8 @@ enum Destination {
 }
 
 impl EffectExecutor {
-    /// Copies the object to its new key and records the copy, with retries during an outage.
-    /// Returns the old object if the caller still has to delete it.
+    /// Copies the object to its new key and records the copy in the metadata service, with retries
+    /// during an outage. Returns the old object if the caller still has to delete it.
     pub(super) async fn rename(&self, params: &RenameParams<'_>) -> StepResult<Option<Source>> {
         let (mut retry, mut resumed) = (self.retry.clone(), self.origin.taken_over);
         loop {
@@ -62,7 +65,9 @@ impl EffectExecutor {
         }
     }
 
-    /// Copies the object. `resumed` means that an earlier attempt may have left a copy or an upload.
+    /// Makes one attempt to copy the renamed object to its new key. `resumed` means that an earlier
+    /// attempt may have left a copy or an upload. Returns the old object if the caller still has to
+    /// delete it.
     async fn try_rename(
         &self,
         params: &RenameParams<'_>,
@@ -139,8 +144,9 @@ impl EffectExecutor {
             .await
     }
 
-    /// Expands a directory rename into one effect per object, in batches, and executes those. An
-    /// object that cannot be moved stays pending and does not block the others.
+    /// Expands a directory rename into one effect (recorded store change) per object, in batches,
+    /// and executes those. An object that cannot be moved stays pending and does not block the
+    /// others.
     pub(super) async fn rename_tree(&self) -> StepResult {
         let (effect, mut first_result) = (self.effect, Ok(()));
         loop {
@@ -162,8 +168,8 @@ impl EffectExecutor {
         }
     }
 
-    /// Executes the effects that a directory rename expanded into. The future is boxed because this
-    /// is the only point of recursion.
+    /// Executes the per-object moves that a directory rename expanded into. The future is boxed
+    /// because this is the only point of recursion.
     fn execute_children(&self, effects: Vec<Effect>) -> BoxFuture<'_, Result<()>> {
         let origin = EffectOrigin {
             taken_over: false,
@@ -275,8 +281,9 @@ impl EffectExecutor {
         self.undo(params, self.store_error(error)).await
     }
 
-    /// Restores the old name, unless no caller would be notified: a rename that has returned
-    /// success is never undone silently.
+    /// Undoes a rename that failed with `cause` by restoring the old path, and always returns an
+    /// error. If no caller is waiting for the result, the rename stays pending instead, because one
+    /// that has returned success is never undone silently.
     async fn undo<T>(&self, params: &RenameParams<'_>, cause: FsError) -> StepResult<T> {
         if !self.origin.awaited {
             let message = format!(

@@ -37,7 +37,8 @@ impl FakeService {
         self.lease.lock().unreachable = true;
     }
 
-    /// Returns the time on the service's clock, in whole milliseconds like replicated time.
+    /// Returns the time on the fake service's clock, in whole milliseconds like the clock of the
+    /// real metadata service.
     fn now(&self) -> Duration {
         let millis = self.time_after(Duration::ZERO).as_millis();
         Duration::from_millis(u64::try_from(millis).unwrap())

@@ -18,7 +18,8 @@ use crate::read::plan;
 
 /// The number of blocks whose cache state is queried together.
 const MAX_BLOCKS_PER_BATCH: usize = 1024;
-/// The number of block runs, copies or checks that run concurrently for one file.
+/// The number of store fetches (each for a run of adjacent blocks), copies between nodes or
+/// verifications that run concurrently for one file.
 const RUN_CONCURRENCY: usize = 8;
 /// The timeout for a load's data requests to a node. It is longer than the read timeout because no
 /// reader waits for them.
@@ -316,7 +317,8 @@ impl Loader<'_> {
         (next_offset == wanted.end).then_some(parts)
     }
 
-    /// Writes data to `node` without a lease.
+    /// Writes data to the cache of `node` without first acquiring a fill lease (the right to fetch
+    /// that range for the node).
     pub(super) async fn write_to_node(&self, node: &NodeInfo, write: NodeWrite) -> Result<()> {
         write_to_node(&self.job.read_path, node, write, None).await
     }
@@ -405,8 +407,8 @@ impl Loader<'_> {
     }
 }
 
-/// Writes data to `node`, under `lease` if one is given. Fails unless the node acknowledges that it
-/// has the data.
+/// Writes data to the cache of `node`. `lease` identifies the fill lease (the right to fetch that
+/// range for the node), if one is held. Fails unless the node acknowledges that it has the data.
 pub(super) async fn write_to_node(
     read_path: &crate::read::ReadPath,
     node: &NodeInfo,

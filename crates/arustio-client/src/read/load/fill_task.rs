@@ -32,13 +32,15 @@ use crate::read::plan;
 
 /// How long a run of blocks may make no progress before its file fails.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// The delay before the next round after a failed or rejected request.
+/// The delay before the next attempt to cache the missing ranges after a failed or rejected
+/// request.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The delay before retrying an object that was modified too recently to be cached. Each retry
 /// costs a store request.
 const UNCACHEABLE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The result of one round of leasing, fetching and sending.
+/// The result of one round of a load, which claims missing ranges from the block nodes, fetches
+/// them from the store and sends them to the nodes.
 struct RoundResult {
     /// The number of missing bytes that became cached in this round.
     loaded_bytes: u64,
@@ -58,8 +60,8 @@ impl RoundResult {
     }
 }
 
-/// A range that this load must fetch, and the nodes to send it to. Dropping it releases its lease
-/// unless all bytes were acknowledged.
+/// A range that this load must fetch from the store, and the nodes to send it to. Dropping it
+/// releases its fill lease (the right to fetch the range) unless all bytes were acknowledged.
 struct FillTask {
     node: NodeInfo,
     /// The other nodes that should hold a replica of the block.
@@ -181,8 +183,10 @@ impl Loader<'_> {
         Ok(round)
     }
 
-    /// Requests data or fill leases for the block's first missing range from its owner. Returns the
-    /// nodes that should hold the block, owner first, and the response.
+    /// Requests the block's first missing range from its owner, which returns cached data or fill
+    /// leases (the right to fetch from the store). `wait` is how long the owner may wait for
+    /// another client's fetch. Returns the nodes that should hold the block, owner first, and the
+    /// response.
     async fn read_or_lease(
         &self,
         view: &ClusterView,
@@ -217,7 +221,8 @@ impl Loader<'_> {
     }
 
     /// Applies a node's response: marks the returned data as loaded, and appends a task for each
-    /// range to fetch. Returns `true` if this load got the lease on the end of the block.
+    /// range to fetch from the store. Returns `true` if this load got the right to fetch (the fill
+    /// lease on) the end of the block.
     fn accept_response(
         &self,
         block: &mut MissingBlock,
@@ -262,8 +267,9 @@ impl Loader<'_> {
         end == Some(block_range.end)
     }
 
-    /// Creates a task that sends `range` to `targets`, the first of which granted `lease`. Returns
-    /// `None` if `targets` is empty.
+    /// Creates a task that fetches `range` and sends it to the nodes `targets`. `lease` is the
+    /// right to fetch the range, granted by the first of them. Returns `None` if `targets` is
+    /// empty.
     fn new_task(
         &self,
         targets: &[NodeInfo],
@@ -281,8 +287,9 @@ impl Loader<'_> {
         })
     }
 
-    /// Fetches the ranges of adjacent `tasks` with one store request and sends them to the nodes,
-    /// renewing their leases until done.
+    /// Fetches the ranges of adjacent `tasks` with one store request, sends them to the nodes, and
+    /// returns the result of each write. Until then it renews their fill leases, which keep other
+    /// clients from fetching the same ranges.
     async fn run_tasks(
         &self,
         mut tasks: Vec<FillTask>,
@@ -460,7 +467,8 @@ fn apply_acknowledged(run: &mut [MissingBlock], sent: &[SendResult]) -> u64 {
     loaded_bytes
 }
 
-/// Returns a future that periodically renews the leases of `tasks` and never completes.
+/// Returns a future that never completes and periodically renews the fill leases of `tasks`, which
+/// keep other clients from fetching the same ranges.
 fn renew_leases(tasks: &[FillTask]) -> impl Future<Output = ()> + use<> {
     let leases = tasks.iter().filter_map(|duty| duty.lease.clone());
     let leases: Vec<Arc<Lease>> = leases.collect();

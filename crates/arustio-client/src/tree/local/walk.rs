@@ -51,7 +51,7 @@ struct OpenDir {
 #[derive(Debug)]
 enum Unread {
     All,
-    /// The names that sort after this one.
+    /// The unread part of the directory consists of the names that sort after this one.
     After(Box<OsStr>),
     Nothing,
 }
@@ -69,7 +69,7 @@ impl LocalWalk {
         }
     }
 
-    /// Skips the contents of the directories that `filter` prunes.
+    /// Makes the walk skip the contents of directories in which `filter` cannot select any file.
     pub(super) fn with_filter(self, filter: Filter) -> Self {
         Self { filter, ..self }
     }

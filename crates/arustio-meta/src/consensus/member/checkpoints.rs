@@ -15,22 +15,27 @@ use crate::consensus::{ReplySender, StateCheckpoint, fail_all};
 use crate::error::{FatalError, StoreError};
 use crate::state_machine::StateMachine;
 
-/// Number of state checkpoints retained. This is enough because callers fetch a checkpoint within
-/// seconds, and each one takes at least a Raft round to create.
+/// Number of state checkpoints (hashes of the state at a log index) that a member retains. This is
+/// enough because callers fetch a checkpoint within seconds, and each one takes at least a Raft
+/// round to create.
 const MAX_CHECKPOINTS: usize = 64;
 
-/// Recent state checkpoints, and the callers waiting for one.
+/// A member's recent state checkpoints (hashes of its state at a log index), and the callers
+/// waiting for one.
 #[derive(Debug)]
 pub(super) struct StateCheckpoints {
-    /// The most recent checkpoints, oldest first.
+    /// The most recently recorded state hashes with their log indexes, oldest first.
     recorded: VecDeque<StateCheckpoint>,
-    /// The applied index when a checkpoint was last proposed or recorded.
+    /// The applied log index when a state checkpoint (a log entry at which all members hash their
+    /// state) was last proposed or recorded.
     last_requested: LogIndex,
-    /// Callers that want a new checkpoint after the given index, which has not been proposed yet.
+    /// Callers that want the state hashed at a new checkpoint entry after the given log index. The
+    /// entry has not been proposed yet.
     requested: Vec<(LogIndex, ReplySender<StateCheckpoint>)>,
-    /// Callers that want a new checkpoint after the given index, which has been proposed.
+    /// Callers that want the state hashed at a new checkpoint entry after the given log index. The
+    /// entry has been proposed.
     proposed: Vec<(LogIndex, ReplySender<StateCheckpoint>)>,
-    /// Callers waiting for the checkpoint at exactly the given index.
+    /// Callers waiting for the state hash that is recorded at exactly the given log index.
     waiting: Vec<(LogIndex, ReplySender<StateCheckpoint>)>,
 }
 
@@ -65,7 +70,8 @@ impl StateCheckpoints {
         self.respond_to_waiters(checkpoint.index);
     }
 
-    /// Responds to callers that wait for the checkpoint at an index up to `applied`.
+    /// Responds to the callers that wait for the state hash recorded at a log index up to
+    /// `applied`.
     fn respond_to_waiters(&mut self, applied: LogIndex) {
         for (index, reply) in mem::take(&mut self.waiting) {
             match self.get(index) {
@@ -112,7 +118,8 @@ impl StateCheckpoints {
 }
 
 impl<S: StateMachine> Member<S> {
-    /// Queues a request for a state checkpoint after the current end of the log.
+    /// Queues a request for a state checkpoint: a new log entry at which every member records a
+    /// hash of its state. `reply` receives this member's hash.
     pub(super) fn request_checkpoint(&mut self, reply: ReplySender<StateCheckpoint>) {
         if let Some(reply) = self.require_leader(reply) {
             let (_, last, _) = self.peer.log_range();
@@ -120,7 +127,8 @@ impl<S: StateMachine> Member<S> {
         }
     }
 
-    /// Sends the state checkpoint at `index` to `reply` once that entry is applied.
+    /// Sends the state checkpoint (the hash of the state) recorded at log index `index` to `reply`,
+    /// once that entry is applied.
     pub(super) fn checkpoint_at(&mut self, index: LogIndex, reply: ReplySender<StateCheckpoint>) {
         self.checkpoints.waiting.push((index, reply));
         self.checkpoints.respond_to_waiters(self.applied);
@@ -150,8 +158,9 @@ impl<S: StateMachine> Member<S> {
         Ok(())
     }
 
-    /// Proposes a state checkpoint if this member is the leader and either a caller requested one
-    /// or `check_every` entries have been applied since the last.
+    /// Proposes a state checkpoint, an entry at which all members hash their state to detect
+    /// divergence. Does so only if this member is the leader and either a caller requested one or
+    /// `check_every` entries have been applied since the last.
     pub(super) fn propose_checkpoint_if_due(&mut self) {
         let applied = self.applied.get();
         let since = applied - self.checkpoints.last_requested.get().min(applied);

@@ -23,7 +23,7 @@ const MAX_LOG_GROWTH_FACTOR: u64 = 4;
 /// sent a snapshot. The member may be busy installing it.
 const MAX_SILENT_ELECTION_TIMEOUTS: u32 = 100;
 
-/// The log compaction in progress, and the members that hold it back.
+/// The Raft log compaction in progress, and the lagging members for which entries must be retained.
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
     /// Index up to which the log will be compacted once the background sync of the state finishes.

@@ -33,8 +33,8 @@ pub(super) struct Snapshots {
     pub(super) snapshot_requests: Vec<ReplySender<LogPosition>>,
     /// Callers waiting for a private copy of the state, which is never sent to another member.
     pub(super) copy_requests: Vec<ReplySender<StateCopy>>,
-    /// Received snapshots whose message was passed to raft-rs. They are deleted at the end of the
-    /// round, whether or not they were installed.
+    /// Received snapshots whose message was passed to raft-rs. They are deleted once its resulting
+    /// work has been processed, whether or not they were installed.
     pub(super) received: Vec<(LogPosition, SnapshotDir)>,
     /// A received snapshot whose message has not been passed to raft-rs yet. A later one replaces
     /// it.
@@ -195,8 +195,8 @@ impl<S: StateMachine> Member<S> {
         Ok(())
     }
 
-    /// Passes the message of a received snapshot to raft-rs, which decides whether to install it.
-    /// Does nothing until the current leader is known.
+    /// Passes the Raft message of a received snapshot to raft-rs, which decides whether to install
+    /// the snapshot. Does nothing until the current leader is known.
     pub(super) fn step_arrived_snapshot(&mut self) {
         if self.peer.status().leader.is_none() {
             return;

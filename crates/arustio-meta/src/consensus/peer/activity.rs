@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use arustio_types::NodeId;
 use raft::eraftpb::{Message, MessageType};
 
-/// Only responses prove that messages arrive in both directions. A member that cannot receive
-/// still sends pre-vote requests.
+/// The Raft message types that mark their sender as active. Only responses prove that messages
+/// arrive in both directions: a member that cannot receive still sends pre-vote requests.
 const RESPONSES: [MessageType; 3] = [
     MessageType::MsgAppendResponse,
     MessageType::MsgHeartbeatResponse,

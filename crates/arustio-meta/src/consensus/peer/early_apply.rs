@@ -15,8 +15,9 @@ impl Peer {
         self.last_released = self.node.raft.raft_log.applied;
     }
 
-    /// Returns the entries to apply. Normally these are the `committed` entries. With the mutation
-    /// enabled, a leader also returns its newly `appended` entries, each only once.
+    /// Returns the entries to apply, which are normally the `committed` entries. If a test has
+    /// injected the bug of applying before commit, a leader also returns its newly `appended`
+    /// entries, each only once.
     pub(super) fn entries_to_apply(
         &mut self,
         appended: &[Entry],

@@ -34,7 +34,8 @@ pub(crate) enum Promise {
     Stored { term: u64, index: u64 },
 }
 
-/// Returns the guarantee that an encoded Raft message gives, or `None` if it gives none.
+/// Returns the durability guarantee (a vote, or an acknowledgment of stored entries) that an
+/// encoded Raft message to member `to` gives, or `None` if it gives none.
 pub(crate) fn promise(bytes: &[u8], to: arustio_types::NodeId) -> Option<Promise> {
     let message = codec::decode_message(bytes, to).ok()?;
     let kind = message.msg_type;

@@ -94,8 +94,8 @@ impl Peer {
         Err(Rejection::new(ErrorKind::Unavailable, reason))
     }
 
-    /// Checks that a quorum of the voters that would result from the change is currently
-    /// responding.
+    /// Checks that a quorum of the voters would be responding after a membership change that
+    /// removes the voter `leaving` and adds the voter `joining`.
     fn check_quorum(
         &self,
         leaving: Option<NodeId>,
@@ -177,7 +177,8 @@ impl Peer {
         others
     }
 
-    /// Returns the membership as of the last entry returned for applying.
+    /// Returns the group's membership as of the last committed entry that was handed to the state
+    /// machine.
     pub(crate) fn members(&self) -> &Arc<Membership> {
         &self.members
     }

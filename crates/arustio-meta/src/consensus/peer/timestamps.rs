@@ -9,13 +9,14 @@ use crate::consensus::log::RaftLog;
 use crate::error::FatalError;
 use crate::state_machine::{Applied, ReplicatedTime};
 
-/// Tracks replicated time: the newest timestamp that this member has seen, advanced by its
-/// monotonic clock while it is the leader.
+/// Tracks replicated time, the cluster's logical clock with which log entries are stamped. It is
+/// the newest timestamp that this member has seen, advanced by its monotonic clock while it is the
+/// leader.
 #[derive(Debug)]
 pub(super) struct Timestamps {
     /// The newest timestamp in the log or the state.
     newest: ReplicatedTime,
-    /// The timestamp of the last entry returned for applying.
+    /// The timestamp of the last committed entry that was handed to the state machine.
     applied: ReplicatedTime,
     /// The base for this member's timestamps as leader: its term, and the monotonic clock reading
     /// and newest timestamp at its first proposal in that term.
@@ -59,8 +60,8 @@ impl Timestamps {
         self.newest
     }
 
-    /// Advances the timestamps to `time`, the replicated time of a snapshot that was just
-    /// installed.
+    /// Advances this member's copy of the cluster's logical clock to `time`, the time of a snapshot
+    /// that was just installed.
     pub(super) fn installed(&mut self, time: ReplicatedTime) {
         self.newest = self.newest.max(time);
         self.applied = self.applied.max(time);

@@ -43,7 +43,8 @@ impl Disk {
     }
 }
 
-/// The client's view: all numbers up to `acknowledged` are committed, and the next batch may be.
+/// How far the test client has got in appending consecutive numbers: all up to `acknowledged` are
+/// committed, and the next batch may be.
 #[derive(Debug, Default, Clone, Copy)]
 struct ClientProgress {
     acknowledged: u64,
@@ -114,8 +115,8 @@ fn crash_never_loses_or_duplicates_an_acknowledged_write() {
     assert!(crashes > 200, "only {crashes} crashes were tested");
 }
 
-/// Crashes at the given write, then resumes from each state that the disk may have kept. Returns
-/// the number of states tested.
+/// Crashes a Raft member at engine write number `write`, then resumes from each state that the disk
+/// may have kept. Returns the number of states tested.
 fn crash_at(write: u64, fault: WriteFault) -> u32 {
     let faults = Arc::new(FaultPlan::default());
     faults.fail_at(write, fault);

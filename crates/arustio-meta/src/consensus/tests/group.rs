@@ -63,7 +63,8 @@ fn rejection_of(mut changed: ChangeReceiver) -> (ErrorKind, String) {
     }
 }
 
-/// Proposes each of `numbers` on the leader in its own round, and checks that it is acknowledged.
+/// Proposes each of `numbers` as a separate command on the leader, one at a time, and checks that
+/// it is acknowledged.
 fn write(world: &mut World, numbers: std::ops::RangeInclusive<u64>) {
     let leader = world.await_leader();
     for number in numbers {
@@ -95,8 +96,8 @@ fn lagging_member_receives_a_snapshot_and_keeps_its_vote() {
     assert!(world.lists().iter().all(|list| *list == expected));
 }
 
-/// Returns a world in which a snapshot transfer is in flight, with the indexes of the leader and
-/// the receiver.
+/// Returns a simulated Raft group in which a snapshot transfer is in flight, with the indexes of
+/// the leader and the receiver.
 fn start_snapshot_transfer(seed: u64) -> (World, usize, usize) {
     let mut world = World::with(seed, aggressive_compaction());
     let leader = world.await_leader();

@@ -48,7 +48,7 @@ fn message() -> impl Strategy<Value = Message> {
     )
 }
 
-/// One step of a generated test case.
+/// One step of a generated test case that checks how a Raft member handles invalid messages.
 #[derive(Debug, Clone)]
 enum Event {
     Step(Box<Message>),

@@ -21,7 +21,8 @@ pub struct DentryRecord {
     pub child: InodeId,
     /// Whether the inode is a file or a directory.
     pub kind: FileKind,
-    /// Log index of the last change to this entry (L2).
+    /// Raft log index of the last change to this directory entry. A store listing that started
+    /// earlier must not overwrite the entry (L2).
     pub changed_at: LogIndex,
 }
 
@@ -78,7 +79,8 @@ pub struct FileRecord {
     pub version: Option<ObjectVersion>,
     /// The key of the object that holds the file's data, if it cannot be derived from the path.
     pub key: Option<UfsKey>,
-    /// The content id, if it differs from the one derived from the object's key and version.
+    /// The content id (under which this version's blocks are cached), if it differs from the one
+    /// derived from the object's key and version.
     pub content: Option<ContentId>,
     /// The block size of the content, if its writer chose one.
     pub block_size: Option<BlockSize>,
@@ -86,9 +88,10 @@ pub struct FileRecord {
     pub persistence: Persistence,
     /// The link target, if the file is a symbolic link.
     pub target: Option<String>,
-    /// The file id, if it is not the inode number.
+    /// The file's ID as reported to clients, or `None` if that is the inode number.
     pub id: Option<FileId>,
-    /// The file is known only from a LIST and is small enough to be a symbolic link.
+    /// Whether the file may be a symbolic link: it is known only from a store listing, which does
+    /// not show that, and is small enough to be one.
     pub maybe_link: bool,
 }
 
@@ -108,9 +111,10 @@ pub enum Loaded {
 /// A directory marker: the object that represents an empty directory in the store (U2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Marker {
-    /// The version of the marker object.
+    /// The version of the object that represents the directory in the store.
     pub version: ObjectVersion,
-    /// The key of the marker object, if it cannot be derived from the path.
+    /// The key of the object that represents the directory in the store, if it cannot be derived
+    /// from the path.
     pub key: Option<UfsKey>,
 }
 
@@ -127,10 +131,11 @@ pub struct DirRecord {
     /// is the index at which the directory was created or, in records from earlier releases, of the
     /// last removal of an entry.
     pub listed_since: LogIndex,
-    /// The key prefix under which the objects of descendants are found until their pending
-    /// operations complete. Not used yet.
+    /// The old key prefix under which the objects in this directory are found until their pending
+    /// moves in the store complete. Not used yet.
     pub origin: Option<UfsKey>,
-    /// The directory's marker object in the store, if one is known.
+    /// The directory's marker (the object that represents it in the store even when it is empty),
+    /// if one is known.
     pub marker: Option<Marker>,
     /// The mount whose mount point is this directory, if any.
     pub mount: Option<MountId>,
@@ -147,7 +152,7 @@ pub struct DirRecord {
 pub struct Parent {
     /// The parent directory.
     pub dir: InodeId,
-    /// The name of the entry.
+    /// The directory's name in its parent.
     pub name: String,
 }
 
@@ -281,7 +286,8 @@ pub struct FileView<'a> {
     pub version: Option<VersionView<'a>>,
     /// The key of the object that holds the file's data, if it cannot be derived from the path.
     pub key: Option<&'a str>,
-    /// The content id, if it differs from the one derived from the object's key and version.
+    /// The content id (under which this version's blocks are cached), if it differs from the one
+    /// derived from the object's key and version.
     pub content: Option<ContentId>,
     /// The block size of the content, if its writer chose one.
     pub block_size: Option<BlockSize>,
@@ -289,9 +295,10 @@ pub struct FileView<'a> {
     pub persistence: Persistence,
     /// The link target, if the file is a symbolic link.
     pub target: Option<&'a str>,
-    /// The file id, if it is not the inode number.
+    /// The file's ID as reported to clients, or `None` if that is the inode number.
     pub id: Option<FileId>,
-    /// The file is known only from a LIST and is small enough to be a symbolic link.
+    /// Whether the file may be a symbolic link: it is known only from a store listing, which does
+    /// not show that, and is small enough to be one.
     pub maybe_link: bool,
 }
 
@@ -401,8 +408,9 @@ impl Record for InodeRecord {
     const WHAT: &'static str = "an inode";
     const VERSION: u8 = 4;
 
-    /// Format 2 added child totals to directories, and format 3 added symbolic links. Format 4
-    /// added the ctime, file ids, `maybe_link` and parent pointers.
+    /// Returns the oldest format version that can represent this inode. Format 2 added child totals
+    /// to directories, and format 3 added symbolic links. Format 4 added the ctime, file ids,
+    /// `maybe_link` and parent pointers.
     fn version(&self) -> u8 {
         match self {
             _ if self.attributes().changed != self.attributes().modified => 4,

@@ -105,7 +105,8 @@ impl Record for PathConf {
     const WHAT: &'static str = "the settings of a path";
     const VERSION: u8 = 3;
 
-    /// Format 2 added `names.ttl`, and format 3 added `append.delay`.
+    /// Returns the oldest format version that can represent these path settings. Format 2 added the
+    /// setting `names.ttl`, and format 3 added `append.delay`.
     fn version(&self) -> u8 {
         match (self.append_delay, self.names_ttl) {
             (Some(_), _) => 3,
@@ -219,7 +220,8 @@ impl Record for NodeRecord {
     const WHAT: &'static str = "a block node";
     const VERSION: u8 = 3;
 
-    /// Format 2 added the data endpoints, and format 3 added the operator overrides.
+    /// Returns the oldest format version that can represent this node record. Format 2 added the
+    /// data endpoints, and format 3 added the operator overrides.
     fn version(&self) -> u8 {
         let has_overrides = self.overrides != NodeOverrides::default();
         match self.data == DataEndpoints::default() {

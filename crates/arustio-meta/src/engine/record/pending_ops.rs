@@ -23,7 +23,8 @@ impl Record for Intent {
     const WHAT: &'static str = "an intent";
     const VERSION: u8 = 2;
 
-    /// Format 2 added the file id and the attributes.
+    /// Returns the oldest format version that can represent this intent (the record of an
+    /// unfinished write). Format 2 added the file id and the attributes.
     fn version(&self) -> u8 {
         if self.file_id.is_some() || self.attributes != AttributeChange::default() {
             2

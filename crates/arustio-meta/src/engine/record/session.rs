@@ -12,12 +12,13 @@ pub struct SessionRecord {
     pub nonce: u128,
     /// How long the session lasts without renewal, in milliseconds.
     pub ttl: u64,
-    /// When the session expires, in milliseconds of replicated time.
+    /// When the session expires, in milliseconds on the cluster's logical clock.
     pub expires_at: u64,
-    /// Whether the client has closed the session. The lease on whatever it holds keeps running.
+    /// Whether the client has closed the session. Other clients still cannot take over its
+    /// unfinished operations until it expires.
     pub closed: bool,
-    /// The lowest sequence number that the client has not acknowledged. Outcomes below it have been
-    /// deleted.
+    /// The lowest request sequence number whose response the client has not acknowledged. The
+    /// stored results of earlier requests have been deleted.
     pub first_unacked: u64,
 }
 
@@ -52,9 +53,9 @@ pub struct Counters {
     pub mount: u64,
     /// The next session ID.
     pub session: u64,
-    /// The next intent ID.
+    /// The next ID for an intent (the record of an unfinished write).
     pub intent: u64,
-    /// The next effect ID.
+    /// The next ID for an effect (a recorded change that the object store still needs).
     pub effect: u64,
     /// The next block node ID.
     pub node: u64,

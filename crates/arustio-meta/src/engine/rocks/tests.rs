@@ -186,7 +186,8 @@ fn missing_database_is_not_replaced_with_an_empty_one() {
     assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
 }
 
-/// Each open flushes the write-ahead log to a new table, so every fourth one starts a compaction.
+/// Reopens the engine repeatedly. Each open flushes the write-ahead log to a new SST file, so every
+/// fourth one starts a compaction.
 #[test]
 fn open_does_not_race_with_the_compaction_that_it_starts() {
     let scratch = tempfile::tempdir().unwrap();
@@ -287,7 +288,8 @@ fn linked_rocksdb_version(dir: &Path) -> (u32, u32) {
     (numbers.next().unwrap(), numbers.next().unwrap())
 }
 
-/// With `UPDATE_GOLDEN=1`, also records a fixture for the linked RocksDB version.
+/// Opens the database fixtures that different RocksDB versions wrote. With `UPDATE_GOLDEN=1`, also
+/// records a fixture for the linked version.
 #[test]
 fn directories_written_by_any_rocksdb_version_are_readable() {
     let scratch = tempfile::tempdir().unwrap();

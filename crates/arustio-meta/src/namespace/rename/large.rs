@@ -25,13 +25,13 @@ use crate::namespace::tree::{self, TreeEntry};
 use crate::namespace::txn::{Context, Read, Step, Txn};
 use crate::namespace::{dentry, directory, pending_ops};
 
-/// The age after which a pending rename is considered stuck. On a local disk, no rename with a live
-/// executor takes this long.
+/// The age after which a pending rename is considered stuck. On a local disk, no rename takes this
+/// long while a live client is executing it.
 const STUCK_AFTER_MILLIS: u64 = 20_000;
 
-/// Starts moving a large directory: records the current prefix of its objects, and creates the
-/// effect for the whole tree. Trusts the caller's proof of a fresh sync that everything under the
-/// directory is loaded.
+/// Starts moving a large directory: records the current key prefix of its objects, and returns one
+/// effect (pending store operation) for the whole tree. Relies on the client having just synced
+/// with the store, so that everything under the directory is loaded.
 pub(super) fn begin(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -57,8 +57,9 @@ pub(super) fn begin(
     Ok(pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)?)
 }
 
-/// Records individual rename effects for the next batch of entries of a moving tree. The outcome
-/// lists them first, followed by the tree's effect if more entries remain.
+/// Continues the large directory move `id` by recording a rename effect (a pending store operation)
+/// for each entry of the next batch. The outcome lists those first, followed by the effect for the
+/// whole tree if more entries remain.
 pub(crate) fn expand(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outcome> {
     let effect = pending_ops::held_effect(txn, ctx, id)?;
     let mut tree_rename = as_tree_rename(&effect)?;
@@ -82,9 +83,9 @@ pub(crate) fn expand(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Out
     Ok(Outcome::Renamed { effects })
 }
 
-/// Records the rename effect for one entry of a moving tree before the walk reaches it. Returns
-/// `None` if the entry needs no move. The effect has no executor, so a client that needs it can
-/// claim it immediately.
+/// Records a pending store rename for one entry of a large directory move, before the move reaches
+/// that entry, and returns its ID. Returns `None` if the entry needs no move. No session holds the
+/// rename, so a client that needs it can claim it immediately.
 pub(crate) fn move_early(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -221,9 +222,9 @@ fn drop_unmovable(txn: &mut Txn<'_>, ctx: &Context, node: &TreeEntry) -> Read<()
     Ok(())
 }
 
-/// Ends the tree's effect after the last batch, and returns the effect that moves the directory's
-/// own marker, if any. If there was nothing at all to move, returns an effect that writes a marker
-/// instead.
+/// Ends a large directory move after its last batch. Returns the effect (pending store operation)
+/// that moves the marker object which represents the directory itself, if any. If there was nothing
+/// at all to move, returns an effect that writes a marker instead.
 fn finish_tree(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -90,7 +90,8 @@ impl Verifier<'_> {
         }
     }
 
-    /// Checks that a stored id from the inode counter was issued and is not also an inode number.
+    /// Checks that the file id stored in `inode`, if it comes from the inode counter, was actually
+    /// issued and is not also an inode number.
     fn check_file_id(&mut self, inode: InodeId, id: FileId) -> Read<()> {
         if id.is_minted() {
             return Ok(());

@@ -55,7 +55,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Checks that no key has two intents. They would be adjacent in the index.
+    /// Checks that no object key has two intents (records of unfinished writes). They would be
+    /// adjacent in the index.
     fn check_one_intent_per_key(&mut self) -> Read<()> {
         let mut previous: Vec<u8> = Vec::new();
         each(self.engine, Family::Intents, &[], &mut |record_key, _| {
@@ -138,8 +139,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Checks that each tree queued for freeing exists and has no pending delete effect, and
-    /// records its root as detached.
+    /// Checks that each directory tree queued for garbage collection exists and has no pending
+    /// delete in the store, and records its root as unlinked.
     pub(super) fn check_garbage(&mut self) -> Read<()> {
         each(self.engine, Family::Jobs, &[], &mut |record_key, _| {
             let root =

@@ -32,7 +32,8 @@ pub(super) const SESSION_TTL: Duration = Duration::from_secs(3);
 const USABLE_LEASE_FRACTION: f64 = 0.7;
 /// Time after which a small request to the store expires and can no longer execute.
 const STORE_REQUEST_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// Minimum and maximum time to sleep while waiting for an in-doubt request to expire.
+/// Minimum and maximum time to sleep while waiting for a store request that got no response to
+/// expire.
 const MIN_IN_DOUBT_WAIT: Duration = Duration::from_millis(10);
 const MAX_IN_DOUBT_WAIT: Duration = Duration::from_millis(500);
 /// Range of the random backoff between retries, in milliseconds.
@@ -44,7 +45,8 @@ pub(super) struct SharedState {
     pub(super) now: Cell<Duration>,
     /// Set when clients must stop starting new operations.
     pub(super) stopping: Cell<bool>,
-    /// Set when all user clients have exited, so that the recovery client can do its final pass.
+    /// Set when all user clients have exited, so that the recovery client can check one last time
+    /// for abandoned operations.
     pub(super) users_done: Cell<bool>,
     pub(super) names: RefCell<Histories>,
     pub(super) files: RefCell<Histories>,
@@ -52,10 +54,12 @@ pub(super) struct SharedState {
     last_id: Cell<u128>,
     /// Number of client operations that have completed or been abandoned.
     pub(super) operations: Cell<u64>,
-    /// Set when all clients have finished and no intents or effects are known to be pending.
+    /// Set when all clients have finished and no writes or store operations are known to be
+    /// unfinished.
     pub(super) all_done: Cell<bool>,
-    /// Maps the content ID that a sync would derive for a written object to the write's token. If a
-    /// write executes just as its writer aborts it, the file appears under that derived ID.
+    /// Maps the content ID that a sync would derive for a written object to the unique number
+    /// (token) of that write. If a write executes just as its writer aborts it, the file appears
+    /// under that derived ID.
     pub(super) written_contents: RefCell<BTreeMap<ContentId, u128>>,
     /// Writes that were aborted without a final check of the store. If such a write had already
     /// executed, the next sync discovers its object.
@@ -79,9 +83,10 @@ impl SharedState {
         }
     }
 
-    /// Returns the tokens of writes that reached the store but were aborted without a final check.
-    /// Other clients treat such an object as an external write, which can replace files and block
-    /// renames, so histories that contain these writes cannot be checked.
+    /// Returns the unique numbers (tokens) of writes that reached the store but were aborted
+    /// without a final check. Other clients treat such an object as an external write, which can
+    /// replace files and block renames, so histories that contain these writes cannot be checked
+    /// for linearizability.
     pub(super) fn aborted_but_written(&self) -> BTreeSet<u128> {
         let (written_contents, aborted) = (self.written_contents.borrow(), self.aborted.borrow());
         let tokens = written_contents.values().copied();
@@ -111,7 +116,8 @@ struct ClientState {
     rng: StdRng,
     session: Option<Lease>,
     sequence: u64,
-    /// Published writes whose intents remain until an in-doubt request has expired.
+    /// Committed writes whose intents (records of the write in progress) must remain until a store
+    /// request that got no response has expired.
     published: Vec<(IntentId, SessionId)>,
     /// Whether the client has finished its workload.
     finished: bool,
@@ -141,7 +147,7 @@ pub(super) enum ClientRole {
         /// Percentage of operations that are on files.
         file_percent: u32,
     },
-    /// Completes pending operations that other clients have abandoned.
+    /// Completes unfinished writes and store operations that other clients have abandoned.
     Recoverer,
     /// Mounts the store and exits.
     Mounter,
@@ -168,7 +174,8 @@ impl Client {
         (client, port)
     }
 
-    /// Returns a handle to the same client with its own port, for use by a concurrent task.
+    /// Returns a handle to the same client for use by a concurrent task, and that task's own port
+    /// (its channel to the simulation).
     pub(super) fn fork(&self) -> (Self, Port) {
         let port = Port::default();
         let other = Self {
@@ -369,8 +376,8 @@ impl Client {
         }
     }
 
-    /// Proposes a command in `session`, which must hold any intent or effect that the command
-    /// refers to.
+    /// Proposes a command in `session`, which must hold any unfinished write or store operation
+    /// that the command refers to.
     async fn propose_in(&self, session: SessionId, command: Command) -> Result<Outcome, NoOutcome> {
         self.propose_as(session, command, 0).await
     }

@@ -6,12 +6,13 @@ use crate::testing::history::{self, Call, CallOutcome, Event, Verdict};
 
 use super::invariants::{Checked, InvariantViolation};
 
-/// Number of calls after which a new history starts on fresh names. Short histories are faster to
-/// check.
+/// Number of calls after which a new history (a series of calls checked for linearizability) starts
+/// on fresh file names. Short histories are faster to check.
 const CALLS_PER_HISTORY: usize = 36;
 /// Number of search states after which a linearizability check is abandoned as undecided.
 const MAX_SEARCH_STATES: usize = 400_000;
-/// Number of names that each history operates on.
+/// Number of file or directory names that each history (a series of calls checked for
+/// linearizability) operates on.
 pub(super) const NAMES_PER_HISTORY: usize = 3;
 
 /// Identifies a file or directory by the unique number that its creator assigned to it.
@@ -21,7 +22,8 @@ pub(super) type Token = u128;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CallId(usize, usize);
 
-/// The consecutive histories of one workload, either directories or files.
+/// The calls of one workload, either directories or files, split into consecutive histories that
+/// are each checked for linearizability.
 #[derive(Debug, Default)]
 pub(super) struct Histories {
     all: Vec<Vec<Event<Token>>>,

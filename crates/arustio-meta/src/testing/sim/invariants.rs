@@ -56,7 +56,7 @@ pub(super) struct Invariants {
 }
 
 impl Invariants {
-    /// Checks a member's state after it has run a processing round.
+    /// Checks the Raft invariants on a member's state after it has processed a batch of work.
     pub(super) fn on_round(&mut self, id: NodeId, peer: &Peer) -> Checked<()> {
         let state = peer.inspect();
         next_index::check(id, &state)?;

@@ -65,7 +65,7 @@ impl Port {
     }
 }
 
-/// A running client future and its port.
+/// A running client future and its port (its channel to the simulation).
 pub(super) struct Task {
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
     port: Port,

@@ -48,7 +48,8 @@ pub(super) fn identity(member: u64) -> MemberIdentity {
 }
 
 /// Opens a namespace on `engine`, optionally with an injected bug. The namespace supports two
-/// feature levels, and a run switches to the second once all members report that they support it.
+/// feature levels (versions of the rules for applying commands), and a run switches to the second
+/// once all members report that they support it.
 pub(super) fn open(
     engine: Arc<dyn crate::engine::KvEngine>,
     mutation: Option<Mutation>,
@@ -84,8 +85,9 @@ impl ReferenceReplica {
         self.records.get(offset)
     }
 
-    /// Adds an entry that a member is applying. Returns the range of indexes newly applied to the
-    /// reference replica, or fails if the entry conflicts with a known one.
+    /// Adds an entry that a member is applying to the reference replica, which never crashes and
+    /// against which the members are checked. Returns the range of indexes newly applied there, or
+    /// fails if the entry conflicts with a known one.
     pub(super) fn observe(&mut self, observed: ObservedEntry) -> Checked<std::ops::Range<u64>> {
         let index = observed.position.index.get();
         let from = self.next_index();
@@ -130,8 +132,9 @@ impl ReferenceReplica {
         }
     }
 
-    /// Checks a member's state hash after applying `index` against that of the reference replica.
-    /// Defers the check if the reference has not reached `index` yet.
+    /// Checks a member's state hash after applying `index` against that of the reference replica,
+    /// an extra copy of the state that never crashes. Defers the check if the reference has not
+    /// reached `index` yet.
     pub(super) fn compare(&mut self, index: u64, hash: u128) -> Checked<()> {
         if index < FIRST_INDEX {
             return Ok(());

@@ -134,7 +134,7 @@ pub(super) struct Process {
     pub(super) inbox: VecDeque<Input<Outcome>>,
     pub(super) writers: Vec<(Requester, ReplyReceiver<Proposed<Outcome>>)>,
     pub(super) readers: Vec<(Requester, Query, ReplyReceiver<()>)>,
-    /// Whether a processing round is already scheduled.
+    /// Whether an event is already scheduled in which the server processes its pending Raft work.
     pub(super) round_scheduled: bool,
 }
 

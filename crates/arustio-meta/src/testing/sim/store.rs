@@ -43,7 +43,7 @@ pub(super) struct Request {
     pub(super) key: UfsKey,
     pub(super) operation: Operation,
     pub(super) write_id: WriteId,
-    /// The intent or effect for which `session` sent the request.
+    /// The unfinished write or store operation for which `session` sent the request.
     pub(super) pending_op: PendingOp,
     pub(super) session: SessionId,
     /// The request's deadline. It executes before this time or never.

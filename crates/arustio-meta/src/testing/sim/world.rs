@@ -46,15 +46,16 @@ const VERIFY_EVERY: u64 = 100;
     reason = "large responses are rare, so boxing them would gain nothing"
 )]
 pub(super) enum Event {
-    /// A server's Raft clock ticks.
+    /// A server's Raft clock ticks. Holds the server's index and boot count.
     Tick(usize, u64),
-    /// A server runs a processing round.
+    /// A server processes its pending Raft work. Holds the server's index and boot count.
     Run(usize, u64),
     Deliver(Envelope),
     /// A snapshot transfer ends. The flag is `true` if it arrived and `false` if it was lost.
     SnapshotTransfer(OutgoingSnapshot, bool),
     Flushed(usize, u64),
-    /// A server is notified that it was removed from the group.
+    /// A server is notified that it was removed from the Raft group. Holds the server's index and
+    /// boot count.
     Removed(usize, u64),
     Restart(usize),
     /// A client's request arrives at a server.
@@ -253,7 +254,8 @@ impl<'t> World<'t> {
         Ok(())
     }
 
-    /// Checks the observations that replicas have recorded since the last step.
+    /// Checks the invariants against what the replicas have done since the last step, such as
+    /// applying entries and installing snapshots.
     fn check_observations(&mut self) -> Checked<()> {
         let observations = std::mem::take(&mut *self.env.observations.lock());
         for observation in observations {

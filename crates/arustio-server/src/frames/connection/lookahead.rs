@@ -16,7 +16,8 @@ use tokio::io::AsyncRead;
 
 use super::{Connection, ProtocolError};
 
-/// Maximum number of requests that are read ahead on one connection.
+/// Maximum number of requests that a busy connection reads ahead and queues while it scans for
+/// `Cancel` frames.
 const MAX_LOOKAHEAD_REQUESTS: usize = 64;
 
 /// A request header, and the file descriptor passed with it, if any.
@@ -29,7 +30,7 @@ pub(super) struct Request {
 /// The result of reading from a connection: a request, `None` at end of stream, or an error.
 type NextRequest = Result<Option<Request>, ProtocolError>;
 
-/// A FIFO queue of requests that were read ahead.
+/// A FIFO queue of requests that a busy connection read ahead while scanning for `Cancel` frames.
 #[derive(Debug, Default)]
 pub(super) struct Lookahead(VecDeque<NextRequest>);
 
@@ -48,8 +49,8 @@ impl Lookahead {
         });
     }
 
-    /// Returns whether another header can be read: the queue is not full, and does not end with a
-    /// payload, an error or end of stream.
+    /// Returns whether another request header can be read ahead: the queue is not full, and its
+    /// last item is not a request with an unread payload, an error or end of stream.
     fn can_read_more(&self) -> bool {
         let has_no_payload = |last: &NextRequest| {
             let header = last.as_ref().ok().and_then(Option::as_ref);
@@ -117,7 +118,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
     }
 
     /// Cancels the read with this request ID, whether queued or running, and releases its fill
-    /// leases.
+    /// leases (rights to fetch missing ranges from the store).
     fn cancel_read(&mut self, request: u64) {
         self.lookahead.cancel_read(request);
         self.endpoint

@@ -29,7 +29,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         self.shared_blocks.is_some()
     }
 
-    /// Handles a `Write` or `Fill` with the `IN_FILE` flag.
+    /// Handles a `Write` or `Fill` request with the `IN_FILE` flag, which means that the block data
+    /// is in a memfd passed with the request instead of in the payload.
     pub(super) async fn write_from_memfd(&mut self, request: Request) -> Result<(), ProtocolError> {
         let header = request.header;
         if !self.accepts_memfds() {
@@ -60,7 +61,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
     }
 }
 
-/// Validates an `IN_FILE` request and returns the file passed with it.
+/// Validates a write whose data is passed as a memfd (the `IN_FILE` flag), and returns that file.
 fn validate_request(header: &Header, file: Option<OwnedFd>) -> Result<File, Failure> {
     let invalid = |message: &str| Failure::new(ErrorKind::InvalidArgument, message);
     if !matches!(
@@ -102,8 +103,8 @@ async fn seal_and_store(
     }
 }
 
-/// Ends the lease of a `Fill` request, which wakes the readers waiting for it. Does nothing for
-/// other operations.
+/// Ends the lease under which a `Fill` request delivers data from the store, which wakes the
+/// readers waiting for that data. Does nothing for other operations.
 pub(super) fn end_lease(endpoint: &Endpoint, header: &Header, reason: LeaseEndReason) {
     if header.operation == FrameOperation::Fill {
         endpoint.fills.end(LeaseId(header.epoch), reason);

@@ -222,8 +222,8 @@ fn encode_report(
     }
 }
 
-/// Returns descriptions of the first problems, within the count and size limits, and the number
-/// omitted.
+/// Returns descriptions of the first problems that a metadata verification found, within the count
+/// and size limits, and the number of problems omitted.
 fn format_problems(verified: &VerifyReport, max_problems: usize) -> (Vec<String>, u64) {
     let mut bytes_left = MAX_REPORTED_PROBLEM_BYTES;
     let mut problems = Vec::new();

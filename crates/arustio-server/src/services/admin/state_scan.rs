@@ -35,19 +35,20 @@ use crate::raft_transport::SNAPSHOT_CHUNK_SIZE;
 use crate::services::{map_store_result, stopping_error};
 use crate::tasks::{Tasks, blocking};
 
-/// Timeout for creating a copy of the state.
+/// Timeout for creating the copy of the metadata state that a backup, dump or verification reads.
 const COPY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of response messages buffered ahead of the network.
 const MAX_QUEUED_MESSAGES: usize = 2;
 /// A progress message is sent when the stream has been idle for this long.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// A scan fails if the caller does not read any message for this long.
+/// A scan of the metadata state (a backup, dump or verification) fails if the caller does not read
+/// any message for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The response stream of a scan.
+/// The response stream of a scan of the metadata state (a backup, dump or verification).
 pub(super) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Runs scans on copies of the metadata state, one at a time.
+/// Runs scans (backups, dumps and verifications) on copies of the metadata state, one at a time.
 #[derive(Debug)]
 pub(crate) struct StateScanner {
     lock: Arc<Mutex<()>>,
@@ -157,7 +158,8 @@ async fn scan_copy<T: Clone + Send + 'static>(
     work.await.map_err(|_| reason)
 }
 
-/// The channel through which a scan job sends its output to the caller.
+/// The channel through which a scan of the metadata state (a backup, dump or verification) sends
+/// its output to the caller.
 #[derive(Debug, Clone)]
 pub(super) struct ScanSink<T> {
     sender: mpsc::Sender<Result<T, Status>>,
@@ -176,7 +178,8 @@ impl<T> ScanSink<T> {
         }
     }
 
-    /// Waits for `due` and for channel capacity, then sends `message`. Blocks the current thread.
+    /// Waits for `due` (the rate limiter's delay, if any) and for channel capacity, then sends
+    /// `message`. Blocks the current thread.
     fn send(&self, message: T, due: impl Future<Output = ()>) -> io::Result<()> {
         let sent = async {
             due.await;

@@ -36,7 +36,8 @@ use super::{LARGE_BYTES, Run, THREADS, run_workers};
 use crate::isolation::{fill_mapped, isolated};
 use crate::syscalls::{close, truncate};
 
-/// Few directories and entries, so that threads collide often. Directory 0 is the root.
+/// The number of directories. It is small, like the number of entries in each, so that threads
+/// collide often. Directory 0 is the root.
 const DIRS: usize = 4;
 const ENTRIES_PER_DIR: usize = 4;
 const FILE_LOCKS: u64 = 251;
@@ -44,7 +45,8 @@ const MAX_HANDLES_PER_THREAD: usize = 4;
 const HISTORY_LINES: usize = 60;
 const MODES: [u32; 4] = [0o600, 0o640, 0o644, 0o755];
 
-/// Indexes of a `[T; 2]` that has one value for each side.
+/// The index of the FUSE mount's value in a `[T; 2]`. The other value belongs to the oracle, the
+/// local directory that the mount is compared with.
 const MOUNT: usize = 0;
 const ORACLE: usize = 1;
 
@@ -73,7 +75,7 @@ struct Entry {
     dir: usize,
     name: String,
     lock: Mutex<()>,
-    /// Odd while a thread may be changing the entry.
+    /// A counter that is odd while a thread may be changing this directory entry.
     version: AtomicU64,
 }
 
@@ -117,7 +119,8 @@ struct Model {
     /// The current parent and name of each directory.
     tree: RwLock<Vec<(usize, String)>>,
     entries: Vec<Entry>,
-    /// Indexed by the oracle's inode number.
+    /// Locks that serialize access to a file's data and mode, indexed by the file's inode number in
+    /// the oracle (the local reference directory).
     file_locks: Vec<Mutex<()>>,
     history: Mutex<VecDeque<String>>,
     passthrough: bool,
@@ -207,12 +210,12 @@ impl Model {
     }
 }
 
-/// The same file, open on both sides.
+/// The same file, open both on the FUSE mount and in the local reference directory.
 struct Handle {
     files: [File; 2],
     inodes: [u64; 2],
     flags: OFlags,
-    /// Identifies the handle in the history.
+    /// Identifies the handle in the operation log that a failure prints.
     label: String,
 }
 
@@ -291,8 +294,9 @@ impl<'a> Worker<'a> {
         format!("thread {thread}: {message}\nrecent calls, in order of completion:\n  {history}")
     }
 
-    /// Runs `call` on the mount and then on the oracle, and compares the results. Returns `None` if
-    /// both failed with the same errno.
+    /// Runs `call` on the mount and then on the oracle (the local reference directory), passing the
+    /// index of each side, and compares the results. Returns `None` if both failed with the same
+    /// errno.
     fn both<T: PartialEq + Debug, E: Into<io::Error>>(
         &self,
         what: &str,
@@ -408,7 +412,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Compares the attributes and the whole content, and checks that `st_ino` has not changed.
+    /// Compares the file's attributes and whole content between the mount and the local reference
+    /// directory, and checks that `st_ino` has not changed.
     fn read(&mut self, handle: &Handle) -> Checked {
         let _file = self.model.lock_file(handle.inodes[ORACLE]);
         if self.rng.random() {
@@ -480,7 +485,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Changes a range through a shared mapping. The oracle gets the same bytes with `pwrite`.
+    /// Changes a range of the file on the mount through a shared mapping. The local reference copy
+    /// gets the same bytes with `pwrite`.
     fn map(&mut self, handle: &Handle) -> Checked {
         let file_lock = self.model.lock_file(handle.inodes[ORACLE]);
         let size = size(handle);
@@ -612,7 +618,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Looks up an entry without locking it, so the response can race with a change.
+    /// Looks up a directory entry without taking the test's lock on it, so the response can race
+    /// with a change.
     fn check_exists(&self, entry: &Entry) -> Checked {
         let version = entry.version();
         let exists = [MOUNT, ORACLE].map(|side| match self.model.stat(entry, side) {

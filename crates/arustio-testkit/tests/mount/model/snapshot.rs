@@ -11,7 +11,7 @@ use crate::fixture::Cluster;
 enum Entry {
     Directory,
     Symlink(String),
-    /// A bucket stores no mode.
+    /// A regular file with its content and mode. The mode is `None` in a bucket, which stores none.
     File(Vec<u8>, Option<u32>),
 }
 

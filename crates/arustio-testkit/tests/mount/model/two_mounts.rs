@@ -32,12 +32,13 @@ use super::{LARGE_BYTES, Run, THREADS, run_workers};
 use crate::syscalls::close;
 
 const OPS_PER_ROUND: u64 = 400;
-/// The initial names of a round's directories. The first one is never renamed.
+/// The initial names of the directories in each round of the test. The first one is never renamed.
 const DIRS: [&str; 3] = ["fixed", "p0", "p1"];
-/// The names that the other directories move between.
+/// The names between which the test renames its two movable directories.
 const MOVING_NAMES: [&str; 3] = ["p0", "p1", "p2"];
 const LARGE_CELLS: usize = LARGE_BYTES / CELL_BYTES;
-/// Enough for one edit per operation.
+/// The length of a file that is edited in place, in fixed-size cells. Each edit uses its own cell,
+/// and there are enough for one edit per operation.
 const EDITED_CELLS: usize = OPS_PER_ROUND as usize + 1;
 
 type Checked<T = ()> = Result<T, String>;
@@ -92,19 +93,20 @@ impl Target {
         Self { dir, name }
     }
 
-    /// Returns the file's name in the history.
+    /// Returns the name that identifies this file in the recorded history of reads and writes.
     fn label(&self) -> String {
         format!("dir{}/{}", self.dir, self.name)
     }
 }
 
-/// A per-mount, per-file lock.
+/// Serializes the test threads that use one file through the same mount, since they would see each
+/// other's unfinished writes.
 type FileLock = Arc<RwLock<()>>;
 
 struct Round<'a> {
     run: &'a Run,
     name: String,
-    /// The round's directory on each mount.
+    /// The directory of the current test round, opened on each of the two mounts.
     roots: [File; 2],
     /// The directories of [`DIRS`] on each mount. They stay open while they are renamed.
     dirs: [Vec<File>; 2],
@@ -158,7 +160,8 @@ impl<'a> Round<'a> {
         Arc::clone(locks.entry((mount, target.label())).or_default())
     }
 
-    /// Runs one operation on `mount`, sometimes after one directly on the bucket.
+    /// Runs one random operation on the mount with index `mount`, sometimes preceded by one
+    /// directly on the bucket.
     fn step(&self, mount: usize, rng: &mut StdRng) -> Checked {
         // New names keep appearing, so that all writers race to create them.
         let generation = self.steps.fetch_add(1, Ordering::Relaxed) / 16;
@@ -271,7 +274,7 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Writes a temporary file and renames it over `target`.
+    /// Writes a temporary file of `cells` fixed-size cells and renames it over `target`.
     fn replace(&self, mount: usize, target: &Target, cells: usize) -> Checked {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
@@ -288,7 +291,8 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Appends one record that `close` acknowledges, or two that `fsync` acknowledges.
+    /// Appends to `target` either one record and closes the file, or two records with `fsync`. A
+    /// successful `close` or `fsync` acknowledges the write.
     fn append(&self, mount: usize, target: &Target, rng: &mut StdRng) -> Checked {
         let lock = self.lock(mount, target);
         let write = (Actor::Mount(mount), target, Change::Append);
@@ -340,7 +344,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Renames a log to a unique name, without locking out its writers.
+    /// Renames the append-only file `target` to a unique name, as log rotation does, without
+    /// locking out its writers.
     fn rotate(&self, mount: usize, target: &Target) -> Checked {
         let dir = &self.dirs[mount][target.dir];
         let name = format!("{}.{}", target.name, self.tick());
@@ -420,7 +425,8 @@ impl<'a> Round<'a> {
         self.history.lock().reads.push(read);
     }
 
-    /// Reads every object of the round from the bucket, and every written file that has no object.
+    /// Records the final state of a test round by reading all of its objects from the bucket, and
+    /// every written file that has no object.
     fn read_final_state(&self) -> Checked {
         let keys = self.run.cluster.keys(&format!("{}/", self.name));
         let paths = keys.iter().map(|key| key.rsplit_once('/').unwrap());

@@ -23,7 +23,8 @@ pub(super) fn path(text: &str) -> FsPath {
     FsPath::new(text).expect("simulation paths are valid")
 }
 
-/// Converts a rejection to a history outcome. Most rejections reveal nothing about the names.
+/// Converts a rejected command to the result recorded for the linearizability check. Most
+/// rejections reveal nothing about which names exist.
 pub(super) fn rejection_outcome(rejection: &Rejection) -> CallOutcome<Token> {
     match rejection.kind {
         ErrorKind::NotFound => CallOutcome::NotFound,

@@ -24,15 +24,17 @@ use crate::testing::sim::store::{Object, Operation, Reply, Request};
 pub(in crate::testing::sim) const MOUNT: &str = "/data";
 /// Names of the files that external writers also modify.
 pub(in crate::testing::sim) const SHARED_NAMES: [&str; 2] = ["shared-a", "shared-b"];
-/// Factor applied to the remaining lifetime of an in-doubt request before it is reported, because
-/// the leader's clock may run faster than the client's.
+/// Factor applied to the remaining lifetime of a store request that got no response, before it is
+/// reported to the leader, whose clock may run faster than the client's.
 const CLOCK_DRIFT_FACTOR: f64 = 1.4;
-/// Maximum number of attempts for a command that is blocked by a pending operation or needs a sync.
+/// Maximum number of attempts for a command that is blocked by an unfinished write or store
+/// operation, or that first needs a sync with the store.
 const MAX_ATTEMPTS: u32 = 60;
 
 const LETTERS: [&str; NAMES_PER_HISTORY] = ["x", "y", "z"];
 
-/// Returns the path of the file with the given index in `history`.
+/// Returns the path of file number `index` in history number `history`. Each history (a series of
+/// calls checked for linearizability) uses its own files.
 pub(in crate::testing::sim) fn file(history: usize, index: usize) -> FsPath {
     path(&format!("{MOUNT}/{history}{}", LETTERS[index]))
 }
@@ -49,11 +51,12 @@ pub(super) struct SentRequest {
 
 /// The result of uploading an object to the store.
 enum PutResult {
-    /// The object exists with this version. The second field is an earlier, in-doubt attempt that
-    /// may still execute.
+    /// The object exists with this version. The second field is an earlier attempt that got no
+    /// response and may still execute.
     Written(ObjectVersion, Option<SentRequest>),
     NotWritten,
-    /// The write was aborted early: its intent has ended and its request can no longer execute.
+    /// The write was aborted early: its metadata record is deleted and its store request can no
+    /// longer execute.
     Aborted,
     /// The result is unknown because the session's lease expired.
     Unknown,
@@ -170,8 +173,9 @@ impl Client {
         }
     }
 
-    /// Proposes a command until it succeeds or is rejected. Between attempts, obtains the sync
-    /// proofs that it needs, and completes or waits for pending operations that block it.
+    /// Proposes a command until it succeeds or is rejected, and returns the outcome and the session
+    /// used. Between attempts, syncs the paths that the command requires and passes the proofs of
+    /// that to `command`, and completes or waits for unfinished operations that block it.
     async fn propose_until_unblocked(
         &self,
         command: impl Fn(Vec<Proof>) -> Command,
@@ -371,7 +375,8 @@ impl Client {
         }
     }
 
-    /// Clears the intents that published writes left behind because of an in-doubt request.
+    /// Deletes the intents (records of a write in progress) that committed writes left behind
+    /// because a store request got no response.
     async fn clear_published_intents(&self) {
         let leftover = std::mem::take(&mut self.state.borrow_mut().published);
         for (intent, session) in leftover {
@@ -433,8 +438,9 @@ impl Client {
             .mul_f64(CLOCK_DRIFT_FACTOR)
     }
 
-    /// Records that a request is in doubt and waits until it has expired. Returns `false` if this
-    /// session no longer holds the pending operation.
+    /// Reports that the store request `sent` got no response, and waits until it has expired.
+    /// Returns `false` if this session no longer holds `pending_op`, the write or store operation
+    /// that the request was for.
     pub(super) async fn wait_for_expiry(
         &self,
         pending_op: PendingOp,

@@ -9,13 +9,14 @@ use arustio_types::{ObjectVersion, SessionId, Timestamp, UfsKey, WriteId};
 use super::{Client, NoOutcome};
 use crate::testing::sim::store::{Operation, Reply};
 
-/// Maximum number of attempts against the store before an effect is left to the next executor.
+/// Maximum number of attempts at a pending store operation before it is left for another client to
+/// take over.
 const MAX_STORE_ATTEMPTS: u32 = 6;
-/// Maximum number of attempts to complete a pending operation that is blocked by an in-doubt
-/// request.
+/// Maximum number of attempts to complete a write or store operation that must wait for a request
+/// with no response to expire.
 const MAX_COMPLETION_ATTEMPTS: u32 = 40;
 
-/// An effect and the session that executes it.
+/// An effect (a pending store operation) and the session that executes it.
 pub(super) type HeldEffect = (Effect, SessionId);
 
 /// The error for a pending operation that this client stopped working on: another session took it
@@ -40,7 +41,8 @@ struct RenameStep<'e> {
 }
 
 impl Client {
-    /// Tries to take over every pending intent and effect. Returns `true` if there were any.
+    /// Tries to take over every unfinished write and store operation. Returns `true` if there were
+    /// any.
     pub(super) async fn recover_pending(&self) -> bool {
         let query = Query::Pending {
             after: None,
@@ -61,7 +63,8 @@ impl Client {
         any_pending
     }
 
-    /// Claims a pending operation and completes it. Does nothing if its holder is still alive.
+    /// Claims an unfinished write or store operation and completes it. Does nothing if its holder
+    /// is still alive.
     pub(super) async fn take_over(&self, pending_op: PendingOp) {
         let session = self.session().await;
         match self
@@ -74,8 +77,8 @@ impl Client {
         }
     }
 
-    /// Recovers the write of a dead client: publishes the file if its object exists, otherwise
-    /// aborts the intent.
+    /// Recovers the unfinished write `intent` of a dead client: commits the file if its object
+    /// exists, and otherwise aborts the write.
     async fn recover(&self, intent: &Intent, session: SessionId) {
         let found = self.head(&intent.key).await;
         let ours = found.filter(|object| object.write_id == Some(intent.write_id));
@@ -98,7 +101,8 @@ impl Client {
             .await;
     }
 
-    /// Aborts an intent. Returns `true` if this session held it and the abort succeeded.
+    /// Aborts the unfinished write `pending_op`. Returns `true` if this session held it and the
+    /// abort succeeded.
     pub(super) async fn clear_intent(&self, pending_op: PendingOp, session: SessionId) -> bool {
         let PendingOp::Intent(intent) = pending_op else {
             return false;
@@ -261,8 +265,8 @@ impl Client {
             .map(drop)
     }
 
-    /// Proposes a command that completes a pending operation, retrying until all of the operation's
-    /// in-doubt requests have expired.
+    /// Proposes a command that completes a write or store operation, retrying until all of the
+    /// operation's store requests that got no response have expired.
     async fn complete_after_expiry(
         &self,
         session: SessionId,

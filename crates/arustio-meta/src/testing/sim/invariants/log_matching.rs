@@ -23,8 +23,9 @@ impl LogMatching {
         self.seen.remove(&id);
     }
 
-    /// Checks the entries that are new in a member's log. Equality of the earlier entries follows
-    /// by induction over the links.
+    /// Checks Raft's log matching property for the entries that are new in a member's log. Each
+    /// entry is compared together with the term of its predecessor, so equality of the earlier
+    /// entries follows by induction.
     pub(super) fn check(&mut self, id: NodeId, peer: &Peer, state: &PeerState) -> Checked<()> {
         let seen = self.seen.entry(id).or_default();
         let (first, last) = (state.truncated.index.get() + 1, state.last.index.get());

@@ -55,8 +55,8 @@ pub(in crate::testing::sim) fn check<'p>(
     Ok(())
 }
 
-/// The object versions that merges have reported to the namespace, used to protect the objects of
-/// external writers.
+/// The object versions that store listings have reported to the namespace. Used to check that no
+/// external writer's object is destroyed before the namespace has seen it.
 #[derive(Debug, Default)]
 pub(in crate::testing::sim) struct SeenVersions(std::collections::HashSet<arustio_types::Identity>);
 

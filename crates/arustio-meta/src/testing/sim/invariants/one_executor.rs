@@ -9,7 +9,8 @@ use arustio_types::meta::intent::Intent;
 use super::{Checked, InvariantViolation};
 use crate::testing::sim::store::{Operation, Request};
 
-/// Checks a request that the store is executing now.
+/// Checks that a request that the store is executing now belongs to a write or store operation that
+/// is still pending, and was sent by the session that holds it.
 pub(in crate::testing::sim) fn check(
     request: &Request,
     intents: &[Intent],

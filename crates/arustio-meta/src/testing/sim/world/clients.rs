@@ -313,7 +313,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Records the content ID that a sync would derive for the object that `request` wrote.
+    /// Records the content ID (the ID of a file version's bytes) that a sync would derive for the
+    /// object that `request` wrote.
     fn record_content_id(&self, request: &Request) {
         let (Operation::Put { bytes, .. }, Some(object)) =
             (&request.operation, self.store.head(&request.key))
@@ -349,7 +350,8 @@ impl World<'_> {
         self.store.write_externally(&key, bytes);
     }
 
-    /// Records the object versions that a merge command reports to the namespace.
+    /// Records the object versions that `command` reports to the namespace, if it is a merge, which
+    /// applies a store listing.
     pub(super) fn record_merged_versions(&mut self, command: &Command) {
         let Command::Merge(merge) = command else {
             return;

@@ -16,7 +16,7 @@ use crate::consensus::{Envelope, Membership, OutgoingSnapshot, SnapshotDir};
 use crate::error::FatalError;
 use crate::testing::faulty::{FaultPlan, WriteFault};
 
-/// Range of the disk latency of a processing round, in microseconds.
+/// Range of the simulated disk latency for one batch of a server's Raft work, in microseconds.
 const DISK_LATENCY_US: std::ops::Range<u64> = 50..1_500;
 /// Range of the duration of a snapshot transfer, in milliseconds.
 const SNAPSHOT_TRANSFER_MS: std::ops::Range<u64> = 10..250;
@@ -118,7 +118,8 @@ impl World<'_> {
         self.next_tick(index);
     }
 
-    /// Schedules a processing round for a server, unless one is already scheduled.
+    /// Schedules an event in which a server processes its pending Raft work, unless one is already
+    /// scheduled.
     pub(super) fn schedule_round(&mut self, index: usize) {
         let now = self.queue.now();
         let server = &mut self.servers[index];

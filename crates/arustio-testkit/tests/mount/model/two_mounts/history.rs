@@ -16,21 +16,23 @@ pub(super) enum Actor {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// Replaces the file with a record that is padded to this many cells.
+    /// Replaces the file with one record that identifies the write, padded to this many fixed-size
+    /// cells.
     Overwrite(usize),
-    /// Appends a record.
+    /// Appends one record, which identifies the write, to the file.
     Append,
-    /// Writes a record in place at this cell index, which no other edit uses.
+    /// Overwrites the fixed-size cell at this index with a record that identifies the write. No
+    /// other edit uses that cell.
     Edit(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// `close` or `fsync` succeeded.
+    /// The write was acknowledged: `close` or `fsync` succeeded.
     Acknowledged,
-    /// Failed with `ESTALE` or `EBUSY`, and must never take effect.
+    /// The write failed with `ESTALE` or `EBUSY`, and must never take effect.
     Rejected,
-    /// Failed with `EIO` during a store fault, and may take effect once, at any time.
+    /// The write failed with `EIO` during a store fault, and may take effect once, at any time.
     InDoubt,
 }
 
@@ -40,7 +42,7 @@ pub(super) struct Write {
     pub(super) file: String,
     pub(super) actor: Actor,
     pub(super) change: Change,
-    /// From the call to the return, on a logical clock that all threads share.
+    /// The interval from the write's call to its return, on a logical clock that all threads share.
     pub(super) time: Range<u64>,
     pub(super) outcome: Outcome,
 }
@@ -55,15 +57,17 @@ impl Write {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cell {
     Record(u64),
-    /// Part of the overwrite with this id.
+    /// A cell of filler bytes that belongs to the overwrite with this write id.
     Padding(u64),
     Garbage,
 }
 
-/// A file's cells, run-length encoded.
+/// A file's content as run-length encoded cells: fixed-size units that each name the write that
+/// produced them.
 pub(super) type Content = Vec<(Cell, usize)>;
 
-/// Returns the bytes of write `id`: one record and `cells - 1` cells of padding.
+/// Returns the bytes of write `id` as `cells` fixed-size cells: one record that names the write,
+/// followed by padding.
 pub(super) fn encode(id: u64, cells: usize) -> Vec<u8> {
     let padding = format!("padding {id:023}\n").repeat(cells - 1);
     format!("record  {id:023}\n{padding}").into_bytes()
@@ -94,9 +98,11 @@ pub(super) struct Read {
     pub(super) file: String,
     pub(super) actor: Actor,
     pub(super) time: Range<u64>,
-    /// One content per file: none if it was missing, several for a log and its rotated parts.
+    /// The content of each file that the read covered: none if the file was missing, several for an
+    /// append-only file and its rotated (renamed) parts.
     pub(super) parts: Vec<Content>,
-    /// `false` if records may be in rotated parts that were not read.
+    /// Whether the read covered all parts of the file. `false` if appended records may be in
+    /// rotated (renamed) parts that were not read.
     pub(super) complete: bool,
 }
 
@@ -104,12 +110,14 @@ pub(super) struct Read {
 pub(super) struct History {
     pub(super) writes: Vec<Write>,
     pub(super) reads: Vec<Read>,
-    /// With `names.ttl`, a mount is only required to see its own writes.
+    /// Whether the mounts cache metadata (`names.ttl`), in which case each is only required to see
+    /// its own writes.
     pub(super) names_ttl: bool,
 }
 
 impl History {
-    /// Returns the first violation, with the writes to the affected file.
+    /// Checks the recorded reads and writes for consistency. The error describes the first
+    /// violation and the writes to the affected file.
     pub(super) fn check(&self) -> Result<(), String> {
         let by_id: HashMap<_, _> = self.writes.iter().map(|write| (write.id, write)).collect();
         for read in &self.reads {
@@ -191,7 +199,8 @@ impl History {
     }
 }
 
-/// Checks that every cell is where its write put it, and returns those writes in file order.
+/// Checks that every fixed-size cell of `content` is at the position where the write that it names
+/// put it, and returns those writes in file order.
 fn check_content<'a>(
     content: &Content,
     read: &Read,
@@ -253,8 +262,8 @@ fn check_content<'a>(
 mod tests {
     use super::*;
 
-    /// Mount 0 overwrites `f` twice, appends twice and edits it. Write 5 goes to another file.
-    /// The writes do not overlap, and then mount 1 reads `bytes`.
+    /// Returns a sample history in which mount 0 overwrites `f` twice, appends twice and edits it.
+    /// Write 5 goes to another file. The writes do not overlap, and then mount 1 reads `bytes`.
     fn history(bytes: &[u8]) -> History {
         let changes = [
             Change::Overwrite(3),
@@ -285,7 +294,8 @@ mod tests {
         }
     }
 
-    /// Returns `cells` cells of the overwrite `base`, followed by `records`.
+    /// Returns the bytes of a file that the write with id `base` overwrote with `cells` fixed-size
+    /// cells, followed by one record for each write id in `records`.
     fn file(base: u64, cells: usize, records: &[u64]) -> Vec<u8> {
         let records = records.iter().flat_map(|id| encode(*id, 1));
         encode(base, cells).into_iter().chain(records).collect()
