@@ -16,39 +16,15 @@ mod workloads;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use arustio_testkit::processes::S3Choice;
 use clap::Args;
 
+use crate::catalog::Benchmark;
 use crate::fixture::Fixture;
 use crate::idle;
 use crate::mounter::Mounter;
 use crate::report::ReportLine;
-
-/// The values that `--row` accepts, in the order of the table in `docs/performance.md`.
-const BENCHMARKS: [&str; 21] = [
-    "1",
-    "2",
-    "3",
-    "4",
-    "5",
-    "6",
-    "7",
-    "8",
-    "9",
-    "10",
-    "11",
-    "12",
-    "13",
-    "14",
-    "15",
-    "16",
-    "stop",
-    "memory",
-    "trees",
-    "mount",
-    "workloads",
-];
 
 /// Options for the duration and size of the benchmarks.
 #[derive(Debug, Clone, Copy, Args)]
@@ -64,7 +40,7 @@ pub(crate) struct RunOptions {
     /// workloads (2,000) benchmarks
     #[arg(long)]
     pub(crate) files: Option<u64>,
-    /// Store latency in the cold read, concurrent cold read, epoch, trees, mount and workloads
+    /// Store latency in the cold-read, concurrent-cold-read, epoch, trees, mount and workloads
     /// benchmarks; by default trees is measured with both 0 and 30, and workloads with 30
     #[arg(long, value_name = "MS")]
     pub(crate) store_delay: Option<u64>,
@@ -75,7 +51,7 @@ pub(crate) struct RunOptions {
     /// workloads, MiB of the model (default 512); the other files scale with it
     #[arg(long, value_name = "MIB")]
     pub(crate) size: Option<u64>,
-    /// A multiplier for the number of files in the rename, listing and metadata size benchmarks
+    /// A multiplier for the number of files in the rename, list and metadata-size benchmarks
     #[arg(long, default_value_t = 1)]
     pub(crate) scale: u64,
 }
@@ -92,7 +68,12 @@ impl RunOptions {
 pub(crate) struct Selection {
     /// Run only these parts. mount: large, small, list, write, create. workloads: model, query,
     /// epoch, records, checkpoint
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "row")]
+    #[arg(
+        long,
+        value_name = "PART,...",
+        value_delimiter = ',',
+        requires = "benchmarks"
+    )]
     only: Vec<String>,
     /// Skip rclone and s3fs in mount and workloads
     #[arg(long)]
@@ -110,7 +91,10 @@ impl Selection {
     fn check(&self, known: &[&str]) -> Result<()> {
         let mut names = self.only.iter();
         match names.find(|name| !known.contains(&name.as_str())) {
-            Some(name) => bail!("unknown name {name:?} in --only; choose from {known:?}"),
+            Some(name) => bail!(
+                "unknown part {name:?} in --only; choose from {}",
+                known.join(", ")
+            ),
             None => Ok(()),
         }
     }
@@ -149,11 +133,10 @@ impl Selection {
     }
 }
 
-/// Runs one benchmark, or all if `benchmark` is `None`, and prints the results. Fails if any
-/// benchmark misses a threshold or cannot run.
+/// Runs `benchmarks` and prints the results. Fails if any of them misses a threshold or cannot run.
 pub(crate) async fn run(
     bin_dir: Option<PathBuf>,
-    benchmark: Option<&str>,
+    benchmarks: &[Benchmark],
     options: RunOptions,
     selection: &Selection,
     json: bool,
@@ -166,23 +149,18 @@ pub(crate) async fn run(
     {
         bail!("--rounds and --scale must be at least 1, and --seconds at least 0.1");
     }
-    let benchmarks: Vec<&str> = match benchmark {
-        Some(benchmark) if BENCHMARKS.contains(&benchmark) => vec![benchmark],
-        Some(benchmark) => bail!("unknown benchmark {benchmark:?}; choose from {BENCHMARKS:?}"),
-        None => BENCHMARKS.to_vec(),
-    };
     let (mut failed, mut lines) = (Vec::new(), Vec::new());
-    for benchmark in benchmarks {
+    for &benchmark in benchmarks {
         let measured = measure(&bin_dir, benchmark, options, selection)
             .await
             .unwrap_or_else(|error| {
-                eprintln!("{error:#}");
-                failed.push(benchmark);
+                eprintln!("{benchmark}: {error:#}");
+                failed.push(benchmark.to_string());
                 Vec::new()
             });
         for line in measured {
             if line.failed() {
-                failed.push(line.row);
+                failed.push(benchmark.to_string());
             }
             if json {
                 println!("{}", serde_json::to_string(&line)?);
@@ -197,12 +175,15 @@ pub(crate) async fn run(
     }
     failed.dedup();
     if !failed.is_empty() {
-        bail!("these benchmarks missed a threshold or could not run: {failed:?}");
+        bail!(
+            "these benchmarks missed a threshold or could not run: {}",
+            failed.join(", ")
+        );
     }
     Ok(())
 }
 
-/// Saves this run's results in a new file in `benches/results`, as input for `docs/performance.md`.
+/// Saves this run's results in a new file in `benches/results`, as input for `docs/results.toml`.
 fn save_results(lines: &str) -> Result<()> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("results");
     let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?;
@@ -213,70 +194,59 @@ fn save_results(lines: &str) -> Result<()> {
 
 async fn measure(
     bin_dir: &Path,
-    benchmark: &str,
+    benchmark: Benchmark,
     options: RunOptions,
     selection: &Selection,
 ) -> Result<Vec<ReportLine>> {
-    if benchmark == "13" {
-        return cache::measure(options).context("cache eviction benchmark");
+    match benchmark {
+        Benchmark::Eviction => cache::measure(options),
+        Benchmark::Failover => failover::measure(bin_dir).await,
+        Benchmark::StalledNode => stalled_node::measure(bin_dir, options).await,
+        Benchmark::LocalRead => measure_same_host_reads(bin_dir, options).await,
+        Benchmark::Trees => trees::measure(bin_dir, options).await,
+        Benchmark::Mount => mount::measure(bin_dir, options, selection).await,
+        Benchmark::Workloads => workloads::measure(bin_dir, options, selection).await,
+        _ => measure_with_fixture(bin_dir, benchmark, options).await,
     }
-    if benchmark == "15" {
-        return failover::measure(bin_dir)
-            .await
-            .context("leader failover benchmark");
-    }
-    if benchmark == "stop" {
-        return stalled_node::measure(bin_dir, options)
-            .await
-            .context("stalled node benchmark");
-    }
-    if benchmark == "2" {
-        return measure_same_host_reads(bin_dir, options)
-            .await
-            .context("same-host read benchmark");
-    }
-    if benchmark == "trees" {
-        return trees::measure(bin_dir, options)
-            .await
-            .context("trees benchmark");
-    }
-    if benchmark == "mount" {
-        return mount::measure(bin_dir, options, selection)
-            .await
-            .context("mount benchmark");
-    }
-    if benchmark == "workloads" {
-        let measured = workloads::measure(bin_dir, options, selection).await;
-        return measured.context("workloads benchmark");
-    }
+}
+
+/// Runs a benchmark that needs one Arustio server and the built-in S3 server.
+async fn measure_with_fixture(
+    bin_dir: &Path,
+    benchmark: Benchmark,
+    options: RunOptions,
+) -> Result<Vec<ReportLine>> {
     let settings: &[(&str, &str)] = match benchmark {
-        "12" => &namespace::SMALL_MEMORY,
-        "14" => &epoch::CACHE_SETTINGS,
+        Benchmark::MetadataSize => &namespace::SMALL_MEMORY,
+        Benchmark::Epoch => &epoch::CACHE_SETTINGS,
         _ => &[],
     };
     let store_delay = match benchmark {
-        "4" | "5" | "14" => options.store_delay.unwrap_or(0),
+        Benchmark::ColdRead | Benchmark::ConcurrentColdRead | Benchmark::Epoch => {
+            options.store_delay.unwrap_or(0)
+        }
         _ => 0,
     };
     let mut fixture = Fixture::start(bin_dir, settings, Duration::from_millis(store_delay)).await?;
     let measured = match benchmark {
-        "1" => blocks::socket_read(&fixture, options).await,
-        "3" => blocks::small_random_read(&fixture, options).await,
-        "5" => blocks::concurrent_cold_read(&fixture, options).await,
-        "6" => blocks::cold_random_read(&fixture, options).await,
-        "4" => transfer::cold_read(&fixture, options.rounds).await,
-        "7" => transfer::write(&fixture, options.rounds).await,
-        "8" => meta::stat(&fixture, options).await,
-        "9" => meta::create(&fixture, options).await,
-        "10" => namespace::rename(&fixture, options).await,
-        "11" => namespace::list(&mut fixture, options).await,
-        "12" => namespace::metadata_size(&mut fixture, options).await,
-        "14" => epoch::measure(&fixture, options).await,
-        "16" => startup::measure(&fixture, options.rounds).await,
-        _ => transfer::memory(&fixture).await,
+        Benchmark::CachedRead => blocks::socket_read(&fixture, options).await,
+        Benchmark::RandomRead => blocks::small_random_read(&fixture, options).await,
+        Benchmark::ConcurrentColdRead => blocks::concurrent_cold_read(&fixture, options).await,
+        Benchmark::ColdRandomRead => blocks::cold_random_read(&fixture, options).await,
+        Benchmark::ColdRead => transfer::cold_read(&fixture, options.rounds).await,
+        Benchmark::Write => transfer::write(&fixture, options.rounds).await,
+        Benchmark::Stat => meta::stat(&fixture, options).await,
+        Benchmark::Create => meta::create(&fixture, options).await,
+        Benchmark::Rename => namespace::rename(&fixture, options).await,
+        Benchmark::List => namespace::list(&mut fixture, options).await,
+        Benchmark::MetadataSize => namespace::metadata_size(&mut fixture, options).await,
+        Benchmark::Epoch => epoch::measure(&fixture, options).await,
+        Benchmark::Startup => startup::measure(&fixture, options.rounds).await,
+        Benchmark::Memory => transfer::memory(&fixture).await,
+        _ => Err(anyhow!("this benchmark starts its own servers")),
     };
     let stopped = fixture.stop().await;
-    let mut lines = measured.with_context(|| format!("benchmark {benchmark}"))?;
+    let mut lines = measured?;
     stopped?;
     if store_delay > 0 {
         for line in &mut lines {

@@ -1,14 +1,15 @@
 //! Runs the benchmarks of `docs/performance.md`, each compared with a baseline from the same run.
 //!
 //! `arustio-bench-rows` starts real servers on free loopback ports, measures Arustio and the
-//! baseline alternately (A B A B ...), and prints one result per line. `--row` selects a benchmark.
-//! The reported ratio is the median of the per-round ratios, and the spread is half their
-//! interquartile range divided by the median. Numbers from different runs are not comparable.
+//! baseline alternately (A B A B ...), and prints one result per line. The reported ratio is the
+//! median of the per-round ratios, and the spread is half their interquartile range divided by the
+//! median. Numbers from different runs are not comparable.
 #![forbid(unsafe_code)]
 
 mod append;
 mod benchmarks;
 mod cache;
+mod catalog;
 mod copier;
 mod echo;
 mod engine;
@@ -16,6 +17,7 @@ mod etcd;
 mod file_jobs;
 mod fixture;
 mod idle;
+mod labels;
 mod load_generator;
 mod loopback;
 mod metadata_group;
@@ -40,21 +42,21 @@ struct Args {
     /// The directory that contains `arustio` and `arustio-server`
     #[arg(long)]
     bin_dir: Option<PathBuf>,
-    /// The benchmark to run [default: all]
-    #[arg(long)]
-    row: Option<String>,
+    /// The benchmarks to run
+    #[command(flatten)]
+    names: catalog::BenchmarkNames,
     /// Print only JSON, one object per line
     #[arg(long)]
     json: bool,
     /// The duration and size of the benchmarks
     #[command(flatten)]
-    pace: benchmarks::RunOptions,
+    options: benchmarks::RunOptions,
     /// Which parts to run
     #[command(flatten)]
     selection: benchmarks::Selection,
     /// A helper program to run instead of the benchmarks
     #[command(subcommand)]
-    limit: Option<Helper>,
+    helper: Option<Helper>,
 }
 
 /// Baselines and load generators that the benchmarks run as child processes.
@@ -91,7 +93,7 @@ enum Helper {
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let result = match args.limit {
+    let result = match args.helper {
         Some(Helper::Plain(plain)) => plain_s3::run(plain).await,
         Some(Helper::Loopback(end)) => loopback::run(end).await,
         Some(Helper::Echo(end)) => echo::run(end).await,
@@ -105,8 +107,8 @@ async fn main() -> ExitCode {
         None => {
             benchmarks::run(
                 args.bin_dir,
-                args.row.as_deref(),
-                args.pace,
+                &args.names.selected(),
+                args.options,
                 &args.selection,
                 args.json,
             )
@@ -119,5 +121,23 @@ async fn main() -> ExitCode {
             eprintln!("benchmark failed: {error:#}");
             ExitCode::FAILURE
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::Benchmark;
+
+    #[test]
+    fn benchmark_names_and_helper_subcommands_do_not_collide() {
+        let parse = |line: &str| Args::try_parse_from(line.split(' ')).unwrap();
+        for benchmark in parse("bench").names.selected() {
+            let args = parse(&format!("bench {benchmark} --only list"));
+            assert_eq!(args.names.selected(), [benchmark]);
+            assert!(args.helper.is_none());
+        }
+        assert_eq!(parse("bench --row 7").names.selected(), [Benchmark::Write]);
+        assert!(parse("bench echo serve").helper.is_some());
     }
 }

@@ -3,14 +3,20 @@
 use std::fmt;
 
 use anyhow::{Context, Result};
+use clap::ValueEnum as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+use crate::catalog::Benchmark;
+use crate::labels::label;
 
 /// One result of a benchmark, printed as a line of text or JSON.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct ReportLine {
-    /// The benchmark's identifier, as passed to `--row`.
-    pub(crate) row: &'static str,
+    /// The benchmark's name.
+    benchmark: String,
+    /// The benchmark's former identifier, for existing consumers of the JSON output.
+    row: String,
     /// The name of the measured workload.
     pub(crate) workload: &'static str,
     /// The parameters of the workload.
@@ -89,14 +95,15 @@ const MAX_SPREAD: f64 = 0.15;
 impl ReportLine {
     /// Creates a result without a baseline or threshold.
     pub(crate) fn new(
-        benchmark: &'static str,
+        benchmark: Benchmark,
         workload: &'static str,
         params: Value,
         rate: f64,
         unit: &'static str,
     ) -> Self {
         Self {
-            row: benchmark,
+            benchmark: benchmark.to_string(),
+            row: former_identifier(benchmark),
             workload,
             params,
             rate,
@@ -160,7 +167,11 @@ impl ReportLine {
         });
         let baseline = match (self.limit["name"].as_str(), self.limit["rate"].as_f64()) {
             (Some(name), Some(baseline)) => {
-                format!(" of {name} {}", format_value(baseline, self.unit))
+                format!(
+                    "  baseline: {} {}",
+                    label(name),
+                    format_value(baseline, self.unit)
+                )
             }
             _ => String::new(),
         };
@@ -172,8 +183,10 @@ impl ReportLine {
         let verdict = if self.failed() { "  FAILED" } else { "" };
         let noise = if self.unmeasurable { "  NOISY" } else { "" };
         let mut text = format!(
-            "benchmark {:>2} {:<16} {rate}{ratio}{baseline}{cpu}{noise}{verdict}  {}",
-            self.row, self.workload, self.params
+            "{}: {}  {rate}{baseline}{ratio}{cpu}{noise}{verdict}{}",
+            self.benchmark,
+            label(self.workload),
+            format_params(&self.params)
         );
         if let Some(store) = self.store {
             text += &format!("\n    store: {store}");
@@ -190,6 +203,23 @@ impl ReportLine {
         }
         text
     }
+}
+
+/// Returns the alias of `benchmark`, or its name if it has none.
+fn former_identifier(benchmark: Benchmark) -> String {
+    let value = benchmark.to_possible_value().unwrap_or_default();
+    let names = value.get_name_and_aliases();
+    names.last().unwrap_or_default().to_owned()
+}
+
+/// Formats each parameter as `  key=value`.
+fn format_params(params: &Value) -> String {
+    let params = params.as_object().into_iter().flatten();
+    let params = params.map(|(key, value)| match value {
+        Value::String(text) => format!("  {}={}", label(key), label(text)),
+        other => format!("  {}={other}", label(key)),
+    });
+    params.collect()
 }
 
 fn format_value(value: f64, unit: &str) -> String {
@@ -242,9 +272,36 @@ mod tests {
     }
 
     #[test]
+    fn json_keeps_its_values_and_text_uses_names_and_labels() {
+        let params = json!({"asked": 10});
+        let line = ReportLine::new(Benchmark::ColdRandomRead, "cold random", params, 0.0, "B")
+            .with_baseline("bytes that were asked for", &[0.0], &[0.5])
+            .unwrap();
+        let json = serde_json::to_value(&line).unwrap();
+        assert_eq!(json["benchmark"], "cold-random-read");
+        assert_eq!(json["row"], "6");
+        assert_eq!(json["workload"], "cold random");
+        assert_eq!(json["limit"]["name"], "bytes that were asked for");
+        assert_eq!(
+            line.to_text(),
+            "cold-random-read: bytes fetched  0.0 MiB  baseline: bytes requested 0.0 MiB  \
+             ratio 0.500 +- 0.000 (no threshold)  requested_bytes=10"
+        );
+    }
+
+    #[test]
+    fn every_benchmark_keeps_its_former_identifier() {
+        let all = Benchmark::value_variants().iter().copied();
+        assert_eq!(
+            all.map(former_identifier).collect::<Vec<_>>().join(" "),
+            "1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 stop memory trees mount workloads"
+        );
+    }
+
+    #[test]
     fn a_line_fails_below_its_threshold_and_noise_is_only_reported() {
         let line = |ratios: &[f64]| {
-            ReportLine::new("7", "write", Value::Null, 1.0, "B/s")
+            ReportLine::new(Benchmark::Write, "write", Value::Null, 1.0, "B/s")
                 .with_baseline("plain", &[1.0], ratios)
                 .unwrap()
                 .with_threshold(0.9, 1.0)

@@ -9,7 +9,10 @@
 //! package, so it works even when they do not compile.
 
 mod busy;
+#[path = "../../benches/src/catalog.rs"]
+mod catalog;
 mod chaos;
+mod charts;
 mod ci;
 mod e2e;
 mod install;
@@ -65,6 +68,8 @@ enum Command {
     Uninstall(install::Uninstall),
     /// Run the benchmarks of docs/performance.md and compare them with their baselines
     Bench(programs::Bench),
+    /// Generate docs/charts/ and the tables of docs/performance.md from docs/results.toml
+    Charts,
     /// Run seeded simulations of metadata Raft groups, checking invariants at every step
     Sim(programs::Sim),
     /// Run the integration tests under heavy CPU and disk load
@@ -106,6 +111,7 @@ fn run(command: Command) -> Result<()> {
         Command::Install(install) => install.run(),
         Command::Uninstall(uninstall) => uninstall.run(),
         Command::Bench(bench) => bench.run(),
+        Command::Charts => charts::run(),
         Command::Sim(sim) => sim.run(),
         Command::Busy => busy::run(),
         Command::Ci => ci::run(),

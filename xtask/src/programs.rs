@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, bail};
 use cargo_metadata::TargetKind;
 use clap::{Args, ValueEnum};
 
+use crate::catalog::BenchmarkNames;
 use crate::progress::{self, Targets};
 use crate::rocksdb::RocksDb;
 use crate::shell::Cmd;
@@ -175,10 +176,11 @@ impl MountSuite {
 /// Run the benchmarks of docs/performance.md and compare them with their baselines.
 #[derive(Debug, Args)]
 pub(crate) struct Bench {
-    /// The benchmark to run: its number in docs/performance.md, or `stop`, `memory`, `trees`,
-    /// `mount` or `workloads` [default: all]
+    #[command(flatten)]
+    names: BenchmarkNames,
+    /// List the benchmarks instead of running them
     #[arg(long)]
-    row: Option<String>,
+    list: bool,
     /// Print only JSON to stdout, one object per line
     #[arg(long)]
     json: bool,
@@ -188,7 +190,7 @@ pub(crate) struct Bench {
     /// The duration of each measurement in the stat and create benchmarks, in seconds
     #[arg(long)]
     seconds: Option<f64>,
-    /// A multiplier for the number of files in the rename, listing and metadata size benchmarks
+    /// A multiplier for the number of files in the rename, list and metadata-size benchmarks
     #[arg(long)]
     scale: Option<u64>,
     /// MiB of the large file in mount, or of the model in workloads
@@ -197,7 +199,7 @@ pub(crate) struct Bench {
     /// The number of files in the epoch, trees, mount and workloads benchmarks
     #[arg(long)]
     files: Option<u64>,
-    /// Store latency in the cold read, concurrent cold read, epoch, trees, mount and workloads
+    /// Store latency in the cold-read, concurrent-cold-read, epoch, trees, mount and workloads
     /// benchmarks
     #[arg(long, value_name = "MS")]
     store_delay: Option<u64>,
@@ -210,7 +212,7 @@ pub(crate) struct Bench {
     bin_dir: Option<PathBuf>,
     /// Run only these parts. mount: large, small, list, write, create. workloads: model, query,
     /// epoch, records, checkpoint
-    #[arg(long, value_name = "NAME,...", requires = "row")]
+    #[arg(long, value_name = "PART,...", requires = "benchmarks")]
     only: Option<String>,
     /// Skip rclone and s3fs in mount and workloads
     #[arg(long)]
@@ -225,6 +227,10 @@ pub(crate) struct Bench {
 
 impl Bench {
     pub(crate) fn run(&self) -> Result<()> {
+        if self.list {
+            print!("{}", self.listing());
+            return Ok(());
+        }
         let tools = [S3_SERVER, BENCH.1];
         let Some(bin_dir) = &self.bin_dir else {
             return exec_program(
@@ -240,11 +246,18 @@ impl Bench {
         )
     }
 
+    /// Returns the name and description of each selected benchmark, one per line.
+    fn listing(&self) -> String {
+        let lines = self.names.selected().into_iter().filter_map(|benchmark| {
+            let value = benchmark.to_possible_value()?;
+            Some(format!("{benchmark:<22}{}\n", value.get_help()?))
+        });
+        lines.collect()
+    }
+
     fn flags(&self) -> Vec<OsString> {
-        let mut flags = Vec::new();
-        if let Some(row) = &self.row {
-            flags.extend(["--row".into(), row.into()]);
-        }
+        let names = self.names.selected().into_iter();
+        let mut flags: Vec<OsString> = names.map(|name| name.to_string().into()).collect();
         if let Some(only) = &self.only {
             flags.extend(["--only".into(), only.into()]);
         }
@@ -456,4 +469,45 @@ fn exec_with_binaries(program: &Path, bin_dir: &Path, flags: Vec<OsString>) -> R
     let run = Cmd::new(program).arg("--bin-dir").arg(bin_dir).args(flags);
     eprintln!("$ {run}");
     run.exec()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct BenchCommand {
+        #[command(flatten)]
+        bench: Bench,
+    }
+
+    fn parse(line: &str) -> Result<Bench, clap::Error> {
+        BenchCommand::try_parse_from(line.split(' ')).map(|command| command.bench)
+    }
+
+    #[test]
+    fn benchmarks_are_selected_by_name_or_by_former_identifier() {
+        let flags = |line| parse(line).unwrap().flags();
+        assert_eq!(flags("bench stat failover"), ["stat", "failover"]);
+        assert_eq!(flags("bench --row 4"), ["cold-read"]);
+        assert_eq!(flags("bench --row stop"), ["stalled-node"]);
+        for line in ["bench mount --only list", "bench --row mount --only list"] {
+            assert_eq!(flags(line), ["mount", "--only", "list"]);
+        }
+        assert!(parse("bench --only list").is_err());
+        let unknown = parse("bench nothing").unwrap_err().to_string();
+        assert!(unknown.contains("cached-read, local-read"), "{unknown}");
+    }
+
+    #[test]
+    fn every_benchmark_is_listed_and_documented() {
+        let page = include_str!("../../docs/performance.md");
+        let bench = parse("bench --list").unwrap();
+        for benchmark in bench.names.selected() {
+            assert!(bench.listing().contains(&format!("{benchmark}  ")));
+            assert!(page.contains(&format!("`{benchmark}`")), "{benchmark}");
+        }
+    }
 }

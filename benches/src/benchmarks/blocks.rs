@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::RunOptions;
 use super::transfer::{Series, number};
+use crate::catalog::Benchmark;
 use crate::fixture::Fixture;
 use crate::redis::Redis;
 use crate::report::{ReportLine, median};
@@ -64,7 +65,7 @@ pub(crate) async fn socket_read(fixture: &Fixture, options: RunOptions) -> Resul
             baselines.push(baseline);
         }
         let params = json!({"size": WARM_FILE_BYTES, "streams": streams, "transport": "framed"});
-        let line = ours.line("1", "warm read", params)?;
+        let line = ours.line(Benchmark::CachedRead, "warm read", params)?;
         let line = line.with_baseline("raw loopback TCP", &baselines, &ratios)?;
         lines.push(line.with_threshold(0.6, 0.9));
     }
@@ -99,7 +100,7 @@ pub(crate) async fn same_host_read(
         ratios.push(rate / baseline);
     }
     let params = json!({"size": WARM_FILE_BYTES, "request": 1 << 20, "tier": tier});
-    let line = ours.line("2", "local read", params)?;
+    let line = ours.line(Benchmark::LocalRead, "local read", params)?;
     let line = line.with_baseline("pread of the page cache", &baselines, &ratios)?;
     Ok(vec![line.with_threshold(0.8, 0.97)])
 }
@@ -145,9 +146,21 @@ pub(crate) async fn small_random_read(
         }
     }
     let params = |clients: u32| json!({"request": 4096, "in_flight": clients});
-    let single = ReportLine::new("3", "random 4 KiB", params(1), median(&ours)?, "us");
+    let single = ReportLine::new(
+        Benchmark::RandomRead,
+        "random 4 KiB",
+        params(1),
+        median(&ours)?,
+        "us",
+    );
     let single = single.with_baseline("64-byte TCP ping-pong", &pings, &latency_ratios)?;
-    let concurrent = ReportLine::new("3", "random 4 KiB", params(32), median(&rates)?, "op/s");
+    let concurrent = ReportLine::new(
+        Benchmark::RandomRead,
+        "random 4 KiB",
+        params(32),
+        median(&rates)?,
+        "op/s",
+    );
     let concurrent = match redis {
         Some(_) => concurrent
             .with_baseline("Redis GET", &gets, &redis_ratios)?
@@ -187,7 +200,13 @@ pub(crate) async fn concurrent_cold_read(
         "readers": READERS,
         "slowest_reader": median(&rates)?,
     });
-    let line = ReportLine::new("5", "cold herd", params, median(&store_bytes)?, "B");
+    let line = ReportLine::new(
+        Benchmark::ConcurrentColdRead,
+        "cold herd",
+        params,
+        median(&store_bytes)?,
+        "B",
+    );
     let line = line.with_baseline("the file's size", &[size as f64], &ratios)?;
     Ok(vec![line.with_threshold(0.99, 1.0)])
 }
@@ -225,7 +244,13 @@ pub(crate) async fn cold_random_read(
         fixture.cli().run(&["fs", "rm", &path]).await?;
     }
     let params = json!({"size": size, "request": 64 << 10, "asked": requested_bytes});
-    let line = ReportLine::new("6", "cold random", params, median(&store_bytes)?, "B");
+    let line = ReportLine::new(
+        Benchmark::ColdRandomRead,
+        "cold random",
+        params,
+        median(&store_bytes)?,
+        "B",
+    );
     let line = line.with_baseline(
         "bytes that were asked for",
         &[requested_bytes as f64],

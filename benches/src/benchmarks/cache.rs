@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::RunOptions;
 use crate::cache::{self, FOYER_POLICIES, Trace};
+use crate::catalog::Benchmark;
 use crate::report::{ReportLine, median};
 
 /// The number of blocks in the working set (up to 400 GiB).
@@ -69,11 +70,23 @@ fn measure_trace(
             .collect()
     };
     let params = json!({"trace": name, "cache": format!("1/{capacity_divisor}"), "blocks": BLOCKS});
-    let mut hit_ratio = ReportLine::new("13", "hit ratio", params.clone(), median(&hits)?, "of 1")
-        .with_baseline(&baseline, their_hits, &ratios(&hits, their_hits))?
-        .with_threshold(0.99, 1.02);
+    let mut hit_ratio = ReportLine::new(
+        Benchmark::Eviction,
+        "hit ratio",
+        params.clone(),
+        median(&hits)?,
+        "of 1",
+    )
+    .with_baseline(&baseline, their_hits, &ratios(&hits, their_hits))?
+    .with_threshold(0.99, 1.02);
     hit_ratio.peers = peers;
-    let rate = ReportLine::new("13", "engine rate", params, median(&rates)?, "op/s")
-        .with_baseline(&baseline, their_rates, &ratios(&rates, their_rates))?;
+    let rate = ReportLine::new(
+        Benchmark::Eviction,
+        "engine rate",
+        params,
+        median(&rates)?,
+        "op/s",
+    )
+    .with_baseline(&baseline, their_rates, &ratios(&rates, their_rates))?;
     Ok(vec![hit_ratio, rate])
 }

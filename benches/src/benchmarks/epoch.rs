@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::RunOptions;
 use super::transfer::Series;
+use crate::catalog::Benchmark;
 use crate::fixture::Fixture;
 use crate::report::ReportLine;
 use crate::tree;
@@ -66,7 +67,7 @@ pub(crate) async fn measure(fixture: &Fixture, options: RunOptions) -> Result<Ve
     let from_store = last["params"]["ufs_bytes"].as_u64();
     ensure!(from_store == Some(0), "some files were not cached: {last}");
     let params = json!({"files": files, "size": FILE_BYTES, "readers": READERS});
-    let line = ours.line("14", "second epoch", params)?;
+    let line = ours.line(Benchmark::Epoch, "second epoch", params)?;
     let line = line.with_baseline("the files in a local directory", &baselines, &ratios)?;
     Ok(vec![line.with_threshold(0.1, 0.5)])
 }

@@ -23,6 +23,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::catalog::Benchmark;
 use crate::metadata_group::MetadataGroup;
 use crate::report::{ReportLine, median};
 
@@ -148,7 +149,7 @@ fn line(failover_times: &[f64], acknowledged: usize) -> Result<Vec<ReportLine>> 
     });
     let (allowed, goal) = FAILOVER_SECONDS;
     Ok(vec![
-        ReportLine::new("15", "fail-over", params, slowest, "s")
+        ReportLine::new(Benchmark::Failover, "fail-over", params, slowest, "s")
             .with_baseline("allowed 3 s", &[allowed], &[allowed / slowest])?
             .with_threshold(1.0, allowed / goal),
     ])

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::append;
 use crate::benchmarks::RunOptions;
+use crate::catalog::Benchmark;
 use crate::echo::{EchoBaseline, MessageSizes};
 use crate::etcd::{Etcd, EtcdOperation};
 use crate::fixture::Fixture;
@@ -48,7 +49,7 @@ struct Rounds {
 
 /// The operation, baselines and thresholds of a metadata benchmark.
 struct BenchmarkSpec {
-    benchmark: &'static str,
+    benchmark: Benchmark,
     op: &'static str,
     verb: EtcdOperation,
     baseline: &'static str,
@@ -58,7 +59,7 @@ struct BenchmarkSpec {
 }
 
 const STAT: BenchmarkSpec = BenchmarkSpec {
-    benchmark: "8",
+    benchmark: Benchmark::Stat,
     op: "stat",
     verb: EtcdOperation::Range,
     baseline: "tonic unary echo",
@@ -67,7 +68,7 @@ const STAT: BenchmarkSpec = BenchmarkSpec {
 };
 
 const CREATE: BenchmarkSpec = BenchmarkSpec {
-    benchmark: "9",
+    benchmark: Benchmark::Create,
     op: "create",
     verb: EtcdOperation::Put,
     baseline: "min(clients x synced append, tonic unary echo)",

@@ -18,6 +18,7 @@ use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 
 use super::{RunOptions, Selection};
+use crate::catalog::Benchmark;
 use crate::fixture::{BUCKET, Fixture};
 use crate::idle::drop_page_cache;
 use crate::load_generator;
@@ -195,7 +196,7 @@ async fn compare_mounts(
     let mut lines = lines.collect::<Result<Vec<_>>>()?;
     let peak = median(&memory)?;
     let ratios: Vec<_> = memory.iter().map(|peak| MAX_MEMORY_BYTES / peak).collect();
-    let line = ReportLine::new("mount", "memory", json!({}), peak, "B");
+    let line = ReportLine::new(Benchmark::Mount, "memory", json!({}), peak, "B");
     let line = line.with_baseline("allowed", &[MAX_MEMORY_BYTES], &ratios)?;
     lines.push(line.with_threshold(1.0, 1.0));
     Ok(lines)
@@ -333,7 +334,7 @@ fn line(
     }
     let third_party = peers.iter().filter(|(name, _)| *name != LOCAL);
     let fastest = third_party.max_by(|one, other| one.1.total_cmp(&other.1));
-    let mut line = ReportLine::new("mount", case.name, params, median(ours)?, unit);
+    let mut line = ReportLine::new(Benchmark::Mount, case.name, params, median(ours)?, unit);
     let (required_delay, threshold, goal) = HIGH_LATENCY_CREATE_RATES;
     if case.job == Job::Create && delay == required_delay {
         let ratios: Vec<_> = ours.iter().map(|rate| rate / threshold).collect();

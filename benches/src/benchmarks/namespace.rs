@@ -9,6 +9,7 @@ use arustio_types::FsPath;
 use serde_json::json;
 
 use crate::benchmarks::RunOptions;
+use crate::catalog::Benchmark;
 use crate::engine;
 use crate::fixture::Fixture;
 use crate::report::{ReportLine, median};
@@ -41,7 +42,7 @@ pub(crate) async fn rename(fixture: &Fixture, options: RunOptions) -> Result<Vec
         ratios.push(small_micros / large_micros);
     }
     let params = json!({"entries": large_entries, "moves": RENAMES, "under": "no mount"});
-    let mut line = ReportLine::new("10", "rename", params, median(&large)?, "us");
+    let mut line = ReportLine::new(Benchmark::Rename, "rename", params, median(&large)?, "us");
     line.p50_us = Some(median(&large)?);
     Ok(vec![
         line.with_baseline("a directory with 10 entries", &small, &ratios)?
@@ -106,8 +107,9 @@ pub(crate) async fn list(fixture: &mut Fixture, options: RunOptions) -> Result<V
         peak.push(listed.peak_rss as f64);
     }
     let params = json!({"entries": files, "command": "fs ls"});
-    let report_line =
-        |workload, value, unit| ReportLine::new("11", workload, params.clone(), value, unit);
+    let report_line = |workload, value, unit| {
+        ReportLine::new(Benchmark::List, workload, params.clone(), value, unit)
+    };
     let (page, memory) = (0.1, f64::from(64 << 20));
     Ok(vec![
         report_line("list", median(&ours)?, "entries/s")
@@ -162,9 +164,15 @@ pub(crate) async fn metadata_size(
     // Count zero growth as one byte, so that the ratio is finite.
     let growth_per_file = growth_per_file.max(1.0);
     let line = |workload, value: f64, name, baseline: f64, goal: f64| {
-        ReportLine::new("12", workload, params.clone(), value, "B/file")
-            .with_baseline(name, &[baseline], &[baseline / value])
-            .map(|line| line.with_threshold(1.0, baseline / goal))
+        ReportLine::new(
+            Benchmark::MetadataSize,
+            workload,
+            params.clone(),
+            value,
+            "B/file",
+        )
+        .with_baseline(name, &[baseline], &[baseline / value])
+        .map(|line| line.with_threshold(1.0, baseline / goal))
     };
     Ok(vec![
         line("disk", bytes, "allowed 160 B", 160.0, 100.0)?,

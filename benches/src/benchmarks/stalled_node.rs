@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use super::RunOptions;
 use super::transfer::number;
+use crate::catalog::Benchmark;
 use crate::fixture::{BUCKET, tools_dir};
 use crate::report::{ReportLine, median};
 use crate::service::Service;
@@ -98,7 +99,13 @@ pub(crate) async fn measure(bin_dir: &Path, options: RunOptions) -> Result<Vec<R
     // Report the worst round instead of the median, as the leader failover benchmark does.
     let worst = (0..ratios.len()).min_by(|a, b| ratios[*a].total_cmp(&ratios[*b]));
     let worst = worst.context("no round was measured")?;
-    let line = ReportLine::new("stop", "a stopped node", params, after[worst], "us");
+    let line = ReportLine::new(
+        Benchmark::StalledNode,
+        "a stopped node",
+        params,
+        after[worst],
+        "us",
+    );
     let baseline = [baselines[worst]];
     let line = line.with_baseline("3 x the healthy p99", &baseline, &[ratios[worst]])?;
     Ok(vec![line.with_threshold(1.0, 1.0)])

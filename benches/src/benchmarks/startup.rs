@@ -5,6 +5,7 @@ use std::time::Instant;
 use anyhow::Result;
 use serde_json::json;
 
+use crate::catalog::Benchmark;
 use crate::fixture::Fixture;
 use crate::report::{ReportLine, median};
 
@@ -25,10 +26,16 @@ pub(crate) async fn measure(fixture: &Fixture, rounds: usize) -> Result<Vec<Repo
     };
     let params = json!({"ready_s": median(&ready)?});
     Ok(vec![
-        ReportLine::new("16", "start-up", params, median(&served)?, "s")
-            .with_baseline("allowed 1 s", &[1.0], &ratios_to_budget(1.0, &served))?
-            .with_threshold(1.0, 5.0),
-        ReportLine::new("16", "ls", json!({}), median(&listed)?, "s")
+        ReportLine::new(
+            Benchmark::Startup,
+            "start-up",
+            params,
+            median(&served)?,
+            "s",
+        )
+        .with_baseline("allowed 1 s", &[1.0], &ratios_to_budget(1.0, &served))?
+        .with_threshold(1.0, 5.0),
+        ReportLine::new(Benchmark::Startup, "ls", json!({}), median(&listed)?, "s")
             .with_baseline("allowed 50 ms", &[0.05], &ratios_to_budget(0.05, &listed))?
             .with_threshold(1.0, 5.0),
     ])

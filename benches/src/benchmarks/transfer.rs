@@ -3,6 +3,7 @@
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
+use crate::catalog::Benchmark;
 use crate::fixture::Fixture;
 use crate::report::{ReportLine, median};
 
@@ -29,10 +30,10 @@ pub(crate) async fn write(fixture: &Fixture, rounds: usize) -> Result<Vec<Report
     let params = |write_type: &str| json!({"size": GIB, "write_type": write_type});
     Ok(vec![
         through
-            .line("7", "write", params("THROUGH"))?
+            .line(Benchmark::Write, "write", params("THROUGH"))?
             .with_baseline("plain multipart upload", &baselines, &ratios)?
             .with_threshold(0.9, 1.0),
-        cached.line("7", "write", params("CACHE_THROUGH"))?,
+        cached.line(Benchmark::Write, "write", params("CACHE_THROUGH"))?,
     ])
 }
 
@@ -59,7 +60,7 @@ impl Series {
 
     pub(super) fn line(
         &self,
-        benchmark: &'static str,
+        benchmark: Benchmark,
         workload: &'static str,
         params: Value,
     ) -> Result<ReportLine> {
@@ -116,17 +117,14 @@ pub(crate) async fn cold_read(fixture: &Fixture, rounds: usize) -> Result<Vec<Re
     let warm_params = json!({"size": GIB, "wire": "as the client chooses", "readers": 1});
     Ok(vec![
         no_fill
-            .line("4", "cold read", cold(false))?
+            .line(Benchmark::ColdRead, "cold read", cold(false))?
             .with_baseline("plain GET", &baselines, &no_fill_ratios)?
             .with_threshold(0.9, 1.0),
-        fill.line("4", "cold read", cold(true))?
+        fill.line(Benchmark::ColdRead, "cold read", cold(true))?
             .with_baseline("plain GET", &baselines, &fill_ratios)?
             .with_threshold(0.7, 0.9),
-        warm.line("4", "warm read", warm_params)?.with_baseline(
-            "raw loopback TCP",
-            &loopback_rates,
-            &warm_ratios,
-        )?,
+        warm.line(Benchmark::ColdRead, "warm read", warm_params)?
+            .with_baseline("raw loopback TCP", &loopback_rates, &warm_ratios)?,
     ])
 }
 
@@ -153,7 +151,7 @@ pub(crate) async fn memory(fixture: &Fixture) -> Result<Vec<ReportLine>> {
         let params = json!({"size": 4u64 << 30, "seconds": watched.total.as_secs_f64()});
         let allowed = f64::from(256 << 20);
         let peak = watched.peak_rss as f64;
-        let line = ReportLine::new("memory", workload, params, peak, "B");
+        let line = ReportLine::new(Benchmark::Memory, workload, params, peak, "B");
         let line = line.with_baseline("allowed 256 MiB", &[allowed], &[allowed / peak])?;
         lines.push(line.with_threshold(1.0, 2.0));
     }
@@ -164,7 +162,7 @@ pub(crate) async fn memory(fixture: &Fixture) -> Result<Vec<ReportLine>> {
     });
     let first = listed.first_line.as_secs_f64();
     lines.push(
-        ReportLine::new("memory", "ls -R, first line", params, first, "s")
+        ReportLine::new(Benchmark::Memory, "ls -R, first line", params, first, "s")
             .with_baseline("allowed 1 s", &[1.0], &[1.0 / first])?
             .with_threshold(1.0, 5.0),
     );

@@ -23,6 +23,7 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use super::RunOptions;
+use crate::catalog::Benchmark;
 use crate::copier::{Copier, Job};
 use crate::fixture::{BUCKET, Fixture};
 use crate::idle::wait_for_idle;
@@ -314,7 +315,13 @@ impl Times {
         let baselines = &self.peers[name];
         let ratios = baselines.iter().zip(&self.ours);
         let ratios: Vec<f64> = ratios.map(|(baseline, ours)| baseline / ours).collect();
-        let line = ReportLine::new("trees", workload, params.clone(), median(&self.ours)?, "s");
+        let line = ReportLine::new(
+            Benchmark::Trees,
+            workload,
+            params.clone(),
+            median(&self.ours)?,
+            "s",
+        );
         let mut line = line.with_baseline(name, baselines, &ratios)?;
         let peers = medians.iter();
         line.peers = peers

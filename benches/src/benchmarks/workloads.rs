@@ -18,13 +18,13 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::{RunOptions, Selection};
+use crate::catalog::Benchmark;
 use crate::fixture::{BUCKET, Fixture};
 use crate::idle::drop_page_cache;
 use crate::mounter::{Host, Mounter};
 use crate::report::{ReportLine, StoreTraffic, median};
 use crate::workload::{Input, Workload};
 
-const BENCHMARK: &str = "workloads";
 const LOCAL_DISK: &str = "local disk";
 
 const STORE_DELAY_MS: u64 = 30;
@@ -115,13 +115,13 @@ pub(crate) async fn measure(
         ("ARUSTIO_BLOCK__DISK__CAPACITY", disk.as_str()),
     ];
     let fixture = Fixture::with_link(bin_dir, &settings, link).await?;
-    let benchmark = Benchmark {
+    let runner = Runner {
         store: processes::bucket(fixture.endpoint(), BUCKET)?,
         fixture: &fixture,
         selection,
         mounters,
     };
-    let measured = benchmark.run_all(options).await;
+    let measured = runner.run_all(options).await;
     let stopped = fixture.stop().await;
     let mut lines = measured?;
     stopped?;
@@ -131,14 +131,14 @@ pub(crate) async fn measure(
     Ok(lines)
 }
 
-struct Benchmark<'a> {
+struct Runner<'a> {
     fixture: &'a Fixture,
     store: AmazonS3,
     selection: &'a Selection,
     mounters: Vec<Mounter>,
 }
 
-impl Benchmark<'_> {
+impl Runner<'_> {
     async fn run_all(&self, options: RunOptions) -> Result<Vec<ReportLine>> {
         let root = self.selection.input_root(self.fixture)?;
         let mut all_lines = Vec::new();
@@ -338,8 +338,14 @@ fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Repor
         let (times, local) = (seconds(ours(phase)), seconds(&runs[&(phase, LOCAL_DISK)]));
         let ratios: Vec<_> = local.iter().zip(&times).map(|(a, b)| a / b).collect();
         let params = params(phase.name());
-        let mut line = ReportLine::new(BENCHMARK, workload.name(), params, median(&times)?, "s")
-            .with_baseline(LOCAL_DISK, &local, &ratios)?;
+        let mut line = ReportLine::new(
+            Benchmark::Workloads,
+            workload.name(),
+            params,
+            median(&times)?,
+            "s",
+        )
+        .with_baseline(LOCAL_DISK, &local, &ratios)?;
         if phase == Phase::SecondHost && workload != Workload::Checkpoint {
             line = line.with_threshold(MIN_SECOND_HOST_RATIO, 1.0);
         }
@@ -353,7 +359,13 @@ fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Repor
 
     let fetched = max_traffic(ours(Phase::Cold)).bytes_read as f64;
     let allowed = MAX_QUERY_AMPLIFICATION * needed_bytes as f64;
-    let line = ReportLine::new(BENCHMARK, "query, fetched", params("cold"), fetched, "B");
+    let line = ReportLine::new(
+        Benchmark::Workloads,
+        "query, fetched",
+        params("cold"),
+        fetched,
+        "B",
+    );
     let line = line.with_baseline("allowed", &[allowed], &[allowed / fetched])?;
     lines.push(line.with_threshold(1.0, MAX_QUERY_AMPLIFICATION));
 
@@ -361,7 +373,13 @@ fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Repor
     for phase in [Phase::SecondHost, Phase::Repeated] {
         let requests = max_traffic(ours(phase)).requests as f64;
         let params = params(phase.name());
-        let line = ReportLine::new(BENCHMARK, "query, requests", params, requests, "requests");
+        let line = ReportLine::new(
+            Benchmark::Workloads,
+            "query, requests",
+            params,
+            requests,
+            "requests",
+        );
         let line = line.with_baseline("allowed", &[0.0], &[1.0 / (1.0 + requests)])?;
         lines.push(line.with_threshold(1.0, 1.0));
     }

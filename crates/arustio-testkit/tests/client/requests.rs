@@ -15,7 +15,7 @@ use crate::clients::FileSystemExt as _;
 
 const MIB: usize = 1 << 20;
 const PERFORMANCE_DOC: &str = include_str!("../../../../docs/performance.md");
-const TABLE_HEADER: &str = "| operation | requests to the store |\n|---|---|\n";
+const TABLE_HEADER: &str = "| Operation | Store requests |\n|---|---|\n";
 
 /// The measured request counts, as a Markdown table.
 struct Table<'a> {
@@ -66,43 +66,43 @@ async fn r6_store_requests_per_operation_match_the_documentation() {
     };
 
     stat(&fs, "/data/seen/small").await;
-    table.add_row("look at a file that nobody has looked at");
+    table.add_row("Stat a file, metadata not cached");
     stat(&fs, "/data/seen/small").await;
-    table.add_row("look at it again, within the sync interval");
+    table.add_row("Stat it again within the sync interval");
     fs.read("/data/seen/small").await.unwrap();
-    table.add_row("open and read a file of 1 MiB that no node has");
+    table.add_row("Open and read an uncached 1 MiB file");
     fs.read("/data/seen/small").await.unwrap();
-    table.add_row("open and read it again");
+    table.add_row("Open and read it again");
     stat(&fs, "/data/seen/large").await;
     cluster.s3.stats().reset();
     fs.read("/data/seen/large").await.unwrap();
-    table.add_row("open and read a file of 20 MiB that no node has");
+    table.add_row("Open and read an uncached 20 MiB file");
     assert_eq!(fs.names("/data/many").await.len(), 1_000);
-    table.add_row("list 1,000 names that nobody has looked at");
+    table.add_row("List 1,000 entries, metadata not cached");
     fs.names("/data/many").await;
-    table.add_row("list them again, within the sync interval");
+    table.add_row("List them again within the sync interval");
     let usage = fs.usage(&p("/data/tree"), UsageOptions::default()).await;
     assert_eq!(usage.unwrap().files, 1_000);
-    table.add_row("count 1,000 files in 500 directories that nobody has looked at");
+    table.add_row("Count 1,000 files in 500 directories, metadata not cached");
 
     fs.mkdirs("/data/new").await;
-    table.add_row("make a directory");
+    table.add_row("Create a directory");
     fs.write("/data/new/file", "one").await.unwrap();
-    table.add_row("create a file of up to 8 MiB");
+    table.add_row("Create a file of up to 8 MiB");
     fs.write("/data/new/large", &"x".repeat(20 * MIB))
         .await
         .unwrap();
-    table.add_row("create a file of 20 MiB");
+    table.add_row("Create a 20 MiB file");
     fs.overwrite("/data/new/file", "two").await.unwrap();
-    table.add_row("replace a file");
+    table.add_row("Overwrite a file");
     fs.mv("/data/new/file", "/data/new/moved").await.unwrap();
-    table.add_row("move a file");
+    table.add_row("Rename a file");
     fs.mv("/data/many", "/data/more").await.unwrap();
-    table.add_row("move a directory with 1,000 files");
+    table.add_row("Rename a directory with 1,000 files");
     fs.rm("/data/new/moved").await.unwrap();
-    table.add_row("remove a file");
+    table.add_row("Delete a file");
     fs.rm_r("/data/more").await.unwrap();
-    table.add_row("remove a directory with 1,000 files");
+    table.add_row("Delete a directory with 1,000 files");
 
     let rows = table.rows;
     assert!(

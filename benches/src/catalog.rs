@@ -1,0 +1,102 @@
+//! The names of the benchmarks, and the arguments that select them.
+//!
+//! xtask compiles this file too, so that it can list and validate the names without building the
+//! benchmarks. It must therefore depend only on clap.
+
+use std::fmt;
+
+use clap::{Args, ValueEnum};
+
+/// A benchmark. An alias is its former identifier, which remains the value of `row` in JSON.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Benchmark {
+    /// Sequential reads of cached data over TCP
+    #[value(alias = "1")]
+    CachedRead,
+    /// Reads of cached data on the block node's host
+    #[value(alias = "2")]
+    LocalRead,
+    /// Random 4 KiB reads of cached data over TCP
+    #[value(alias = "3")]
+    RandomRead,
+    /// Sequential reads of an uncached 1 GiB file
+    #[value(alias = "4")]
+    ColdRead,
+    /// Store traffic when 8 clients read the same uncached file
+    #[value(alias = "5")]
+    ConcurrentColdRead,
+    /// Store traffic of random reads of an uncached file
+    #[value(alias = "6")]
+    ColdRandomRead,
+    /// Writes of a 1 GiB file
+    #[value(alias = "7")]
+    Write,
+    /// Linearizable metadata reads, compared with etcd
+    #[value(alias = "8")]
+    Stat,
+    /// Durable metadata writes, compared with etcd
+    #[value(alias = "9")]
+    Create,
+    /// Renames of a large directory
+    #[value(alias = "10")]
+    Rename,
+    /// Listings of a directory with a million entries
+    #[value(alias = "11")]
+    List,
+    /// Metadata disk space and server memory per file
+    #[value(alias = "12")]
+    MetadataSize,
+    /// Hit ratio of the cache's eviction policy, compared with foyer
+    #[value(alias = "13")]
+    Eviction,
+    /// A training epoch over cached small files, through the client library
+    #[value(alias = "14")]
+    Epoch,
+    /// Time to the next write after the Raft leader is killed
+    #[value(alias = "15")]
+    Failover,
+    /// Startup time of the server and the CLI
+    #[value(alias = "16")]
+    Startup,
+    /// Read latency while one block node does not respond
+    #[value(alias = "stop")]
+    StalledNode,
+    /// Peak memory of the CLI in large copies and listings
+    Memory,
+    /// Copying, renaming and deleting trees, compared with s5cmd and rclone
+    Trees,
+    /// File operations on the FUSE mount, compared with rclone and s3fs (needs root)
+    Mount,
+    /// Applications on the FUSE mount, compared with a local disk, rclone and s3fs (needs root)
+    Workloads,
+}
+
+impl fmt::Display for Benchmark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
+
+/// The arguments that choose benchmarks. The group `benchmarks` is present if any was named.
+#[derive(Debug, Args)]
+#[group(id = "benchmarks", multiple = true)]
+pub(crate) struct BenchmarkNames {
+    /// The benchmarks to run [default: all]
+    #[arg(value_name = "NAME")]
+    names: Vec<Benchmark>,
+    /// The former way to name a benchmark
+    #[arg(long, hide = true)]
+    row: Option<Benchmark>,
+}
+
+impl BenchmarkNames {
+    /// Returns the named benchmarks in order, or all benchmarks if none was named.
+    pub(crate) fn selected(&self) -> Vec<Benchmark> {
+        let named: Vec<_> = self.names.iter().copied().chain(self.row).collect();
+        if named.is_empty() {
+            Benchmark::value_variants().to_vec()
+        } else {
+            named
+        }
+    }
+}
