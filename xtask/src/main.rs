@@ -62,6 +62,8 @@ enum Command {
     Containers(programs::Containers),
     /// Build and run all tests
     Test(suite::Test),
+    /// Regenerate the pages in docs/reference from the code
+    Docs,
     /// Install `arustio` and `arustio-server`
     Install(install::Install),
     /// Remove the binaries that `install` installed
@@ -108,6 +110,7 @@ fn run(command: Command) -> Result<()> {
         Command::Cluster(cluster) => cluster.run(),
         Command::Containers(containers) => containers.run(),
         Command::Test(test) => test.run(),
+        Command::Docs => suite::regenerate_reference(),
         Command::Install(install) => install.run(),
         Command::Uninstall(uninstall) => uninstall.run(),
         Command::Bench(bench) => bench.run(),

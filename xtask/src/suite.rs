@@ -1,4 +1,4 @@
-//! `cargo xtask test`: builds and runs the tests in phases.
+//! `cargo xtask test`: builds and runs the tests in phases. Also has `cargo xtask docs`.
 
 use std::num::NonZero;
 use std::thread;
@@ -29,6 +29,14 @@ impl Test {
         println!("test: all tests passed in {}", human_time(start.elapsed()));
         Ok(())
     }
+}
+
+/// Runs the tests that compare `docs/reference` with the code, in the mode that rewrites the pages.
+pub(crate) fn regenerate_reference() -> Result<()> {
+    let env = setup::ensure_build_tools()?;
+    let tests = Cmd::cargo("test --workspace --test reference").env("ARUSTIO_UPDATE_DOCS", "1");
+    eprintln!("$ {tests}");
+    tests.quiet_env(&env).run()
 }
 
 /// One cargo command of the test run.

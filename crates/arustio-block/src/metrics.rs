@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::outcome::{Tier, WriteOutcome};
 
 macro_rules! counters {
-    ($($(#[$doc:meta])* $field:ident = $name:literal;)*) => {
+    ($($(#[doc = $doc:literal])* $field:ident = $name:literal;)*) => {
         /// Monotonic counters of one tier since it was opened.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub struct TierMetrics {
             /// The tier that the counters belong to.
             pub tier: Tier,
-            $($(#[$doc])* pub $field: u64,)*
+            $($(#[doc = $doc])* pub $field: u64,)*
         }
 
         impl TierMetrics {
@@ -26,9 +26,10 @@ macro_rules! counters {
                 Self { tier: self.tier, $($field: self.$field + other.$field,)* }
             }
 
-            /// Returns the metric name and value of each counter. Their only label is the tier.
-            pub fn values(&self) -> impl Iterator<Item = (&'static str, u64)> {
-                [$(($name, self.$field),)*].into_iter()
+            /// Returns the metric name, doc comment and value of each counter. Their only label is
+            /// the tier.
+            pub fn values(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
+                [$(($name, concat!($($doc),*), self.$field),)*].into_iter()
             }
         }
 

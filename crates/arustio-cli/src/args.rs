@@ -7,6 +7,7 @@
 
 mod bench;
 mod fuse;
+pub mod help;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ pub use self::bench::{
     BenchCommand, BenchEpoch, BenchMeta, BenchMix, BenchRead, BenchWrite, MetaOp,
 };
 pub use self::fuse::{FuseCommand, FuseMountArgs};
+use self::help::examples;
 
 /// Arustio is a distributed file system: one namespace over object stores, with a shared cache.
 #[derive(Debug, Parser)]
@@ -50,8 +52,10 @@ pub struct Global {
     /// Hide progress bars and notices
     #[arg(long, short = 'q', global = true)]
     pub quiet: bool,
-    /// Log to stderr, and print the chain of causes for each error
-    #[arg(long, global = true)]
+    /// Print more detail, log to stderr, and print the chain of causes for each error
+    // A subcommand that has more detail to print declares `verbose` again, with its own help. clap
+    // gives both fields the same value.
+    #[arg(short, long, global = true, overrides_with = "verbose")]
     pub verbose: bool,
 }
 
@@ -86,11 +90,20 @@ pub enum CommandGroup {
         workload: BenchCommand,
     },
     /// Print a shell completion script
+    #[command(after_help = examples(&["arustio completions bash"]))]
     Completions {
         /// Shell to generate the script for
         shell: Shell,
     },
+    /// Print the effective client settings as a valid configuration file, without secrets
+    #[command(long_flag = "print-config")]
+    #[command(after_help = examples(&[
+        "arustio --print-config",
+        "arustio --config client.toml --print-config",
+    ]))]
+    PrintConfig,
     /// Print the version
+    #[command(after_help = examples(&["arustio version"]))]
     Version,
 }
 
@@ -98,12 +111,27 @@ pub enum CommandGroup {
 #[derive(Debug, Subcommand)]
 pub enum FsCommand {
     /// Mount a store in the namespace, or list the mounts if no arguments are given
+    ///
+    /// The mount point in the namespace (PATH) comes first, then the store (URI). To use the
+    /// namespace as a local directory, see `arustio fuse mount`.
+    #[command(after_help = examples(&[
+        "arustio fs mount /data s3://bucket/prefix -o region=eu-west-1",
+        "arustio fs mount /data s3://bucket -o access_key_id=env:ID -o secret_access_key=@key",
+        "arustio fs mount --read-only /archive file:///srv/archive",
+    ]))]
     Mount(MountArgs),
     /// Change the options or credentials of an existing mount
+    ///
+    /// Options that are not given keep their values.
     #[command(alias = "updateMount")]
+    #[command(after_help = examples(&[
+        "arustio fs update-mount /data -o access_key_id=env:ID -o secret_access_key=@key",
+        "arustio fs update-mount --read-only=false /data",
+    ]))]
     UpdateMount(UpdateMountArgs),
     /// Remove a mount from the namespace without modifying its store
     #[command(alias = "umount")]
+    #[command(after_help = examples(&["arustio fs unmount /data"]))]
     Unmount {
         /// Abandon unfinished writes and pending store operations, and list them
         #[arg(long)]
@@ -112,18 +140,21 @@ pub enum FsCommand {
         path: OsString,
     },
     /// List the mounts, or the entries of a directory if a path is given
+    #[command(after_help = examples(&["arustio fs list -v"]))]
     List {
-        /// Also show each mount's capabilities, options and last sync time; with a path, use the
-        /// long format
-        #[arg(short)]
-        v: bool,
+        /// Also show each mount's capabilities, its options, and when its root was last listed;
+        /// with a path, use the long format
+        #[arg(short, long, overrides_with = "verbose")]
+        verbose: bool,
         /// Directory to list instead of the mounts
         path: Option<OsString>,
     },
     /// List the entries of a directory
     #[command(disable_help_flag = true)]
+    #[command(after_help = examples(&["arustio fs ls -lh /data/train"]))]
     Ls(LsArgs),
     /// Show the metadata of files or directories
+    #[command(after_help = examples(&["arustio fs stat /data/model.pt"]))]
     Stat {
         /// Allow stale metadata: read from the nearest metadata server and do not check the store
         #[arg(long)]
@@ -133,27 +164,36 @@ pub enum FsCommand {
         paths: Vec<OsString>,
     },
     /// Write the contents of files to stdout
+    #[command(after_help = examples(&["arustio fs cat /data/labels.csv"]))]
     Cat {
         /// Report on stderr how many bytes came from the cache and from the store
-        #[arg(short)]
-        v: bool,
+        #[arg(short, long, overrides_with = "verbose")]
+        verbose: bool,
         /// Files to print
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
     /// Write the first bytes or lines of a file to stdout
+    #[command(after_help = examples(&["arustio fs head -n 5 /data/labels.csv"]))]
     Head(PartArgs),
     /// Write the last bytes or lines of a file to stdout
+    #[command(after_help = examples(&["arustio fs tail -c 4KiB /data/train.log"]))]
     Tail(PartArgs),
     /// Load files or directories into the cache and wait for completion
+    #[command(after_help = examples(&[
+        "arustio fs load --require-cached /data/train",
+        "arustio fs load --replicas 2 --bandwidth 100MiB /data/model.pt",
+    ]))]
     Load(LoadArgs),
     /// Evict files or directories from the cache without deleting them
+    #[command(after_help = examples(&["arustio fs free /data/train"]))]
     Free {
         /// Files, directories or mount points to evict
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
     /// Create directories
+    #[command(after_help = examples(&["arustio fs mkdir -p /data/runs/1"]))]
     Mkdir {
         /// Create missing parent directories, and succeed if the directory already exists
         #[arg(short, long)]
@@ -163,12 +203,14 @@ pub enum FsCommand {
         paths: Vec<OsString>,
     },
     /// Create an empty file, or update the modification time of an existing one
+    #[command(after_help = examples(&["arustio fs touch /data/runs/1/done"]))]
     Touch {
         /// Files to create or update
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
     /// Change the permission bits of files or directories
+    #[command(after_help = examples(&["arustio fs chmod -R 750 /data/runs"]))]
     Chmod {
         /// Change directories and their contents recursively
         #[arg(short = 'R', long)]
@@ -180,6 +222,7 @@ pub enum FsCommand {
         paths: Vec<OsString>,
     },
     /// Change the owner, and optionally the group, of files or directories
+    #[command(after_help = examples(&["arustio fs chown -R alice:research /data/runs"]))]
     Chown {
         /// Change directories and their contents recursively
         #[arg(short = 'R', long)]
@@ -191,6 +234,7 @@ pub enum FsCommand {
         paths: Vec<OsString>,
     },
     /// Change the group of files or directories
+    #[command(after_help = examples(&["arustio fs chgrp research /data/labels.csv"]))]
     Chgrp {
         /// Change directories and their contents recursively
         #[arg(short = 'R', long)]
@@ -202,6 +246,7 @@ pub enum FsCommand {
         paths: Vec<OsString>,
     },
     /// Search a directory tree and print the matching paths, one per line
+    #[command(after_help = examples(&["arustio fs find /data --type f --name '*.csv'"]))]
     Find {
         /// Path at which the search starts
         path: OsString,
@@ -214,6 +259,7 @@ pub enum FsCommand {
         kind: Option<FindKind>,
     },
     /// Test a condition on a path; exit with 0 if it is true and 1 if it is false
+    #[command(after_help = examples(&["arustio fs test -d /data/train"]))]
     Test {
         /// Test that the path is a directory
         #[arg(short, group = "what")]
@@ -231,15 +277,23 @@ pub enum FsCommand {
         path: OsString,
     },
     /// Copy files or directories; write a local path as local:PATH
+    #[command(after_help = examples(&[
+        "arustio fs cp -r /data/train /backup/",
+        "arustio fs cp local:labels.csv /data/",
+    ]))]
     Cp(CopyArgs),
     /// Update a directory tree to match another, copying only the files that differ
     ///
     /// Write a local path as local:PATH.
+    #[command(after_help = examples(&[
+        "arustio fs mirror --delete --exclude .git local:project /data/project",
+    ]))]
     Mirror(MirrorArgs),
     /// Move or rename files or directories within one mount
     ///
     /// The command returns as soon as the namespace is updated. A server then moves the objects in
     /// the store in the background.
+    #[command(after_help = examples(&["arustio fs mv /data/model.tmp /data/model.pt"]))]
     Mv {
         /// Overwrite the destination file if it exists
         #[arg(short, long)]
@@ -254,6 +308,7 @@ pub enum FsCommand {
         to: OsString,
     },
     /// Remove files or directories, and delete their objects from the store
+    #[command(after_help = examples(&["arustio fs rm -r /data/runs/1"]))]
     Rm {
         /// Remove directories and their contents recursively
         #[arg(short, long, visible_short_alias = 'R')]
@@ -272,6 +327,7 @@ pub enum FsCommand {
     ///
     /// The columns are SIZE, CACHED (%) and PATH.
     #[command(disable_help_flag = true)]
+    #[command(after_help = examples(&["arustio fs du -sh /data/train"]))]
     Du {
         /// Print only the total for each argument
         #[arg(short, long, visible_alias = "summarize")]
@@ -296,6 +352,7 @@ pub enum FsCommand {
         paths: Vec<OsString>,
     },
     /// Count the files, directories and bytes under a path
+    #[command(after_help = examples(&["arustio fs count /data/train"]))]
     Count {
         /// Allow stale metadata: read from the nearest metadata server and do not check the store
         #[arg(long)]
@@ -305,12 +362,14 @@ pub enum FsCommand {
         paths: Vec<OsString>,
     },
     /// Print the SHA-256 checksum of files
+    #[command(after_help = examples(&["arustio fs checksum /data/model.pt"]))]
     Checksum {
         /// Files to read
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
     /// Show which block nodes own a file's blocks and how many bytes each has cached
+    #[command(after_help = examples(&["arustio fs location --blocks /data/model.pt"]))]
     Location {
         /// Print one line per block: index, offset, length and the nodes that own it
         #[arg(long)]
@@ -320,6 +379,7 @@ pub enum FsCommand {
         paths: Vec<OsString>,
     },
     /// Refresh metadata from the store
+    #[command(after_help = examples(&["arustio fs sync -r /data/train"]))]
     Sync {
         /// Refresh subdirectories recursively
         #[arg(short, long)]
@@ -334,6 +394,7 @@ pub enum FsCommand {
         target: Option<OsString>,
     },
     /// List unfinished writes and pending store operations
+    #[command(after_help = examples(&["arustio fs pending", "arustio fs pending --settle"]))]
     Pending {
         /// Complete abandoned operations and dismiss lost files; a move that cannot be completed is
         /// rolled back
@@ -342,25 +403,33 @@ pub enum FsCommand {
     },
     /// Copy local files into the namespace; use - to read from stdin
     #[command(alias = "copyFromLocal")]
+    #[command(after_help = examples(&["arustio fs copy-from-local -r train /data/"]))]
     CopyFromLocal(CopyArgs),
     /// Copy files to the local file system; use - to write to stdout
     #[command(alias = "copyToLocal")]
+    #[command(after_help = examples(&["arustio fs copy-to-local /data/model.pt ."]))]
     CopyToLocal(CopyArgs),
     /// Change the settings of a path
     ///
-    /// The settings are write.type, sync.interval, block.size, names.ttl and append.delay.
+    /// Everything under the path inherits them.
     #[command(alias = "setConf")]
+    #[command(after_help = examples(&[
+        "arustio fs set-conf /data/train names.ttl=1h sync.interval=never",
+        "arustio fs set-conf --unset names.ttl /data/train",
+    ]))]
     SetConf {
         /// Reset this setting to its inherited value; may be repeated
         #[arg(long)]
         unset: Vec<String>,
         /// Path whose settings to change
         path: OsString,
-        /// Settings to apply, each as key=value
+        /// Settings to apply, each as key=value; --help lists them
+        #[arg(long_help = help::path_settings())]
         values: Vec<String>,
     },
     /// Show the settings of a path
     #[command(alias = "getConf")]
+    #[command(after_help = examples(&["arustio fs get-conf /data/train sync.interval"]))]
     GetConf {
         /// Path whose settings to show
         path: OsString,
@@ -383,21 +452,23 @@ impl FsCommand {
 /// The arguments of `arustio fs mount`.
 #[derive(Debug, Args)]
 pub struct MountArgs {
-    /// Store option; may be repeated. Pass a secret as `key=@file` or `key=env:NAME`
-    #[arg(short = 'o', value_name = "KEY=VALUE")]
+    /// Store option; may be repeated, and --help lists them. Pass a secret as `key=@file` or
+    /// `key=env:NAME`
+    #[arg(short = 'o', value_name = "KEY=VALUE", long_help = help::store_options())]
     pub options: Vec<String>,
     /// Reject all changes under the mount point
-    #[arg(long)]
+    #[arg(long = "read-only", alias = "readonly")]
     pub readonly: bool,
-    /// Mark the mount as shared with all users
+    /// Record the mount as shared. This has no effect yet: every client can use every mount
     #[arg(long)]
     pub shared: bool,
     /// Test access to the store and print its capabilities, without mounting it
     #[arg(long)]
     pub check: bool,
-    /// When listing mounts, also show their capabilities, options and last sync time
-    #[arg(short)]
-    pub v: bool,
+    /// When listing mounts, also show their capabilities, their options, and when their roots were
+    /// last listed
+    #[arg(short, long, overrides_with = "verbose")]
+    pub verbose: bool,
     /// Mount point in the namespace
     #[arg(requires = "uri")]
     pub path: Option<OsString>,
@@ -409,11 +480,12 @@ pub struct MountArgs {
 #[derive(Debug, Args)]
 pub struct UpdateMountArgs {
     /// Store option to add or replace; may be repeated. Other options keep their values
-    #[arg(short = 'o', value_name = "KEY=VALUE")]
+    #[arg(short = 'o', value_name = "KEY=VALUE", long_help = help::store_options())]
     pub options: Vec<String>,
-    /// Reject all changes under the mount point; use --readonly=false to allow them again
+    /// Reject all changes under the mount point; use --read-only=false to allow them again
     #[arg(
-        long,
+        long = "read-only",
+        alias = "readonly",
         value_name = "BOOL",
         num_args = 0..=1,
         require_equals = true,
@@ -439,8 +511,8 @@ pub struct LoadArgs {
     ///
     /// The command always waits for the load to finish. Without this option, it succeeds once the
     /// block nodes have accepted every byte, even if some bytes have been evicted since.
-    #[arg(long)]
-    pub wait: bool,
+    #[arg(long, visible_alias = "wait")]
+    pub require_cached: bool,
     /// Verify cached data against its checksums and each file's version against the store, and
     /// reload missing or corrupt data
     #[arg(long)]
@@ -541,8 +613,8 @@ pub struct CopyArgs {
     #[arg(long)]
     pub links: bool,
     /// Print each copied file and how many of its bytes came from the cache and from the store
-    #[arg(short)]
-    pub v: bool,
+    #[arg(short, long, overrides_with = "verbose")]
+    pub verbose: bool,
     /// Bypass the cache, which is faster for data that will not be read again
     #[arg(long)]
     pub no_cache: bool,
@@ -592,8 +664,8 @@ pub struct MirrorArgs {
     #[arg(long, value_name = "PATTERN")]
     pub exclude: Vec<String>,
     /// Print each file that is copied or removed
-    #[arg(short)]
-    pub v: bool,
+    #[arg(short, long, overrides_with = "verbose")]
+    pub verbose: bool,
     /// Bypass the cache, which is faster for data that will not be read again
     #[arg(long)]
     pub no_cache: bool,
@@ -640,8 +712,13 @@ pub enum AdminCommand {
 pub enum NodeCommand {
     /// List the block nodes with their state, weight, last heartbeat, capacity and usage
     #[command(alias = "ls")]
+    #[command(after_help = examples(&["arustio admin node list"]))]
     List,
     /// Stop placing new blocks on a node; it continues to serve the blocks it has
+    #[command(after_help = examples(&[
+        "arustio admin node drain 3",
+        "arustio admin node drain --undo 3",
+    ]))]
     Drain {
         /// ID of the block node
         id: u64,
@@ -650,6 +727,7 @@ pub enum NodeCommand {
         undo: bool,
     },
     /// Set a node's weight, which determines its share of the blocks
+    #[command(after_help = examples(&["arustio admin node weight 3 200"]))]
     Weight {
         /// ID of the block node
         id: u64,
@@ -658,6 +736,7 @@ pub enum NodeCommand {
     },
     /// Remove a block node permanently; its ID cannot be reused
     #[command(alias = "rm")]
+    #[command(after_help = examples(&["arustio admin node remove 3"]))]
     Remove {
         /// ID of the block node
         id: u64,
@@ -671,11 +750,13 @@ pub enum ReportCommand {
     ///
     /// The overview covers the metadata servers and their leader, block nodes, cache usage, the
     /// share of reads served from the cache, store requests and pending operations.
+    #[command(after_help = examples(&["arustio admin report summary"]))]
     Summary,
     /// Show cache capacity, usage and hit rate by node and tier
     ///
     /// The hit rate is the share of reads since the node started that found all requested bytes in
     /// the cache.
+    #[command(after_help = examples(&["arustio admin report capacity --json"]))]
     Capacity,
 }
 
@@ -685,16 +766,19 @@ pub enum AdminMetadataCommand {
     /// Back up the metadata of a running cluster to a local file
     ///
     /// The backup contains everything except credentials and sessions.
+    #[command(after_help = examples(&["arustio admin metadata backup metadata.backup"]))]
     Backup {
         /// Local file to create; it must not exist yet
         file: PathBuf,
     },
     /// Print the steps for restoring a backup, which requires stopping the servers
+    #[command(after_help = examples(&["arustio admin metadata restore metadata.backup"]))]
     Restore {
         /// File created by `arustio admin metadata backup`
         file: PathBuf,
     },
     /// Check the metadata on each server for consistency, and compare the servers
+    #[command(after_help = examples(&["arustio admin metadata verify --member 2"]))]
     Verify {
         /// Check only the server with this member ID [default: all servers]
         #[arg(long, value_name = "N")]
@@ -704,6 +788,7 @@ pub enum AdminMetadataCommand {
         problems: u32,
     },
     /// Print one server's metadata records as JSON lines, without secrets
+    #[command(after_help = examples(&["arustio admin metadata dump /data/train"]))]
     Dump {
         /// Dump the local state of the server with this member ID, which may be stale [default: the
         /// latest state]
@@ -719,8 +804,10 @@ pub enum AdminMetadataCommand {
 pub enum RaftCommand {
     /// List the members of the Raft group with their roles and replication progress
     #[command(alias = "ls")]
+    #[command(after_help = examples(&["arustio admin raft list"]))]
     List,
     /// Add a server as a learner, which replicates the log but does not vote until promoted
+    #[command(after_help = examples(&["arustio admin raft add 4 node4:7411"]))]
     Add {
         /// Member ID of the new server; it must never have been used in this cluster
         id: u64,
@@ -728,6 +815,7 @@ pub enum RaftCommand {
         address: String,
     },
     /// Promote a learner to a voting member
+    #[command(after_help = examples(&["arustio admin raft promote 4 --replace 2"]))]
     Promote {
         /// Member ID of the learner
         id: u64,
@@ -737,15 +825,21 @@ pub enum RaftCommand {
     },
     /// Remove a metadata server permanently; its member ID cannot be reused
     #[command(alias = "rm")]
+    #[command(after_help = examples(&["arustio admin raft remove 2"]))]
     Remove {
         /// Member ID of the server
         id: u64,
     },
     /// Transfer leadership to another server
+    #[command(after_help = examples(&["arustio admin raft transfer 3"]))]
     Transfer {
         /// Member ID of the new leader [default: the most up-to-date voter]
         id: Option<u64>,
     },
     /// Take a snapshot on the leader and discard the log entries that it covers
+    #[command(after_help = examples(&["arustio admin raft snapshot"]))]
     Snapshot,
 }
+
+#[cfg(test)]
+mod tests;

@@ -39,11 +39,14 @@ pub(crate) async fn fs(
         FsCommand::Mount(args) => mounts::mount(fs, &mut out, args).await,
         FsCommand::UpdateMount(args) => mounts::update(fs, &mut out, args).await,
         FsCommand::Unmount { force, path } => mounts::unmount(fs, &mut out, &path, force).await,
-        FsCommand::List { v, path: None } => mounts::list(fs, &mut out, v).await,
         FsCommand::List {
-            v,
+            verbose,
+            path: None,
+        } => mounts::list(fs, &mut out, verbose).await,
+        FsCommand::List {
+            verbose,
             path: Some(path),
-        } => entries::list(fs, &mut out, &path, v).await,
+        } => entries::list(fs, &mut out, &path, verbose).await,
         FsCommand::Ls(args) => entries::ls(fs, &mut out, args).await,
         FsCommand::Stat { stale_ok, paths } => entries::stat(fs, &mut out, &paths, stale_ok).await,
         FsCommand::Load(args) => load::load(fs, &mut out, global, args).await,
@@ -124,7 +127,7 @@ pub(crate) async fn fs(
             usage::du(fs, &mut out, &paths, du_options).await
         }
         FsCommand::Count { stale_ok, paths } => usage::count(fs, &mut out, &paths, stale_ok).await,
-        FsCommand::Cat { v, paths } => contents::cat(fs, &mut out, &paths, v).await,
+        FsCommand::Cat { verbose, paths } => contents::cat(fs, &mut out, &paths, verbose).await,
         FsCommand::Head(args) => contents::head(fs, &mut out, args).await,
         FsCommand::Tail(args) => contents::tail(fs, &mut out, args).await,
         FsCommand::Checksum { paths } => contents::checksum(fs, &mut out, &paths).await,

@@ -123,6 +123,33 @@ fn subcommand_index(args: &[OsString]) -> Option<usize> {
     None
 }
 
+/// Returns whether `typed` is plausibly a misspelling or the beginning of `known`: at most one edit
+/// for every three characters.
+pub(crate) fn is_similar(typed: &str, known: &str) -> bool {
+    known.starts_with(typed)
+        || strsim::damerau_levenshtein(typed, known) <= (typed.len() / 3).max(1)
+}
+
+/// Removes the suggested subcommands that are not similar to the unknown one. clap's own threshold
+/// is so low that it suggests `umount` for `quota`.
+pub(crate) fn drop_unlikely_suggestions(error: &mut clap::Error) {
+    let Some(typed) = error
+        .get(ContextKind::InvalidSubcommand)
+        .map(ToString::to_string)
+    else {
+        return;
+    };
+    if let Some(ContextValue::Strings(mut names)) = error.remove(ContextKind::SuggestedSubcommand) {
+        names.retain(|name| is_similar(&typed, name));
+        if !names.is_empty() {
+            error.insert(
+                ContextKind::SuggestedSubcommand,
+                ContextValue::Strings(names),
+            );
+        }
+    }
+}
+
 /// Returns a message to print instead of clap's error if the user probably meant another tool's
 /// subcommand or option.
 pub(crate) fn hint(error: &clap::Error) -> Option<String> {
@@ -138,6 +165,13 @@ pub(crate) fn hint(error: &clap::Error) -> Option<String> {
                     "`mount` is ambiguous: `arustio fs mount PATH URI` mounts a store in the \
                      namespace, and `arustio fuse mount DIR` mounts the namespace as a local \
                      directory"
+                        .to_owned(),
+                );
+            }
+            if arg == "health" {
+                return Some(
+                    "unknown command `health`; use `arustio admin report` for the cluster, or \
+                     `arustio-server health` for the server on this machine"
                         .to_owned(),
                 );
             }
@@ -193,6 +227,19 @@ mod tests {
         for (input, expected) in cases {
             assert_eq!(normalized(input), expected);
         }
+    }
+
+    #[test]
+    fn only_similar_subcommands_are_suggested() {
+        let message = |line: &str| {
+            let mut error = Cli::try_parse_from(line.split(' ')).unwrap_err();
+            drop_unlikely_suggestions(&mut error);
+            hint(&error).unwrap_or_else(|| error.to_string())
+        };
+        assert!(!message("arustio fs quota").contains("similar"));
+        assert!(message("arustio fs mkdri").contains("'mkdir'"));
+        assert!(message("arustio fs copy").contains("'copy-to-local'"));
+        assert!(message("arustio health").contains("arustio-server health"));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Loads the CLI's settings. Flags override the environment, which overrides the configuration
 //! file.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use arustio_client::{ByteSize, ClientConfig, FsError};
@@ -43,6 +44,45 @@ pub(crate) fn load(global: &Global) -> Result<ClientConfig, FsError> {
     Ok(config)
 }
 
+/// Formats the effective settings as TOML, or as one JSON object with `--json`.
+///
+/// No setting is meant to hold a secret, and validation rejects secret variables in
+/// `ufs.environment`. A URL can still contain one, so its user information and query are redacted.
+pub(crate) fn format_effective(global: &Global) -> Result<String, FsError> {
+    let mut config = load(global)?;
+    let ufs = &mut config.ufs;
+    let endpoints = ufs.endpoint_map.iter();
+    ufs.endpoint_map = endpoints
+        .map(|(from, to)| (redact(from), redact(to)))
+        .collect();
+    for value in ufs.environment.values_mut().flat_map(BTreeMap::values_mut) {
+        *value = redact(value);
+    }
+    config.validate()?;
+    let failed = |message: String| FsError::new(ErrorKind::Internal, message);
+    if global.json {
+        let object = serde_json::to_string(&config).map_err(|error| failed(error.to_string()))?;
+        return Ok(object + "\n");
+    }
+    let file = find(global).map_or("none".to_owned(), |path| path.display().to_string());
+    let settings = toml::to_string(&config).map_err(|error| failed(error.to_string()))?;
+    Ok(format!("# Configuration file: {file}\n{settings}"))
+}
+
+/// Replaces the user information and the query of a URL. Returns other text unchanged.
+fn redact(text: &str) -> String {
+    let Some((scheme, rest)) = text.split_once("://") else {
+        return text.to_owned();
+    };
+    let (rest, query) = rest
+        .split_once('?')
+        .map_or((rest, ""), |(rest, _)| (rest, "?REDACTED"));
+    let (user, rest) = rest
+        .rsplit_once('@')
+        .map_or(("", rest), |(_, rest)| ("REDACTED@", rest));
+    format!("{scheme}://{user}{rest}{query}")
+}
+
 /// Returns the configuration file from `--config`, or else the user's or the system's file,
 /// whichever is found first.
 fn find(global: &Global) -> Option<PathBuf> {
@@ -81,7 +121,12 @@ fn read(path: &Path) -> Result<ClientConfig, FsError> {
 /// Returns the TOML parser's error message, with a suggestion if an unknown key resembles a known
 /// one.
 fn explain(error: &toml::de::Error) -> String {
-    let text = error.to_string().trim_end().to_owned();
+    let mut text = error.to_string().trim_end().to_owned();
+    if error.message().starts_with("unknown field") {
+        // Omit the quoted line: the value of an unknown key, such as `token`, may be a secret.
+        let lines: Vec<_> = text.lines().filter(|line| !line.contains(" |")).collect();
+        text = lines.join("\n");
+    }
     let mut quoted = error.message().split('`').skip(1).step_by(2);
     let unknown = quoted
         .next()
@@ -112,7 +157,59 @@ fn check_address(address: &str) -> Result<(), FsError> {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser as _;
+
     use super::*;
+    use crate::args::Cli;
+
+    fn printed(file: &str, flags: &[&str]) -> Result<String, FsError> {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.toml");
+        std::fs::write(&path, file).unwrap();
+        let line = [
+            "arustio",
+            "--print-config",
+            "--config",
+            path.to_str().unwrap(),
+        ];
+        format_effective(&Cli::parse_from(line.iter().chain(flags)).global)
+    }
+
+    #[test]
+    fn printed_settings_are_a_valid_file_with_the_flags_applied() {
+        let file = "addresses = [\"a:1\"]\n[read]\nreplicas = 2\n";
+        let mut expected = ClientConfig::default();
+        (expected.addresses, expected.read.replicas) = (vec!["b:2".to_owned()], 2);
+        let text = printed(file, &["--server", "b:2"]).unwrap();
+        assert_eq!(toml::from_str::<ClientConfig>(&text).unwrap(), expected);
+        let json = printed(file, &["--server", "b:2", "--json"]).unwrap();
+        assert_eq!(
+            serde_json::from_str::<ClientConfig>(&json).unwrap(),
+            expected
+        );
+    }
+
+    #[test]
+    fn printed_settings_and_their_errors_contain_no_secrets() {
+        for (file, expected) in [
+            (
+                "ufs.endpoint_map.'http://u:hush@a' = 'http://u:hush@b'",
+                "http://REDACTED@b",
+            ),
+            (
+                "ufs.environment.'s3://b'.AWS_ENDPOINT_URL_STS = 'http://a?key=hush'",
+                "http://a?REDACTED",
+            ),
+            (
+                "ufs.environment.'s3://b'.AWS_SECRET_ACCESS_KEY = 'hush'",
+                "AWS_SECRET_ACCESS_KEY",
+            ),
+            ("token = 'hush'", "unknown field `token`"),
+        ] {
+            let text = printed(file, &[]).unwrap_or_else(|error| error.to_string());
+            assert!(text.contains(expected) && !text.contains("hush"), "{text}");
+        }
+    }
 
     #[test]
     fn address_without_a_port_is_rejected() {

@@ -54,9 +54,9 @@ impl Connection {
     /// Closes the client and shuts down its background tasks gracefully.
     pub(crate) async fn close(&self) -> Result<(), FsError> {
         let closed = self.fs.close().await;
-        if self.verbose {
-            let retries = self.fs.metadata_retries();
-            eprintln!("requests to metadata servers that were repeated: {retries}");
+        let retries = self.fs.metadata_retries();
+        if self.verbose && retries > 0 {
+            eprintln!("metadata requests retried: {retries}");
         }
         closed
     }

@@ -17,4 +17,5 @@ mod process;
 mod progress;
 mod run;
 
-pub use run::main;
+pub use command::batch::EXIT_PARTIAL_FAILURE;
+pub use run::{EXIT_INTERRUPTED, main};

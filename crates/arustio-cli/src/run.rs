@@ -15,14 +15,15 @@ use clap::{CommandFactory, Parser};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
-use crate::args::{Cli, CommandGroup, FuseCommand, Global};
+use crate::args::{Cli, CommandGroup, FuseCommand};
 use crate::command;
 use crate::compat;
 use crate::config;
 use crate::connect::Connection;
 use crate::output::Output;
 
-const INTERRUPTED: u8 = 130;
+/// The exit code after Ctrl-C.
+pub const EXIT_INTERRUPTED: u8 = 130;
 
 /// Parses this process's arguments, runs the subcommand, prints any error and returns the exit
 /// code.
@@ -33,7 +34,7 @@ pub fn main() -> ExitCode {
     let raw_args = compat::normalize_args(std::env::args_os());
     let cli = match Cli::try_parse_from(&raw_args) {
         Ok(cli) => cli,
-        Err(error) => return report_usage_error(&error),
+        Err(error) => return report_usage_error(error),
     };
     if let CommandGroup::Fuse {
         verb: FuseCommand::Mount(args),
@@ -48,7 +49,7 @@ pub fn main() -> ExitCode {
             return command::fuse::in_background(raw_args);
         }
     }
-    init_logging(&cli.global);
+    init_logging(&cli);
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers(&cli.command))
         .enable_all()
@@ -88,6 +89,11 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
             println!("arustio {}", env!("CARGO_PKG_VERSION"));
             Ok(0)
         }
+        CommandGroup::PrintConfig => {
+            let mut out = Output::new(cli.global.json);
+            out.bytes(config::format_effective(&cli.global)?.as_bytes())?;
+            out.flush().map(|()| 0)
+        }
         CommandGroup::Completions { shell } => {
             let mut command = Cli::command();
             clap_complete::generate(shell, &mut command, "arustio", &mut std::io::stdout());
@@ -103,7 +109,7 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
         CommandGroup::Fuse { verb } => Box::pin(command::fuse::run(&mut cli.global, verb)).await,
         CommandGroup::Admin { verb } => tokio::select! {
             result = Box::pin(command::admin::run(&cli.global, verb)) => result,
-            _ = tokio::signal::ctrl_c() => Ok(INTERRUPTED),
+            _ = tokio::signal::ctrl_c() => Ok(EXIT_INTERRUPTED),
         },
         CommandGroup::Bench { no_limit, workload } => {
             let connection = Connection::open(&cli.global, config::load(&cli.global)?).await?;
@@ -133,7 +139,7 @@ async fn interruptible(
             closed = connection.close() => closed?,
             _ = tokio::signal::ctrl_c() => {}
         }
-        return Ok(INTERRUPTED);
+        return Ok(EXIT_INTERRUPTED);
     };
     let closed = connection.close().await;
     let code = result?;
@@ -142,8 +148,9 @@ async fn interruptible(
 
 /// Prints a clap error, or a hint if one applies, and returns the exit code. `--help` and
 /// `--version` go to stdout and succeed.
-fn report_usage_error(error: &clap::Error) -> ExitCode {
-    match compat::hint(error) {
+fn report_usage_error(mut error: clap::Error) -> ExitCode {
+    compat::drop_unlikely_suggestions(&mut error);
+    match compat::hint(&error) {
         Some(hint) => eprintln!("error: {hint}"),
         None => drop(error.print()),
     }
@@ -169,10 +176,17 @@ fn report(error: &FsError, verbose: bool) -> ExitCode {
     ExitCode::from(error.exit_code())
 }
 
-/// Sets up logging to stderr. By default only errors and FUSE warnings are logged; `--verbose` or
-/// `ARUSTIO_LOG` enables more.
-fn init_logging(global: &Global) {
-    let default_level = if global.verbose {
+/// Sets up logging to stderr. By default only errors, FUSE warnings and a mount's shutdown are
+/// logged; `--verbose` or `ARUSTIO_LOG` enables more.
+fn init_logging(cli: &Cli) {
+    // A detached mount starts on the terminal, but later redirects stderr to its log file.
+    let is_detached = matches!(
+        &cli.command,
+        CommandGroup::Fuse { verb: FuseCommand::Mount(args) } if args.detached
+    );
+    let use_color =
+        !is_detached && std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    let default_level = if cli.global.verbose {
         LevelFilter::INFO
     } else {
         LevelFilter::ERROR
@@ -181,12 +195,14 @@ fn init_logging(global: &Global) {
     let filter = env_filter.and_then(|text| text.parse::<Targets>().ok());
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
+        .with_ansi(use_color)
         .with_filter(filter.unwrap_or_else(|| {
             // Applications on a mount receive only an errno, so the log must carry the error
             // message.
             let lines = Targets::new().with_default(default_level);
-            lines.with_target("arustio_fuse", default_level.max(LevelFilter::WARN))
+            lines
+                .with_target("arustio_fuse", default_level.max(LevelFilter::WARN))
+                .with_target("arustio_cli::command::fuse", LevelFilter::INFO)
         }));
     tracing_subscriber::registry().with(lines).init();
 }

@@ -52,14 +52,14 @@ pub struct ClientConfig {
     /// store keys, which must finish first (P2). Default: 90 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub pending_wait: Duration,
-    /// How long an operation waits for another client's unfinished write before it fails with an
-    /// error for which [`FsError::is_busy`] is true. The default, `None`, uses `pending_wait`, as
-    /// do waits for unfinished renames and deletes and for this client's own writes.
+    /// How long an operation waits for another client's unfinished write before it fails as busy.
+    /// If it is not set, `pending_wait` applies, as it always does to waits for effects and for
+    /// this client's own writes.
     #[serde(with = "optional_duration", skip_serializing_if = "Option::is_none")]
     pub busy_timeout: Option<Duration>,
     /// How long a write, mkdir, rename or delete keeps retrying after the store starts to fail with
-    /// timeouts, connection errors or 5xx responses. The default, `None`, fails after three
-    /// attempts.
+    /// timeouts, connection errors or 5xx responses. If it is not set, the operation fails after
+    /// three attempts.
     #[serde(with = "optional_duration", skip_serializing_if = "Option::is_none")]
     pub store_timeout: Option<Duration>,
     /// Settings for accessing a block node on the same host.

@@ -1,8 +1,8 @@
 //! The server's Prometheus metrics and their text encoding.
 //!
 //! Metric names follow `arustio_<crate>_<thing>_<unit>`. Labels have low cardinality (method, error
-//! kind, tier, transport, state) and never contain a path. Every metric is listed in a table in
-//! `docs/operations.md`, and a test keeps the two in sync.
+//! kind, tier, transport, state) and never contain a path. `cargo xtask docs` generates
+//! `docs/reference/metrics.md` from the names, labels and help texts.
 
 mod clients;
 mod traffic;
@@ -162,11 +162,11 @@ impl Metrics {
                 .first()
                 .into_iter()
                 .flat_map(|tier| tier.values());
-            let counters = names.enumerate().map(|(index, (name, _))| {
-                let value = |tier: &TierMetrics| Some((tier.tier, tier.values().nth(index)?.1));
+            let counters = names.enumerate().map(|(index, (name, help, _))| {
+                let value = |tier: &TierMetrics| Some((tier.tier, tier.values().nth(index)?.2));
                 MetricSample {
                     name: name.trim_end_matches("_total"),
-                    help: "Block cache event counter, by tier",
+                    help: help.trim().trim_end_matches('.'),
                     kind: MetricType::Counter,
                     values: by_tier(tier_metrics.iter().filter_map(value)),
                 }
@@ -185,13 +185,15 @@ impl Metrics {
     /// the cache).
     pub(crate) fn watch_fills(&self, fills: Arc<FillCoordinator>) {
         self.register_collector(move || {
-            let counters = fills.metrics().values().map(|(name, value)| MetricSample {
-                name: name.trim_end_matches("_total"),
-                help: "Fill lease event counter; a fill lease lets one client fetch missing \
-                       data from the store while others wait",
-                kind: MetricType::Counter,
-                values: vec![(None, value)],
-            });
+            let counters = fills
+                .metrics()
+                .values()
+                .map(|(name, help, value)| MetricSample {
+                    name: name.trim_end_matches("_total"),
+                    help,
+                    kind: MetricType::Counter,
+                    values: vec![(None, value)],
+                });
             counters.into()
         });
     }

@@ -2,7 +2,6 @@
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "test helpers may panic")]
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use arustio_client::net::{self, Channel};
@@ -491,35 +490,13 @@ async fn health_metrics_and_version_are_served() {
     server.stop().await;
 }
 
-/// Returns the metric names that are listed in the table in `docs/operations.md`.
-fn documented_metrics() -> BTreeSet<String> {
-    let text = include_str!("../../../docs/operations.md");
-    let row = |line: &str| {
-        let name = line.strip_prefix("| `arustio_")?.split('`').next()?;
-        Some(format!("arustio_{name}"))
-    };
-    text.lines().filter_map(row).collect()
-}
-
-/// Returns the metric names in an OpenMetrics response as they appear in queries, with the `_total`
-/// suffix on counters.
-fn exported_metrics(text: &str) -> BTreeSet<String> {
-    let family = |line: &str| {
-        let (name, kind) = line.strip_prefix("# TYPE ")?.split_once(' ')?;
-        let total = if kind == "counter" { "_total" } else { "" };
-        Some(format!("{name}{total}"))
-    };
-    text.lines().filter_map(family).collect()
-}
-
 #[tokio::test]
-async fn exported_metrics_match_the_documented_metrics() {
+async fn node_and_traffic_metrics_are_exported_before_any_block_request() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     client.query(&Query::ClusterView).await;
     let (_, text) = get(&server, "/metrics").await;
-    assert_eq!(exported_metrics(&text), documented_metrics());
     for line in [
         "arustio_server_nodes{state=\"registered\"} 1",
         "arustio_server_nodes{state=\"live\"} 1",

@@ -24,37 +24,70 @@ enum OptionKind {
     Identity,
 }
 
-/// The definition of one mount option: its canonical key, aliases and category.
+/// The definition of one mount option.
 #[derive(Debug)]
-struct OptionSpec {
-    key: &'static str,
-    aliases: &'static [&'static str],
+pub struct OptionSpec {
+    /// The canonical key.
+    pub key: &'static str,
+    /// The text for the help and the reference page.
+    pub description: &'static str,
+    /// The names that other tools use for this option.
+    pub aliases: &'static [&'static str],
     kind: OptionKind,
 }
 
-const fn plain(key: &'static str, aliases: &'static [&'static str]) -> OptionSpec {
+const fn plain(
+    key: &'static str,
+    description: &'static str,
+    aliases: &'static [&'static str],
+) -> OptionSpec {
     let kind = OptionKind::Plain;
-    OptionSpec { key, aliases, kind }
+    OptionSpec {
+        key,
+        description,
+        aliases,
+        kind,
+    }
 }
 
-const fn secret(key: &'static str, aliases: &'static [&'static str]) -> OptionSpec {
+const fn secret(
+    key: &'static str,
+    description: &'static str,
+    aliases: &'static [&'static str],
+) -> OptionSpec {
     let kind = OptionKind::Secret;
-    OptionSpec { key, aliases, kind }
+    OptionSpec {
+        key,
+        description,
+        aliases,
+        kind,
+    }
 }
 
 const fn identity(key: &'static str, aliases: &'static [&'static str]) -> OptionSpec {
     let kind = OptionKind::Identity;
-    OptionSpec { key, aliases, kind }
+    OptionSpec {
+        key,
+        description: "Not allowed in a mount.",
+        aliases,
+        kind,
+    }
 }
 
 /// Options accepted for every URI scheme.
-const COMMON_OPTIONS: [OptionSpec; 1] = [plain("probe", &[])];
+const COMMON_OPTIONS: [OptionSpec; 1] = [plain(
+    "probe",
+    "Whether mounting tests the store's capabilities by writing temporary objects. \
+     Read-only mounts are never probed. Default: true.",
+    &[],
+)];
 
 /// The mount options accepted for `s3://`. Both the access key ID and the secret key are treated as
 /// secrets and never displayed (C1).
 const S3_OPTIONS: [OptionSpec; 14] = [
     secret(
         "access_key_id",
+        "The access key ID (a secret). Without it, each client uses its own AWS credentials.",
         &[
             "s3a.accessKeyId",
             "aws.accessKeyId",
@@ -67,6 +100,7 @@ const S3_OPTIONS: [OptionSpec; 14] = [
     ),
     secret(
         "secret_access_key",
+        "The secret access key (a secret). Required with `access_key_id`.",
         &[
             "s3a.secretKey",
             "aws.secretKey",
@@ -79,6 +113,7 @@ const S3_OPTIONS: [OptionSpec; 14] = [
     ),
     secret(
         "session_token",
+        "The session token of temporary credentials (a secret).",
         &[
             "aws_session_token",
             "fs.s3a.session.token",
@@ -88,6 +123,8 @@ const S3_OPTIONS: [OptionSpec; 14] = [
     ),
     plain(
         "endpoint",
+        "The URL of an S3-compatible store. Default: `AWS_ENDPOINT_URL_S3`, \
+         `AWS_ENDPOINT_URL`, or Amazon S3.",
         &[
             "alluxio.underfs.s3.endpoint",
             "fs.s3a.endpoint",
@@ -99,6 +136,8 @@ const S3_OPTIONS: [OptionSpec; 14] = [
     ),
     plain(
         "region",
+        "The bucket's region. Default: `AWS_REGION`, `AWS_DEFAULT_REGION`, the region of the \
+         AWS profile, or us-east-1.",
         &[
             "aws_region",
             "alluxio.underfs.s3.region",
@@ -108,6 +147,8 @@ const S3_OPTIONS: [OptionSpec; 14] = [
     ),
     plain(
         "path_style",
+        "Whether to put the bucket in the URL's path instead of its host name. Default: true \
+         for stores other than Amazon S3, and for bucket names with a dot.",
         &[
             "alluxio.underfs.s3.disable.dns.buckets",
             "fs.s3a.path.style.access",
@@ -115,23 +156,35 @@ const S3_OPTIONS: [OptionSpec; 14] = [
             "force_path_style",
         ],
     ),
-    plain("allow_http", &["aws_allow_http"]),
+    plain(
+        "allow_http",
+        "Whether to allow an unencrypted http:// endpoint. Default: true.",
+        &["aws_allow_http"],
+    ),
     identity("role_arn", &["aws_role_arn", "fs.s3a.assumed.role.arn"]),
     identity("web_identity_token_file", &["aws_web_identity_token_file"]),
     identity("profile", &["aws_profile"]),
     plain(
         "sse",
+        "Server-side encryption of new objects, such as AES256 or aws:kms. Default: the \
+         bucket's setting.",
         &["aws_server_side_encryption", "fs.s3a.encryption.algorithm"],
     ),
     plain(
         "sse_kms_key_id",
+        "The KMS key for server-side encryption. Implies `sse=aws:kms` unless `sse` is set.",
         &["aws_sse_kms_key_id", "fs.s3a.encryption.key"],
     ),
     plain(
         "request_payer",
+        "Whether to accept the charges of a Requester Pays bucket. Default: false.",
         &["aws_request_payer", "fs.s3a.requester.pays.enabled"],
     ),
-    plain("conditional_put", &["aws_conditional_put"]),
+    plain(
+        "conditional_put",
+        "Whether to use conditional writes (If-Match and If-None-Match). Default: true.",
+        &["aws_conditional_put"],
+    ),
 ];
 
 fn known_options(scheme: Scheme) -> impl Iterator<Item = &'static OptionSpec> + Clone {
@@ -140,6 +193,11 @@ fn known_options(scheme: Scheme) -> impl Iterator<Item = &'static OptionSpec> + 
         Scheme::Gcs | Scheme::Azure | Scheme::File | Scheme::Mem => &[],
     };
     scheme_options.iter().chain(&COMMON_OPTIONS)
+}
+
+/// Returns the options that a mount of a `scheme` store may set.
+pub fn mount_options(scheme: Scheme) -> impl Iterator<Item = &'static OptionSpec> {
+    known_options(scheme).filter(|spec| spec.kind != OptionKind::Identity)
 }
 
 /// Returns whether `key` is the name or an alias of a secret option, for any scheme.
@@ -260,6 +318,7 @@ fn find(scheme: Scheme, key: &str) -> Result<&'static OptionSpec, ConfigError> {
     found.ok_or_else(|| ConfigError::UnknownOption {
         key: key.to_owned(),
         scheme: scheme.name(),
+        valid: mount_options(scheme).map(|spec| spec.key).collect(),
         nearest: suggest_key(scheme, key),
     })
 }
@@ -282,6 +341,21 @@ fn suggest_key(scheme: Scheme, key: &str) -> Option<String> {
 mod tests {
     use super::*;
     use arustio_types::meta::mount::MountSpec;
+
+    #[test]
+    fn unknown_option_error_lists_the_options_that_a_mount_may_set() {
+        let message = |scheme| {
+            UfsOptions::parse(scheme, [("zone", "a")])
+                .unwrap_err()
+                .to_string()
+        };
+        let s3 = message(Scheme::S3);
+        assert!(
+            s3.contains("endpoint, region") && !s3.contains("role_arn"),
+            "{s3}"
+        );
+        assert!(message(Scheme::File).contains("(valid options: probe)"));
+    }
 
     #[test]
     fn options_that_do_not_change_the_store_are_known_and_not_secret() {
@@ -362,7 +436,10 @@ mod tests {
         let short = UfsOptions::parse(Scheme::S3, [("access_key", "x"), ("secret_key", "y")]);
         assert_eq!(short.unwrap().secret("access_key_id"), Some("x"));
         let error = UfsOptions::parse(Scheme::Mem, [("endpoint", "x")]).unwrap_err();
-        assert_eq!(error.to_string(), "unknown option \"endpoint\" for mem://");
+        assert_eq!(
+            error.to_string(),
+            "unknown option \"endpoint\" for mem:// (valid options: probe)"
+        );
     }
 
     #[test]

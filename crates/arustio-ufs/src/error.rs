@@ -430,12 +430,18 @@ pub enum ConfigError {
         hint: &'static str,
     },
     /// The option does not exist for this scheme.
-    #[error("unknown option {key:?} for {scheme}://{}", DidYouMean(.nearest))]
+    #[error(
+        "unknown option {key:?} for {scheme}:// (valid options: {}){}",
+        .valid.join(", "),
+        DidYouMean(.nearest)
+    )]
     UnknownOption {
         /// The unrecognized option key.
         key: String,
         /// The canonical name of the store's scheme.
         scheme: &'static str,
+        /// The keys that a mount of this scheme may set.
+        valid: Vec<&'static str>,
         /// The closest known option key, if any is close.
         nearest: Option<String>,
     },

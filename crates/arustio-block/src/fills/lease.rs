@@ -136,15 +136,39 @@ pub struct FillMetrics {
 }
 
 impl FillMetrics {
-    /// Returns the metric name and value of each counter.
-    pub fn values(&self) -> [(&'static str, u64); 6] {
+    /// Returns the metric name, help text and value of each counter.
+    pub fn values(&self) -> [(&'static str, &'static str, u64); 6] {
         [
-            ("arustio_block_fills_granted_total", self.granted),
-            ("arustio_block_fills_completed_total", self.completed),
-            ("arustio_block_fills_waited_total", self.waited),
-            ("arustio_block_fills_lost_total", self.lost),
-            ("arustio_block_fills_late_total", self.late),
-            ("arustio_block_fills_rejected_total", self.rejected),
+            (
+                "arustio_block_fills_granted_total",
+                "Fill leases granted; a lease lets one client fetch missing data while others wait",
+                self.granted,
+            ),
+            (
+                "arustio_block_fills_completed_total",
+                "Fill leases whose bytes were all cached",
+                self.completed,
+            ),
+            (
+                "arustio_block_fills_waited_total",
+                "Times that a reader waited for another reader's fill",
+                self.waited,
+            ),
+            (
+                "arustio_block_fills_lost_total",
+                "Fill leases that ended before all their bytes were cached",
+                self.lost,
+            ),
+            (
+                "arustio_block_fills_late_total",
+                "Fill writes that arrived without a valid lease",
+                self.late,
+            ),
+            (
+                "arustio_block_fills_rejected_total",
+                "Fill lease requests that were rejected, so that the reader used the store",
+                self.rejected,
+            ),
         ]
     }
 }

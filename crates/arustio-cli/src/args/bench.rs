@@ -4,18 +4,33 @@ use std::ffi::OsString;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+use super::help::examples;
+
 /// The workloads of `arustio bench`.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
     /// Measure throughput and latency when reading one file repeatedly
+    #[command(after_help = examples(&[
+        "arustio bench read --random --request 4KiB --streams 8 /data/model.pt",
+    ]))]
     Read(BenchRead),
     /// Measure write throughput, writing one file per stream
+    #[command(after_help = examples(&[
+        "arustio bench write --size 256MiB --streams 4 /data/scratch",
+    ]))]
     Write(BenchWrite),
     /// Measure the rate and latency of metadata operations
+    #[command(after_help = examples(&[
+        "arustio bench meta --op create --duration 30s /data/scratch",
+    ]))]
     Meta(BenchMeta),
     /// Measure training epochs, each of which reads every file under a directory in random order
+    #[command(after_help = examples(&["arustio bench epoch --epochs 3 /data/train"]))]
     Epoch(BenchEpoch),
     /// Measure a weighted mix of reads, writes and stats on small files
+    #[command(after_help = examples(&[
+        "arustio bench mix --read 90 --write 10 --stat 0 /data/scratch",
+    ]))]
     Mix(BenchMix),
 }
 

@@ -4,18 +4,29 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+use super::help::{self, examples};
+
 /// The subcommands of `arustio fuse`.
 #[derive(Debug, Subcommand)]
 pub enum FuseCommand {
     /// Mount a directory of the namespace on this machine, using FUSE
+    ///
+    /// The local directory (DIR) comes first, then the directory of the namespace (PATH). As with
+    /// `arustio fs mount`, the first argument is the mount point.
+    #[command(after_help = examples(&[
+        "arustio fuse mount /mnt/data /data",
+        "arustio fuse mount --read-only -o allow_other,cache_size=20GiB /mnt/data /data",
+    ]))]
     Mount(FuseMountArgs),
     /// Check that a directory is mounted and its process is running
+    #[command(after_help = examples(&["arustio fuse status /mnt/data"]))]
     Status {
         /// Local mount point to check
         dir: PathBuf,
     },
     /// Unmount a FUSE mount
     #[command(alias = "umount")]
+    #[command(after_help = examples(&["arustio fuse unmount /mnt/data"]))]
     Unmount {
         /// Detach the mount even if it is in use; its process exits when the last file is closed
         #[arg(short, long)]
@@ -32,7 +43,7 @@ pub struct FuseMountArgs {
     #[arg(short, long)]
     pub foreground: bool,
     /// Reject all changes
-    #[arg(long)]
+    #[arg(long, alias = "readonly")]
     pub read_only: bool,
     /// User ID to report for files that have no owner [default: the current user]
     #[arg(long)]
@@ -43,9 +54,8 @@ pub struct FuseMountArgs {
     /// Permission bits to clear on every file, in octal, such as 022
     #[arg(long)]
     pub umask: Option<String>,
-    /// Mount options: ro, allow_other, server=HOST:PORT, token=@FILE, timeout=1m, cache_dir=DIR,
-    /// cache_size=20GiB, uid=, gid=, umask=, passthrough=yes|no, read_ahead=no
-    #[arg(short = 'o', value_name = "OPTION", value_delimiter = ',')]
+    /// Mount options, separated by commas; --help lists them
+    #[arg(short = 'o', value_name = "OPTION", value_delimiter = ',', long_help = help::fuse_options())]
     pub options: Vec<String>,
     /// Serve this inherited /dev/fuse descriptor, which the parent process has mounted at DIR
     #[arg(long, value_name = "N")]

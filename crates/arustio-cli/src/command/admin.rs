@@ -155,7 +155,7 @@ fn member_json(group: &MetadataGroup, member: &GroupMember) -> Value {
         "id": member.id.get(),
         "address": member.address,
         "role": member.role.name(),
-        "state": state(group, member),
+        "state": state(group, member).json(),
         "matched": member.progress.map(|progress| progress.matched.get()),
         "applied": applied(group, member).map(LogIndex::get),
         "term": group.term,
@@ -164,22 +164,55 @@ fn member_json(group: &MetadataGroup, member: &GroupMember) -> Value {
     })
 }
 
-/// Returns the member's replication state, as shown in the `STATE` column and the `state` JSON
-/// field.
-fn state(group: &MetadataGroup, member: &GroupMember) -> String {
+/// The replication state of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MemberState {
+    Responding,
+    NotResponding,
+    /// The member lacks this many log entries.
+    Behind(u64),
+    Snapshot,
+    Unknown,
+}
+
+impl MemberState {
+    /// Returns the text of the `STATE` column.
+    fn text(self) -> String {
+        match self {
+            Self::Responding => "responding".to_owned(),
+            Self::NotResponding => "not responding".to_owned(),
+            Self::Behind(entries) => format!("{entries} behind"),
+            Self::Snapshot => "snapshot".to_owned(),
+            Self::Unknown => "unknown".to_owned(),
+        }
+    }
+
+    /// Returns the value of the `state` JSON field, which scripts depend on.
+    fn json(self) -> String {
+        match self {
+            Self::Responding => "answers".to_owned(),
+            Self::NotResponding => "silent".to_owned(),
+            Self::Behind(entries) => format!("lags {entries}"),
+            Self::Snapshot => "snapshot".to_owned(),
+            Self::Unknown => "unknown".to_owned(),
+        }
+    }
+}
+
+fn state(group: &MetadataGroup, member: &GroupMember) -> MemberState {
     let Some(progress) = member.progress else {
         return if member.id == group.responder_id {
-            "answers".to_owned()
+            MemberState::Responding
         } else {
-            "unknown".to_owned()
+            MemberState::Unknown
         };
     };
     let behind = group.log_last.get().saturating_sub(progress.matched.get());
     match (progress.active, progress.snapshot) {
-        (false, _) => "silent".to_owned(),
-        (true, true) => "snapshot".to_owned(),
-        (true, false) if behind > 0 => format!("lags {behind}"),
-        (true, false) => "answers".to_owned(),
+        (false, _) => MemberState::NotResponding,
+        (true, true) => MemberState::Snapshot,
+        (true, false) if behind > 0 => MemberState::Behind(behind),
+        (true, false) => MemberState::Responding,
     }
 }
 
@@ -202,7 +235,7 @@ fn table(group: &MetadataGroup) -> Vec<String> {
             member.id.to_string(),
             address,
             member.role.name().to_owned(),
-            state(group, member),
+            state(group, member).text(),
             dash(member.progress.map(|progress| progress.matched)),
             dash(applied(group, member)),
         ]);
@@ -266,13 +299,23 @@ mod tests {
         assert_eq!(
             table(&group()),
             [
-                "ID  ADDRESS      ROLE     STATE     MATCHED  APPLIED",
-                "1   node1:7411   leader   answers   100      99",
-                "2   node2:7411   voter    lags 12   88       -",
-                "3   node3:7411   voter    silent    70       -",
-                "12  node12:7411  learner  snapshot  0        -",
+                "ID  ADDRESS      ROLE     STATE           MATCHED  APPLIED",
+                "1   node1:7411   leader   responding      100      99",
+                "2   node2:7411   voter    12 behind       88       -",
+                "3   node3:7411   voter    not responding  70       -",
+                "12  node12:7411  learner  snapshot        0        -",
             ]
         );
+    }
+
+    #[test]
+    fn json_states_keep_their_values() {
+        let group = group();
+        let members = group.members.iter();
+        let states: Vec<_> = members
+            .map(|m| member_json(&group, m)["state"].clone())
+            .collect();
+        assert_eq!(states, ["answers", "lags 12", "silent", "snapshot"]);
     }
 
     #[test]
@@ -282,8 +325,12 @@ mod tests {
         for member in &mut group.members {
             member.progress = None;
         }
-        let states: Vec<_> = group.members.iter().map(|m| state(&group, m)).collect();
-        assert_eq!(states, ["answers", "unknown", "unknown", "unknown"]);
+        let states: Vec<_> = group
+            .members
+            .iter()
+            .map(|m| state(&group, m).text())
+            .collect();
+        assert_eq!(states, ["responding", "unknown", "unknown", "unknown"]);
         assert_eq!(
             member_json(&group, &group.members[1])["matched"],
             Value::Null

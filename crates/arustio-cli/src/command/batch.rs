@@ -10,7 +10,7 @@ use crate::output::{Output, printable};
 use crate::path_args::{fs_path, fs_paths};
 
 /// The exit code of a command that succeeded for only some of its paths.
-pub(crate) const EXIT_PARTIAL_FAILURE: u8 = 11;
+pub const EXIT_PARTIAL_FAILURE: u8 = 11;
 
 /// Expands wildcards in the path arguments, runs `work` on each path and returns the exit code.
 pub(crate) async fn for_each_match(

@@ -7,6 +7,7 @@ use arustio_types::meta::setting::PathConf;
 use arustio_types::{ErrorKind, FsPath};
 use serde_json::json;
 
+use crate::compat::is_similar;
 use crate::output::{Output, printable};
 use crate::path_args::fs_path;
 
@@ -14,14 +15,14 @@ fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message)
 }
 
-/// Returns the error for an unknown setting, which suggests the most similar valid key.
+/// Returns the error for an unknown setting, which lists the valid keys and suggests a similar one.
 fn unknown_key(key: &str) -> FsError {
-    let nearest = PathConf::KEYS
+    let similar = PathConf::KEYS
         .into_iter()
-        .max_by(|a, b| strsim::jaro(key, a).total_cmp(&strsim::jaro(key, b)))
-        .unwrap_or("write.type");
+        .find(|known| is_similar(key, known));
+    let suggestion = similar.map_or(".".to_owned(), |known| format!("; did you mean {known}?"));
     invalid(format!(
-        "unknown setting {key:?}; did you mean {nearest}? Valid settings are {}",
+        "unknown setting {key:?}{suggestion} Valid settings are {}",
         PathConf::KEYS.join(", ")
     ))
 }
@@ -118,5 +119,12 @@ mod tests {
     fn mistyped_key_suggests_a_similar_key() {
         let error = unknown_key("wrte.type");
         assert!(error.message().contains("did you mean write.type?"));
+    }
+
+    #[test]
+    fn unrelated_key_only_lists_the_valid_keys() {
+        let error = unknown_key("pin");
+        assert!(!error.message().contains("did you mean"), "{error}");
+        assert!(error.message().contains("sync.interval"), "{error}");
     }
 }

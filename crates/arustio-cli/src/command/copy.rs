@@ -87,7 +87,7 @@ pub(crate) async fn copy(
     let progress = Progress::new(global.quiet || global.json, "copying", None);
     let on_event = |event: TreeEvent<'_>| match event {
         TreeEvent::Bytes(bytes) => progress.add(bytes),
-        TreeEvent::Copied { to, bytes, read } if args.v => {
+        TreeEvent::Copied { to, bytes, read } if args.verbose => {
             let from = format_read_sources(bytes, read);
             progress.print_line(&format!("{}: {from}", printable(to)));
         }
@@ -142,7 +142,7 @@ pub(crate) async fn mirror(
         filter: Filter::new(&args.include, &args.exclude)?,
     };
     let progress = Progress::new(global.quiet || global.json, "mirroring", None);
-    let print_paths = args.v || args.dry_run;
+    let print_paths = args.verbose || args.dry_run;
     let on_event = |event: TreeEvent<'_>| match event {
         TreeEvent::Bytes(bytes) => progress.add(bytes),
         TreeEvent::Copied { to, .. } if print_paths => {

@@ -15,10 +15,13 @@ use arustio_fuse::{
 use arustio_types::unit::parse_duration;
 use arustio_types::{ByteSize, ErrorKind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::args::help::{FUSE_OPTIONS, IGNORED_OPTIONS, MKDIR_OPTION};
 use crate::args::{FuseCommand, FuseMountArgs, Global};
 use crate::connect::Connection;
+use crate::output::Output;
 use crate::path_args;
 
 /// How long shutdown waits for applications to close their files after unmounting.
@@ -27,28 +30,6 @@ const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The minimum value of a FUSE mount's `cache_size` option. The kernel sends writes of up to 1 MiB,
 /// and several of them must fit.
 const MIN_CACHE_SIZE: ByteSize = ByteSize::mib(4);
-/// The `mount(8)` option that requests creation of the mount point.
-const MKDIR_OPTION: &str = "X-mount.mkdir";
-
-/// The `mount(8)` options that are accepted and ignored, because they do not apply or are always in
-/// effect.
-const IGNORED_OPTIONS: [&str; 15] = [
-    "defaults",
-    "rw",
-    "auto",
-    "noauto",
-    "user",
-    "nouser",
-    "nofail",
-    "_netdev",
-    "nodev",
-    "nosuid",
-    "noatime",
-    "relatime",
-    "exec",
-    "async",
-    "default_permissions",
-];
 
 /// Starts the mount in a background process and prints that process's first line of output.
 pub(crate) fn in_background(raw_args: Vec<OsString>) -> ExitCode {
@@ -76,7 +57,7 @@ pub(crate) fn in_background(raw_args: Vec<OsString>) -> ExitCode {
 pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, FsError> {
     match verb {
         FuseCommand::Mount(args) => mount(global, args).await,
-        FuseCommand::Status { dir } => status(&dir).map(|()| 0),
+        FuseCommand::Status { dir } => status(&dir, &mut Output::new(global.json)).map(|()| 0),
         FuseCommand::Unmount { lazy, dir } => {
             if !lazy && is_mounted(&dir).unwrap_or_default() && !has_died(&dir) {
                 publish_delayed_appends(&dir).map_err(|error| {
@@ -103,7 +84,7 @@ pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, Fs
     }
 }
 
-fn status(dir: &Path) -> Result<(), FsError> {
+fn status(dir: &Path, out: &mut Output) -> Result<(), FsError> {
     let reject = |kind, message| Err(FsError::new(kind, message).at_text(&dir.to_string_lossy()));
     if !is_mounted(dir).map_err(|error| failed(error.kind(), dir, error.to_string()))? {
         return reject(ErrorKind::NotFound, "not an Arustio mount");
@@ -114,8 +95,12 @@ fn status(dir: &Path) -> Result<(), FsError> {
             "the process that served this mount has died; mount it again",
         );
     }
-    println!("{} is mounted", dir.display());
-    Ok(())
+    if out.is_json() {
+        out.object(&json!({"dir": dir.to_string_lossy(), "mounted": true}))?;
+    } else {
+        out.line(&format!("{} is mounted", dir.display()))?;
+    }
+    out.flush()
 }
 
 async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> {
@@ -166,7 +151,7 @@ fn raise_open_file_limit() {
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::info!("failed to raise the open file limit: {error}");
+        tracing::debug!("failed to raise the open file limit: {error}");
     }
 }
 
@@ -191,7 +176,7 @@ async fn serve(
         arustio_fuse::MountError::Kernel(error) => kernel_mount_error(&error, dir),
     })?;
     for unpublished in mount.unpublished_files() {
-        eprintln!(
+        tracing::warn!(
             "an earlier mount did not publish {}; the data is in {}",
             unpublished.path,
             unpublished.file.display()
@@ -225,14 +210,14 @@ async fn serve(
         shutdown.await;
         return Ok(());
     }
-    eprintln!("{reason}: unmounting");
+    tracing::info!("{reason}: unmounting");
     unmount(dir, true).map_err(mount_error)?;
     tokio::select! {
         served = &mut served => return serve_result(served, dir),
         () = tokio::time::sleep(UNMOUNT_GRACE_PERIOD) => {}
         _ = tokio::signal::ctrl_c() => {}
     }
-    eprintln!("files are still open; exiting without publishing them");
+    tracing::warn!("files are still open; exiting without publishing them");
     shutdown.await;
     Ok(())
 }
@@ -340,10 +325,22 @@ fn apply_option(
         FsError::new(ErrorKind::InvalidArgument, message)
     };
     let number = |text: &str| text.parse().map_err(|_| reject("expected a number"));
+    let unknown = || {
+        let valid = FUSE_OPTIONS.map(|(syntax, _)| syntax).join(", ");
+        reject(&format!("unknown option; the options are {valid}"))
+    };
+    let is_documented = |name: &str| {
+        let mut options = FUSE_OPTIONS.iter();
+        options.any(|(syntax, _)| syntax.split('=').next() == Some(name))
+    };
     match option.split_once('=') {
+        None if IGNORED_OPTIONS.contains(&option) => {}
+        Some((name, _)) if name.starts_with("x-") => {}
+        None if !is_documented(option) => return Err(unknown()),
+        Some((name, _)) if !is_documented(name) => return Err(unknown()),
         None if option == "ro" => config.read_only = true,
         None if option == "allow_other" => config.allow_other = true,
-        None if option == MKDIR_OPTION || IGNORED_OPTIONS.contains(&option) => {}
+        None if option == MKDIR_OPTION => {}
         Some(("server", server)) => global.server = server.split('+').map(str::to_owned).collect(),
         Some(("token", value)) => global.token_file = Some(token_file(value)?),
         Some(("timeout", time)) => {
@@ -367,13 +364,7 @@ fn apply_option(
         Some(("read_ahead", "no")) => config.read_ahead = false,
         Some(("passthrough" | "read_ahead", _)) => return Err(reject("expected yes or no")),
         Some(("umask", umask)) => config.umask = octal(umask)?,
-        Some((name, _)) if name.starts_with("x-") => {}
-        _ => {
-            return Err(reject(
-                "unknown option; the options are ro, allow_other, server=HOST:PORT (several \
-                 joined by +), token=@FILE, timeout=, cache_dir=, cache_size=, uid=, gid=, umask=, passthrough=yes|no and read_ahead=no",
-            ));
-        }
+        _ => return Err(unknown()),
     }
     Ok(())
 }
@@ -418,4 +409,47 @@ fn default_cache_dir() -> Result<PathBuf, FsError> {
             let message = "no cache directory; set HOME or XDG_CACHE_HOME, or pass `-o cache_dir=`";
             FsError::new(ErrorKind::InvalidArgument, message)
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::args::Cli;
+
+    fn apply(option: &str) -> Result<(), FsError> {
+        let mut global = Cli::parse_from(["arustio", "version"]).global;
+        apply_option(option, &mut MountConfig::new(PathBuf::new()), &mut global)
+    }
+
+    #[test]
+    fn every_documented_option_is_accepted() {
+        for (syntax, _) in FUSE_OPTIONS {
+            let option = syntax
+                .split_once('=')
+                .map_or(syntax.to_owned(), |(name, value)| {
+                    let value = match value {
+                        "N" | "OCTAL" => "22",
+                        "DURATION" => "1m",
+                        "SIZE" => "1GiB",
+                        "@FILE" => "@/dev/null",
+                        "yes|no" => "no",
+                        other => other,
+                    };
+                    format!("{name}={value}")
+                });
+            apply(&option).unwrap();
+        }
+        apply("_netdev").unwrap();
+        apply("x-systemd.requires=network.target").unwrap();
+    }
+
+    #[test]
+    fn unknown_option_is_rejected_with_the_valid_ones() {
+        for option in ["size=1", "readonly", "timeout"] {
+            let error = apply(option).unwrap_err();
+            assert!(error.message().contains("cache_size=SIZE"), "{error}");
+        }
+    }
 }

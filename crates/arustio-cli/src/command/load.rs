@@ -50,7 +50,7 @@ pub(crate) async fn load(
     }
     run.progress.finish();
     let cache_usage = cached_now(fs, &paths).await?;
-    run.finish(out, cache_usage, args.wait)
+    run.finish(out, cache_usage, args.require_cached)
 }
 
 fn bandwidth(text: &str) -> Result<NonZeroU64, FsError> {

@@ -19,8 +19,7 @@ fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message)
 }
 
-/// Parses `key=value` mount options. A value `@file` is read from that file, and `env:NAME` from
-/// that environment variable.
+/// Parses `key=value` options, resolving `@file` and `env:NAME` values.
 fn options(args: &[String]) -> Result<BTreeMap<String, String>, FsError> {
     let mut parsed = BTreeMap::new();
     let mut plaintext_secrets = Vec::new();
@@ -48,8 +47,8 @@ fn options(args: &[String]) -> Result<BTreeMap<String, String>, FsError> {
     Ok(parsed)
 }
 
-/// Resolves the `value` of the option `key`. Returns the contents of the file for `@file` or of the
-/// environment variable for `env:NAME`, or `None` for a literal value.
+/// Returns the contents of the file for `@file` or of the environment variable for
+/// `env:NAME`, or `None` for a literal value.
 fn resolve(key: &str, value: &str) -> Result<Option<String>, FsError> {
     if let Some(file) = value.strip_prefix('@') {
         let path = Path::new(file);
@@ -85,7 +84,7 @@ pub(crate) async fn mount(
     args: MountArgs,
 ) -> Result<u8, FsError> {
     let (Some(path), Some(uri)) = (args.path, args.uri) else {
-        return list(fs, out, args.v).await;
+        return list(fs, out, args.verbose).await;
     };
     let (path, uri) = path_and_uri(path, uri);
     let request = MountRequest {
@@ -224,16 +223,17 @@ pub(crate) async fn list(
         if verbose {
             details(out, entry)?;
             out.line(&format!(
-                "    last synced: {}",
-                last_synced(fs, entry).await
+                "    root directory last listed: {}",
+                root_last_listed(fs, entry).await
             ))?;
         }
     }
     Ok(0)
 }
 
-/// Formats how long ago the mount's root was last synced with the store. Does not trigger a sync.
-async fn last_synced(fs: &dyn FileSystem, entry: &MountEntry) -> String {
+/// Formats how long ago the mount's root directory was last listed in the store. Does not trigger a
+/// sync. The time is not replicated, and access to paths under the root does not update it.
+async fn root_last_listed(fs: &dyn FileSystem, entry: &MountEntry) -> String {
     let allow_stale = StatOptions {
         stale_ok: true,
         ..StatOptions::default()
@@ -241,7 +241,7 @@ async fn last_synced(fs: &dyn FileSystem, entry: &MountEntry) -> String {
     let status = fs.stat(&entry.spec.path, allow_stale).await;
     match status.ok().and_then(|status| status.checked_at) {
         Some(at) => format!("{} ago", age(SystemClock.now().since(at))),
-        None => "not since the server started".to_owned(),
+        None => "unknown (files and subdirectories are synced separately)".to_owned(),
     }
 }
 

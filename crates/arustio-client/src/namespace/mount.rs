@@ -305,7 +305,7 @@ fn uris_overlap(spec: &MountSpec, other: &MountSpec) -> bool {
 
 fn overlap_error(spec: &MountSpec, other: &MountSpec) -> FsError {
     let message = format!(
-        "{} overlaps {}, which is mounted writable at {}; mount one of them with --readonly",
+        "{} overlaps {}, which is mounted writable at {}; mount one of them with --read-only",
         spec.uri, other.uri, other.path
     );
     FsError::from_rejection(Rejection::on(ErrorKind::Conflict, &spec.path, message))
@@ -315,7 +315,7 @@ fn possible_overlap_error(spec: &MountSpec, other: &MountSpec) -> FsError {
     let message = format!(
         "{} may be the store that is mounted writable at {} through another endpoint: both are \
          empty, and the credentials cannot delete a test object. Put an object into one of \
-         them, or mount one with --readonly",
+         them, or mount one with --read-only",
         spec.uri, other.path
     );
     FsError::from_rejection(Rejection::on(ErrorKind::Conflict, &spec.path, message))

@@ -180,7 +180,7 @@ fn reject_overlap(mounts: &[MountEntry], spec: &MountSpec) -> Step<()> {
         None => Ok(()),
         Some(mount) => {
             let message = format!(
-                "{} overlaps {}, which is mounted writable at {}; mount one of them with --readonly",
+                "{} overlaps {}, which is mounted writable at {}; mount one of them with --read-only",
                 spec.uri, mount.spec.uri, mount.spec.path
             );
             Err(reject(ErrorKind::Conflict, &spec.path, message))

@@ -46,7 +46,7 @@ pub(crate) fn check_writable(mount_ctx: &MountContext, path: &FsPath) -> Result<
         return Ok(());
     }
     let message = format!(
-        "{} is mounted read-only; remount it without --readonly to modify it",
+        "{} is mounted read-only; remount it without --read-only to modify it",
         mount_ctx.entry.spec.path
     );
     Err(Rejection::on(ErrorKind::ReadOnly, path, message))

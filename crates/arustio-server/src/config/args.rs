@@ -12,6 +12,11 @@ use crate::config::{LogFormat, Role};
 /// The Arustio server. Without arguments, it runs a metadata server and a block node on loopback.
 #[derive(Debug, Clone, Default, Parser)]
 #[command(name = "arustio-server", version, max_term_width = 100)]
+#[command(after_help = examples(&[
+    "arustio-server",
+    "arustio-server --config server.toml --print-config",
+    "arustio-server --role block --metadata node1:7411 --listen 0.0.0.0:7411 --insecure",
+]))]
 pub struct Args {
     /// A subcommand to run instead of starting the server.
     #[command(subcommand)]
@@ -94,6 +99,7 @@ pub enum ServerCommand {
     },
     /// Check the HTTP endpoint of the server that uses the same settings; exit 0 if it is healthy,
     /// otherwise 1
+    #[command(after_help = examples(&["arustio-server health --ready"]))]
     Health {
         /// Check that the server accepts requests; if it does not, print what it is waiting for
         #[arg(long)]
@@ -105,21 +111,36 @@ pub enum ServerCommand {
 #[derive(Debug, Clone, Subcommand)]
 pub enum MetadataCommand {
     /// Write all metadata except credentials and sessions to a file
+    #[command(after_help = examples(&[
+        "arustio-server --data-dir /srv/arustio metadata backup metadata.backup",
+    ]))]
     Backup {
         /// Backup file to create; must not exist
         file: PathBuf,
     },
     /// Restore a backup into an empty data directory, as a new incarnation of the cluster
+    #[command(after_help = examples(&[
+        "arustio-server --data-dir /srv/arustio metadata restore metadata.backup",
+    ]))]
     Restore {
         /// Backup file to restore
         file: PathBuf,
     },
     /// Check the metadata for consistency; exit 0 if all invariants hold, otherwise 1
+    #[command(after_help = examples(&["arustio-server --data-dir /srv/arustio metadata verify"]))]
     Verify,
     /// Print every metadata record as a line of JSON, without secrets
+    #[command(after_help = examples(&[
+        "arustio-server --data-dir /srv/arustio metadata dump --family inodes,dentries",
+    ]))]
     Dump {
         /// Print only these column families, such as inodes,dentries
         #[arg(long, value_delimiter = ',', value_name = "FAMILY,...")]
         family: Vec<String>,
     },
+}
+
+/// Formats command lines as the last section of a command's help.
+fn examples(lines: &[&str]) -> String {
+    format!("Examples:\n  {}", lines.join("\n  "))
 }

@@ -372,7 +372,7 @@ fn lossy(bytes: &[u8]) -> String {
 /// Returns the number of metadata retries that `--verbose` printed to stderr at the end of a
 /// command.
 fn parse_retry_count(stderr: &str) -> u64 {
-    let prefix = "requests to metadata servers that were repeated: ";
+    let prefix = "metadata requests retried: ";
     let counts = stderr
         .lines()
         .filter_map(|line| line.strip_prefix(prefix)?.parse::<u64>().ok());

@@ -95,6 +95,55 @@ impl FuseMount {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn status_prints_json() {
+    if !can_mount() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let mount = env.fuse("one").await;
+    let dir = mount.dir.to_str().unwrap();
+    let status = env.run(&["fuse", "status", "--json", dir]).await.ok();
+    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+    assert_eq!(status, serde_json::json!({"dir": dir, "mounted": true}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn log_lines_have_a_time_and_a_level() {
+    if !can_mount() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let (dir, log) = (env.path("one"), env.path("log"));
+    let mut command = env.command();
+    command.env("XDG_CACHE_HOME", env.path("cache"));
+    command
+        .args(["fuse", "mount", "--foreground", "-o", "X-mount.mkdir"])
+        .arg(&dir);
+    command
+        .stdout(Stdio::piped())
+        .stderr(std::fs::File::create(&log).unwrap());
+    let mut process = command.spawn().unwrap();
+    let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
+    let ready_message = with_timeout(lines.next_line()).await.unwrap().unwrap();
+    let mut mount = FuseMount {
+        dir,
+        process,
+        ready_message,
+    };
+    signal(&mount.process, Signal::TERM);
+    with_timeout(mount.process.wait()).await.unwrap();
+    let log = std::fs::read_to_string(log).unwrap();
+    assert!(
+        log.contains("INFO") && log.contains("received SIGTERM"),
+        "{log}"
+    );
+    for line in log.lines() {
+        let time = line.split(' ').next().unwrap();
+        assert!(chrono::DateTime::parse_from_rfc3339(time).is_ok(), "{log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn m1_open_sees_every_earlier_close_on_any_mount() {
     if !can_mount() {
         return;

@@ -71,10 +71,13 @@ async fn u7_mount_names_the_missing_permission_and_leaves_nothing_behind() {
             "s3:GetObject",
             expect_error(["s3:GetObject", "every read requires"]),
         ),
-        ("s3:PutObject", expect_error(["s3:PutObject", "--readonly"])),
+        (
+            "s3:PutObject",
+            expect_error(["s3:PutObject", "--read-only"]),
+        ),
         (
             "s3:AbortMultipartUpload",
-            expect_error(["s3:AbortMultipartUpload", "--readonly"]),
+            expect_error(["s3:AbortMultipartUpload", "--read-only"]),
         ),
         (
             "s3:DeleteObject",
@@ -122,7 +125,7 @@ async fn u7_read_only_credentials_require_and_suffice_for_a_read_only_mount() {
     }
     let rejected = mount(&cluster, &fs, false).await;
     let message = assert_fails(rejected, ErrorKind::PermissionDenied).to_string();
-    for fragment in ["s3:AbortMultipartUpload and s3:DeleteObject", "--readonly"] {
+    for fragment in ["s3:AbortMultipartUpload and s3:DeleteObject", "--read-only"] {
         assert!(message.contains(fragment), "{message}");
     }
     assert_bucket_is_empty(&cluster);

@@ -117,7 +117,7 @@ pub(super) fn missing_write_permissions(
     ufs: &dyn UnderFileSystem,
     errors: &[UfsError],
 ) -> UfsError {
-    let advice = "grant the missing permissions, or mount with --readonly";
+    let advice = "grant the missing permissions, or mount with --read-only";
     missing_permissions(ufs, errors, advice)
 }
 

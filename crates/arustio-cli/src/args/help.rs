@@ -1,0 +1,152 @@
+//! The parts of the help that are built from tables: examples and lists of options.
+//!
+//! The error messages and `docs/reference/mount-options.md` use the same tables.
+
+use arustio_ufs::config::mount_options;
+use arustio_ufs::uri::Scheme;
+
+/// The `-o` options of `fuse mount`, as pairs of syntax and description. The command rejects an
+/// option that is neither in this table nor ignored.
+pub const FUSE_OPTIONS: [(&str, &str); 13] = [
+    ("ro", "Rejects all changes. Same as `--read-only`."),
+    (
+        "allow_other",
+        "Allows access by other users, including root. Non-root users need the line \
+      `user_allow_other` in `/etc/fuse.conf`.",
+    ),
+    (
+        "uid=N",
+        "The default owner, normally the mounting user. Same as `--uid`.",
+    ),
+    (
+        "gid=N",
+        "The default group, normally that of the mounting user. Same as `--gid`.",
+    ),
+    (
+        "umask=OCTAL",
+        "Permission bits to hide from every file, such as 022. Same as `--umask`.",
+    ),
+    (
+        "server=HOST:PORT",
+        "The metadata server. Separate several with `+`. Overrides `--server`.",
+    ),
+    (
+        "token=@FILE",
+        "The token of a local server that another user runs, such as \
+      `/run/user/1000/arustio/127.0.0.1:7411.token` when root mounts from `/etc/fstab`. \
+      Overrides `token_file` in `config.toml`.",
+    ),
+    (
+        "timeout=DURATION",
+        "How long an operation is retried before it fails with `EIO`. A request that gets no \
+      response can take longer. Default: 1m.",
+    ),
+    (
+        "cache_dir=DIR",
+        "The directory for staging files, the read cache and the log. Several mounts can \
+      share it. Default: `$XDG_CACHE_HOME/arustio` or `~/.cache/arustio`.",
+    ),
+    (
+        "cache_size=SIZE",
+        "The size limit of this mount's files in the cache directory, at least 4MiB. \
+      Default: 80% of the free space.",
+    ),
+    (
+        "passthrough=yes|no",
+        "Lets the kernel read cached files directly: all of them, or none. Default: only \
+      files that this mount cannot modify.",
+    ),
+    (
+        "read_ahead=yes|no",
+        "Directory prefetch: after 32 slow reads of small files in one directory, its \
+      other small files are loaded into the cache. Default: yes.",
+    ),
+    (MKDIR_OPTION, "Creates the mount point if it is missing."),
+];
+
+/// The `mount(8)` option that requests creation of the mount point.
+pub(crate) const MKDIR_OPTION: &str = "X-mount.mkdir";
+
+/// The `mount(8)` options that are accepted and ignored, because they do not apply or are always in
+/// effect.
+pub const IGNORED_OPTIONS: [&str; 15] = [
+    "defaults",
+    "rw",
+    "auto",
+    "noauto",
+    "user",
+    "nouser",
+    "nofail",
+    "_netdev",
+    "nodev",
+    "nosuid",
+    "noatime",
+    "relatime",
+    "exec",
+    "async",
+    "default_permissions",
+];
+
+/// The settings of `fs set-conf`, as pairs of key and description.
+pub const PATH_SETTINGS: [(&str, &str); 5] = [
+    (
+        "append.delay",
+        "How long a FUSE mount may buffer appended data after `close` has returned, such \
+      as 5s. With 0, `close` publishes the data.",
+    ),
+    (
+        "block.size",
+        "The size of the blocks into which files are split for caching: a power of two \
+      from 64KiB to 256MiB.",
+    ),
+    (
+        "names.ttl",
+        "How long a FUSE mount may cache directory entries, such as 1h. Use it for data \
+      that rarely changes.",
+    ),
+    (
+        "sync.interval",
+        "How long cached metadata is trusted before it is checked against the store \
+      again: a duration, 0 to check at every open, or `never`.",
+    ),
+    (
+        "write.type",
+        "Where written data goes: `CACHE_THROUGH` (store and cache) or `THROUGH` (store \
+      only).",
+    ),
+];
+
+/// Formats command lines as the last section of a command's help.
+pub(super) fn examples(lines: &[&str]) -> String {
+    format!("Examples:\n  {}", lines.join("\n  "))
+}
+
+/// Returns the long help of `-o` for `fs mount` and `fs update-mount`.
+pub(super) fn store_options() -> String {
+    let options = |scheme| mount_options(scheme).map(|option| (option.key, option.description));
+    let s3 = "Store option; may be repeated. Pass a secret as `key=@file` or `key=env:NAME`\n\n\
+              Options for s3:// stores";
+    let others = list(
+        "Options for file:// and mem:// stores",
+        options(Scheme::File),
+    );
+    format!("{}\n\n{others}", list(s3, options(Scheme::S3)))
+}
+
+/// Returns the long help of `-o` for `fuse mount`.
+pub(super) fn fuse_options() -> String {
+    list("Mount options, separated by commas", FUSE_OPTIONS)
+}
+
+/// Returns the long help of the settings argument of `fs set-conf`.
+pub(super) fn path_settings() -> String {
+    list("Settings to apply, each as key=value", PATH_SETTINGS)
+}
+
+fn list(title: &str, items: impl IntoIterator<Item = (&'static str, &'static str)>) -> String {
+    let items = items.into_iter();
+    let lines: Vec<_> = items
+        .map(|(key, text)| format!("- {key}: {text}"))
+        .collect();
+    format!("{title}:\n{}", lines.join("\n"))
+}

@@ -1,0 +1,218 @@
+//! The references of the server and client settings.
+//!
+//! Types and descriptions come from the source of the settings structs, and defaults from their
+//! `Default` implementations. The keys are checked against those that serde accepts.
+
+use arustio_client::ClientConfig;
+use arustio_server::ServerConfig;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::page::{Page, code_list};
+use crate::source;
+
+const FORMATS: &str = "A duration is a string such as `\"500ms\"`, `\"30s\"` or `\"1h\"`, and a size is a \
+    string such as `\"64KiB\"` or `\"10GiB\"`. An unknown key is an error.";
+
+#[test]
+fn server_settings_page_is_up_to_date() {
+    let mut page = Page::new("Server settings");
+    page.block(
+        "`arustio-server` reads one TOML file: the one that `--config` or `ARUSTIO_CONFIG` names, or \
+         else the first that exists of `$XDG_CONFIG_HOME/arustio/server.toml` (by default \
+         `~/.config/arustio/server.toml`) and `/etc/arustio/server.toml`.",
+    );
+    page.block(
+        "[Flags](cli.md#arustio-server) override the environment, which overrides the file. Every \
+         key has an environment variable, with two underscores for each dot: `metadata.raft.tick` \
+         is `ARUSTIO_METADATA__RAFT__TICK`. `arustio-server --print-config` shows the effective \
+         settings and the source of each.",
+    );
+    page.block(FORMATS);
+    let source = source::read(&[
+        "arustio-server/src/config.rs",
+        "arustio-server/src/config/cluster.rs",
+        "arustio-block/src/config.rs",
+        "arustio-meta/src/config.rs",
+    ]);
+    describe::<ServerConfig>(&mut page, &source, "ServerConfig", &[], "");
+    page.check("server-settings.md");
+}
+
+#[test]
+fn client_settings_page_is_up_to_date() {
+    let mut page = Page::new("Client settings");
+    page.block(
+        "`arustio`, including a FUSE mount, reads one TOML file: the one that `--config` or \
+         `ARUSTIO_CONFIG` names, or else the first that exists of \
+         `$XDG_CONFIG_HOME/arustio/config.toml` (by default `~/.config/arustio/config.toml`) and \
+         `/etc/arustio/config.toml`.",
+    );
+    page.block(
+        "Flags override the environment, which overrides the file. Only `addresses` has both a \
+         flag and a variable: `--server` and `ARUSTIO_SERVER`. `arustio --print-config` shows the \
+         effective settings. `arustio fs` and FUSE mounts limit `local.bytes` to 32MiB, and a FUSE \
+         mount derives `request_timeout`, `pending_wait`, `store_timeout` and `busy_timeout` from \
+         [`-o timeout`](mount-options.md#fuse-options).",
+    );
+    page.block(format!(
+        "{FORMATS} Labels such as (P5) refer to the [guarantees](../semantics.md)."
+    ));
+    let source = source::read(&["arustio-client/src/config.rs"]);
+    describe::<ClientConfig>(&mut page, &source, "ClientConfig", &[], "");
+    page.check("client-settings.md");
+}
+
+/// A field of a settings struct.
+struct Field<'a> {
+    key: &'a str,
+    rust_type: &'a str,
+    doc: String,
+}
+
+/// Returns the fields of the struct `name`, or `None` if `source` has no such struct.
+fn fields<'a>(source: &'a str, name: &str) -> Option<Vec<Field<'a>>> {
+    let lines = source::documented_lines(source, &format!("pub struct {name} {{"))?;
+    let fields = lines.into_iter().map(|(line, doc)| {
+        let line = line.trim_start_matches("pub ").trim_end_matches(',');
+        let (key, rust_type) = line.split_once(": ").unwrap();
+        Field {
+            key,
+            rust_type,
+            doc,
+        }
+    });
+    Some(fields.collect())
+}
+
+/// Appends the section at `path` of the settings `T`, whose struct is `name`, and its subsections.
+fn describe<T: Default + Serialize + DeserializeOwned>(
+    page: &mut Page,
+    source: &str,
+    name: &str,
+    path: &[&str],
+    doc: &str,
+) {
+    let all = fields(source, name).unwrap();
+    let keys: Vec<_> = all.iter().map(|field| field.key).collect();
+    assert_eq!(
+        keys,
+        accepted_keys::<T>(path),
+        "every key of {name} needs a doc comment"
+    );
+    let is_section = |field: &&Field<'_>| fields(source, field.rust_type).is_some();
+    let (sections, values): (Vec<_>, Vec<_>) = all.iter().partition(is_section);
+    if !path.is_empty() && !values.is_empty() {
+        page.block(format!("## `[{}]`", path.join(".")));
+        page.block(doc);
+    }
+    let defaults = serde_json::to_value(T::default()).unwrap();
+    let defaults = path.iter().fold(&defaults, |section, key| &section[key]);
+    let rows = values.iter().map(|field| {
+        let (default, mut doc) = match &defaults[field.key] {
+            Value::Null => ("not set".to_owned(), field.doc.clone()),
+            value => (code_list([value]), without_default(&field.doc)),
+        };
+        let element = type_argument(field.rust_type, "Vec").and_then(|name| fields(source, name));
+        for inner in element.unwrap_or_default() {
+            doc += &format!(
+                "\n`{}` ({}): {}",
+                inner.key,
+                type_name(source, inner.rust_type),
+                inner.doc
+            );
+        }
+        let key = [path, &[field.key]].concat().join(".");
+        [
+            code_list([key]),
+            type_name(source, field.rust_type),
+            default,
+            doc,
+        ]
+    });
+    page.table(["Key", "Type", "Default", "Description"], rows);
+    for section in sections {
+        let path = [path, &[section.key]].concat();
+        describe::<T>(page, source, section.rust_type, &path, &section.doc);
+    }
+}
+
+/// Returns the keys that `T` accepts in the section at `path`, from serde's error for an unknown
+/// key. Unlike the serialized defaults, this includes the keys that are omitted when not set.
+fn accepted_keys<T: DeserializeOwned>(path: &[&str]) -> Vec<String> {
+    let probe = path
+        .iter()
+        .rfold(json!({"?": 0}), |inner, key| json!({*key: inner}));
+    let error = serde_json::from_value::<T>(probe)
+        .err()
+        .unwrap()
+        .to_string();
+    error
+        .split('`')
+        .skip(3)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Removes the sentence `Default: ...`, because the table has a column for the actual default.
+fn without_default(doc: &str) -> String {
+    let sentences = doc
+        .split_inclusive(". ")
+        .filter(|text| !text.starts_with("Default: "));
+    sentences.collect::<String>().trim_end().to_owned()
+}
+
+/// Returns `T` if `rust_type` is `wrapper<T>`.
+fn type_argument<'a>(rust_type: &'a str, wrapper: &str) -> Option<&'a str> {
+    rust_type
+        .strip_prefix(wrapper)?
+        .strip_prefix('<')?
+        .strip_suffix('>')
+}
+
+/// Describes a Rust type in the terms of the configuration file.
+fn type_name(source: &str, rust_type: &str) -> String {
+    if let Some(inner) = type_argument(rust_type, "Option") {
+        return type_name(source, inner);
+    }
+    if let Some(inner) = type_argument(rust_type, "Vec") {
+        return format!("list ({})", type_name(source, inner));
+    }
+    if let Some(variants) = source::documented_lines(source, &format!("pub enum {rust_type} {{")) {
+        return code_list(
+            variants
+                .iter()
+                .map(|(line, _)| kebab_case(line.trim_end_matches(','))),
+        );
+    }
+    let name = match rust_type {
+        "bool" => "boolean",
+        "u32" | "u64" | "usize" => "integer",
+        "String" => "string",
+        "PathBuf" => "path",
+        "Duration" => "duration",
+        "ByteSize" => "size",
+        other => {
+            let is_table = other.starts_with("BTreeMap<") || fields(source, other).is_some();
+            assert!(
+                is_table,
+                "add the type {other} here, or its file to the list of sources"
+            );
+            "table"
+        }
+    };
+    name.to_owned()
+}
+
+fn kebab_case(variant: &str) -> String {
+    let mut text = String::new();
+    for letter in variant.chars() {
+        if letter.is_uppercase() && !text.is_empty() {
+            text.push('-');
+        }
+        text.push(letter.to_ascii_lowercase());
+    }
+    text
+}

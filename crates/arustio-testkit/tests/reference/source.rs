@@ -1,0 +1,31 @@
+//! Reads doc comments from source files, because they are not available at run time.
+//!
+//! The parser relies on rustfmt's layout. Its callers compare the items that it finds with those of
+//! the compiled code, so an item that it misses fails a test.
+
+use crate::page::workspace;
+
+/// Returns the concatenated contents of files under `crates/`.
+pub(crate) fn read(files: &[&str]) -> String {
+    let read = |file| std::fs::read_to_string(workspace().join("crates").join(file)).unwrap();
+    files.iter().map(read).collect()
+}
+
+/// Returns the documented lines of the top-level block that starts with the line `opening`, each
+/// with its doc comment. Returns `None` if there is no such block.
+pub(crate) fn documented_lines<'a>(
+    source: &'a str,
+    opening: &str,
+) -> Option<Vec<(&'a str, String)>> {
+    let mut lines = source.lines();
+    lines.find(|line| *line == opening)?;
+    let (mut items, mut doc) = (Vec::new(), Vec::new());
+    for line in lines.take_while(|line| *line != "}").map(str::trim) {
+        if let Some(text) = line.strip_prefix("///") {
+            doc.extend(text.split_whitespace());
+        } else if !line.starts_with('#') && !doc.is_empty() {
+            items.push((line, std::mem::take(&mut doc).join(" ")));
+        }
+    }
+    Some(items)
+}
