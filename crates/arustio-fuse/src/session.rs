@@ -440,14 +440,14 @@ impl Filesystem for Session {
         self.run(async move {
             match async { files.create(&entry?, permissions, request).await }.await {
                 Ok(handle) => {
-                    let (ttl, attr) = (
-                        handle.inode.attribute_ttl(),
-                        file_attr(&handle.inode, umask),
-                    );
+                    // The kernel applies these attributes even if it has newer ones. Another process may
+                    // already have written the file through a second inode of a moved directory, so
+                    // they must not be cached.
+                    let attr = file_attr(&handle.inode, umask);
                     let flags = open_flags(&handle);
                     let number = HandleNo(files.handles.insert(Arc::new(handle)));
                     reply.created_with_ttls(
-                        &ttl,
+                        &Duration::ZERO,
                         &Duration::ZERO,
                         &attr,
                         GENERATION,
