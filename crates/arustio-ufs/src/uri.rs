@@ -96,7 +96,7 @@ impl UfsUri {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let reject = |reason| {
             Err(ConfigError::InvalidUri {
-                uri: text.to_owned(),
+                uri: without_credentials(text),
                 reason,
             })
         };
@@ -191,6 +191,14 @@ impl fmt::Display for UfsUri {
     }
 }
 
+/// Returns a URI for an error message, without anything that may be credentials.
+fn without_credentials(uri: &str) -> String {
+    match uri.rsplit_once('@') {
+        Some((_, rest)) => format!("***@{rest}"),
+        None => uri.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -235,6 +243,13 @@ mod tests {
         assert!(canonical("s3://").contains("bucket is missing"));
         assert!(canonical("file://host/p").contains("three slashes"));
         assert!(canonical("s3://key:secret@b/p").contains("as options"));
+        for uri in [
+            "s3://key:hunter2@b/p",
+            "s3://key:hunter2/x@b",
+            "key:hunter2@b",
+        ] {
+            assert!(!canonical(uri).contains("hunter2"), "{}", canonical(uri));
+        }
         for host in ["evil.example?", "evil.example#", "evil.example:80", "a%2Fb"] {
             let message = canonical(&format!("s3://{host}/p"));
             assert!(message.contains("letters, digits"), "{message}");
