@@ -8,7 +8,7 @@ use std::io;
 
 const PROTO_FILES: [&str; 8] = [
     "proto/arustio/common/v1/common.proto",
-    "proto/arustio/meta/v1/nouns.proto",
+    "proto/arustio/meta/v1/types.proto",
     "proto/arustio/meta/v1/command.proto",
     "proto/arustio/meta/v1/query.proto",
     "proto/arustio/meta/v1/service.proto",

@@ -97,7 +97,7 @@ impl NamespaceLoader {
         };
         let status = self.ensure_directory(&FsPath::new("/bench-sizes")?).await?;
         let response = wire::QueryResponse {
-            answer: Some((&QueryResponse::Status(status)).into()),
+            result: Some((&QueryResponse::Status(status)).into()),
             more: Vec::new(),
         };
         Ok(MessageSizes {
@@ -133,7 +133,7 @@ impl NamespaceLoader {
             outcome: convert::encode_outcome(&outcome).into(),
             position: 100_000,
             more: Vec::new(),
-            refused: false,
+            rejected: false,
         };
         let sizes = MessageSizes {
             request: request.encoded_len(),

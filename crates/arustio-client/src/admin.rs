@@ -296,7 +296,7 @@ impl Admin {
                 .during("create a snapshot")
         })?;
         Ok(CreatedSnapshot {
-            created_by: NodeId::new(response.value.answered_by),
+            created_by: NodeId::new(response.value.responder),
             index: LogIndex::new(response.value.index),
         })
     }
@@ -355,7 +355,7 @@ fn group_from_wire(server: String, response: wire::GetGroupResponse) -> Metadata
     let leader = Some(NodeId::new(response.leader)).filter(|leader| leader.get() != 0);
     MetadataGroup {
         server,
-        responder_id: NodeId::new(response.answered_by),
+        responder_id: NodeId::new(response.responder),
         leader,
         term: response.term,
         commit: LogIndex::new(response.commit),

@@ -24,7 +24,7 @@ fn keys(c: &mut Criterion) {
         b.iter(|| key::dentry(black_box(parent), black_box(name)));
     });
     group.bench_function("inode", |b| b.iter(|| key::inode(black_box(parent))));
-    group.bench_function("owed_on", |b| {
+    group.bench_function("pending_op_on", |b| {
         b.iter(|| key::pending_op_by_key(black_box(mount), black_box(&object), 7));
     });
     let dentry_key = key::dentry(parent, name);

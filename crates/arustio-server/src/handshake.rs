@@ -80,7 +80,7 @@ impl PeerHandshake {
             instance: Some(self.me.instance.into()),
             key: self.me.key.to_vec().into(),
             listed,
-            founding: self.bootstrap.lock().as_ref().map(encode_bootstrap_record),
+            bootstrap: self.bootstrap.lock().as_ref().map(encode_bootstrap_record),
             members: known.map(|(status, members)| encode_members(status, members)),
             challenge: challenge.to_vec().into(),
             proof: proof.into(),
@@ -305,16 +305,16 @@ pub(crate) fn check_peer(
     Ok(identity)
 }
 
-fn encode_bootstrap_record(bootstrap: &BootstrapRecord) -> wire::Founding {
-    let initial_member = |(member, info): (&NodeId, &MemberInfo)| wire::Founder {
+fn encode_bootstrap_record(bootstrap: &BootstrapRecord) -> wire::Bootstrap {
+    let initial_member = |(member, info): (&NodeId, &MemberInfo)| wire::InitialMember {
         member: member.get(),
         address: info.address.clone(),
         instance: Some(info.instance.into()),
     };
-    wire::Founding {
+    wire::Bootstrap {
         cluster: Some(bootstrap.cluster.get().into()),
         incarnation: bootstrap.incarnation.get(),
-        founders: bootstrap
+        initial_members: bootstrap
             .initial_members
             .iter()
             .map(initial_member)
@@ -349,9 +349,9 @@ fn decode_hello(response: wire::HelloResponse) -> Result<PeerHello, String> {
     let counts = [
         response.listed.len(),
         response
-            .founding
+            .bootstrap
             .as_ref()
-            .map_or(0, |wire_value| wire_value.founders.len()),
+            .map_or(0, |wire_value| wire_value.initial_members.len()),
         response
             .members
             .as_ref()
@@ -360,11 +360,11 @@ fn decode_hello(response: wire::HelloResponse) -> Result<PeerHello, String> {
     if counts.iter().any(|count| *count > MAX_MEMBERS) {
         return Err("the Hello response lists too many members".to_owned());
     }
-    let bootstrap = response.founding.map(|wire_value| BootstrapRecord {
+    let bootstrap = response.bootstrap.map(|wire_value| BootstrapRecord {
         cluster: ClusterId::new(bits(wire_value.cluster)),
         incarnation: Incarnation::new(wire_value.incarnation),
         initial_members: wire_value
-            .founders
+            .initial_members
             .into_iter()
             .map(|entry| info(entry.member, entry.address, entry.instance))
             .collect(),

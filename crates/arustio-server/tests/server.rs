@@ -100,7 +100,7 @@ impl Client {
             ..meta::QueryRequest::default()
         };
         let response = self.service.query(request).await.unwrap().into_inner();
-        response.answer.unwrap().try_into().unwrap()
+        response.result.unwrap().try_into().unwrap()
     }
 }
 
@@ -171,7 +171,7 @@ async fn mkdir_and_stat_work_over_grpc() {
 
     let hello = meta::HelloRequest::default();
     let hello = client.service.hello(hello).await.unwrap().into_inner();
-    assert!(hello.leading);
+    assert!(hello.is_leader);
     assert_eq!(hello.command_format, convert::COMMAND_FORMAT);
     server.stop().await;
 }
@@ -200,8 +200,8 @@ async fn an_older_client_receives_listings_in_the_unpacked_format() {
             ..meta::QueryRequest::default()
         };
         let response = client.service.query(request).await.unwrap().into_inner();
-        let response = response.answer.unwrap();
-        let is_packed = matches!(response.kind, Some(meta::answer::Kind::PackedPage(_)));
+        let response = response.result.unwrap();
+        let is_packed = matches!(response.kind, Some(meta::query_result::Kind::PackedPage(_)));
         assert_eq!(is_packed, packed > 0, "{response:?}");
         let QueryResponse::Page(page) = QueryResponse::try_from(response).unwrap() else {
             panic!("expected a listing page");
@@ -234,7 +234,7 @@ async fn batched_stat_queries_return_responses_in_order() {
     };
     let request = batch(&[stat("/a/b"), stat("/none"), stat("/")]);
     let batch_response = client.service.query(request).await.unwrap().into_inner();
-    let all = batch_response.answer.into_iter().chain(batch_response.more);
+    let all = batch_response.result.into_iter().chain(batch_response.more);
     let names = all.map(
         |response| match QueryResponse::try_from(response).unwrap() {
             QueryResponse::Status(status) => status.path.to_string(),
@@ -456,9 +456,9 @@ async fn a_rejected_command_does_not_block_the_rest_of_its_batch() {
             ..proposal(1, first)
         };
         let response = client.service.propose(request).await.unwrap().into_inner();
-        let rejected = [response.refused, response.more[0].refused];
+        let rejected = [response.rejected, response.more[0].rejected];
         assert_eq!(rejected, expected);
-        assert!(!response.more[1].refused);
+        assert!(!response.more[1].rejected);
     }
     server.stop().await;
 }

@@ -9,14 +9,14 @@ use crate::meta::v1 as wire;
 /// those for store operations that only newer clients know. The rest are ignored.
 const MAX_OPERATIONS: usize = 64;
 
-impl From<&ClientUsage> for wire::Used {
+impl From<&ClientUsage> for wire::ClientUsage {
     fn from(usage: &ClientUsage) -> Self {
         let by_operation = UFS_OPERATIONS.iter().zip(&usage.ufs);
         let nonzero = by_operation.filter(|(_, counters)| **counters != StoreUsage::default());
         Self {
             cache_bytes: usage.cache_bytes,
             ufs: nonzero
-                .map(|(operation, counters)| wire::UfsUsed {
+                .map(|(operation, counters)| wire::UfsUsage {
                     operation: (*operation).to_owned(),
                     requests: counters.requests,
                     errors: counters.errors,
@@ -28,9 +28,9 @@ impl From<&ClientUsage> for wire::Used {
     }
 }
 
-impl TryFrom<wire::Used> for ClientUsage {
+impl TryFrom<wire::ClientUsage> for ClientUsage {
     type Error = ConvertError;
-    fn try_from(usage: wire::Used) -> Result<Self, ConvertError> {
+    fn try_from(usage: wire::ClientUsage) -> Result<Self, ConvertError> {
         let mut total = Self {
             cache_bytes: usage.cache_bytes,
             ..Self::default()
@@ -60,14 +60,14 @@ mod tests {
         };
         usage.ufs[ClientUsage::operation_index("read")].bytes_in = 3;
         usage.ufs[ClientUsage::operation_index("list")].requests = 1;
-        let mut sent = wire::Used::from(&usage);
+        let mut sent = wire::ClientUsage::from(&usage);
         assert_eq!(sent.ufs.len(), 2);
         assert_eq!(ClientUsage::try_from(sent.clone()).unwrap(), usage);
         for operation in ["truncate", "append"] {
-            sent.ufs.push(wire::UfsUsed {
+            sent.ufs.push(wire::UfsUsage {
                 operation: operation.to_owned(),
                 requests: 2,
-                ..wire::UfsUsed::default()
+                ..wire::UfsUsage::default()
             });
         }
         let decoded = ClientUsage::try_from(sent).unwrap();

@@ -94,8 +94,8 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             pending_op,
             in_doubt_for: at_most,
             release,
-        } => Kind::NoteUnanswered(wire::NoteUnanswered {
-            owed: Some(pending_op.into()),
+        } => Kind::NoteInDoubt(wire::NoteInDoubt {
+            pending_op: Some(pending_op.into()),
             at_most: millis(*at_most),
             release: *release,
         }),
@@ -152,9 +152,9 @@ fn to_wire(command: &Command) -> wire::command::Kind {
         }),
         Command::Merge(merge) => Kind::Merge(merge.into()),
         Command::Claim { pending_op } => Kind::Claim(wire::Claim {
-            owed: Some(pending_op.into()),
+            pending_op: Some(pending_op.into()),
         }),
-        Command::CopyCompleted { effect, version } => Kind::CopySettled(wire::CopySettled {
+        Command::CopyCompleted { effect, version } => Kind::CopyCompleted(wire::CopyCompleted {
             effect: effect.get(),
             version: Some(version.into()),
         }),
@@ -239,8 +239,8 @@ impl TryFrom<wire::Command> for Command {
             Kind::AbortWrite(abort) => Self::AbortWrite {
                 intent: IntentId::new(abort.intent),
             },
-            Kind::NoteUnanswered(note) => Self::NoteInDoubt {
-                pending_op: message(note.owed, "note_unanswered.owed")?,
+            Kind::NoteInDoubt(note) => Self::NoteInDoubt {
+                pending_op: message(note.pending_op, "note_in_doubt.pending_op")?,
                 in_doubt_for: required_duration(note.at_most, "note_unanswered.at_most")?,
                 release: note.release,
             },
@@ -269,9 +269,9 @@ impl TryFrom<wire::Command> for Command {
             },
             Kind::Merge(merge) => Self::Merge(merge.try_into()?),
             Kind::Claim(claim) => Self::Claim {
-                pending_op: message(claim.owed, "claim.owed")?,
+                pending_op: message(claim.pending_op, "claim.pending_op")?,
             },
-            Kind::CopySettled(settled) => Self::CopyCompleted {
+            Kind::CopyCompleted(settled) => Self::CopyCompleted {
                 effect: EffectId::new(settled.effect),
                 version: version(settled.version, "copy_settled.version")?,
             },
@@ -395,7 +395,7 @@ impl From<&CommitWrite> for wire::CommitWrite {
             length: commit.length,
             version: Some((&commit.version).into()),
             modified: commit.modified.millis(),
-            unanswered: commit.in_doubt.and_then(millis),
+            in_doubt: commit.in_doubt.and_then(millis),
             target: commit.target.clone(),
             attributes: encode_attribute_change(&commit.attributes),
         }
@@ -410,7 +410,7 @@ impl TryFrom<wire::CommitWrite> for CommitWrite {
             length: commit.length,
             version: version(commit.version, "commit_write.version")?,
             modified: timestamp(commit.modified),
-            in_doubt: commit.unanswered.map(Into::into),
+            in_doubt: commit.in_doubt.map(Into::into),
             target: target(commit.target, "commit_write.target")?,
             attributes: decode_attribute_change(commit.attributes)?,
         })

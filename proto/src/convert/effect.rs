@@ -16,9 +16,9 @@ use crate::meta::v1 as wire;
 /// Maximum number of multipart upload IDs in one intent (the record of a write in progress).
 const MAX_UPLOADS: usize = 4096;
 
-impl From<&PendingOp> for wire::Owed {
+impl From<&PendingOp> for wire::PendingOp {
     fn from(pending_op: &PendingOp) -> Self {
-        use wire::owed::Kind;
+        use wire::pending_op::Kind;
         let kind = match pending_op {
             PendingOp::Intent(id) => Kind::Intent(id.get()),
             PendingOp::Effect(id) => Kind::Effect(id.get()),
@@ -27,11 +27,11 @@ impl From<&PendingOp> for wire::Owed {
     }
 }
 
-impl TryFrom<wire::Owed> for PendingOp {
+impl TryFrom<wire::PendingOp> for PendingOp {
     type Error = ConvertError;
-    fn try_from(pending_op: wire::Owed) -> Result<Self, ConvertError> {
-        use wire::owed::Kind;
-        Ok(match required(pending_op.kind, "owed")? {
+    fn try_from(pending_op: wire::PendingOp) -> Result<Self, ConvertError> {
+        use wire::pending_op::Kind;
+        Ok(match required(pending_op.kind, "pending_op")? {
             Kind::Intent(id) => Self::Intent(IntentId::new(id)),
             Kind::Effect(id) => Self::Effect(EffectId::new(id)),
         })
@@ -70,12 +70,12 @@ impl From<&Intent> for wire::Intent {
             block_size_log2: intent.block_size_log2.into(),
             upload_ids: intent.upload_ids.clone(),
             holder: intent.holder.get(),
-            unanswered_until: intent.in_doubt_until,
+            in_doubt_until: intent.in_doubt_until,
             published: intent.published,
-            begun_at: intent.recorded_at.get(),
+            started_at: intent.recorded_at.get(),
             file_id: intent.file_id.map(FileId::get),
             attributes: encode_attribute_change(&intent.attributes),
-            begun_time: intent.recorded_time,
+            started_time: intent.recorded_time,
         }
     }
 }
@@ -94,12 +94,12 @@ impl TryFrom<wire::Intent> for Intent {
             block_size_log2: narrow_to_u8(intent.block_size_log2, "intent.block_size")?,
             upload_ids: texts(intent.upload_ids, MAX_UPLOADS, "intent.upload_ids")?,
             holder: SessionId::new(intent.holder),
-            in_doubt_until: intent.unanswered_until,
+            in_doubt_until: intent.in_doubt_until,
             published: intent.published,
-            recorded_at: LogIndex::new(intent.begun_at),
+            recorded_at: LogIndex::new(intent.started_at),
             file_id: intent.file_id.map(FileId::new),
             attributes: decode_attribute_change(intent.attributes)?,
-            recorded_time: intent.begun_time,
+            recorded_time: intent.started_time,
         })
     }
 }
@@ -110,7 +110,7 @@ impl From<&Effect> for wire::Effect {
             id: effect.id.get(),
             mount: effect.mount.get(),
             executor: effect.executor.get(),
-            unanswered_until: effect.in_doubt_until,
+            in_doubt_until: effect.in_doubt_until,
             recorded_at: effect.recorded_at.get(),
             recorded_time: effect.recorded_time,
             last_error: effect.last_error.clone(),
@@ -127,7 +127,7 @@ impl TryFrom<wire::Effect> for Effect {
             mount: MountId::new(effect.mount),
             kind: required(effect.kind, "effect.kind")?.try_into()?,
             executor: SessionId::new(effect.executor),
-            in_doubt_until: effect.unanswered_until,
+            in_doubt_until: effect.in_doubt_until,
             recorded_at: LogIndex::new(effect.recorded_at),
             recorded_time: effect.recorded_time,
             last_error: optional_text(effect.last_error, "effect.last_error")?,

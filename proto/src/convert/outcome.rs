@@ -29,12 +29,12 @@ impl From<&Outcome> for wire::Outcome {
                 abandoned: abandoned.clone(),
             }),
             Outcome::DirectoryCreated { status, effects } => {
-                Kind::DirectoryMade(wire::DirectoryMade {
+                Kind::DirectoryCreated(wire::DirectoryCreated {
                     status: Some(status.into()),
                     effects: messages(effects),
                 })
             }
-            Outcome::WriteStarted(grant) => Kind::WriteBegun(grant.into()),
+            Outcome::WriteStarted(grant) => Kind::WriteStarted(grant.into()),
             Outcome::AttributesSet(status) => Kind::AttributesSet(status.into()),
             Outcome::Committed(status) => Kind::Committed(status.into()),
             Outcome::Deleted { effects, names } => Kind::Deleted(wire::Deleted {
@@ -47,14 +47,14 @@ impl From<&Outcome> for wire::Outcome {
             Outcome::Merged(report) => Kind::Merged(report.into()),
             Outcome::IntentClaimed(intent) => Kind::IntentClaimed(intent.into()),
             Outcome::EffectClaimed(effect) => Kind::EffectClaimed(effect.into()),
-            Outcome::CopyCompleted(effect) => Kind::CopySettled(effect.into()),
+            Outcome::CopyCompleted(effect) => Kind::CopyCompleted(effect.into()),
             Outcome::SessionsRevoked(sessions) => Kind::SessionsRevoked(wire::SessionsRevoked {
                 sessions: sessions.iter().map(|id| id.get()).collect(),
             }),
             Outcome::NodeRegistered(node) => {
                 Kind::NodeRegistered(wire::NodeRegistered { node: node.get() })
             }
-            Outcome::Rejected(rejection) => Kind::Refused(rejection.into()),
+            Outcome::Rejected(rejection) => Kind::Rejected(rejection.into()),
             Outcome::NeedsSync { dir, name } => Kind::NeedsSync(wire::NeedsSync {
                 dir: dir.as_str().to_owned(),
                 name: name.clone(),
@@ -88,11 +88,11 @@ impl TryFrom<wire::Outcome> for Outcome {
                 mount: MountId::new(unmounted.mount),
                 abandoned: texts(unmounted.abandoned, MAX_LIST_LEN, "unmounted.abandoned")?,
             },
-            Kind::DirectoryMade(made) => Self::DirectoryCreated {
+            Kind::DirectoryCreated(made) => Self::DirectoryCreated {
                 status: message(made.status, "directory_made.status")?,
                 effects: list(made.effects, MAX_LIST_LEN, "directory_made.effects")?,
             },
-            Kind::WriteBegun(grant) => Self::WriteStarted(grant.try_into()?),
+            Kind::WriteStarted(grant) => Self::WriteStarted(grant.try_into()?),
             Kind::AttributesSet(status) => Self::AttributesSet(status.try_into()?),
             Kind::Committed(status) => Self::Committed(status.try_into()?),
             Kind::Deleted(deleted) => Self::Deleted {
@@ -105,7 +105,7 @@ impl TryFrom<wire::Outcome> for Outcome {
             Kind::Merged(report) => Self::Merged(report.try_into()?),
             Kind::IntentClaimed(intent) => Self::IntentClaimed(intent.try_into()?),
             Kind::EffectClaimed(effect) => Self::EffectClaimed(effect.try_into()?),
-            Kind::CopySettled(effect) => Self::CopyCompleted(effect.try_into()?),
+            Kind::CopyCompleted(effect) => Self::CopyCompleted(effect.try_into()?),
             Kind::SessionsRevoked(revoked) => {
                 check_length(
                     revoked.sessions.len(),
@@ -115,7 +115,7 @@ impl TryFrom<wire::Outcome> for Outcome {
                 Self::SessionsRevoked(revoked.sessions.into_iter().map(SessionId::new).collect())
             }
             Kind::NodeRegistered(registered) => Self::NodeRegistered(NodeId::new(registered.node)),
-            Kind::Refused(rejection) => Self::Rejected(rejection.try_into()?),
+            Kind::Rejected(rejection) => Self::Rejected(rejection.try_into()?),
             Kind::NeedsSync(needs) => Self::NeedsSync {
                 dir: path(&needs.dir, "needs_sync.dir")?,
                 name: optional_text(needs.name, "needs_sync.name")?,
@@ -161,7 +161,7 @@ impl From<&PendingOn> for wire::PendingOn {
         Self {
             on: pending.on.clone(),
             what: pending.what.clone(),
-            owed: Some((&pending.pending_op).into()),
+            pending_op: Some((&pending.pending_op).into()),
             claimable_in: millis(pending.claimable_in),
         }
     }
@@ -173,7 +173,7 @@ impl TryFrom<wire::PendingOn> for PendingOn {
         Ok(Self {
             on: text(pending.on, MAX_TEXT_LEN, "pending.on")?,
             what: text(pending.what, MAX_TEXT_LEN, "pending.what")?,
-            pending_op: message(pending.owed, "pending.owed")?,
+            pending_op: message(pending.pending_op, "pending.pending_op")?,
             claimable_in: required_duration(pending.claimable_in, "pending.claimable_in")?,
         })
     }

@@ -12,9 +12,9 @@ use super::field::{
 };
 use crate::meta::v1 as wire;
 
-impl From<&QueryResponse> for wire::Answer {
+impl From<&QueryResponse> for wire::QueryResult {
     fn from(response: &QueryResponse) -> Self {
-        use wire::answer::Kind;
+        use wire::query_result::Kind;
         let kind = match response {
             QueryResponse::Status(status) => Kind::Status(status.into()),
             QueryResponse::Absent(absent) => Kind::Absent(absent.into()),
@@ -30,7 +30,7 @@ impl From<&QueryResponse> for wire::Answer {
                 own,
                 effective,
                 origins,
-            } => Kind::Conf(wire::ConfAnswer {
+            } => Kind::Conf(wire::ConfResult {
                 own: Some(own.into()),
                 effective: Some(effective.into()),
                 origins: messages(origins),
@@ -40,7 +40,7 @@ impl From<&QueryResponse> for wire::Answer {
                 effects,
                 now,
                 next,
-            } => Kind::Pending(wire::PendingAnswer {
+            } => Kind::Pending(wire::PendingResult {
                 intents: messages(intents),
                 effects: messages(effects),
                 now: *now,
@@ -50,7 +50,7 @@ impl From<&QueryResponse> for wire::Answer {
                 files,
                 next,
                 incarnation,
-            } => Kind::Detached(wire::DetachedAnswer {
+            } => Kind::Detached(wire::DetachedResult {
                 files: messages(files),
                 next: next.map(InodeId::get),
                 incarnation: incarnation.get(),
@@ -64,22 +64,22 @@ impl From<&QueryResponse> for wire::Answer {
                 cluster,
                 incarnation,
                 applied,
-            } => Kind::Identity(wire::IdentityAnswer {
+            } => Kind::Identity(wire::IdentityResult {
                 cluster: bits(cluster.get()),
                 incarnation: incarnation.get(),
                 applied: applied.get(),
             }),
-            QueryResponse::Rejected(rejection) => Kind::Refused(rejection.into()),
+            QueryResponse::Rejected(rejection) => Kind::Rejected(rejection.into()),
         };
         Self { kind: Some(kind) }
     }
 }
 
-impl TryFrom<wire::Answer> for QueryResponse {
+impl TryFrom<wire::QueryResult> for QueryResponse {
     type Error = ConvertError;
-    fn try_from(response: wire::Answer) -> Result<Self, ConvertError> {
-        use wire::answer::Kind;
-        Ok(match required(response.kind, "answer")? {
+    fn try_from(response: wire::QueryResult) -> Result<Self, ConvertError> {
+        use wire::query_result::Kind;
+        Ok(match required(response.kind, "result")? {
             Kind::Status(status) => Self::Status(status.try_into()?),
             Kind::Absent(absent) => Self::Absent(absent.try_into()?),
             Kind::Page(page) => Self::Page(page.try_into()?),
@@ -113,12 +113,12 @@ impl TryFrom<wire::Answer> for QueryResponse {
                 incarnation: Incarnation::new(identity.incarnation),
                 applied: LogIndex::new(identity.applied),
             },
-            Kind::Refused(rejection) => Self::Rejected(rejection.try_into()?),
+            Kind::Rejected(rejection) => Self::Rejected(rejection.try_into()?),
         })
     }
 }
 
-impl From<&UsagePart> for wire::UsageAnswer {
+impl From<&UsagePart> for wire::UsageResult {
     fn from(part: &UsagePart) -> Self {
         let text = |path: &FsPath| path.as_str().to_owned();
         Self {
@@ -132,9 +132,9 @@ impl From<&UsagePart> for wire::UsageAnswer {
     }
 }
 
-impl TryFrom<wire::UsageAnswer> for UsagePart {
+impl TryFrom<wire::UsageResult> for UsagePart {
     type Error = ConvertError;
-    fn try_from(part: wire::UsageAnswer) -> Result<Self, ConvertError> {
+    fn try_from(part: wire::UsageResult) -> Result<Self, ConvertError> {
         check_length(part.unloaded.len(), MAX_UNLOADED, "usage.unloaded")?;
         let unloaded = part.unloaded.iter();
         Ok(Self {

@@ -178,7 +178,7 @@ impl TryFrom<wire::Guard> for Guard {
     }
 }
 
-impl From<&Rejection> for wire::Refusal {
+impl From<&Rejection> for wire::Rejection {
     fn from(rejection: &Rejection) -> Self {
         Self {
             kind: rejection.kind.code(),
@@ -188,13 +188,13 @@ impl From<&Rejection> for wire::Refusal {
     }
 }
 
-impl TryFrom<wire::Refusal> for Rejection {
+impl TryFrom<wire::Rejection> for Rejection {
     type Error = ConvertError;
-    fn try_from(rejection: wire::Refusal) -> Result<Self, ConvertError> {
+    fn try_from(rejection: wire::Rejection) -> Result<Self, ConvertError> {
         Ok(Self {
-            kind: error_kind(rejection.kind, "refusal.kind")?,
-            path: optional_path(rejection.path.as_ref(), "refusal.path")?,
-            message: text(rejection.message, MAX_TEXT_LEN, "refusal.message")?,
+            kind: error_kind(rejection.kind, "rejection.kind")?,
+            path: optional_path(rejection.path.as_ref(), "rejection.path")?,
+            message: text(rejection.message, MAX_TEXT_LEN, "rejection.message")?,
         })
     }
 }

@@ -49,14 +49,14 @@ impl TryFrom<wire::SyncRequest> for SyncRequest {
     }
 }
 
-impl From<&SyncLockResult> for wire::SyncTurn {
+impl From<&SyncLockResult> for wire::SyncLockResult {
     fn from(result: &SyncLockResult) -> Self {
-        use wire::sync_turn::Kind;
+        use wire::sync_lock_result::Kind;
         let kind = match result {
             SyncLockResult::Fresh { checked_at } => Kind::Fresh(wire::SyncFresh {
                 checked_at: checked_at.millis(),
             }),
-            SyncLockResult::Acquired { ticket, seen } => Kind::Yours(wire::SyncYours {
+            SyncLockResult::Acquired { ticket, seen } => Kind::Acquired(wire::SyncAcquired {
                 ticket: *ticket,
                 seen: seen.get(),
             }),
@@ -68,15 +68,15 @@ impl From<&SyncLockResult> for wire::SyncTurn {
     }
 }
 
-impl TryFrom<wire::SyncTurn> for SyncLockResult {
+impl TryFrom<wire::SyncLockResult> for SyncLockResult {
     type Error = ConvertError;
-    fn try_from(result: wire::SyncTurn) -> Result<Self, ConvertError> {
-        use wire::sync_turn::Kind;
+    fn try_from(result: wire::SyncLockResult) -> Result<Self, ConvertError> {
+        use wire::sync_lock_result::Kind;
         Ok(match required(result.kind, "sync.turn")? {
             Kind::Fresh(fresh) => Self::Fresh {
                 checked_at: timestamp(fresh.checked_at),
             },
-            Kind::Yours(granted) => Self::Acquired {
+            Kind::Acquired(granted) => Self::Acquired {
                 ticket: granted.ticket,
                 seen: LogIndex::new(granted.seen),
             },

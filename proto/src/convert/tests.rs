@@ -56,7 +56,7 @@ proptest! {
 
     #[test]
     fn query_responses_round_trip(response in testing::query_response()) {
-        let decoded = QueryResponse::try_from(encode_and_decode(wire::Answer::from(&response))).unwrap();
+        let decoded = QueryResponse::try_from(encode_and_decode(wire::QueryResult::from(&response))).unwrap();
         prop_assert_eq!(&decoded, &response);
         assert_same_debug(&decoded, &response)?;
     }
@@ -95,7 +95,7 @@ proptest! {
     fn sync_lock_messages_round_trip(request in testing::sync_request(), result in testing::sync_lock_result()) {
         let decoded = SyncRequest::try_from(encode_and_decode(wire::SyncRequest::from(&request))).unwrap();
         assert_same_debug(&decoded, &request)?;
-        let decoded = SyncLockResult::try_from(encode_and_decode(wire::SyncTurn::from(&result))).unwrap();
+        let decoded = SyncLockResult::try_from(encode_and_decode(wire::SyncLockResult::from(&result))).unwrap();
         assert_same_debug(&decoded, &result)?;
     }
 

@@ -38,6 +38,14 @@ const BARE_CONSTANTS: [&str; 7] = [
 /// rejected words.
 const EXEMPT_FILES: [&str; 2] = ["docs/style.md", "xtask/src/tidy/wording.rs"];
 
+/// Text that is allowed because it cannot change: a JSON key, a stored sample, and the name of a
+/// pjdfstest case.
+const FIXED_TEXTS: [&str; 3] = [
+    "\"under_way\"",
+    "\"somebody writes it\"",
+    "_success_folder::",
+];
+
 fn is_checked(source: &Source) -> bool {
     !source.is_generated() && !EXEMPT_FILES.contains(&source.path.as_str())
 }
@@ -47,6 +55,9 @@ pub(super) fn rejected_words(sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for source in sources.iter().filter(|source| is_checked(source)) {
         for line in source.lines() {
+            if FIXED_TEXTS.iter().any(|text| line.text.contains(text)) {
+                continue;
+            }
             let words = normalized_words(line.text);
             for (word, instead) in REJECTED_WORDS {
                 if words.contains(&format!(" {word} ")) {

@@ -183,8 +183,8 @@ fn node_from_wire(state: wire::NodeState) -> Result<BlockNode> {
     };
     Ok(BlockNode {
         entry,
-        is_alive: state.lives,
-        since_heartbeat: state.heard_ago.map(Into::into),
+        is_alive: state.alive,
+        since_heartbeat: state.heartbeat_age.map(Into::into),
         tiers: state.tiers.into_iter().map(tier).collect(),
     })
 }

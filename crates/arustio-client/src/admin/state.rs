@@ -156,8 +156,10 @@ impl BackupStream {
         while self.completed.is_none() {
             match next_message(&mut self.stream, &self.server, |received| received.kind).await? {
                 BackUp::Seen(_) => {}
-                BackUp::Piece(chunk) => return self.verifier.accept(chunk).map(Some),
-                BackUp::Made(summary) => self.completed = Some(self.verifier.complete(&summary)?),
+                BackUp::Chunk(chunk) => return self.verifier.accept(chunk).map(Some),
+                BackUp::Summary(summary) => {
+                    self.completed = Some(self.verifier.complete(&summary)?)
+                }
             }
         }
         Ok(None)
@@ -186,8 +188,8 @@ impl DumpStream {
         while self.records.is_none() {
             match next_message(&mut self.stream, &self.server, |received| received.kind).await? {
                 Dump::Seen(_) => {}
-                Dump::Piece(chunk) => return self.verifier.accept(chunk).map(Some),
-                Dump::Made(summary) => {
+                Dump::Chunk(chunk) => return self.verifier.accept(chunk).map(Some),
+                Dump::Summary(summary) => {
                     self.verifier.check_ended()?;
                     self.records = Some(summary.records);
                 }
@@ -269,17 +271,17 @@ impl ChunkVerifier {
         }
     }
 
-    fn complete(&self, summary: &wire::BackUpMade) -> Result<CompletedBackup> {
+    fn complete(&self, summary: &wire::BackupSummary) -> Result<CompletedBackup> {
         self.check_ended()?;
         if summary.bytes != self.next_offset {
             return Err(self.corruption_error());
         }
         Ok(CompletedBackup {
-            created_by: NodeId::new(summary.answered_by),
+            created_by: NodeId::new(summary.responder),
             cluster: ClusterId::new(summary.cluster.map(u128::from).unwrap_or_default()),
             incarnation: Incarnation::new(summary.incarnation),
             index: LogIndex::new(summary.index),
-            created_at: Timestamp::from_millis(summary.made_millis),
+            created_at: Timestamp::from_millis(summary.created_millis),
             records: summary.records,
             bytes: summary.bytes,
         })
@@ -315,9 +317,9 @@ mod tests {
         assert!(verifier.check_ended().is_err());
         assert_eq!(verifier.accept(chunk(2, b"c", Some(b"abc"))).unwrap(), "c");
         verifier.check_ended().unwrap();
-        let summary = |bytes| wire::BackUpMade {
+        let summary = |bytes| wire::BackupSummary {
             bytes,
-            ..wire::BackUpMade::default()
+            ..wire::BackupSummary::default()
         };
         assert_eq!(verifier.complete(&summary(3)).unwrap().bytes, 3);
         assert!(verifier.complete(&summary(4)).is_err());

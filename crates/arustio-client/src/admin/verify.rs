@@ -237,7 +237,7 @@ impl Admin {
     ) -> Result<StateReport> {
         let rpc = wire::VerifyStateRequest {
             member: member.id.get(),
-            most_problems: max_problems,
+            max_problems,
         };
         let server = member.known_address()?;
         let send = |channel, _| {
@@ -302,12 +302,12 @@ impl Admin {
         });
         let response = response.await;
         let response = response.map_err(|failed| failed.into_query_error().during(operation))?;
-        let checkpoint = response.value.mark.unwrap_or_default();
+        let checkpoint = response.value.checkpoint.unwrap_or_default();
         let index = LogIndex::new(checkpoint.index);
         let mut hashes = BTreeMap::new();
         for member in members {
-            let hash = if member.id.get() == checkpoint.answered_by {
-                Ok(hash_from_wire(checkpoint.sum))
+            let hash = if member.id.get() == checkpoint.responder {
+                Ok(hash_from_wire(checkpoint.hash))
             } else {
                 self.checkpoint_hash_at(member, index).await
             };
@@ -332,7 +332,7 @@ impl Admin {
             .call_server(&member.address, self.timeout, send)
             .await;
         let response = response.map_err(RequestFailure::into_query_error)?;
-        Ok(hash_from_wire(response.mark.unwrap_or_default().sum))
+        Ok(hash_from_wire(response.checkpoint.unwrap_or_default().hash))
     }
 }
 
@@ -350,7 +350,7 @@ impl From<wire::StateReport> for StateReport {
     fn from(report: wire::StateReport) -> Self {
         Self {
             index: LogIndex::new(report.index),
-            hash: hash_from_wire(report.sum),
+            hash: hash_from_wire(report.hash),
             records: report.records,
             files: report.files,
             directories: report.directories,

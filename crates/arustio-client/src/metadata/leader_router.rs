@@ -247,7 +247,7 @@ impl CallState {
     }
 
     /// Builds the request's final error, moving the collected errors out of this state.
-    fn to_failure(&mut self, final_failure: Option<Failure>) -> RequestFailure {
+    fn take_failure(&mut self, final_failure: Option<Failure>) -> RequestFailure {
         RequestFailure {
             final_failure,
             transient_failure: self.transient_failure.take(),
@@ -378,7 +378,7 @@ impl LeaderRouter {
         state.attempts_in_doubt = u32::from(failed.is_in_doubt());
         state.server_errors.record(server, failed.to_server_error());
         let final_failure = failed.failure.from_service.then_some(failed.failure);
-        Err(state.to_failure(final_failure))
+        Err(state.take_failure(final_failure))
     }
 
     /// Records a failed attempt and backs off if necessary. Returns `Ok` when the next attempt may
@@ -398,10 +398,10 @@ impl LeaderRouter {
             .server_errors
             .record(&server, failed.to_server_error());
         if failed.is_final() {
-            return Err(state.to_failure(Some(failed.failure)));
+            return Err(state.take_failure(Some(failed.failure)));
         }
         if state.call.retry == RetryPolicy::IfNotExecuted && state.attempts_in_doubt > 0 {
-            return Err(state.to_failure(None));
+            return Err(state.take_failure(None));
         }
         let hinted = self.record_failure(&server, &failed.failure);
         state.transient_failure = failed.into_transient_failure();
@@ -482,7 +482,7 @@ impl LeaderRouter {
     /// failure into an unknown outcome.
     async fn back_off(&self, state: &mut CallState) -> Result<(), RequestFailure> {
         if let Some(auth_failure) = state.auth_failure.take() {
-            return Err(state.to_failure(Some(auth_failure)));
+            return Err(state.take_failure(Some(auth_failure)));
         }
         let known = self.servers.lock().identity().is_some();
         let reached = known || state.attempts_in_doubt > 0 || state.server_errors.any_responded();
@@ -493,7 +493,7 @@ impl LeaderRouter {
         };
         let delay = RETRY_BACKOFF.delay(state.backoffs);
         if max_wait.saturating_sub(state.started.elapsed()) <= delay + FIRST_RESPONSE_TIMEOUT {
-            return Err(state.to_failure(None));
+            return Err(state.take_failure(None));
         }
         self.retries.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(self.entropy.jitter(delay)).await;
@@ -565,7 +565,7 @@ impl LeaderRouter {
         let mut discovery = Discovery::default();
         while let Ok(Some((server, result))) = timeout_at(deadline, hellos.next()).await {
             let error = match result {
-                Ok(hello) if hello.leading => {
+                Ok(hello) if hello.is_leader => {
                     discovery.leader = Some(server);
                     return discovery;
                 }
@@ -648,7 +648,7 @@ impl LeaderRouter {
             return Err(FailedAttempt { failure, unsent });
         }
         servers.record_response(server);
-        if hello.leading {
+        if hello.is_leader {
             servers.set_leader(server)
         } else {
             servers.clear_leader(server)

@@ -12,8 +12,8 @@ use std::time::Duration;
 use arustio_proto::common::v1::Caller;
 use arustio_proto::convert::{decode_outcome, encode_command_with_secrets};
 use arustio_proto::meta::v1 as wire;
-use arustio_proto::meta::v1::answer::Kind;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use arustio_proto::meta::v1::query_result::Kind;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::command::Principal;
@@ -171,7 +171,7 @@ impl RemoteMetadata {
         timeout: Duration,
         queries: &[Query],
         consistency: Consistency,
-    ) -> Result<(wire::Answer, Vec<wire::Answer>)> {
+    ) -> Result<(wire::QueryResult, Vec<wire::QueryResult>)> {
         let call = CallOptions::new(target, RetryPolicy::Always, timeout);
         let result = self.router.call(call, |channel, time_left| async move {
             let message = wire::QueryRequest {
@@ -188,7 +188,7 @@ impl RemoteMetadata {
             .map_err(RequestFailure::into_query_error)?
             .value;
         let first_response = responses
-            .answer
+            .result
             .ok_or_else(|| invalid_response("it is empty"))?;
         Ok((first_response, responses.more))
     }
@@ -228,7 +228,7 @@ impl RemoteMetadata {
             .await
             .map_err(|failed| failed.into_mutation_error("check its result"))?;
         let reply = |response: &wire::ProposeResponse| -> Result<Option<CommandReply>> {
-            if response.refused {
+            if response.rejected {
                 return Ok(None);
             }
             Ok(Some(CommandReply {
@@ -409,7 +409,7 @@ impl MetadataClient for RemoteMetadata {
                     caller: Some(caller),
                     target: Some(target.into()),
                     ticket,
-                    looked: coverage.complete,
+                    completed: coverage.complete,
                     below: below.clone(),
                 };
                 service(channel).end_sync(request(end, time_left)).await

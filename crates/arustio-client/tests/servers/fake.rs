@@ -259,7 +259,7 @@ impl MetadataService for FakeService {
         Ok(Response::new(wire::HelloResponse {
             cluster: Some(self.cluster.into()),
             incarnation: Incarnation::new(1).get(),
-            leading: !matches!(behavior, Behavior::Follower(_)),
+            is_leader: !matches!(behavior, Behavior::Follower(_)),
             leader: leader.unwrap_or_default(),
             ..wire::HelloResponse::default()
         }))
@@ -301,12 +301,12 @@ impl MetadataService for FakeService {
             outcome: convert::encode_outcome(&Outcome::Done).into(),
             position,
             more: Vec::new(),
-            refused: false,
+            rejected: false,
         };
         let apply_or_reject = |other: &wire::RequestContext| {
             if rejected_sequences.contains(&other.sequence) {
                 wire::ProposeResponse {
-                    refused: true,
+                    rejected: true,
                     ..wire::ProposeResponse::default()
                 }
             } else {
@@ -335,7 +335,7 @@ impl MetadataService for FakeService {
             }
         };
         Ok(Response::new(wire::QueryResponse {
-            answer: Some((&response).into()),
+            result: Some((&response).into()),
             more: Vec::new(),
         }))
     }

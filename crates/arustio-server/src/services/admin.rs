@@ -100,7 +100,7 @@ impl AdminService for AdminHandler {
             let group = match store.group_status().await {
                 Ok(group_status) => encode_group(&group_status),
                 Err(_) => wire::GetGroupResponse {
-                    answered_by: store.identity().member.get(),
+                    responder: store.identity().member.get(),
                     members: encode_members(&members, &[]),
                     ..wire::GetGroupResponse::default()
                 },
@@ -143,7 +143,7 @@ impl AdminService for AdminHandler {
             let store = self.store()?;
             let position = map_store_result(store, store.snapshot(deadline).await)?;
             Ok(wire::TakeSnapshotResponse {
-                answered_by: store.identity().member.get(),
+                responder: store.identity().member.get(),
                 index: position.index.get(),
             })
         };
@@ -295,7 +295,7 @@ impl AdminHandler {
 fn encode_group(group_status: &GroupStatus) -> wire::GetGroupResponse {
     let status = &group_status.status;
     wire::GetGroupResponse {
-        answered_by: status.member.get(),
+        responder: status.member.get(),
         leader: status.leader.map_or(0, NodeId::get),
         term: status.term,
         commit: status.commit.get(),

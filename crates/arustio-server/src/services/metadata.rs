@@ -146,7 +146,7 @@ impl MetadataService for MetadataHandler {
             let below = request.below.into_iter().take(MAX_SYNCED_SUBDIRS);
             let below: Vec<InodeId> = below.map(InodeId::new).collect();
             syncs.record_synced_subdirs(request.ticket, &below);
-            syncs.finish(request.ticket, request.looked);
+            syncs.finish(request.ticket, request.completed);
             Ok(wire::EndSyncResponse {})
         };
         handle_request(&self.metrics, "end_sync", work).await
@@ -189,7 +189,7 @@ impl MetadataNode {
             cluster: Some(identity.cluster.get().into()),
             incarnation: identity.incarnation.get(),
             applied: status.applied.get(),
-            leading: status.role == RaftRole::Leader,
+            is_leader: status.role == RaftRole::Leader,
             leader: leader.unwrap_or_default().to_owned(),
             forwards: true,
         }
@@ -237,7 +237,7 @@ impl MetadataNode {
             outcome: convert::encode_outcome(&proposed.outcome).into(),
             position: proposed.position.index.get(),
             more: Vec::new(),
-            refused: false,
+            rejected: false,
         })
     }
 
@@ -273,14 +273,14 @@ impl MetadataNode {
         };
         let response = match &self.run_query(query, options).await? {
             QueryResponse::Page(page) if packed_format < convert::packed_format(page) => {
-                wire::Answer {
-                    kind: Some(wire::answer::Kind::Page(convert::plain_page(page))),
+                wire::QueryResult {
+                    kind: Some(wire::query_result::Kind::Page(convert::plain_page(page))),
                 }
             }
             other => other.into(),
         };
         Ok(wire::QueryResponse {
-            answer: Some(response),
+            result: Some(response),
             more: self.run_batched_queries(more, options).await?,
         })
     }
@@ -293,7 +293,7 @@ impl MetadataNode {
         &self,
         queries: Vec<Query>,
         options: ReadOptions,
-    ) -> Result<Vec<wire::Answer>, Failure> {
+    ) -> Result<Vec<wire::QueryResult>, Failure> {
         let mut responses = Vec::with_capacity(queries.len());
         let options = ReadOptions {
             consistency: Consistency::Stale,
@@ -489,7 +489,7 @@ fn isolate_rejection(
                 && !matches!(failure.kind, ErrorKind::Unavailable | ErrorKind::Timeout) =>
         {
             Ok(wire::ProposeResponse {
-                refused: true,
+                rejected: true,
                 ..wire::ProposeResponse::default()
             })
         }

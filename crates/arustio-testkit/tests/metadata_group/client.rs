@@ -139,7 +139,7 @@ pub(crate) async fn query(
     };
     let response = service(address).await?.query(request).await;
     let response = response.map_err(|status| Failure::from(&status))?;
-    Ok(response.into_inner().answer.unwrap().try_into().unwrap())
+    Ok(response.into_inner().result.unwrap().try_into().unwrap())
 }
 
 pub(crate) fn stat(path: &str) -> Query {

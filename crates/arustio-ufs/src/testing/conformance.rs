@@ -153,7 +153,7 @@ pub async fn written_objects_round_trip(fixture: &StoreUnderTest) {
 
     let id = fixture.write_id();
     let options = UfsWriteOptions::new(WriteMode::CreateOnly, id, DEADLINE);
-    let payload = Payload::from(vec![Bytes::from_static(b"hel"), Bytes::from_static(b"lo")]);
+    let payload = Payload::from(vec![Bytes::from_static(b"h"), Bytes::from_static(b"ello")]);
     let written = fixture.ufs.write(&key, payload, options).await;
     let version = written.expect("create succeeds").version;
 

@@ -5,7 +5,7 @@ use crate::layers::facts::refers_to_package;
 use crate::layers::table;
 
 const TABLE: &str = r#"
-    [packages.nouns]
+    [packages.types]
     layer = 0
     internal = []
     never = ["tokio"]
@@ -13,12 +13,12 @@ const TABLE: &str = r#"
 
     [packages.wire]
     layer = 1
-    internal = ["nouns"]
+    internal = ["types"]
     never = []
 
     [packages.engine]
     layer = 2
-    internal = ["nouns", "wire"]
+    internal = ["types", "wire"]
     features = { wire = ["storage"] }
     never = ["tonic"]
 
@@ -86,7 +86,7 @@ fn allowed_dependencies_produce_no_findings() {
     check(
         member(
             "engine",
-            &[workspace_dep("nouns"), storage, crates_io("raft")],
+            &[workspace_dep("types"), storage, crates_io("raft")],
             &["raft", "bytes"],
         ),
         &[],
@@ -165,8 +165,8 @@ fn restricted_and_unlisted_external_dependencies_are_reported() {
         &["wire must not depend on raft, which is reserved for engine"],
     );
     check(
-        member("nouns", &[crates_io("rand")], &[]),
-        &["nouns must stay small: rand is not among its allowed external dependencies"],
+        member("types", &[crates_io("rand")], &[]),
+        &["types must stay small: rand is not among its allowed external dependencies"],
     );
 }
 

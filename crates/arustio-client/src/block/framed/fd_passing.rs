@@ -35,7 +35,7 @@ use crate::block::{NodeError, NodeWrite};
 /// it saves for a 1 MiB block, and more for smaller blocks.
 pub(crate) const MIN_FD_PASSING_BYTES: u64 = 2 << 20;
 /// The name of the memfds, as shown in `/proc`.
-const MEMFD_NAME: &str = "arustio-brought";
+const MEMFD_NAME: &str = "arustio-fill";
 /// cgroup v1 reports "no memory limit" as a number above this value.
 const CGROUP_V1_UNLIMITED: u64 = 1 << 60;
 

@@ -76,8 +76,8 @@ fn node_state(
     let heartbeat = heartbeats.get(&id);
     wire::NodeState {
         entry: Some(meta::NodeEntry::from(entry)),
-        lives: live.contains(&id),
-        heard_ago: heartbeat
+        alive: live.contains(&id),
+        heartbeat_age: heartbeat
             .map(|heartbeat| Instant::now().duration_since(heartbeat.received_at).into()),
         tiers: heartbeat
             .map(|heartbeat| heartbeat.tiers.clone())

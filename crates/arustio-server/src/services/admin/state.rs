@@ -83,7 +83,7 @@ impl AdminHandler {
         request: wire::VerifyStateRequest,
     ) -> Result<ResponseStream<wire::VerifyStateResponse>, Failure> {
         let node = self.addressed_node(request.member)?;
-        let max_problems = usize::try_from(request.most_problems).unwrap_or(MAX_REPORTED_PROBLEMS);
+        let max_problems = usize::try_from(request.max_problems).unwrap_or(MAX_REPORTED_PROBLEMS);
         let max_problems = max_problems.min(MAX_REPORTED_PROBLEMS);
         let member = node.store.identity().member;
         self.scanner.start_scan(
@@ -109,7 +109,7 @@ impl AdminHandler {
             .create_checkpoint(request_timeout(request.deadline_millis))
             .await;
         let checkpoint = Some(encode_checkpoint(store, state_checkpoint)?);
-        Ok(wire::TakeMarkResponse { mark: checkpoint })
+        Ok(wire::TakeMarkResponse { checkpoint })
     }
 
     pub(super) async fn get_checkpoint(
@@ -122,7 +122,7 @@ impl AdminHandler {
             .checkpoint_at(index, request_timeout(request.deadline_millis))
             .await;
         let checkpoint = Some(encode_checkpoint(store, state_checkpoint)?);
-        Ok(wire::GetMarkResponse { mark: checkpoint })
+        Ok(wire::GetMarkResponse { checkpoint })
     }
 }
 
@@ -155,23 +155,23 @@ fn write_backup(
     sink: &ScanSink<wire::BackUpStateResponse>,
     member: NodeId,
 ) -> Result<wire::BackUpStateResponse, Failure> {
-    let mut writer = sink.chunk_writer(|chunk| backup_response(BackUp::Piece(chunk)));
+    let mut writer = sink.chunk_writer(|chunk| backup_response(BackUp::Chunk(chunk)));
     let written = backup::write(engine, &mut writer, SystemClock.now());
     let summary = written.map_err(failure)?;
     map_send_error(writer.finish())?;
-    Ok(backup_response(BackUp::Made(encode_backup_summary(
+    Ok(backup_response(BackUp::Summary(encode_backup_summary(
         &summary, member,
     ))))
 }
 
-fn encode_backup_summary(summary: &BackupSummary, member: NodeId) -> wire::BackUpMade {
+fn encode_backup_summary(summary: &BackupSummary, member: NodeId) -> wire::BackupSummary {
     let header = &summary.header;
-    wire::BackUpMade {
-        answered_by: member.get(),
+    wire::BackupSummary {
+        responder: member.get(),
         cluster: Some(header.cluster.get().into()),
         incarnation: header.incarnation.get(),
         index: header.applied.position.index.get(),
-        made_millis: header.created_at.millis(),
+        created_millis: header.created_at.millis(),
         records: summary.records,
         bytes: summary.bytes,
     }
@@ -183,7 +183,7 @@ fn write_dump(
     path: Option<&FsPath>,
     member: NodeId,
 ) -> Result<wire::DumpStateResponse, Failure> {
-    let mut writer = sink.chunk_writer(|chunk| dump_response(Dump::Piece(chunk)));
+    let mut writer = sink.chunk_writer(|chunk| dump_response(Dump::Chunk(chunk)));
     let dumped = match path {
         None => inspect::dump(engine, EngineKind::State.families(), &mut writer),
         Some(path) => inspect::dump_subtree(engine, path, &mut writer),
@@ -191,11 +191,11 @@ fn write_dump(
     let records = dumped.map_err(failure)?;
     map_send_error(writer.finish())?;
     let answered_by = member.get();
-    let summary = wire::DumpMade {
-        answered_by,
+    let summary = wire::DumpSummary {
+        responder: answered_by,
         records,
     };
-    Ok(dump_response(Dump::Made(summary)))
+    Ok(dump_response(Dump::Summary(summary)))
 }
 
 fn encode_report(
@@ -205,9 +205,9 @@ fn encode_report(
 ) -> wire::StateReport {
     let (problems, more_problems) = format_problems(verified, max_problems);
     wire::StateReport {
-        answered_by: member.get(),
+        responder: member.get(),
         index: verified.applied.position.index.get(),
-        sum: Some(verified.state_hash.get().into()),
+        hash: Some(verified.state_hash.get().into()),
         records: verified.records,
         files: verified.files,
         directories: verified.directories(),
@@ -242,11 +242,11 @@ fn format_problems(verified: &VerifyReport, max_problems: usize) -> (Vec<String>
 fn encode_checkpoint(
     store: &Consensus<Namespace>,
     state_checkpoint: Result<StateCheckpoint, StoreError>,
-) -> Result<wire::StateMark, Failure> {
+) -> Result<wire::StateCheckpoint, Failure> {
     let state_checkpoint = map_store_result(store, state_checkpoint)?;
-    Ok(wire::StateMark {
-        answered_by: store.identity().member.get(),
+    Ok(wire::StateCheckpoint {
+        responder: store.identity().member.get(),
         index: state_checkpoint.index.get(),
-        sum: Some(state_checkpoint.hash.into()),
+        hash: Some(state_checkpoint.hash.into()),
     })
 }
