@@ -40,15 +40,18 @@ pub(crate) struct RunOptions {
     /// workloads (2,000) benchmarks
     #[arg(long)]
     pub(crate) files: Option<u64>,
-    /// Store latency in the cold-read, concurrent-cold-read, epoch, trees, mount and workloads
-    /// benchmarks; by default trees is measured with both 0 and 30, and workloads with 30
+    /// The latency to add to each response of the object store, in milliseconds. Applies to the
+    /// cold-read, concurrent-cold-read, epoch, trees, mount and workloads benchmarks. By default,
+    /// trees runs with both 0 and 30 ms, and workloads with 30 ms
     #[arg(long, value_name = "MS")]
     pub(crate) store_delay: Option<u64>,
-    /// The S3 server for trees and mount; with a store delay, the built-in one is always used
+    /// The S3 server that the trees and mount benchmarks use. If a store delay is set, they always
+    /// use the built-in server
     #[arg(long, value_enum, default_value = "minio")]
     pub(crate) s3: S3Choice,
-    /// In mount, MiB of the large file (default 1,024); the written file is half that size. In
-    /// workloads, MiB of the model (default 512); the other files scale with it
+    /// The data size in MiB. For the mount benchmark, this is the large file to read (default
+    /// 1,024), and the file to write is half as large. For the workloads benchmark, this is the
+    /// model (default 512), and the other files scale with it
     #[arg(long, value_name = "MIB")]
     pub(crate) size: Option<u64>,
     /// A multiplier for the number of files in the rename, list and metadata-size benchmarks
@@ -66,8 +69,8 @@ impl RunOptions {
 /// Options that shorten the `mount` and `workloads` benchmarks.
 #[derive(Debug, Args)]
 pub(crate) struct Selection {
-    /// Run only these parts. mount: large, small, list, write, create. workloads: model, query,
-    /// epoch, records, checkpoint
+    /// Run only these parts of a benchmark. The mount benchmark has large, small, list, write and
+    /// create. The workloads benchmark has model, query, epoch, records and checkpoint
     #[arg(
         long,
         value_name = "PART,...",
@@ -75,13 +78,15 @@ pub(crate) struct Selection {
         requires = "benchmarks"
     )]
     only: Vec<String>,
-    /// Skip rclone and s3fs in mount and workloads
+    /// Skip the comparison with rclone and s3fs in the mount and workloads benchmarks
     #[arg(long)]
     no_peers: bool,
-    /// Generate the input of mount and workloads in this directory, and reuse it in later runs
+    /// Generate the input files of the mount and workloads benchmarks in this directory, and reuse
+    /// them in later runs
     #[arg(long, value_name = "DIR")]
     input_dir: Option<PathBuf>,
-    /// In mount and workloads, pause briefly between runs instead of waiting for an idle machine
+    /// In the mount and workloads benchmarks, pause briefly between runs instead of waiting for an
+    /// idle machine
     #[arg(long)]
     no_idle_wait: bool,
 }

@@ -158,7 +158,9 @@ fn score(trace: &Trace, mut lookup: impl FnMut(u32, BlockKey) -> bool) -> Score 
 mod tests {
     use super::*;
 
-    /// Uses a small trace, so that it is also practical in an unoptimized build.
+    /// Checks that Arustio's hit ratio matches that of the foyer library's S3-FIFO, and beats LRU
+    /// when there are scans. The trace is small, so that the test is fast enough in an unoptimized
+    /// build.
     #[test]
     fn hit_ratio_matches_foyer_s3fifo_and_resists_scans_better_than_lru() {
         let mut gains_over_lru = Vec::new();

@@ -7,7 +7,8 @@ use std::fmt;
 
 use clap::{Args, ValueEnum};
 
-/// A benchmark. An alias is its former identifier, which remains the value of `row` in JSON.
+/// The available benchmarks. Each one that was renamed accepts its old identifier as a command-line
+/// alias, and the JSON output still reports that identifier in the `row` field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Benchmark {
     /// Sequential reads of cached data over TCP
@@ -77,14 +78,15 @@ impl fmt::Display for Benchmark {
     }
 }
 
-/// The arguments that choose benchmarks. The group `benchmarks` is present if any was named.
+/// The command-line arguments that choose which benchmarks to run. They form the clap group
+/// `benchmarks`, so that other options can require at least one benchmark name.
 #[derive(Debug, Args)]
 #[group(id = "benchmarks", multiple = true)]
 pub(crate) struct BenchmarkNames {
     /// The benchmarks to run [default: all]
     #[arg(value_name = "NAME")]
     names: Vec<Benchmark>,
-    /// The former way to name a benchmark
+    /// A benchmark to run, given with the old `--row` option instead of as a positional argument
     #[arg(long, hide = true)]
     row: Option<Benchmark>,
 }

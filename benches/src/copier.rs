@@ -171,12 +171,12 @@ pub(crate) fn isolated_command(program: &Path, fixture: &Fixture) -> Command {
     command
 }
 
-/// Returns the binary that the wrapper script `found` starts, or the program itself if it is not a
-/// script.
+/// Returns the path of the real binary that the wrapper script `found` starts. If `found` is not a
+/// script, returns the path of that program itself.
 ///
-/// PyPI installs s5cmd with a wrapper script, and pyenv adds a second one. Together they take
-/// longer than many of the measured commands. `s5cmd run` blocks on an empty stdin pipe, which
-/// leaves time to follow the chain of child processes to the binary.
+/// PyPI installs s5cmd with a wrapper script, and pyenv adds a second one. Together the wrappers
+/// take longer than many of the measured commands. To find the binary, this starts `s5cmd run`,
+/// which waits for input, and follows the chain of child processes.
 async fn resolve_wrapper(found: &Path, name: &str) -> Result<PathBuf> {
     let mut command = Command::new(found);
     command.arg("run").stdin(Stdio::piped()).kill_on_drop(true);

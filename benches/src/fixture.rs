@@ -229,9 +229,9 @@ impl Fixture {
         }
     }
 
-    /// Runs an S3 operation directly against the store, bypassing Arustio, in a child process.
-    /// Returns bytes per second, or objects per second for `fill`, which creates many small
-    /// objects.
+    /// Runs an S3 operation in a child process directly against the store, bypassing Arustio, and
+    /// returns its rate. The rate is in bytes per second, except for the `fill` operation, which
+    /// creates many small objects and reports objects per second.
     pub(crate) async fn plain(&self, operation: &str, extra_args: &[&str]) -> Result<f64> {
         let program = std::env::current_exe()?;
         let output = Command::new(program)

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use tokio::time::sleep;
 
-/// How long the machine must be idle. This exceeds a block node's delay before it writes blocks to
-/// disk.
+/// How long the machine must be idle before a measurement starts. This is longer than a block node
+/// waits before it writes cached blocks to disk.
 const IDLE_WINDOW: Duration = Duration::from_millis(1_250);
-/// The maximum CPU time of all cores during one `IDLE_WINDOW` for the machine to count as idle, in
-/// 10 ms ticks.
+/// The machine counts as idle only if all cores together use at most this much CPU time during one
+/// `IDLE_WINDOW`. The unit is ticks of 10 ms.
 const MAX_BUSY_TICKS: u64 = 15;
 /// The maximum number of pages that may be dirtied during one `IDLE_WINDOW` for the machine to
 /// count as idle.
@@ -22,8 +22,8 @@ const MAX_DIRTIED_PAGES: u64 = 1_024;
 /// other work never becomes idle.
 const MAX_IDLE_CHECKS: usize = 10;
 
-/// Waits until the machine is idle, for at most [`MAX_IDLE_CHECKS`] windows. Returns the start time
-/// for the next measurement.
+/// Waits until the machine is idle, but stops waiting after [`MAX_IDLE_CHECKS`] checks. Returns the
+/// start time for the next measurement.
 pub(crate) async fn wait_for_idle() -> Result<Instant> {
     for _ in 0..MAX_IDLE_CHECKS {
         rustix::fs::sync();

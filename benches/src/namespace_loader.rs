@@ -38,8 +38,8 @@ const MERGE_CONCURRENCY: usize = 8;
 /// retries.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The session's time to live. It exceeds the duration of any load, so the session is never
-/// renewed.
+/// The time to live of the loader's session with the metadata service. It is longer than populating
+/// the namespace takes, so the session never needs to be renewed.
 const SESSION_TTL: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// A client that populates the namespace using only the metadata service.

@@ -50,8 +50,9 @@ pub(crate) fn run(pread: &Pread) -> Result<()> {
     Ok(())
 }
 
-/// Reads at least `total` bytes, wrapping around at the end of the file, and returns the number
-/// read. Each read allocates a new buffer, like the one that a caller of the client receives.
+/// Reads at least `total` bytes, wrapping around at the end of the file, and returns the number of
+/// bytes read. Each read allocates a new buffer, because Arustio's client also returns a new buffer
+/// for each read.
 fn read(file: &File, size: u64, request: usize, total: u64) -> Result<u64> {
     let (mut offset, mut bytes) = (0, 0);
     while bytes < total {

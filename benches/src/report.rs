@@ -41,10 +41,10 @@ pub(crate) struct ReportLine {
     pub(crate) cpu_s_per_gib: Option<f64>,
     /// The CPU microseconds per operation of the client and servers combined, if measured.
     pub(crate) cpu_us_per_op: Option<f64>,
-    /// The threshold for `ratio`, below which the benchmark fails. `None` if the result is only
-    /// reported.
+    /// The minimum ratio of Arustio's result to the baseline, below which the benchmark fails.
+    /// `None` if the result is only reported.
     pub(crate) floor: Option<f64>,
-    /// The target for `ratio`. Missing it is not a failure.
+    /// The target for the ratio of Arustio's result to the baseline. Missing it is not a failure.
     pub(crate) goal: Option<f64>,
     /// Whether the variation between rounds (`spread`) is above [`MAX_SPREAD`]. This is reported,
     /// but does not fail the benchmark.
@@ -88,8 +88,8 @@ impl fmt::Display for StoreTraffic {
     }
 }
 
-/// The variation between rounds (half the interquartile range, divided by the median) above which a
-/// ratio to the baseline is too noisy to be meaningful.
+/// The maximum variation between rounds, measured as half the interquartile range divided by the
+/// median. A result that varies more is reported as too noisy to be meaningful.
 const MAX_SPREAD: f64 = 0.15;
 
 impl ReportLine {
@@ -205,7 +205,8 @@ impl ReportLine {
     }
 }
 
-/// Returns the alias of `benchmark`, or its name if it has none.
+/// Returns the identifier that `benchmark` had before it was renamed (now its command-line alias),
+/// or its current name if it has no alias.
 fn former_identifier(benchmark: Benchmark) -> String {
     let value = benchmark.to_possible_value().unwrap_or_default();
     let names = value.get_name_and_aliases();

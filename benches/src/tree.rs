@@ -15,8 +15,8 @@ use serde_json::json;
 
 use crate::load_generator;
 
-/// Arguments of the local-disk baseline for a training epoch, which reads all files of a directory
-/// twice and times the second time.
+/// Arguments of the baseline that simulates a training epoch on the local disk. It reads all files
+/// of a directory twice, and times only the second pass.
 #[derive(Debug, Args)]
 pub(crate) struct Tree {
     /// The directory that contains the files

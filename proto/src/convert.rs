@@ -154,10 +154,10 @@ pub fn encode_command(command: &Command) -> Result<Vec<u8>, ConvertError> {
     Ok(encode_command_with_secrets(command))
 }
 
-/// Encodes a command that may contain a plaintext credential.
+/// Encodes a command without rejecting plaintext credentials.
 ///
-/// Use this only for the request from a client to the server that encrypts the credential. The
-/// result must never be stored.
+/// Use this only to send a command from a client to the server, which then encrypts the credential.
+/// The result must never be stored.
 pub fn encode_command_with_secrets(command: &Command) -> Vec<u8> {
     wire::Command::from(command).encode_to_vec()
 }
@@ -170,8 +170,9 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, ConvertError> {
     Ok(command)
 }
 
-/// Decodes a command that may contain a plaintext credential, for the server that encrypts it.
-/// Fails if the bytes are malformed or use a newer format.
+/// Decodes a command without rejecting plaintext credentials. The server uses this for client
+/// requests and then encrypts the credential. Fails if the bytes are malformed or use a newer
+/// format.
 pub fn decode_command_with_secrets(bytes: &[u8]) -> Result<Command, ConvertError> {
     decode::<wire::Command>(bytes, MAX_COMMAND_BYTES, "a command")?.try_into()
 }

@@ -5,7 +5,7 @@
 /// belongs to another cluster. The key grants no permission.
 pub const FORWARDED_IN_CLUSTER: &str = "arustio-forwarded-in-cluster";
 
-/// The gRPC metadata key of a response that holds the member ID of the server that executed a
-/// forwarded request. It informs the client that a direct connection to that member would save a
-/// hop.
+/// The gRPC metadata key that a server adds to the response when it has forwarded the request. The
+/// value is the member ID of the server that executed the request. The client can connect to that
+/// member directly to save a hop.
 pub const FORWARDED_TO_MEMBER: &str = "arustio-forwarded-to-member";

@@ -32,8 +32,8 @@ pub const MAX_TEXT_LEN: usize = 1024;
 /// Maximum number of extents (ranges of consecutive blocks) in one `Stat` request, which queries
 /// how much of each is cached.
 pub const MAX_EXTENTS: usize = 1 << 16;
-/// Maximum number of fill leases (each the right to fetch one missing range from the store) in one
-/// response.
+/// Maximum number of fill leases in one response. A fill lease assigns a client to fetch one
+/// uncached byte range from the object store.
 pub const MAX_GRANTS: usize = 32;
 /// Maximum length of an access token, in bytes.
 pub const MAX_TOKEN_LEN: usize = 4096;

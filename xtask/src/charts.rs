@@ -20,7 +20,8 @@ const CHARTS: &str = "docs/charts";
 const TABLE_START: &str = "<!-- results: ";
 const TABLE_END: &str = "<!-- end -->";
 
-/// Writes the charts and updates the tables of the page.
+/// Writes the benchmark charts to `docs/charts` and updates the result tables in
+/// `docs/performance.md`.
 pub(crate) fn run() -> Result<()> {
     let root = workspace::root()?;
     std::fs::create_dir_all(root.join(CHARTS))?;
@@ -60,7 +61,8 @@ struct Results {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Table {
-    /// The date, number of rounds and build type.
+    /// A description of the benchmark run that produced the table: its date, number of rounds and
+    /// build type.
     run: String,
     columns: Vec<String>,
     rows: Vec<Vec<String>>,
@@ -73,9 +75,10 @@ struct Chart {
     subtitle: String,
     notes: Vec<String>,
     table: String,
-    /// The columns to draw. Each is one bar per group.
+    /// The table columns to draw. Each column becomes one bar in every group of bars.
     columns: Vec<String>,
-    /// The rows to draw, as pairs of the row's first cell and the heading of its group of bars.
+    /// The table rows to draw, each as one group of bars. A pair holds the row's first cell, which
+    /// identifies the row, and the heading to show above the group.
     groups: Vec<(String, String)>,
 }
 
@@ -85,7 +88,8 @@ impl Results {
         table.with_context(|| format!("{DATA} has no table {name:?}"))
     }
 
-    /// Returns `page` with every marked table regenerated. Fails if a table is not on the page.
+    /// Returns the Markdown `page` with a regenerated table after each `<!-- results: NAME -->`
+    /// marker. Fails if the page has no marker for one of the tables.
     fn update_page(&self, page: &str) -> Result<String> {
         for name in self.tables.keys() {
             let marker = format!("{TABLE_START}{name} -->");
@@ -137,8 +141,8 @@ impl Table {
         Ok(text + "\n")
     }
 
-    /// Returns the bar for a cell such as `1,622 MB/s` or `s3fs, 1,622 MB/s`. The bar is labeled
-    /// with the name in the cell if there is one, and with `column` otherwise.
+    /// Builds the chart bar for the table cell at `row` and `column`. A cell such as `s3fs, 1,622
+    /// MB/s` includes the bar's label. For a cell such as `1,622 MB/s`, the label is `column`.
     fn bar<'a>(&'a self, row: &str, column: &'a str) -> Result<Bar<'a>> {
         let mut rows = self.rows.iter();
         let cells = rows.find(|cells| cells.first().is_some_and(|first| first == row));

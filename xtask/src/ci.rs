@@ -162,9 +162,9 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
     ])
 }
 
-/// Runs the tests, and runs the compile-only checks in `concurrent` at the same time. Tests mostly
-/// wait, and cargo releases its build directory lock while they run. The file system model test
-/// runs more steps than it does by default.
+/// Runs the tests in parallel with the compile-only commands in `concurrent`. This saves time
+/// because the tests mostly wait, and cargo does not lock the build directory while they run. The
+/// file system model test runs more steps here than by default.
 fn tests(concurrent: &[Cmd], env: &BuildEnv) -> Result<()> {
     let steps = ("ARUSTIO_MODEL_STEPS".to_owned(), "10000".into());
     // The deepest tree that the 1,024 bytes of an S3 key allow.
@@ -202,8 +202,9 @@ fn deny() -> Step {
     }
 }
 
-/// Returns commands that check that each library compiles without the features that other packages
-/// enable, and without the optional dependencies of its default features.
+/// Returns the commands that compile each library separately, so that it cannot rely on features
+/// that other packages enable. If a library's default features enable optional dependencies, it is
+/// also compiled with `--no-default-features`.
 fn standalone_checks(metadata: &Metadata) -> Vec<Cmd> {
     let mut libraries: Vec<_> = metadata
         .packages

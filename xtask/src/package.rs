@@ -35,8 +35,8 @@ const ALLOWED_EXTENSIONS: [&str; 5] = ["md", "proptest-regressions", "proto", "r
 /// The directory whose files may have any extension, because format samples are named after their
 /// format.
 const SAMPLES_DIR: &str = "testdata/";
-/// The maximum size of a packaged file, in bytes. A larger file was probably left behind by
-/// accident.
+/// The maximum size of a file in a published package, in bytes. A larger file was probably included
+/// by accident.
 const MAX_FILE_BYTES: u64 = 256 << 10;
 /// The maximum number of keywords that crates.io accepts.
 const MAX_KEYWORDS: usize = 5;

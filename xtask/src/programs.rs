@@ -193,7 +193,8 @@ pub(crate) struct Bench {
     /// A multiplier for the number of files in the rename, list and metadata-size benchmarks
     #[arg(long)]
     scale: Option<u64>,
-    /// MiB of the large file in mount, or of the model in workloads
+    /// The size in MiB of the large file in the mount benchmark, or of the model in the workloads
+    /// benchmark
     #[arg(long, value_name = "MIB")]
     size: Option<u64>,
     /// The number of files in the epoch, trees, mount and workloads benchmarks
@@ -203,8 +204,8 @@ pub(crate) struct Bench {
     /// benchmarks
     #[arg(long, value_name = "MS")]
     store_delay: Option<u64>,
-    /// The S3 server for trees and mount [default: minio]; with a store delay, the built-in one is
-    /// always used
+    /// The S3 server for the trees and mount benchmarks [default: minio]; with a store delay, the
+    /// built-in one is always used
     #[arg(long, value_enum)]
     s3: Option<S3>,
     /// Measure the `arustio` and `arustio-server` in this directory instead of building them
@@ -214,13 +215,15 @@ pub(crate) struct Bench {
     /// epoch, records, checkpoint
     #[arg(long, value_name = "PART,...", requires = "benchmarks")]
     only: Option<String>,
-    /// Skip rclone and s3fs in mount and workloads
+    /// Do not compare with rclone and s3fs in the mount and workloads benchmarks
     #[arg(long)]
     no_peers: bool,
-    /// Generate the input of mount and workloads in this directory, and reuse it in later runs
+    /// Generate the input data of the mount and workloads benchmarks in this directory, and reuse
+    /// it in later runs
     #[arg(long, value_name = "DIR")]
     input_dir: Option<PathBuf>,
-    /// In mount and workloads, pause briefly between runs instead of waiting for an idle machine
+    /// In the mount and workloads benchmarks, pause briefly between runs instead of waiting for an
+    /// idle machine
     #[arg(long)]
     no_idle_wait: bool,
 }
@@ -314,7 +317,7 @@ pub(crate) struct Sim {
     /// The number of threads [default: one per core]
     #[arg(long)]
     threads: Option<u64>,
-    /// The name of a rule to break deliberately, to see which check detects it
+    /// The name of a bug to inject into the simulation, to see which check detects it
     #[arg(long)]
     mutation: Option<String>,
     /// Print a step-by-step trace of the first seed

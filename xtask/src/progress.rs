@@ -90,8 +90,8 @@ pub(crate) fn build(
     }
 }
 
-/// One unit of compilation: an external package (with `None`), or a workspace package with the name
-/// of one of its targets.
+/// Identifies one unit of compilation. For a workspace package, it holds the package ID and a
+/// target name. For an external package, the target name is `None`.
 type BuildUnit = (PackageId, Option<String>);
 
 /// The remaining and completed work of a build.
@@ -279,7 +279,7 @@ fn weights() -> HashMap<&'static str, f64> {
 /// many minutes, but writes one object file per C++ file.
 struct RocksDbSource {
     build_dir: PathBuf,
-    /// The number of object files that earlier builds left behind.
+    /// The number of object files from earlier builds that already existed when this build started.
     initial_files: usize,
 }
 

@@ -29,8 +29,8 @@ pub(crate) enum RocksDb {
 }
 
 impl RocksDb {
-    /// Returns whether a build with this option compiles RocksDB from source. `System` follows the
-    /// checkout's configuration, which may also select the source.
+    /// Returns whether a build with this option compiles RocksDB from source. `Bundled` always
+    /// does. `System` does too if this checkout is not configured to link a precompiled library.
     pub(crate) fn is_compiled(self) -> bool {
         self == Self::Bundled || !is_system()
     }
@@ -125,9 +125,9 @@ pub(crate) fn config_path() -> Result<PathBuf> {
     Ok(workspace::root()?.join(".cargo").join("rocksdb.toml"))
 }
 
-/// Returns whether the file `settings` stores a choice of RocksDB library, and the static archive
-/// that it refers to, if any, still exists. The cache directory that holds the archive may be
-/// emptied at any time.
+/// Returns whether the file `settings` holds a usable choice of RocksDB library. Returns `false` if
+/// the file is missing, or if it refers to a static archive that has since been deleted from the
+/// cache directory.
 fn is_configured(settings: &Path) -> bool {
     let Ok(text) = fs::read_to_string(settings) else {
         return false;
@@ -210,9 +210,9 @@ fn is_supported_apt_version(candidate: &str) -> bool {
     }
 }
 
-/// Combines all libraries into one archive and configures cargo to link it. The linker needs each
-/// library after those that use it, and only RocksDB's position in the link order can be
-/// controlled.
+/// Combines RocksDB and the libraries that it needs into one static archive, and configures cargo
+/// to link that archive. Separate archives would have to follow RocksDB in the link order, and
+/// their position cannot be controlled.
 fn link(settings: &Path, library: &Library) -> Result<()> {
     let (major, minor) = library.version;
     let cache = xdg_dir("XDG_CACHE_HOME", ".cache")?.join("arustio");

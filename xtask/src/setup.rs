@@ -35,8 +35,8 @@ struct Tool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
     Required,
-    /// The tool only speeds up builds or checks. It is installed only together with other missing
-    /// tools.
+    /// The tool only speeds up builds or checks. It is installed only if another tool has to be
+    /// installed anyway.
     Faster,
     /// The tool is needed for the fault injection test. It is installed by `cargo xtask chaos`, and
     /// by `cargo xtask setup` as root.

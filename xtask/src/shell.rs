@@ -156,11 +156,12 @@ impl fmt::Display for Cmd {
     }
 }
 
-/// Returns whether `name` is one of the variables in which cargo describes the xtask package.
+/// Returns whether `name` is one of the `CARGO_PKG_*` or `CARGO_MANIFEST_*` environment variables
+/// that cargo sets when it runs xtask.
 ///
-/// Child processes must not inherit them, because some build scripts track them. For example,
-/// `ring` and all its dependents would be rebuilt after every switch between `cargo build` and
-/// `cargo xtask`, or between checkouts.
+/// Child processes must not inherit these variables, because some build scripts rerun when they
+/// change. For example, `ring` and all its dependents would be rebuilt after every switch between
+/// `cargo build` and `cargo xtask`, or between checkouts.
 fn is_cargo_package_var(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
     name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")

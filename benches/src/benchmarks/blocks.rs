@@ -19,8 +19,8 @@ const WARM_FILE_BYTES: u64 = 256 << 20;
 const BYTES_PER_MEASUREMENT: &str = "2GiB";
 const PATH: &str = "/data/warm";
 
-/// Server settings for measuring the disk tier. Memory holds only 1/8 of the file, which is enough
-/// for blocks to pass through before they are written to disk.
+/// Server settings for measuring the cache's disk tier. The memory tier holds only 1/8 of the test
+/// file, just enough to buffer blocks until they are written to disk.
 pub(crate) const DISK_TIER_SETTINGS: [(&str, &str); 1] =
     [("ARUSTIO_BLOCK__MEMORY__CAPACITY", "32MiB")];
 

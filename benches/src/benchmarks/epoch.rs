@@ -12,8 +12,9 @@ use crate::fixture::Fixture;
 use crate::report::ReportLine;
 use crate::tree;
 
-/// Server settings under which all files fit in the memory tier, just as the baseline has them in
-/// the page cache. A node shares at most half of its memory with clients.
+/// Server settings that let all files fit in the cache's memory tier, because the baseline also
+/// reads them from memory (the page cache). The capacity allows for the fact that a node shares at
+/// most half of its memory with clients.
 pub(crate) const CACHE_SETTINGS: [(&str, &str); 2] = [
     ("ARUSTIO_BLOCK__MEMORY__CAPACITY", "3GiB"),
     ("ARUSTIO_BLOCK__DISK__CAPACITY", "4GiB"),

@@ -44,7 +44,7 @@ struct WriterState {
     fs: ArustioFileSystem,
     root: FsPath,
     stopping: AtomicBool,
-    /// The latest start time of any acknowledged write.
+    /// The time at which the most recently started successful write was sent.
     acknowledged: watch::Sender<Instant>,
 }
 
@@ -86,7 +86,8 @@ async fn kill_leaders(group: &mut MetadataGroup, load: &WriterState) -> Result<V
     Ok(failover_times)
 }
 
-/// Kills `leader` and returns the time until a write that started after its exit is acknowledged.
+/// Kills the server `leader` and returns the failover time. The failover is complete when a write
+/// that was sent after the leader exited succeeds.
 async fn kill(cluster: &mut LocalCluster, leader: &str, load: &WriterState) -> Result<Duration> {
     let killed = Instant::now();
     cluster.signal(leader, Signal::KILL).await?;

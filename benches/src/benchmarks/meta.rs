@@ -19,8 +19,8 @@ use crate::metadata_group::MetadataGroup;
 use crate::report::{ReportLine, median};
 use crate::service::Service;
 
-/// How long to measure the disk's rate of appends that are each followed by `fdatasync`, in
-/// seconds.
+/// How long to run the disk baseline, in seconds. That baseline appends to a file and calls
+/// `fdatasync` after each append.
 const DISK_SECONDS: f64 = 0.5;
 
 /// The systems that the stat and create benchmarks compare Arustio with.
@@ -43,7 +43,8 @@ struct Rounds {
     etcd: Vec<f64>,
     connections: u64,
     servers: usize,
-    /// Synced appends per second. Empty unless the disk is part of the baseline.
+    /// The disk's rate of appends with `fdatasync`, per second, in each round. Empty if the
+    /// benchmark's baseline does not include the disk.
     syncs: Vec<f64>,
 }
 

@@ -32,14 +32,14 @@ const MIB: u64 = 1 << 20;
 const DEFAULT_LARGE_MIB: u64 = 1_024;
 const SMALL_FILE_BYTES: usize = 100 << 10;
 const THREADS: u64 = 8;
-/// The ratio of small files that are read to files that are created: the create job writes one file
-/// for every this many input files.
+/// The create job writes fewer files than the read jobs read. Its file count is the number of small
+/// input files divided by this.
 const FILES_PER_CREATED_FILE: u64 = 10;
 /// The maximum memory of Arustio's FUSE process, in bytes.
 const MAX_MEMORY_BYTES: f64 = 512.0 * MIB as f64;
-/// The requirement for creates on a high-latency store: the store delay in milliseconds, then the
-/// threshold and the goal in files per second. It assumes that each create waits for one `PUT` and
-/// nothing else.
+/// The required rate of file creation on a high-latency store: `(store delay in milliseconds,
+/// minimum files per second, target files per second)`. The rates assume that each create waits for
+/// only one `PUT`.
 const HIGH_LATENCY_CREATE_RATES: (u64, f64, f64) = (30, 180.0, 230.0);
 const LOCAL: &str = "a local directory";
 
@@ -49,8 +49,8 @@ struct Case {
     job: Job,
     /// Whether the kernel's page cache is dropped first.
     cold: bool,
-    /// The minimum ratio to the fastest third-party client, without and with a store delay. `None`
-    /// means no threshold.
+    /// The minimum speed of Arustio relative to the fastest third-party client: `[without a store
+    /// delay, with a store delay]`. `None` means that there is no minimum.
     thresholds: [Option<f64>; 2],
     goal: f64,
 }

@@ -16,15 +16,17 @@ use crate::report::{ReportLine, median};
 
 /// The number of files per directory in the metadata size benchmark.
 const FILES_PER_DIR: u64 = 1_000;
-/// The number of files in the listing and metadata size benchmarks at scale 1.
+/// The number of files in the listing and metadata size benchmarks, before it is multiplied by the
+/// `--scale` option.
 const FILES: u64 = 1_000_000;
-/// The number of entries in the large directory of the rename benchmark at scale 1.
+/// The number of entries in the large directory of the rename benchmark, before it is multiplied by
+/// the `--scale` option.
 const LARGE_DIR_ENTRIES: u64 = 100_000;
 /// The number of renames in one measurement.
 const RENAMES: &str = "200";
 
-/// Server settings for the metadata size benchmark. They are small, so that all bounded caches and
-/// buffers are full before half of the files are loaded.
+/// Server settings with small memory limits, for the metadata size benchmark. The limits ensure
+/// that all caches and buffers are full before half of the files are loaded.
 pub(crate) const SMALL_MEMORY: [(&str, &str); 2] = [
     ("ARUSTIO_METADATA__STATE__BLOCK_CACHE", "32MiB"),
     ("ARUSTIO_METADATA__STATE__WRITE_BUFFER", "16MiB"),

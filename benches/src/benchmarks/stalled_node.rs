@@ -40,8 +40,9 @@ const REQUEST_BYTES: u64 = 4 << 10;
 /// The duration of a run, in seconds.
 const RUN_SECONDS: u64 = 12;
 const STOP_AFTER: Duration = Duration::from_secs(6);
-/// The number of whole seconds of read latency that are compared before and after a block node is
-/// paused. The first second of the run and the first second of the pause are excluded.
+/// The length in seconds of the two periods whose read latencies are compared, one before and one
+/// after a block node is paused. Neither period includes the first second of the run or of the
+/// pause.
 const COMPARED_SECONDS: usize = 4;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,8 +58,8 @@ struct Nodes {
     temp_dir: tempfile::TempDir,
 }
 
-/// The result of one run in which a block node is paused: the worst per-second p99 latency before
-/// and after the pause in microseconds, and the number of hedged reads.
+/// The result of one run in which a block node is paused. It has the worst per-second p99 read
+/// latency before and after the pause, in microseconds, and the number of hedged reads.
 struct StallResult {
     healthy: f64,
     after: f64,
@@ -248,9 +249,9 @@ impl Nodes {
     }
 }
 
-/// Returns the worst per-second p99 latency in the read benchmark's JSON `output` before and after
-/// a node was paused, skipping the first second of the pause. `stopped` is the start of the pause,
-/// since the Unix epoch.
+/// Extracts from the read benchmark's JSON `output` the worst per-second p99 latency before a node
+/// was paused, and the worst one afterward. The first second of the pause is ignored. `stopped` is
+/// the Unix time at which the pause started.
 fn compare(output: &Value, stopped: Duration) -> Result<StallResult> {
     let paced = &output["params"]["paced"][0];
     let started = paced["began_unix_ms"]

@@ -15,8 +15,9 @@ pub(super) fn number(value: &Value, key: &str) -> Result<f64> {
         .with_context(|| format!("no {key} in {value}"))
 }
 
-/// Measures 1 GiB writes. The write type `THROUGH` (to the store only) is compared with a plain
-/// multipart upload, and `CACHE_THROUGH` (to the store and the cache) is only reported.
+/// Measures the throughput of 1 GiB writes. Writes to the store only (`THROUGH`) are compared with
+/// a plain multipart upload. Writes to both the store and the cache (`CACHE_THROUGH`) are reported
+/// without a comparison.
 pub(crate) async fn write(fixture: &Fixture, rounds: usize) -> Result<Vec<ReportLine>> {
     let (mut through, mut cached) = (Series::default(), Series::default());
     let (mut baselines, mut ratios) = (vec![], vec![]);

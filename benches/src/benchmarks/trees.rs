@@ -30,8 +30,8 @@ use crate::idle::wait_for_idle;
 use crate::report::{ReportLine, median};
 use crate::tree;
 
-/// The default number of files to copy. The job that counts files uses a tree with 46/3 times as
-/// many.
+/// The default number of files to copy. The job that counts files uses a larger tree, with about 15
+/// (46/3) times as many files.
 const DEFAULT_FILES: u64 = 3000;
 const FILE_SIZES: RangeInclusive<usize> = 1 << 10..=100 << 10;
 /// The number of files per local directory.
@@ -159,8 +159,9 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Times each tool's download and compares it with `source`. `prepare` is the CLI command that
-    /// loads or empties Arustio's cache first.
+    /// Times how long each tool takes to download the tree, and checks that the downloaded files
+    /// equal those in `source`. `prepare` is a CLI command that runs first, to load or empty
+    /// Arustio's cache.
     async fn download(
         &self,
         source: &Path,
@@ -278,8 +279,8 @@ impl Comparison<'_> {
     }
 }
 
-/// The seconds until a command returned, and until the store had no objects left under the old
-/// prefix.
+/// Two durations of a rename or delete job, in seconds: until the command returned, and until the
+/// store had no objects left under the original key prefix.
 #[derive(Debug, Default)]
 struct RemovalTimes {
     returned: Times,

@@ -32,11 +32,11 @@ const STORE_BYTES_PER_SECOND: u64 = 90_000_000;
 const MODEL_MIB: u64 = 512;
 const EPOCH_FILES: u64 = 2_000;
 
-/// The minimum speed of a read workload, relative to the local disk, on a simulated second host
-/// that finds the data in the shared cache.
+/// The minimum speed of a read workload relative to the local disk. It applies to the run on a
+/// simulated second host, when the data is already in the shared cache.
 const MIN_SECOND_HOST_RATIO: f64 = 0.5;
-/// The maximum ratio of the bytes that the query workload fetches from the store with empty caches
-/// to the bytes that it needs.
+/// The maximum read amplification of the query workload when all caches are empty: the bytes
+/// fetched from the store divided by the bytes that the query needs.
 const MAX_QUERY_AMPLIFICATION: f64 = 1.5;
 
 /// How long a saved checkpoint may take to appear in the store.
@@ -52,8 +52,8 @@ const VERIFY_CONCURRENCY: usize = 16;
 enum Phase {
     /// A new mount, no cached blocks or metadata, and an empty page cache.
     Cold,
-    /// A run on a simulated second host, with a new mount and an empty page cache. Only the shared
-    /// cache has what the first, cold run read.
+    /// A run on a simulated second host, with a new mount and an empty page cache. The shared cache
+    /// still holds the data that the cold run read.
     SecondHost,
     /// A repeat of the run on the simulated second host, with the same mount and a warm page cache.
     Repeated,
@@ -262,9 +262,11 @@ impl Runner<'_> {
         Ok(Run { seconds, store })
     }
 
-    /// Waits until the checkpoint has its final key in the store. Returns the number of requests sent.
+    /// Polls the store until the saved model checkpoint appears under its final key. Returns the
+    /// number of `HEAD` requests sent.
     ///
-    /// safetensors renames a temporary file, and Arustio moves the object after `rename` returns.
+    /// The wait is needed because the safetensors library saves to a temporary file and renames it,
+    /// and Arustio moves the object in the store only after `rename` has returned.
     async fn wait_for_checkpoint(&self, phase: Phase) -> Result<u64> {
         let (key, started, mut probes) = (phase.checkpoint().into(), Instant::now(), 0);
         loop {
@@ -327,9 +329,9 @@ impl Runner<'_> {
     }
 }
 
-/// Returns a workload's report lines: one per cache state (`Phase`), and for the query workload
-/// also those that compare its store traffic with a limit. `needed_bytes` is what one run has to
-/// read or write.
+/// Returns a workload's report lines, one per cache state (`Phase`). The query workload gets extra
+/// lines that compare its store traffic with the allowed maximum. `needed_bytes` is the number of
+/// bytes that one run has to read or write.
 fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<ReportLine>> {
     let ours = |phase| &runs[&(phase, Mounter::Arustio.name())];
     let params = |phase: &str| json!({"phase": phase, "needed_bytes": needed_bytes});
@@ -418,8 +420,9 @@ mod tests {
 
     const NEEDED_BYTES: u64 = 1_000;
 
-    /// Builds three rounds of results that exactly meet every threshold, applies `change` to
-    /// Arustio's runs in `phase`, and returns the names of the report lines that then fail.
+    /// Returns the names of the report lines that fail after `change` has modified Arustio's runs
+    /// in `phase`. Before the change, the three rounds of made-up results exactly meet every
+    /// threshold.
     fn failures(workload: Workload, phase: Phase, change: fn(&mut [Run])) -> Vec<&'static str> {
         let run = |seconds, requests, bytes_read| Run {
             seconds,

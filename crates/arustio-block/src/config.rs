@@ -35,9 +35,9 @@ pub const DEFAULT_WRITE_BEHIND: ByteSize = ByteSize::mib(64);
 /// and puts little load even on a slow disk.
 pub const DEFAULT_SCRUB_BANDWIDTH: ByteSize = ByteSize::mib(8);
 
-/// Default time after which a fill lease (a reader's right to fetch a missing range from the store)
-/// expires without progress. It is longer than a store's time to first byte, and shorter than the
-/// time that other readers wait for the data.
+/// Default time after which a fill lease expires if its holder makes no progress. A fill lease is
+/// one reader's right to fetch a missing range from the store. The default is longer than a store's
+/// time to first byte, and shorter than the time that other readers wait for the data.
 pub const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(3);
 /// Default limit on concurrent fill leases (a reader's right to fetch a missing range from the
 /// store). Each uses about 250 bytes of memory.
@@ -166,8 +166,8 @@ impl Default for FillConfig {
     }
 }
 
-/// Upper bound on the `fill.lease` setting, which determines how long it takes to detect that a
-/// client died while fetching a range into the cache.
+/// Upper bound on the `fill.lease` setting. If a client dies while it fetches a range into the
+/// cache, that setting determines how long it takes to detect this.
 const MAX_LEASE_DURATION: Duration = Duration::from_secs(60);
 
 /// Validated block cache settings, with all defaults resolved.

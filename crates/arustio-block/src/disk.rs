@@ -207,8 +207,8 @@ impl DiskTier {
         found.flatten()
     }
 
-    /// Returns `range` in a form that can be sent without copying, or `None` if any of it is
-    /// missing.
+    /// Returns the byte range `range` of a cached block as a region of its open file, so that it
+    /// can be sent without copying. Returns `None` if any of the range is missing.
     pub(crate) async fn share_range(
         &self,
         key: BlockKey,

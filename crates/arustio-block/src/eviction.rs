@@ -11,9 +11,9 @@ mod s3fifo;
 
 pub use s3fifo::S3Fifo;
 
-/// A handle to an entry in the eviction policy. It is valid from `insert` until `remove` is called
-/// or `pop_victim` returns it. Free slots are reused before new ones are allocated, so the owner
-/// can keep its entries in a vector indexed by slot.
+/// A handle to an entry in the eviction policy. `insert` returns it, and it stays valid until the
+/// entry is removed or evicted. Free slots are reused before new ones are allocated, so the cache
+/// can store its entries in a vector indexed by slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Slot(u32);
 
@@ -29,8 +29,8 @@ impl Slot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct KeyFingerprint(pub u32);
 
-/// Appends `item`, growing the vector by one eighth instead of doubling it. This keeps the memory
-/// counted per block nearly independent of when the vector last grew.
+/// Appends `item`. A full vector grows by one eighth instead of doubling, which limits unused
+/// capacity and keeps the memory overhead per cached block nearly constant.
 pub(crate) fn push_with_small_growth<T>(items: &mut Vec<T>, item: T) {
     if items.len() == items.capacity() {
         items.reserve_exact((items.len() / 8).max(16));

@@ -184,9 +184,9 @@ fn hash_of<E>(slots: &[Option<(BlockKey, E)>], hasher: &RandomState, slot: Slot)
     stored.map_or(0, |(key, _)| hasher.hash_one(key))
 }
 
-/// Returns whether `range` starts where the previous read ended, and updates `last_read_end`. Such
-/// a read does not count as another use: a block that is read sequentially in pieces was read only
-/// once, and the eviction policy must see a scan as a scan.
+/// Returns whether `range` starts where the previous read of the block ended, and updates
+/// `last_read_end`. Callers do not count such a read as another use of the block. Otherwise a
+/// single scan in small reads would make the block look popular to the eviction policy.
 pub(crate) fn is_sequential_read(last_read_end: &mut u32, range: &Range<u64>) -> bool {
     // Saturate: blocks are shorter than 4 GiB, but a read may extend past the end.
     let end = u32::try_from(range.end).unwrap_or(u32::MAX);
@@ -296,8 +296,9 @@ mod tests {
         assert_eq!(all, model);
     }
 
-    /// Checks the memory per entry at every map size, just before and after tables and vectors
-    /// grow, including the records of evicted keys.
+    /// Checks that the memory per entry, including the records of evicted keys, is about the same
+    /// at every map size. This includes the sizes just before and after the map's tables and
+    /// vectors grow.
     #[test]
     fn an_entry_costs_about_the_same_at_any_size() {
         let mut map: EvictionMap<Entry> = EvictionMap::default();

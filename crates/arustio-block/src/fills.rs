@@ -40,8 +40,8 @@ use lease::{
     LeaseTable,
 };
 
-/// Maximum attempts of a lookup whose block keeps changing concurrently. After that, the reader is
-/// rejected as busy.
+/// Maximum number of attempts for a lookup, which is retried whenever the block changes
+/// concurrently. After the last attempt, the reader gets a `Busy` rejection.
 const MAX_LOOKUP_ATTEMPTS: usize = 64;
 
 /// Coordinates cache misses on a [`BlockStore`]: one reader gets a fill lease (the right to fetch a
@@ -66,16 +66,16 @@ pub struct FillQuery {
     pub holder: FillHolder,
 }
 
-/// The response to a [`FillQuery`]: the cached bytes and, for the missing ones, either leases that
-/// tell the reader to fetch them or a rejection.
+/// The response to a [`FillQuery`]. It contains the bytes that are cached. For the missing bytes,
+/// it contains either leases that tell the reader to fetch them into the cache, or a rejection.
 #[derive(Debug, Default)]
 pub struct FillOffer {
     /// The parts of the requested range that are cached.
     pub parts: Parts,
     /// Leases on the ranges that the reader must fetch from the store.
     pub grants: Vec<FillGrant>,
-    /// If set, the reason why the reader may neither fetch the missing bytes into the cache nor
-    /// wait for them, and must read them directly from the store.
+    /// If set, the reader must read the missing bytes directly from the store, for this reason. It
+    /// gets no lease to cache them and must not wait for them.
     pub rejection: Option<FillRejection>,
 }
 
@@ -104,8 +104,8 @@ pub enum FillOutcome {
     /// The sender no longer holds the fill lease (the right to fetch this range into the cache), so
     /// nothing was stored.
     Late {
-        /// Whether the whole range is already cached, with the same checksum as the bytes that
-        /// arrived after their lease was lost.
+        /// `true` if the whole range is already cached and its checksum equals that of the
+        /// discarded bytes.
         matches_cache: bool,
     },
 }
@@ -218,9 +218,9 @@ impl FillCoordinator {
         })
     }
 
-    /// Reads the block again before `offer` is returned with the new fill leases `grants` (rights
-    /// to fetch missing ranges). If more bytes have arrived since the first read, cancels the
-    /// leases and returns `None` so that the caller retries.
+    /// Checks that the newly granted leases `grants` are still needed, by reading the block again.
+    /// If more bytes have been cached since the first read, cancels the leases and returns `None`
+    /// so that the caller retries. Otherwise returns `offer` with the leases added.
     async fn confirm(
         &self,
         query: &FillQuery,
@@ -241,8 +241,8 @@ impl FillCoordinator {
         })))
     }
 
-    /// Counts and returns a `Busy` rejection, which makes the reader fetch the missing bytes
-    /// directly from the store, without coordinating with other readers.
+    /// Returns a `Busy` rejection and counts it in the metrics. The rejected reader fetches the
+    /// missing bytes directly from the store, without coordinating with other readers.
     fn reject_as_busy(&self) -> FillLookup {
         self.table.lock().reject(FillRejection::Busy);
         FillLookup::Offer(FillOffer {
@@ -285,8 +285,9 @@ impl FillCoordinator {
         })
     }
 
-    /// Compares the `checksum` of bytes whose sender has lost its fill lease (the right to fetch
-    /// them into the cache) with the cached bytes, without storing anything.
+    /// Handles fetched bytes that arrive after their sender's lease on the range has ended. Stores
+    /// nothing, and only reports whether their `checksum` matches the bytes that are already
+    /// cached.
     async fn compare_late_fill(
         &self,
         key: BlockKey,
@@ -321,14 +322,15 @@ impl FillCoordinator {
         self.table.lock().abandon(holder, Instant::now());
     }
 
-    /// Wakes the readers that wait for missing bytes of the block, after a plain write, which needs
-    /// no lease, has stored some of it.
+    /// Wakes the readers that are waiting for missing bytes of the block. Call this after a write
+    /// without a lease has stored part of the block.
     pub fn notify_written(&self, key: &BlockKey) {
         self.table.lock().notify(key);
     }
 
-    /// Returns whether any reader is waiting for the block. If so, it is worthwhile for the client
-    /// that is fetching the block to spend time delivering its bytes.
+    /// Returns whether any reader is waiting for the block to be cached. The client that is
+    /// fetching the block uses this to decide whether sending the bytes to this node is worth a
+    /// delay.
     pub fn has_waiters(&self, key: &BlockKey) -> bool {
         self.table.lock().has_waiters(key)
     }
@@ -339,8 +341,8 @@ impl FillCoordinator {
         self.table.lock().metrics()
     }
 
-    /// Returns the numbers of fill leases (ranges being fetched), of blocks with a remembered
-    /// rejection, and of waiting readers, in that order.
+    /// Returns three counts: the active fill leases (ranges being fetched), the blocks for which
+    /// new leases are temporarily rejected, and the waiting readers.
     #[cfg(test)]
     fn table_counts(&self) -> (usize, usize, usize) {
         self.table.lock().counts()
@@ -348,8 +350,9 @@ impl FillCoordinator {
 }
 
 impl FillWaiter {
-    /// Waits until the block's cached bytes change, another reader's lease to fetch them changes or
-    /// expires, or `deadline` passes. Returns `false` if the deadline has passed. Cancel safe.
+    /// Waits until the lookup is worth repeating: the block's cached bytes have changed, or another
+    /// reader's lease on the block has changed or expired. Returns `false` if `deadline` passes
+    /// first. Cancel safe.
     pub async fn changed(mut self, deadline: Instant) -> bool {
         let lease_expiry = self.lease_expiry.min(deadline);
         // The caller retries in every case: a closed channel will report no further changes, and an
@@ -386,8 +389,9 @@ impl Drop for FillWaiter {
     }
 }
 
-/// Maps a rejected cache write to the reason for ending the writer's fill lease (its right to fetch
-/// the range), depending on whether another reader might succeed.
+/// Returns the reason for ending a reader's lease after the cache has rejected the bytes that it
+/// fetched. Bad data gives `Released`, so that another reader can try. A cache that cannot accept
+/// writes gives `NoCapacity`.
 fn end_reason(reason: WriteRejection) -> LeaseEndReason {
     match reason {
         // The bytes were bad or were corrupted in transit, so another reader may succeed.

@@ -179,9 +179,9 @@ impl BlockImage {
         }
     }
 
-    /// Returns the runs of consecutive chunks that `other`, a copy of the same block, has and
-    /// `self` lacks. Fails if the block lengths differ, or if a chunk in both has different
-    /// checksums.
+    /// Compares `self` with `other`, another partial copy of the same block. Returns the chunks
+    /// that only `other` has, grouped into consecutive runs. Fails if the block lengths differ, or
+    /// if the two copies have different checksums for the same chunk.
     pub(crate) fn new_runs_in(&self, other: &BlockImage) -> Result<Vec<CachedRun>, WriteRejection> {
         if self.block_len != other.block_len {
             return Err(WriteRejection::Disagrees);
@@ -251,8 +251,8 @@ impl BlockImage {
         }
     }
 
-    /// Returns the parts of the block's byte range `range` that are present, or `None` if a chunk
-    /// that `range` covers only partly fails its checksum.
+    /// Returns the cached parts of the block's byte range `range`. If `range` starts or ends in the
+    /// middle of a chunk, that chunk is verified first, and a checksum mismatch returns `None`.
     pub(crate) fn parts(&self, range: &Range<u64>) -> Option<Parts> {
         let range = clip(range, self.block_len);
         let mut parts = Vec::with_capacity(self.runs.len());

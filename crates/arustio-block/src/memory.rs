@@ -117,12 +117,14 @@ pub(crate) enum WriteBack {
     NotNeeded,
     /// The block is written to disk if the disk keeps up.
     BestEffort,
-    /// The block is written to disk even if other writes have to wait for that.
+    /// The block must be written to disk before its memory is reused, even if that delays other
+    /// writes to the cache.
     Required,
 }
 
-/// Receives evicted dirty blocks. It runs under the tier's lock, so that a block is never missing
-/// from both the tier and the receiver, and must not call a method that takes that lock.
+/// A callback that receives each evicted block that is not on disk yet. It runs under the memory
+/// tier's lock, so a reader always finds the block either in the tier or with the callback's owner.
+/// It must not call any method that takes that lock.
 pub(crate) type OnDirtyEviction<'a> = &'a (dyn Fn(DirtyBlock) + Sync);
 
 impl MemoryTier {
@@ -136,16 +138,17 @@ impl MemoryTier {
         }
     }
 
-    /// Charges `bytes` of external memory (the index of the disk tier) to this tier, and evicts
-    /// blocks as needed. Keeps the same amount free again, because such structures grow by
-    /// doubling.
+    /// Records that the disk tier's index uses `bytes` of memory, and evicts blocks as needed.
+    /// Reserves twice `bytes` from this tier's capacity, because the index doubles in size when it
+    /// grows.
     pub(crate) fn set_external_usage(&self, bytes: u64, on_dirty_eviction: OnDirtyEviction<'_>) {
         self.budget.external.store(bytes, Ordering::Relaxed);
         while !self.budget.fits_after_draining(0) && self.evict_one(on_dirty_eviction) {}
     }
 
-    /// Sets the number of bytes that evicted blocks will release once they are written to disk.
-    /// The tier does not evict other blocks to free the same bytes again.
+    /// Sets how many bytes of memory are held by evicted blocks that are still being written to
+    /// disk. The tier counts these bytes as soon to be free, so that it does not evict more blocks
+    /// than necessary.
     pub(crate) fn set_draining(&self, bytes: u64) {
         self.budget.draining.store(bytes, Ordering::Relaxed);
     }
@@ -242,8 +245,8 @@ impl MemoryTier {
         self.insert(copies, None, entry_cost, write_back)
     }
 
-    /// Stores a block that arrived whole directly in a memfd. Returns `None` if `new_chunks` is not
-    /// the whole block or cannot get a memfd, in which case the caller stores it on the heap.
+    /// Stores a complete block directly in a memfd. Returns `None` if `new_chunks` is only part of
+    /// the block or no memfd is available. The caller then stores the chunks on the heap.
     fn store_in_memfd(
         &self,
         new_chunks: &BlockImage,
@@ -319,9 +322,9 @@ impl MemoryTier {
         }
     }
 
-    /// Adds the chunks `incoming`, which were copied outside the lock, to their block, or adds a
-    /// whole block with its `memfd`. `cost` is the memory reserved for them. Checks again for
-    /// chunks that other writers added concurrently.
+    /// Adds the chunks `incoming` to their block's entry. If `memfd` is set, it holds the whole
+    /// block. `cost` is the memory reserved for the chunks. The caller copied them without holding
+    /// the lock, so this checks again whether other writers have added the same chunks.
     fn insert(
         &self,
         incoming: BlockImage,
@@ -402,10 +405,11 @@ impl MemoryTier {
         })
     }
 
-    /// Reserves `bytes`, evicting no more blocks than needed.
+    /// Reserves `bytes` of memory, evicting no more blocks than needed.
     ///
-    /// A dirty victim occupies memory until it is written to disk. Once such victims cover the
-    /// request, this returns [`WriteRejection::Busy`]: evicting further would empty the tier.
+    /// An evicted block that is not on disk yet occupies memory until it has been written. If those
+    /// pending writes will free enough memory, this returns [`WriteRejection::Busy`] instead of
+    /// evicting more blocks, which could empty the tier.
     fn reserve_memory(
         &self,
         bytes: u64,

@@ -26,8 +26,8 @@ macro_rules! counters {
                 Self { tier: self.tier, $($field: self.$field + other.$field,)* }
             }
 
-            /// Returns the metric name, doc comment and value of each counter. Their only label is
-            /// the tier.
+            /// Returns the metric name, help text and value of each counter. The exported metrics
+            /// have one label, the tier.
             pub fn values(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
                 [$(($name, concat!($($doc),*), self.$field),)*].into_iter()
             }

@@ -30,8 +30,8 @@ pub enum WriteOutcome {
     Rejected(WriteRejection),
 }
 
-/// The reason why the cache rejected a write. The first three are problems with the write itself;
-/// the others depend on the cache's current state.
+/// The reason why the cache rejected a write. `ChecksumMismatch`, `Disagrees` and `Unaligned` are
+/// problems with the write itself. The other variants depend on the cache's current state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WriteRejection {
     /// The payload does not match its checksum.

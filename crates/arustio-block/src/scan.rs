@@ -4,8 +4,9 @@ use arustio_types::BlockKey;
 
 use crate::store::BlockSummary;
 
-/// Returns up to `limit` summaries with keys greater than `after`, in key order. If a block is
-/// listed twice, keeps the summary with more cached bytes.
+/// Returns one page of a listing of cached blocks: up to `limit` blocks from `all` with keys
+/// greater than `after`, in key order. If `all` has a block twice, keeps the entry with more cached
+/// bytes.
 pub(crate) fn page(
     mut all: Vec<BlockSummary>,
     after: Option<BlockKey>,

@@ -29,7 +29,7 @@ pub use crate::outcome::{Tier, WriteOutcome, WriteRejection};
 /// - The node's endpoints call it from async tasks on any thread. No method blocks an async worker
 ///   on disk I/O.
 /// - It never returns a block whose header has a different key, or bytes from disk that fail their
-///   checksum. Such a block is dropped and counted, and the read is a cache miss (R4). Bytes from
+///   checksum. Such a block is dropped and counted, and the read is a cache miss (guarantee R4). Bytes from
 ///   memory come with a checksum derived from the one computed on arrival, so that the client can
 ///   verify them end to end.
 /// - Memory and disk faults result in cache misses and rejected writes. `Err` means an invalid
@@ -116,8 +116,9 @@ pub struct BlockWrite {
     /// The memfd that backs `payload`, if the payload is the entire contents of one. For a whole
     /// block, the cache may keep this file instead of copying it.
     pub sealed: Option<SealedMemfd>,
-    /// Whether to mark the block as expected to be read ([`EvictionHint::Wanted`]) together with
-    /// the write, so that it cannot be dropped before a separate hint arrives.
+    /// Whether to mark the block as expected to be read ([`EvictionHint::Wanted`]), so that the
+    /// cache retains it. The hint is part of the write because the block could be evicted before a
+    /// separate hint arrives.
     pub wanted: bool,
 }
 

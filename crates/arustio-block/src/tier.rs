@@ -49,12 +49,12 @@ use crate::store::{
 
 use write_back_queue::{NextWrite, WriteBackQueue};
 
-/// The disk counts as stalled when a cache write has waited this long for memory and no spill
-/// (write of a block from memory to disk) has completed.
+/// How long a cache write waits for memory to be freed by a write to disk. If no disk write
+/// completes in this time, the disk counts as stalled.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a cache write competes for freed memory before it goes directly to disk. Together with
-/// [`DISK_STALL_TIMEOUT`] this does not exceed the default duration of a fill lease, so a client
-/// that is fetching the block does not lose its lease.
+/// How long a cache write keeps trying to get memory before it writes directly to disk. The sum of
+/// this and [`DISK_STALL_TIMEOUT`] is at most the default lease duration, so the client that
+/// fetched the block does not lose its lease while it waits.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(1);
 
 /// A [`BlockStore`] that uses a memory tier as a write-back cache in front of a disk tier.
@@ -109,12 +109,13 @@ impl Spills {
 
 #[derive(Debug)]
 struct Spill {
-    /// The chunks to write to disk. They grow if more of the block is evicted while the write is in
-    /// flight.
+    /// The chunks to write to disk. If more chunks of the block are evicted during the write, they
+    /// are added here.
     image: BlockImage,
     wanted: bool,
-    /// Bytes of memory that are released when this disk write completes. They belong to evicted
-    /// chunks that must not be dropped, because the block has the `Wanted` hint.
+    /// Bytes of memory that will be released when this disk write completes. Counts only evicted
+    /// chunks of a block with the `Wanted` hint, which must reach the disk instead of being
+    /// dropped.
     draining: u64,
     cancelled: bool,
     /// A sender that is dropped when this disk write finishes, which notifies the tasks that wait
@@ -125,7 +126,8 @@ struct Spill {
 /// The reason why a block is written to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SpillCause {
-    /// The block has reached its time in the background write-back queue. It also stays in memory.
+    /// The background write-back task took the block from its queue. The block also stays in
+    /// memory.
     WriteBack,
     /// The block was evicted from the memory tier.
     Eviction,
@@ -236,17 +238,19 @@ impl Inner {
         }
     }
 
-    /// Returns how many bytes may be queued before write-back to disk must start. The oldest queued
-    /// blocks are evicted next and must be on disk by then, so it is enough to stay ahead of
-    /// eviction by a margin based on the limit on bytes in flight to disk.
+    /// Returns the size in bytes that the write-back queue may reach before its blocks must be
+    /// written to disk immediately. This is the memory tier's capacity minus a margin, so that
+    /// blocks reach the disk before they are evicted. The margin is 1/8 of the capacity or twice
+    /// the limit on bytes in flight to disk, whichever is larger.
     fn max_queued_bytes(&self) -> u64 {
         let memory = self.memory.capacity();
         let headroom = self.max_spill_bytes.saturating_mul(2).max(memory / 8);
         memory.saturating_sub(headroom)
     }
 
-    /// Waits until the block can be written to disk within half of the limit on bytes in flight.
-    /// The other half is reserved for blocks that have been reused.
+    /// Waits until writing this block would keep the bytes in flight to disk within half of their
+    /// limit. The other half is reserved for blocks that have been read again since they were
+    /// cached.
     async fn wait_for_spill_capacity(&self, key: BlockKey) {
         loop {
             let spill_completed = self.spill_completed.notified();
@@ -308,8 +312,9 @@ impl Inner {
         is_new
     }
 
-    /// Returns the block's cached chunks `image`, extended by the chunks in `range` that are being
-    /// written to disk. Returns `None` if neither has the block.
+    /// Merges `image`, the chunks of a block that were found in the cache, with the block's chunks
+    /// in `range` that are currently being written to disk. Returns `None` if neither source has
+    /// the block.
     fn with_spilled(
         &self,
         key: BlockKey,
@@ -334,9 +339,9 @@ impl Inner {
         spills.in_flight.get(&key).is_some_and(|s| s.cancelled)
     }
 
-    /// Completes a spill (a write from memory to disk) after the chunks `written` were offered to
-    /// the disk. Returns the chunks to write next if more were added since, or else `None`. A block
-    /// that was removed in flight is removed from disk again.
+    /// Finishes a write of the chunks `written` from memory to disk. If more chunks of the block
+    /// were added during the write, returns the chunks to write next, and otherwise `None`. If the
+    /// block was removed from the cache during the write, deletes it from the disk.
     async fn complete_spill(self: &Arc<Self>, written: BlockImage) -> Option<BlockImage> {
         let (key, chunks) = (written.key, written.present_chunks());
         drop(written);

@@ -195,8 +195,8 @@ pub fn copy(request: usize, max_duration: Duration) -> f64 {
 mod tests {
     use super::*;
 
-    /// How long each test measures, which is as long as a real baseline measurement. In a shorter
-    /// time, a busy machine might make no progress.
+    /// The duration of each test's measurement, equal to that of a real baseline measurement. With
+    /// a shorter duration, a busy machine might transfer nothing.
     const TEST_DURATION: Duration = Duration::from_secs(1);
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,12 +16,13 @@ const MAX_SUGGESTION_DISTANCE: usize = 3;
 /// a warning; the next one will reject it.
 const DEPRECATED_KEY: &str = "transport";
 
-/// The maximum total size of the blocks cached on this host that stay memory-mapped, for commands
-/// that read no block twice.
+/// The maximum total size of the cached blocks that the client keeps memory-mapped during a command
+/// that reads each block only once.
 const ONE_PASS_MAPPED_BYTES: ByteSize = ByteSize::mib(32);
 
-/// Loads the settings for a command that reads each byte once, or for a FUSE mount, whose data the
-/// kernel caches. Limits memory-mapped blocks, which would only inflate the process's memory usage.
+/// Loads the client settings with a low limit on memory-mapped blocks. This suits commands that
+/// read each byte once, and FUSE mounts, where the kernel caches the data. In both cases, keeping
+/// blocks mapped would only inflate the process's memory usage.
 pub(crate) fn load_for_one_pass(global: &Global) -> Result<ClientConfig, FsError> {
     let mut config = load(global)?;
     config.local.bytes = config.local.bytes.min(ONE_PASS_MAPPED_BYTES);

@@ -24,8 +24,8 @@ impl BandwidthLimiter {
         }
     }
 
-    /// Reserves `bytes`, and waits until the allowed rate has covered all bytes that were reserved
-    /// earlier.
+    /// Waits until the caller may transfer `bytes` bytes. The wait ends once the transfers of all
+    /// earlier callers have had time to complete at the allowed rate.
     pub async fn acquire(&self, bytes: u64) {
         tokio::time::sleep_until(self.reserve(bytes, Instant::now())).await;
     }

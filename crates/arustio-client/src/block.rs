@@ -89,11 +89,12 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
         timeout: Duration,
     ) -> Result<BlockWriteResult, NodeError>;
 
-    /// Returns the number of bytes that `node` has cached for each of `extents`, and passes it the
-    /// eviction hint, if any, which it follows on a best-effort basis.
+    /// Returns the number of bytes that `node` has cached for each of `extents` (ranges of
+    /// consecutive blocks). If `hint` is set, the node also applies that eviction hint to the
+    /// blocks, on a best-effort basis.
     ///
-    /// A node of an earlier release can only count from block 0, so an extent that starts at
-    /// another block is reported as 0 bytes.
+    /// A node that runs an earlier release supports only extents that start at block 0. For any
+    /// other extent, the result is 0 bytes.
     async fn cached_bytes(
         &self,
         node: &NodeInfo,
@@ -218,7 +219,8 @@ pub struct BlockRead {
     pub key: BlockKey,
     /// The byte range to read, relative to the start of the block.
     pub range: Range<u64>,
-    /// The version (epoch) of the client's list of block nodes from which the node was selected.
+    /// The version number of the list of block nodes that the client used to choose the node for
+    /// this request.
     pub epoch: u64,
     /// An ID that the reads of one sequential stream share. Reads with the same ID should be served
     /// in order, because the reader consumes the first bytes first. `None` means that order does
@@ -250,8 +252,8 @@ pub struct NodeWrite {
     pub offset: u64,
     /// The data, as consecutive buffers.
     pub pieces: Vec<Bytes>,
-    /// The checksum of all `pieces` concatenated, computed when they were received from their
-    /// authoritative source.
+    /// The checksum of all buffers in `pieces` concatenated. It was computed when the client first
+    /// received the data, so it also detects later corruption in the client.
     pub checksum: Checksum,
     /// Whether to send the eviction hint [`EvictionHint::Wanted`], which asks the node to retain
     /// the block.

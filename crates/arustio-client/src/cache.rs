@@ -29,8 +29,8 @@ use fill::Filler;
 use hedge::Hedges;
 use selection::NodeSelector;
 
-/// The multiple of `read.node_timeout` allowed for removing all blocks of a mount, for which a node
-/// may delete thousands of files.
+/// The timeout for removing all cached blocks of a mount, as a multiple of the `read.node_timeout`
+/// setting. It is longer because a node may have to delete thousands of files.
 const MOUNT_REMOVAL_TIMEOUT_FACTOR: u32 = 10;
 
 /// The cache formed by all block nodes of a cluster.

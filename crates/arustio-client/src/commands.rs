@@ -20,8 +20,10 @@ use crate::metadata::session::Sessions;
 use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::tree::SyncDepth;
 
-/// Submits namespace changes to the metadata service. If a command first needs fresh metadata from
-/// the store, or is blocked by an unfinished operation on the same keys, resolves that and retries.
+/// Submits namespace changes to the metadata service and retries them as needed. If the service
+/// needs fresh metadata, the runner first fetches it from the object store. If an unfinished
+/// operation on the same keys blocks the change, the runner waits for that operation or takes it
+/// over.
 #[derive(Debug)]
 pub(crate) struct CommandRunner {
     pub(crate) sessions: Sessions,
@@ -33,11 +35,12 @@ pub(crate) struct CommandRunner {
 #[derive(Debug)]
 pub(crate) struct ExecutedCommand {
     pub(crate) outcome: Outcome,
-    /// The session that holds any follow-up work that the command recorded: an intent (a write in
-    /// progress) or an effect (a change that the store still needs).
+    /// The client session in which the command ran. This session owns any follow-up work that the
+    /// command recorded, such as a write in progress or a change that must still be applied to the
+    /// object store.
     pub(crate) session: SessionId,
-    /// Whether a store listing for this command found keys that are not valid paths, such as
-    /// `a//b`, and so cannot appear in the namespace (U3).
+    /// `true` if listing the object store for this command found keys that are not valid paths,
+    /// such as `a//b`. Such objects cannot appear in the namespace.
     pub(crate) saw_unusable_keys: bool,
 }
 
@@ -45,8 +48,9 @@ impl CommandRunner {
     /// Submits a command to the metadata service, retrying until its outcome is final. A rejection
     /// is returned as an error.
     ///
-    /// `build_command` builds each attempt from the proofs collected so far (evidence that a path
-    /// was just checked in the store). `depth` says how much of a directory to list for a proof.
+    /// The service may first require a proof, which is evidence that a path was just checked in the
+    /// object store. `build_command` builds each attempt from the proofs collected so far. `depth`
+    /// sets how deeply a directory is listed to obtain its proof.
     pub(crate) async fn execute(
         &self,
         depth: SyncDepth,
@@ -56,8 +60,9 @@ impl CommandRunner {
             .await
     }
 
-    /// Executes a command like [`execute`](Self::execute), but returns `Outcome::Pending` instead
-    /// of waiting if `should_not_wait` returns `true` for the operation that blocks it.
+    /// Executes a command like [`execute`](Self::execute). If an unfinished operation blocks the
+    /// command, calls `should_not_wait` with that operation. If the callback returns `true`,
+    /// returns `Outcome::Pending` instead of waiting.
     pub(crate) async fn execute_with_wait_policy(
         &self,
         should_not_wait: impl Fn(&PendingOn) -> bool + Send + Sync,
@@ -120,8 +125,8 @@ impl CommandRunner {
     }
 }
 
-/// The proofs (evidence that a path was just checked in the store) collected for one command, and
-/// how often the metadata service has requested each.
+/// The proofs collected for one command. A proof is evidence that a path was just checked in the
+/// object store. Also counts how often the metadata service has requested a proof for each path.
 #[derive(Debug, Default)]
 struct Proofs {
     proven: BTreeMap<FsPath, LogIndex>,

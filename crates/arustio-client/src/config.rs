@@ -15,8 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{FsError, Result};
 
-/// The upper bound for `late_request`. S3 rejects a signed request that is older than this, so none
-/// can execute later. The metadata service accepts no longer wait either.
+/// The upper bound for the `late_request` setting, which is how long a store may still execute a
+/// request after the client has disconnected. S3 rejects signed requests that are older than this,
+/// and the metadata service does not accept a longer wait.
 const MAX_LATE_REQUEST: Duration = Duration::from_secs(15 * 60);
 
 /// The settings of a client. [`validate`](Self::validate) checks their constraints.
@@ -45,16 +46,16 @@ pub struct ClientConfig {
     pub session_ttl: Duration,
     /// How long a store, or a proxy in front of it, may keep executing a request after the client
     /// has disconnected. A request that got no response is considered expired this long after its
-    /// deadline (P5). At most 15 minutes. Default: 20 s.
+    /// deadline (see P5 in `docs/semantics.md`). At most 15 minutes. Default: 20 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub late_request: Duration,
     /// How long an operation waits for earlier unfinished writes, renames or deletes of the same
-    /// store keys, which must finish first (P2). Default: 90 s.
+    /// store keys, which must finish first (see P2 in `docs/semantics.md`). Default: 90 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub pending_wait: Duration,
     /// How long an operation waits for another client's unfinished write before it fails as busy.
-    /// If it is not set, `pending_wait` applies, as it always does to waits for effects and for
-    /// this client's own writes.
+    /// If this is not set, `pending_wait` is used. Waits for pending renames and deletes, and for
+    /// this client's own writes, always use `pending_wait`.
     #[serde(with = "optional_duration", skip_serializing_if = "Option::is_none")]
     pub busy_timeout: Option<Duration>,
     /// How long a write, mkdir, rename or delete keeps retrying after the store starts to fail with
@@ -129,10 +130,10 @@ pub enum Verify {
 #[serde(default, deny_unknown_fields)]
 pub struct ReadConfig {
     /// The size and alignment of the range that a small random read fetches from the store on a
-    /// cache miss (R6). Must be a power of two. Default: 256 KiB.
+    /// cache miss (see R6 in `docs/semantics.md`). Must be a power of two. Default: 256 KiB.
     pub min_fetch: ByteSize,
     /// The largest object that an uncached sequential read fetches from the store with a single
-    /// request (R6). Default: 16 MiB.
+    /// request (see R6 in `docs/semantics.md`). Default: 16 MiB.
     pub whole_object: ByteSize,
     /// The size of each store request of a large uncached read. At least 64 KiB. Default: 8 MiB.
     pub part: ByteSize,
@@ -182,8 +183,8 @@ pub struct WriteConfig {
     pub part: ByteSize,
     /// The maximum number of parts that one writer uploads concurrently. At least 1. Default: 8.
     pub parallel: usize,
-    /// The maximum amount of data that one writer buffers (W5). Must be at least `part`. Default:
-    /// 64 MiB.
+    /// The maximum amount of data that one writer buffers (see W5 in `docs/semantics.md`). Must be
+    /// at least `part`. Default: 64 MiB.
     pub buffer: ByteSize,
     /// The maximum total size of the parts that all writers of the client have in flight to one
     /// store. A value below `buffer` is treated as `buffer`. Default: 96 MiB.
@@ -194,14 +195,15 @@ pub struct WriteConfig {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SyncConfig {
-    /// How many times one operation may check the same path in the store because the metadata
-    /// service requires fresh metadata to decide it (L3). After that, the operation fails. Default:
-    /// 8.
+    /// The maximum number of times that one operation checks the same path in the store. The
+    /// metadata service requests such a check when its metadata is too old to accept or reject the
+    /// operation (see L3 in `docs/semantics.md`). At the limit, the operation fails. Default: 8.
     pub max_rounds: usize,
     /// The maximum number of concurrent store listings in a recursive sync. At least 1. Default: 8.
     pub parallel: usize,
-    /// The round-trip time from which a store counts as high-latency. A recursive sync of a faster
-    /// store uses a single listing instead of several concurrent ones. Default: 10 ms.
+    /// The minimum round-trip time of a store that counts as high-latency. A recursive sync sends
+    /// concurrent listings to a high-latency store, and a single listing to any other store.
+    /// Default: 10 ms.
     #[serde(with = "arustio_types::unit::duration")]
     pub distant: Duration,
 }
@@ -225,8 +227,8 @@ pub struct UfsConfig {
     pub environment: BTreeMap<String, BTreeMap<String, String>>,
 }
 
-/// The variables that `ufs.environment` may set for a bucket. None of them holds a secret: secrets
-/// belong in the files that they refer to.
+/// The environment variables that `ufs.environment` may set for a bucket. None of them holds a
+/// secret. Secrets belong in files, whose paths these variables can specify.
 const PER_STORE_VARIABLES: [&str; 8] = [
     "AWS_CONFIG_FILE",
     "AWS_CONTAINER_CREDENTIALS_FULL_URI",

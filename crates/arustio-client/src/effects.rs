@@ -36,8 +36,9 @@ use crate::tasks::ClientTasks;
 
 /// The maximum deadline of a mutating store request that transfers little or no data.
 pub(crate) const SMALL_REQUEST_DEADLINE: Duration = Duration::from_secs(20);
-/// The minimum delay between attempts to record that a write or store change has completed. The
-/// metadata service defers that while a store request that got no response could still be executed.
+/// The minimum delay between attempts to mark a write or store change as complete. The metadata
+/// service postpones completion for as long as the store could still execute a request that got no
+/// response.
 const MIN_QUIESCE_DELAY: Duration = Duration::from_millis(10);
 const MAX_QUIESCE_DELAY: Duration = Duration::from_secs(5);
 
@@ -195,10 +196,12 @@ impl EffectRunner {
         self.sessions.propose_in(session, command).await.map(|_| ())
     }
 
-    /// Records that a store request got no response, and waits until it has expired. Only after
-    /// that does checking the store give the final outcome (P5). Waits even if recording fails,
-    /// because then only this client knows about the request. `target` names the object in the
-    /// message to the user.
+    /// Records that the store request `sent` got no response, and waits until the store can no
+    /// longer execute it. Only then does a check of the store show the final outcome (see P5 in
+    /// `docs/semantics.md`).
+    ///
+    /// If recording fails, this still waits before it returns the error, because no other client
+    /// knows about the request. `target` is the object's name in the message to the user.
     pub(crate) async fn wait_for_request_expiry(
         &self,
         session: SessionId,
@@ -215,9 +218,10 @@ impl EffectRunner {
         recorded
     }
 
-    /// Submits a command that marks a write or store change as complete. Retries until every store
-    /// request on its keys that got no response has expired by the metadata service's clock, and so
-    /// can no longer be executed (P5).
+    /// Submits `command`, which marks a write or store change as complete, and retries until the
+    /// metadata service stops postponing it. The service postpones completion while the store could
+    /// still execute an earlier request on the same keys that got no response (see P5 in
+    /// `docs/semantics.md`).
     pub(crate) async fn retry_until_quiesced(
         &self,
         session: SessionId,

@@ -125,12 +125,13 @@ impl FsError {
         self
     }
 
-    /// Converts the error of a metadata refresh that ran by path during a request with `guards`
-    /// (preconditions that certain paths still resolve to the same files or directories). The
-    /// refresh does not check the guards.
+    /// Converts an error from a metadata refresh into `Moved` if a concurrent rename or delete may
+    /// have caused it. `guards` are the request's preconditions that certain paths still resolve to
+    /// the same files or directories.
     ///
-    /// If it found its directory missing or replaced, the guards may not have held at that moment,
-    /// so the error becomes `Moved`. Errors from the store are returned unchanged.
+    /// A refresh does not check the guards, so if it finds its directory missing or replaced, a
+    /// guard may have been violated. The error is returned unchanged if there are no guards or if
+    /// it came from the store.
     #[must_use]
     pub(crate) fn unguarded(self, guards: &[Guard]) -> Self {
         let is_about_path = matches!(
@@ -149,8 +150,8 @@ impl FsError {
         self.0.kind
     }
 
-    /// Returns whether this is a `Conflict` because a wait for an unfinished write or a pending
-    /// store operation timed out. Returns `false` for a failed precondition.
+    /// Returns `true` if the operation timed out while it waited for an unfinished write or store
+    /// change. That distinguishes this `Conflict` error from one that a failed precondition caused.
     pub fn is_busy(&self) -> bool {
         self.0.busy
     }

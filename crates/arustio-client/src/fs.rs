@@ -64,7 +64,8 @@ use crate::error::Result;
 /// are completed later, by this client or by another.
 #[async_trait]
 pub trait FileSystem: Send + Sync + fmt::Debug {
-    /// Opens a file for reading. The reader is pinned to one version of the file (R1).
+    /// Opens a file for reading. The reader is pinned to one version of the file (see R1 in
+    /// `docs/semantics.md`).
     ///
     /// Symbolic links are never followed, in any path component. Reading a link returns its target.
     ///
@@ -99,8 +100,8 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// [`ErrorKind::InvalidArgument`](arustio_types::ErrorKind) if it is not a symbolic link.
     async fn read_link(&self, path: &FsPath) -> Result<String>;
 
-    /// Always fails, because stores cannot truncate or extend a file in place (W6). Rewrite the
-    /// file with [`CreateOptions::overwrite`] instead.
+    /// Always fails, because stores cannot truncate or extend a file in place (see W6 in
+    /// `docs/semantics.md`). Rewrite the file with [`CreateOptions::overwrite`] instead.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Unsupported`](arustio_types::ErrorKind::Unsupported) for an existing
@@ -136,13 +137,13 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 
     /// Renames a file or directory within one mount.
     ///
-    /// The rename is atomic in the namespace (N4). The objects in the store are moved afterward, as
-    /// selected by [`RenameOptions::objects`].
+    /// The rename is atomic in the namespace (guarantee N4). The objects in the
+    /// store are moved afterward, as selected by [`RenameOptions::objects`].
     ///
     /// # Errors
     /// Returns `NotFound` if `from` does not exist, and `AlreadyExists` if `to` is a file and
     /// [`RenameOptions::replace`] is not set. Renaming a mount point or across mounts is rejected
-    /// (N7).
+    /// (guarantee N7).
     async fn rename(
         &self,
         from: &FsPath,
@@ -155,7 +156,7 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// # Errors
     /// Returns `NotFound` if the path does not exist, and `NotEmpty` if it is a directory with
     /// entries and [`DeleteOptions::recursive`] is not set. Deleting a mount point, or a tree that
-    /// contains one, is rejected (N7).
+    /// contains one, is rejected (guarantee N7).
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary>;
 
     /// Changes the mode, owner, group or modification time of `path`. Attributes that are not set
@@ -169,9 +170,10 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
             .map(drop)
     }
 
-    /// Changes mode, owner, group or modification time, and returns the resulting status. Fails
-    /// with `Moved` unless each path in `guards` still resolves to its expected id, and with
-    /// `Conflict` unless the attributes that are set in `expected` have those values.
+    /// Changes the mode, owner, group or modification time of `path`, and returns the resulting
+    /// status. Fails with `Moved` if a path in `guards` no longer resolves to its expected id.
+    /// Fails with `Conflict` if an attribute that is set in `expected` differs from the current
+    /// value.
     async fn update_attributes(
         &self,
         path: &FsPath,
@@ -188,7 +190,8 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// Fails if the URI or an option is invalid or the store cannot be accessed. Returns `Conflict`
-    /// if the store overlaps that of another mount and both are writable (N7).
+    /// if the store overlaps that of another mount and both are writable (see N7 in
+    /// `docs/semantics.md`).
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome>;
 
     /// Replaces the options and credentials of an existing mount, after testing access to the store
@@ -200,7 +203,7 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     async fn check_mount(&self, request: MountRequest) -> Result<MountCheck>;
 
     /// Removes the mount at `path` from the namespace, together with its metadata and cached
-    /// blocks. The objects in the store are never touched (N8).
+    /// blocks. The objects in the store are never touched (guarantee N8).
     ///
     /// # Errors
     /// Returns `Conflict` if the mount has unfinished writes or pending store operations, unless
@@ -223,7 +226,7 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary>;
 
     /// Lists the store below `path` and returns a stream of the keys that are not valid paths, and
-    /// so are missing from the namespace (U3).
+    /// so are missing from the namespace (guarantee U3).
     ///
     /// `path` need not exist, because deleting a directory leaves such keys in the store.
     fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>>;
@@ -237,7 +240,8 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// back to the old path.
     ///
     /// If a client gave up an operation after a request that got no response, the store may still
-    /// execute that request. This waits up to `pending_wait` for such requests to expire (P5).
+    /// execute that request. This waits up to `pending_wait` for such requests to expire (see P5 in
+    /// `docs/semantics.md`).
     async fn settle_pending(&self) -> Result<PendingReport>;
 
     /// Removes reports of files that a rename could not move ([`PendingKind::LostFile`]) from the
@@ -252,12 +256,13 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     }
 
     /// Ends the metadata sessions of a client whose process has exited, without waiting for their
-    /// leases to expire. Returns that client's unfinished writes and store operations. This client
-    /// finishes them in the background after `late_request`, when the store can no longer execute
-    /// the exited client's requests (P5).
+    /// leases to expire. Returns the exited client's unfinished writes and store operations. The
+    /// calling client finishes them in the background, after waiting `late_request` so that the
+    /// store can no longer execute the exited client's requests (guarantee P5).
     ///
-    /// The caller must be certain that the process has exited: a request that it sent later could
-    /// overwrite or delete newer data. Fails if the metadata service is unavailable.
+    /// The caller must be certain that the process has exited. A process that is still running
+    /// could send a request that overwrites or deletes newer data. Fails if the metadata service is
+    /// unavailable.
     async fn revoke_sessions(&self, _exited: LeaseHolder) -> Result<Vec<PendingItem>> {
         Ok(Vec::new())
     }
@@ -310,8 +315,8 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 /// # Contract
 ///
 /// Every read returns bytes of the version that [`status`](Self::status) describes, or fails with
-/// [`ErrorKind::Stale`](arustio_types::ErrorKind::Stale) (R1). Calls may run concurrently. It is
-/// safe to drop a future or the reader at any point.
+/// [`ErrorKind::Stale`](arustio_types::ErrorKind::Stale) (guarantee R1). Calls may
+/// run concurrently. It is safe to drop a future or the reader at any point.
 #[async_trait]
 pub trait FileReader: Send + Sync + fmt::Debug {
     /// Returns the status of the file as of when it was opened.
@@ -344,9 +349,9 @@ pub trait FileReader: Send + Sync + fmt::Debug {
 /// # Contract
 ///
 /// [`write`](Self::write) buffers at most `write.buffer` bytes and waits while the buffer is full
-/// (W5). After a `write` has failed or its future was dropped, the writer can only be
-/// [aborted](Self::abort) or dropped. Dropping a writer without committing aborts it in the
-/// background, and [`FileSystem::close`] waits for that.
+/// (guarantee W5). After a `write` has failed or its future was dropped, the
+/// writer can only be [aborted](Self::abort) or dropped. Dropping a writer without committing
+/// aborts it in the background, and [`FileSystem::close`] waits for that.
 ///
 /// Dropping the future of `commit` also aborts the write while parts are still being uploaded. Once
 /// the final request is in flight it cannot be canceled. The commit then continues in the
@@ -379,7 +384,7 @@ pub trait FileWriter: Send + fmt::Debug {
     ///
     /// # Errors
     /// Returns `AlreadyExists` or `Conflict` if another writer created or replaced the file first,
-    /// and `Unknown` if the outcome could not be determined (W2).
+    /// and `Unknown` if the outcome could not be determined (guarantee W2).
     async fn commit(self: Box<Self>) -> Result<Committed>;
 
     /// Cancels the write, leaving no directory entry, object or multipart upload behind.

@@ -65,7 +65,7 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
     }
 
     /// Tries to acquire or renew the sync lock, which lets one client at a time refresh a path from
-    /// the store (L4).
+    /// the store (guarantee L4).
     async fn begin_sync(&self, request: SyncRequest) -> Result<SyncLockResult>;
 
     /// Releases the sync lock (the right to refresh `target` from the store) that was granted with
@@ -171,7 +171,8 @@ impl fmt::Debug for UndecodedPage {
 pub struct ClusterIdentity {
     /// The cluster's ID, which never changes.
     pub cluster: ClusterId,
-    /// The incarnation, which changes when the cluster is restored from a backup (N9).
+    /// The incarnation, which changes when the cluster is restored from a backup (see N9 in
+    /// `docs/semantics.md`).
     pub incarnation: Incarnation,
 }
 
@@ -182,7 +183,8 @@ pub struct CommandReply {
     pub outcome: Outcome,
     /// The log index at which the command was applied.
     pub position: LogIndex,
-    /// The number of attempts that may have reached a server. If it is 1 and the session was
-    /// unknown to the service, the command was certainly not applied earlier.
+    /// The number of attempts that may have reached a server. If the outcome is an expired session,
+    /// a value of 1 proves that no earlier attempt applied the command, so it is safe to send the
+    /// command again in a new session.
     pub attempts: u32,
 }

@@ -15,9 +15,11 @@ pub const PATH_XATTR: &str = "user.arustio.path";
 /// One mount of this process's mount namespace. Bytes that are not UTF-8 are replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SystemMount {
-    /// The device number as `major:minor`. All mounts of one file system have the same.
+    /// The device number as `major:minor`. All mounts of one file system have the same device
+    /// number.
     pub device: String,
-    /// The directory of the file system that is mounted. It is `/` except in a bind mount.
+    /// The directory within the file system that appears at the mount point. It is `/` except in a
+    /// bind mount.
     pub root: PathBuf,
     /// The absolute path of the mount point.
     pub path: PathBuf,
@@ -36,10 +38,12 @@ impl SystemMount {
         path.filter(|_| self.fs_type.starts_with("fuse"))
     }
 
-    /// Returns the namespace path that the mount point shows now, if this is an Arustio FUSE mount.
+    /// Returns the namespace path that the mount point currently shows, or `None` if this is not an
+    /// Arustio FUSE mount.
     ///
-    /// A mount follows its directory through renames, so this queries the mount and blocks until it
-    /// responds. If that fails, or another mount hides this one, it returns the path that was mounted.
+    /// The mounted directory may have been renamed, so this queries the FUSE mount and blocks until
+    /// it responds. If the query fails, or another mount hides this mount, the path that was
+    /// originally mounted is returned.
     pub(crate) fn current_namespace_path(&self) -> Option<PathBuf> {
         let mounted = join(Path::new(self.namespace_path()?), &self.root);
         let query = || {
@@ -56,7 +60,8 @@ impl SystemMount {
     }
 }
 
-/// Returns all mounts without accessing any of them, so one that does not respond cannot block it.
+/// Returns all mounts of the operating system. It does not access the mounted file systems, so an
+/// unresponsive mount cannot block the call.
 ///
 /// # Errors
 /// Fails if `/proc/self/mountinfo` cannot be read.

@@ -39,8 +39,8 @@ pub(crate) struct StoreAccess {
     pub(crate) registry: Arc<UfsRegistry>,
     pub(crate) environment: Environment,
     pub(crate) overrides: UfsConfig,
-    /// In a service that finishes other clients' abandoned operations, the only stores for which
-    /// the process may use its own credentials. `None` allows all stores.
+    /// The stores that this process may access with its own credentials, or `None` for all stores.
+    /// A recovery service sets this, because it finishes operations that other clients started.
     pub(crate) trusted_stores: Option<Vec<UfsUri>>,
 }
 
@@ -56,8 +56,8 @@ pub(crate) struct MountTable {
     environment: Environment,
     /// This client's overrides of store endpoints and credentials.
     overrides: UfsConfig,
-    /// In a service that finishes other clients' abandoned operations, the only stores for which
-    /// the process may use its own credentials. `None` allows all stores.
+    /// The stores that this process may access with its own credentials, or `None` for all stores.
+    /// A recovery service sets this, because it finishes operations that other clients started.
     trusted_stores: Option<Vec<UfsUri>>,
     /// This machine's host name, to which `file://` mounts are bound.
     pub(crate) host: String,
@@ -199,7 +199,7 @@ impl MountTable {
     }
 
     /// Fails with `Unsupported` if a `file://` or `mem://` mount is bound to another host or
-    /// process, where the same URI refers to different data (U8).
+    /// process, where the same URI refers to different data (guarantee U8).
     fn check_host_binding(&self, uri: &UfsUri, spec: &MountSpec) -> Result<()> {
         let local_id = match uri.scheme() {
             Scheme::File => &self.host,
@@ -290,7 +290,8 @@ impl MountTable {
         Ok(self.cache(Arc::new(mounted)))
     }
 
-    /// Fails with `Stale` if the mount of an open file has been unmounted (N8).
+    /// Fails with `Stale` if the mount of an open file has been unmounted (see N8 in
+    /// `docs/semantics.md`).
     ///
     /// The result comes from the cache where possible. An expired entry is revalidated in the
     /// background, so that open files keep working while the metadata service is down.

@@ -43,7 +43,8 @@ const MAX_REPORTED_UNUSABLE_KEYS: usize = 20;
 pub(crate) enum SyncPolicy {
     /// Never sync, and accept any metadata server's state, however old.
     StaleOk,
-    /// Sync if the metadata is older than the path's `sync.interval` (R3).
+    /// Sync if the metadata is older than the path's `sync.interval` (see R3 in
+    /// `docs/semantics.md`).
     IfExpired,
     /// Sync regardless of the metadata's age.
     Always,
@@ -65,7 +66,8 @@ enum Presence {
     Present(Box<FileStatus>),
     Missing,
     /// The namespace had a directory at the path, but the store no longer does: a directory without
-    /// a marker disappears with its last object (U2). Deleting it counts as a success.
+    /// a marker disappears with its last object (guarantee U2). Deleting it counts
+    /// as a success.
     WasDirectory,
 }
 
@@ -211,9 +213,10 @@ impl NamespaceOps {
         }
     }
 
-    /// Handles an `error` that an existing entry at or above `path` has caused, by syncing that
-    /// entry with the store. Returns `true` if it may have changed, so that the caller should
-    /// retry. Unless `force` is set, the sync follows the path's `sync.interval`.
+    /// Handles an `error` such as `AlreadyExists`, caused by an existing entry at or above `path`,
+    /// by checking that entry against the store. Returns `true` if the entry may have changed, in
+    /// which case the caller should retry. Unless `force` is set, the store is checked only if the
+    /// entry's metadata is older than `sync.interval`.
     async fn revalidate_blocker(
         &self,
         path: &FsPath,
@@ -242,12 +245,12 @@ impl NamespaceOps {
         Ok(false)
     }
 
-    /// Executes a command that creates `path`, and returns its outcome and session. Retries once if
-    /// it was blocked by an entry that has since changed in the store.
+    /// Executes a command that creates `path`, and returns its outcome and session. If an existing
+    /// entry is in the way but has since changed in the store, retries once.
     ///
-    /// `build_command` receives the proofs (evidence from a sync that a path is absent from the
-    /// store). `should_not_wait` selects the unfinished operations for which the call fails instead
-    /// of waiting.
+    /// `build_command` builds the command from proofs, which are sync results that show that a path
+    /// is absent from the store. If an unfinished operation blocks the command and
+    /// `should_not_wait` returns `true` for that operation, the call fails instead of waiting.
     pub(crate) async fn execute_create(
         &self,
         path: &FsPath,
@@ -278,8 +281,7 @@ impl NamespaceOps {
     ///
     /// Like the other mutations, this must run to completion even if its caller is canceled
     /// ([`ClientTasks::run_to_completion`](crate::tasks::ClientTasks::run_to_completion)).
-    /// Otherwise no task would apply the store changes that it has recorded (its effects) for as
-    /// long as this client lives.
+    /// Otherwise the store changes that it has recorded would stay pending until this client exits.
     pub(crate) async fn mkdir(
         self: &Arc<Self>,
         path: &FsPath,
@@ -513,15 +515,16 @@ impl NamespaceOps {
         }
     }
 
-    /// Checks a path against the store before it is deleted or renamed, and returns whether it
-    /// exists. The delete or move in the store touches only the version that the namespace has
-    /// (P3), so an object written since the last sync would stay in the store and reappear at the
-    /// old path.
+    /// Refreshes the metadata of `path` from the store before a delete or rename, and returns
+    /// whether the path exists. A delete or rename affects only the object version that the
+    /// namespace has recorded (guarantee P3). Without this refresh, a newer object
+    /// would stay in the store and reappear at the old path.
     ///
-    /// A missing path is not an error here: the command rejects it, unless a write or store change
-    /// is pending on it.
+    /// A missing path is not an error here. The delete or rename command rejects a missing path
+    /// itself, unless a write or store change is pending on that path.
     ///
-    /// A known directory is checked against the store only if `check_directory` is set.
+    /// If the namespace has a directory at `path`, the store is checked only if `check_directory`
+    /// is set.
     async fn revalidate(
         &self,
         path: &FsPath,

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 
-/// The backoff between retries. Its maximum is low, so that an outage costs little more than its
-/// length.
+/// The backoff between retries of a store request. The maximum delay is short, so that an operation
+/// resumes soon after an outage ends.
 const BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(100),
     max: Duration::from_secs(1),

@@ -61,7 +61,7 @@ const MAX_CONSECUTIVE_FAILURES: usize = 100;
 /// A progress event of a tree operation, passed to the callback of [`TreeRunner::new`].
 #[derive(Debug, Clone, Copy)]
 pub enum TreeEvent<'a> {
-    /// This many more bytes have been transferred.
+    /// The number of bytes that were transferred since the previous `Bytes` event.
     Bytes(u64),
     /// A file has been copied completely, or would be copied in a dry run.
     Copied {
@@ -388,8 +388,8 @@ impl<'a> TreeRunner<'a> {
         }
     }
 
-    /// Records a failure in `summary` for each store key under `path` that a rename will leave
-    /// behind because it is not a valid path.
+    /// Records a failure in `summary` for each store key under `path` that is not a valid path,
+    /// because a rename does not move those objects.
     async fn report_unusable_keys(
         &self,
         path: &FsPath,

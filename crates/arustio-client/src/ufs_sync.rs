@@ -84,8 +84,9 @@ pub(crate) struct SyncDir {
     /// The Raft log index that was read before the store was queried. The sync does not overwrite
     /// namespace changes made after it.
     pub(crate) seen: LogIndex,
-    /// The directory's own status in the namespace. It is used to compare the directory's marker
-    /// object and, if the directory is fully loaded, its entries with the store's.
+    /// The directory's own status in the namespace. The sync uses it to compare the directory's
+    /// marker object with the store and, if the directory is fully loaded, to compare its entries
+    /// too.
     pub(crate) status: Option<FileStatus>,
 }
 
@@ -117,7 +118,7 @@ pub(crate) enum SyncOutcome {
 
 impl UfsSync {
     /// Revalidates an existing entry against the store if its metadata is older than
-    /// `sync.interval`, or if `force` is set (R3).
+    /// `sync.interval`, or if `force` is set (guarantee R3).
     pub(crate) async fn refresh(&self, status: &FileStatus, force: bool) -> Result<SyncOutcome> {
         let (Some(mount), Some(name), Some(parent)) =
             (status.mount, status.path.name(), status.path.parent())
@@ -162,9 +163,10 @@ impl UfsSync {
             .await
     }
 
-    /// Checks now that the store still has the version in `status`, before it is replaced, moved or
-    /// deleted. Unlike [`refresh`](Self::refresh), this does not update the namespace only to
-    /// record that the file is not a symbolic link (`maybe_link`).
+    /// Checks that the store still has the version in `status`, regardless of `sync.interval`. Call
+    /// it before the entry is replaced, moved or deleted. Unlike [`refresh`](Self::refresh), it
+    /// skips the namespace update if the only new information is that the file is not a symbolic
+    /// link.
     pub(crate) async fn check_version(&self, status: &FileStatus) -> Result<SyncOutcome> {
         let status = FileStatus {
             maybe_link: false,
@@ -276,10 +278,12 @@ impl UfsSync {
         }
     }
 
-    /// Syncs the entry `name` of `dir`. If the store has nothing there, returns a proof: evidence
-    /// of that absence, which a command needs before it relies on it (L3). Returns `None` for an
-    /// entry that was found, because the namespace now has it. For a directory, a proof would
-    /// wrongly claim that it is empty.
+    /// Syncs the entry `name` of `dir` with the store. If the store has nothing there, returns a
+    /// proof of absence, which a command must include before the metadata service treats the path
+    /// as free (guarantee L3).
+    ///
+    /// Returns `None` if the entry exists. The namespace then has the entry, and a proof for a
+    /// directory would wrongly claim that the directory is empty.
     pub(crate) async fn prove_name(&self, dir: &FsPath, name: &str) -> Result<Option<Proof>> {
         let (target_dir, synced) = self.force_sync_name(dir, name).await?;
         if synced.needs_tree_removal {
@@ -444,8 +448,8 @@ impl UfsSync {
         }
     }
 
-    /// Returns how long the absence of the path `missing` can be trusted, using the interval in
-    /// `absent` if it has one.
+    /// Returns how long the namespace's response that the path `missing` does not exist may be
+    /// trusted without checking the store. Uses the sync interval in `absent` if there is one.
     async fn max_age_of_absence(&self, absent: &Absent, missing: &FsPath) -> Result<Duration> {
         let age = match absent.interval {
             Some(interval) => interval_to_max_age(interval),

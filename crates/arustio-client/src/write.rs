@@ -59,8 +59,9 @@ pub(crate) struct PendingWrite {
     pub(crate) length: Option<u64>,
     /// The file that this write replaces, if known.
     pub(crate) replaced: Option<FileStatus>,
-    /// Whether the caller specified which content this write replaces (`CreateOptions::replaces`),
-    /// and so can know the old data.
+    /// `true` if the caller named the file version that this write replaces
+    /// (`CreateOptions::replaces`). Only then can the caller declare parts of the data as unchanged
+    /// from that version.
     pub(crate) is_edit: bool,
     /// The modification time to record, or `None` for the time of the commit.
     pub(crate) modified: Option<Timestamp>,
@@ -73,7 +74,7 @@ pub(crate) struct PendingWrite {
 
 impl PendingWrite {
     /// Returns the precondition for storing the object: create only, or replace exactly the
-    /// expected version (W2).
+    /// expected version (guarantee W2).
     pub(crate) fn mode(&self) -> WriteMode {
         match &self.grant.expected {
             Some(version) => WriteMode::ReplaceIf(version.clone()),
@@ -156,7 +157,7 @@ impl std::fmt::Debug for WritePath {
 }
 
 impl WritePath {
-    /// Always fails, because an object cannot be modified in place (W6). An error with the path
+    /// Always fails, because an object cannot be modified in place (guarantee W6). An error with the path
     /// itself takes precedence over `Unsupported`.
     pub(crate) async fn truncate(&self, path: &FsPath, length: u64) -> Result<()> {
         let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
@@ -222,8 +223,9 @@ impl WritePath {
         result.await.map_err(commit::not_committed)
     }
 
-    /// Returns whether the caller replaces exactly the version in `status` and the store enforces
-    /// that precondition itself, so that no `HEAD` is needed first.
+    /// Returns `true` if a write can skip the `HEAD` request that checks the existing object. This
+    /// requires that the caller replaces exactly the version in `status`, and that the store
+    /// enforces this precondition itself.
     async fn store_checks_version(
         &self,
         status: &FileStatus,
@@ -385,7 +387,7 @@ impl WritePath {
     }
 }
 
-/// Returns the error for a write that was to replace a version that is no longer current (W2).
+/// Returns the error for a write that was to replace a version that is no longer current (guarantee W2).
 fn replace_conflict(path: &FsPath) -> FsError {
     let message = "another writer has replaced or deleted the file since it was read; nothing \
                    was written, so check the file and retry";

@@ -36,8 +36,9 @@ use futures::{FutureExt as _, StreamExt as _};
 /// The number of files in each of the two directories of the small tree.
 const SMALL_TREE_FILES: usize = 500;
 const LARGE_TREE_FILES: usize = 50_000;
-/// How much more memory 100,000 files may take than 1,000, in bytes. That is 30 bytes per file,
-/// while a single path takes 60.
+/// The maximum extra memory, in bytes, that an operation on 100,000 files may use compared with one
+/// on 1,000 files. This allows 30 bytes per file, so keeping every 60-byte path in memory would
+/// exceed it.
 const MAX_EXTRA_BYTES: u64 = 3 << 20;
 const DEPTH: usize = 100;
 

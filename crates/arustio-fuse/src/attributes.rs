@@ -51,8 +51,8 @@ impl Grant {
         self.user.uid == 0 || self.user.uid == permissions.uid
     }
 
-    /// Returns whether the `open` that this grant describes would certainly be allowed for a file
-    /// with `permissions`. The owner is always allowed, because they can change the mode.
+    /// Returns whether this user would certainly be allowed the same read or write access to a file
+    /// with `permissions`. The file's owner is always allowed, because they can change the mode.
     pub(crate) fn is_allowed_by(&self, permissions: Permissions) -> bool {
         let gid = permissions.gid;
         let mode = permissions.mode & !self.umask;

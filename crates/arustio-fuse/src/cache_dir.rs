@@ -158,7 +158,8 @@ impl CacheDir {
         Ok((disk, file))
     }
 
-    /// Creates an empty file that [`Self::move_to_read_cache`] takes when it is complete.
+    /// Creates an empty local file to download into. Once the file is complete, pass it to
+    /// [`Self::move_to_read_cache`].
     pub(crate) fn create_cached(&self) -> io::Result<(DiskFile, Arc<File>)> {
         let path = self.next_path(&self.path.join(READ_CACHE));
         self.create(path.with_extension("part"))
@@ -305,16 +306,17 @@ impl Drop for Journal {
     }
 }
 
-/// Returns a prefix that identifies a lock file and the running kernel. A free lock on a copy of the
-/// directory, or on another host, does not prove that the mount has exited.
+/// Returns a string that identifies this lock file and the current boot of this host. It is written
+/// into the lock file so that a later mount can detect a copied directory or another host. In those
+/// cases, an unlocked file does not prove that the earlier mount has exited.
 fn lock_identity(lock: &File) -> io::Result<String> {
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let file = lock.metadata()?;
     Ok(format!("{} {} {} ", boot_id.trim(), file.dev(), file.ino()))
 }
 
-/// Returns the client recorded in the lock file of `dir`, the unlocked subdirectory of an earlier
-/// mount. Returns `None` unless that client has provably died.
+/// Returns the metadata client that an earlier mount recorded in the lock file of its subdirectory
+/// `dir`, which is no longer locked. Returns `None` unless that client has certainly died.
 fn read_client(dir: &Path) -> Option<LeaseHolder> {
     const MAX_LINE_BYTES: u64 = 256;
     let lock = File::open(dir.join(LOCK)).ok()?;
@@ -359,7 +361,8 @@ fn is_linked(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.nlink() > 0)
 }
 
-/// Local files hold the data of every user of the mount, so only its owner may access them.
+/// Returns open options for a local file that only its owner may access, because these files hold
+/// the data of every user of the mount.
 fn private() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).mode(0o600);
@@ -396,8 +399,8 @@ fn staging_files(dir: &Path) -> io::Result<impl Iterator<Item = (u64, PathBuf)>>
     }))
 }
 
-/// Returns the staging files of an exited mount. Deletes its read cache, and files that are empty or
-/// older than the retention period.
+/// Returns the files with unsaved writes that an exited mount has left in `dir`. Deletes that
+/// mount's read cache, and any files that are empty or older than the retention period.
 fn recover(dir: &Path, now: Timestamp) -> io::Result<Vec<UnpublishedFile>> {
     if let Err(error) = fs::remove_dir_all(dir.join(READ_CACHE))
         && error.kind() != io::ErrorKind::NotFound
@@ -419,7 +422,8 @@ fn recover(dir: &Path, now: Timestamp) -> io::Result<Vec<UnpublishedFile>> {
     Ok(unpublished)
 }
 
-/// Returns the quoted namespace path of each staging file by number.
+/// Reads the journal in `dir`, and returns a map from the number of each local staging file to its
+/// quoted namespace path.
 fn read_journal(dir: &Path) -> io::Result<HashMap<u64, String>> {
     let text = match fs::read(dir.join(JOURNAL)) {
         // A full disk can truncate a line in the middle of a character.

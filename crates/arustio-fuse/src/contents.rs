@@ -25,11 +25,11 @@ use crate::reader::{Reader, SMALL_FILE_BYTES};
 use crate::retry::{Retry, is_transient};
 use crate::tasks::Tasks;
 
-/// How long `unlink` and `rename` wait for the download that keeps an open file readable after its
-/// object is deleted.
+/// Before `unlink` or `rename` deletes the object of an open file, the file is downloaded so that
+/// it stays readable. This is the timeout for that download.
 const PRESERVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often the download of an open file that is about to be deleted checks whether the file is
-/// still open.
+/// While an open file is downloaded before its deletion, this is the interval between checks that
+/// the file is still open.
 const OPEN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const LOCAL_COPY_BYTES: u64 = 1 << 20;
 
@@ -157,8 +157,9 @@ impl Contents {
         Ok(())
     }
 
-    /// Downloads an open file before this mount deletes its object, so that its handles keep working.
-    /// The caller holds the name lock. Returns `false` if the download was needed and failed.
+    /// Downloads an open file before this mount deletes its object, so that its handles keep
+    /// working. The caller holds the lock of the file's directory entry. Returns `false` if the
+    /// download was needed and failed.
     pub(crate) async fn preserve(&self, inode: &Inode) -> bool {
         let needed = match inode.staging() {
             Some(staging) => {
@@ -213,9 +214,9 @@ impl Contents {
         Ok(())
     }
 
-    /// Adds the bytes that were appended to the stored version to the inode's backing file, the
-    /// local copy that the kernel reads directly (FUSE passthrough). The caller holds the inode's
-    /// open lock.
+    /// Downloads the bytes that were appended to the file in the store, and adds them to the local
+    /// copy that the kernel reads directly (FUSE passthrough). The caller holds the inode's open
+    /// lock.
     pub(crate) async fn extend_backing(&self, inode: &Inode) -> Result<(), FsError> {
         let cached = {
             let io = inode.io();

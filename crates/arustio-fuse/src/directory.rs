@@ -28,8 +28,9 @@ use crate::retry::is_transient;
 /// The smallest `readdir` offset of a directory entry. `.` and `..` come before it.
 const FIRST_OFFSET: u64 = 3;
 
-/// A listing of the store does not show symbolic links, and checking costs one `HEAD` per file. For the
-/// sake of `d_type`, files up to this size are checked, until too many in a row were regular files.
+/// The maximum size of a file for which `readdir` checks whether it is a symbolic link, in order to
+/// report the right `d_type`. A store listing does not show links, so each check costs one `HEAD`.
+/// The checks stop after too many consecutive regular files.
 const LIKELY_LINK_BYTES: u64 = 255;
 const MAX_LINK_MISSES: u32 = 8;
 
@@ -56,8 +57,9 @@ pub(crate) struct DirectoryHandle {
 struct Cursor {
     names: NameLog,
     listing: Option<Listing>,
-    /// The entries after `recent_from`, up to the position of `listing`. The kernel requests some of
-    /// them again if the application's buffer is smaller than its own.
+    /// The most recently listed entries, from the offset `recent_from` to the current position of
+    /// `listing`. They are buffered because the kernel requests some of them again if the
+    /// application's buffer is smaller than the kernel's.
     recent: VecDeque<Item>,
     recent_from: u64,
     /// The last name that `listing` has produced.
@@ -221,8 +223,9 @@ impl DirectoryHandle {
         Ok(added)
     }
 
-    /// Drops the listing if it has not been used since `instant`. It holds buffered pages, and it
-    /// may hold the lock for refreshing the directory from the store, which other clients wait for.
+    /// Drops this handle's directory listing if it has not been used since `instant`. An idle
+    /// listing holds buffered pages, and may hold the lock for refreshing the directory from the
+    /// store, which blocks other clients.
     pub(crate) fn release_idle(&self, instant: Instant) {
         if let Ok(mut cursor) = self.cursor.try_lock()
             && cursor.last_used < instant
@@ -258,8 +261,9 @@ impl Cursor {
         Ok(())
     }
 
-    /// Lists up to an offset that another handle has returned. Fails with `ESTALE` if its entry no longer
-    /// exists, because any other position would repeat or omit entries.
+    /// Advances the listing to `offset`, a `readdir` offset that another handle has returned. Fails
+    /// with `ESTALE` if the entry at that offset no longer exists, because continuing from any
+    /// other position would repeat or omit entries.
     async fn skip_to(&mut self, entries: &Entries, directory: &Inode, offset: u64) -> Result<()> {
         while let Next::Item(item) = self.next(entries, directory, true).await? {
             if item.offset == offset {
@@ -378,7 +382,8 @@ impl NameLog {
         })
     }
 
-    /// Adds `name` unless the listing has passed it before.
+    /// Appends `name` to the log of returned names. Does nothing unless `name` sorts after the last
+    /// name in the log.
     fn push(&mut self, name: &str) {
         if self.newest_first().next().is_none_or(|last| last < name) {
             self.text.push_str(name);

@@ -60,7 +60,7 @@ impl Entries {
         }
     }
 
-    /// Checks that a file is still current if the kernel has opened it without a lookup (M1). `ESTALE`
+    /// Checks that a file is still current if the kernel has opened it without a lookup (guarantee M1). `ESTALE`
     /// makes the kernel look the name up and retry.
     pub(crate) async fn validate(&self, inode: &Arc<Inode>, for_writing: bool) -> Result<()> {
         if inode.is_detached() && !inode.is_open() {
@@ -88,8 +88,9 @@ impl Entries {
         Err(Errno::STALE)
     }
 
-    /// Refreshes the attributes of an inode if they have expired. An open file that another
-    /// host has replaced keeps its attributes, and a closed one fails with `ESTALE`.
+    /// Refreshes the attributes of an inode if they have expired. If another host has replaced the
+    /// file, an open file keeps its old attributes, and the call fails with `ESTALE` for a file
+    /// that is not open.
     pub(crate) async fn refresh(&self, inode: &Arc<Inode>) -> Result<()> {
         if !inode.attribute_ttl().is_zero() || inode.is_unlinked() {
             return Ok(());

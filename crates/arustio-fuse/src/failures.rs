@@ -23,8 +23,8 @@ impl Failures {
         self.0.lock().retain(|(failed, _)| failed != path);
     }
 
-    /// Returns the last failure of `path` or of an entry in it. Deeper paths are excluded, because the
-    /// caller may not have permission to list them.
+    /// Returns the last error message for `path` or for one of its direct children. Deeper paths
+    /// are excluded, because the caller may not have permission to list them.
     pub(crate) fn get(&self, path: &str) -> Option<String> {
         let directory = Some(path.trim_end_matches('/'));
         let failures = self.0.lock();

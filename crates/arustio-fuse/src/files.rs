@@ -98,8 +98,10 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    /// Looks up a name. If an `open` of it has just failed with `ESTALE`, this is probably the kernel's
-    /// only retry, so the data is fetched now, while the lookup can still pick a newer version.
+    /// Looks up a directory entry and returns its inode. If an `open` of this entry has just failed
+    /// with `ESTALE`, this also fetches the start of the file. The kernel retries an `open` only
+    /// once, so a replaced version must be detected here, where the lookup can still switch to the
+    /// newer version.
     pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
         let retry = self.contents.namespace.retry();
         loop {
@@ -177,7 +179,8 @@ impl Files {
         Ok(handle)
     }
 
-    /// Returns the error that makes the kernel look the name up again and open the inode that it finds.
+    /// Returns the error that makes the kernel repeat the lookup of the file and retry the `open`
+    /// with the resulting inode.
     fn retry_with_new_inode(&self, inode: &Arc<Inode>) -> Errno {
         self.inodes.outdated(inode);
         self.inodes.detach(inode);
@@ -397,8 +400,9 @@ impl Files {
         }
     }
 
-    /// Handles the `close` of one descriptor by `thread`, whose FUSE lock owner is `owner`.
-    /// Publishes (uploads and commits) the file unless another `FLUSH` is certain to follow.
+    /// Handles the `close` of one descriptor by `thread`, whose FUSE lock owner is `owner`. Uploads
+    /// and commits the file, unless another descriptor can still write to it and will send its own
+    /// `FLUSH`.
     pub(crate) async fn flush(&self, handle: &FileHandle, thread: u32, owner: u64) -> Result<()> {
         let has_other_writer = handle.record_flush(owner);
         let Some(mode) = handle.mode else {
@@ -486,8 +490,8 @@ impl Files {
         Ok(())
     }
 
-    /// Refreshes the attributes of an inode. Handles that the kernel serves from a local copy
-    /// (passthrough) also get to see appended data.
+    /// Refreshes the attributes of an inode. If the kernel reads the file directly from a local
+    /// copy (FUSE passthrough), also adds any newly appended data to that copy.
     pub(crate) async fn refresh(&self, inode: &Arc<Inode>) -> Result<()> {
         self.entries.refresh(inode).await?;
         if inode.io().backing.is_some() {

@@ -47,8 +47,8 @@ impl<T> HandleTable<T> {
     }
 }
 
-/// How a file is modified: the write mode, and the condition under which the modification conflicts
-/// with another host's appends.
+/// Describes how a handle modifies a file: its write mode, and the data needed to detect a conflict
+/// with appends by another host.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Access {
     pub(crate) mode: WriteMode,
@@ -75,12 +75,13 @@ pub(crate) struct FileHandle {
     pub(crate) grant: Grant,
     /// Whether the handle bypasses the page cache.
     pub(crate) direct: bool,
-    /// The number of times that other hosts' appends had been added to the inode when this handle
-    /// was opened.
+    /// The value of the inode's counter of appends by other hosts at the time this handle was
+    /// opened.
     remote_appends: u64,
     /// The thread that opened the file, and its process.
     opener: Option<(u32, u32)>,
-    /// The lock owners (descriptor tables) that have written and sent no `FLUSH` since.
+    /// The FUSE lock owners (descriptor tables) that have written through this handle and have not
+    /// yet sent a `FLUSH` for those writes.
     unflushed_owners: Mutex<Vec<u64>>,
 }
 
@@ -159,7 +160,7 @@ impl FileHandle {
     }
 
     /// Records a `FLUSH` by `owner`, a FUSE lock owner (descriptor table). Returns `true` if
-    /// another owner has written and must still close.
+    /// another owner has written through this handle and has not closed its descriptor yet.
     pub(crate) fn record_flush(&self, owner: u64) -> bool {
         let mut owners = self.unflushed_owners.lock();
         owners.retain(|other| *other != owner);

@@ -31,7 +31,7 @@ pub(crate) use table::{InodeTable, Observed, Source};
 
 /// The inode number of the mounted directory, fixed by the FUSE protocol.
 pub(crate) const ROOT: u64 = 1;
-/// How long attributes and directory entries are cached without `names.ttl` (M2).
+/// How long attributes and directory entries are cached without `names.ttl` (guarantee M2).
 const DEFAULT_TTL: Duration = Duration::from_secs(1);
 
 /// A name in a directory.
@@ -85,7 +85,8 @@ pub(crate) struct Inode {
     /// The FUSE node id, which is also `st_ino`.
     pub(crate) number: u64,
     pub(crate) kind: Kind,
-    /// The file id when the inode was created. All inodes of one directory have the same one.
+    /// The file id at the time this inode was created. If a directory has several inodes because it
+    /// was moved, they all have the same value.
     first_id: FileId,
     /// Serializes opening and closing. It is acquired before the lock of the inode's directory
     /// entry.
@@ -111,19 +112,22 @@ struct State {
     observed: Instant,
     /// When the attributes were current. `None` if they are known to be out of date.
     fresh_at: Option<Instant>,
-    /// The entry through which the kernel may open a file without a lookup. There is at most one.
+    /// The directory entry that the kernel has cached for this file, through which the kernel can
+    /// open the file without a lookup. A file has at most one cached entry.
     cached_entry: Option<CachedEntry>,
     /// When the kernel started to cache the listing of a directory.
     listing_cached_at: Option<Instant>,
-    /// When this mount created a file in the directory that the namespace may not have yet.
+    /// The time at which this mount last created a file in this directory. It is reported as the
+    /// directory's mtime and ctime until the namespace has a newer time.
     child_created: Option<Timestamp>,
     /// The kernel's reference count.
     lookups: u64,
     /// Whether lookups must no longer return this inode, because its pages in the kernel's cache
     /// may differ from every stored version.
     detached: bool,
-    /// Whether the owner or group has changed, so that the kernel may have outdated values. The
-    /// kernel checks `chmod` against its cached ones, however old.
+    /// `true` if the file's owner or group has changed and the kernel may not know yet. This
+    /// matters because the kernel checks `chmod` against its cached owner and group, even after
+    /// they have expired.
     has_new_owner: bool,
 }
 
@@ -151,15 +155,15 @@ pub(crate) struct IoState {
     pub(crate) writers: u32,
     /// Counts the times that another host's appends were added to the open file.
     pub(crate) remote_appends: u64,
-    /// The access that the kernel has granted to each open handle, and to each writer since the
-    /// file was last idle.
+    /// The access that the kernel has granted to the file's open handles. The grants of closed
+    /// writers stay in the list until the file is idle.
     pub(crate) grants: Vec<Grant>,
-    /// Whether the mount checks the permissions of an `open` itself. This is set after a write
-    /// conflict has given the inode the contents of a file with other permissions, because the
-    /// kernel may have checked against the previous ones.
+    /// `true` if the mount must check the permissions of each `open` itself. This is set when a
+    /// write conflict gives the inode the contents of another file with different permissions. The
+    /// kernel may still be checking against the old permissions.
     pub(crate) verifies_access: bool,
-    /// The permissions of the file whose contents the inode took over in a write conflict. They are
-    /// kept here until the next commit makes them the inode's own.
+    /// After a write conflict has given this inode the contents of another file, the permissions of
+    /// that other file. They are stored here until the next commit applies them to the inode.
     pub(crate) base_permissions: Option<Permissions>,
     /// The number of open handles that use the page cache.
     pub(crate) buffered: u32,
@@ -174,7 +178,7 @@ pub(crate) struct IoState {
     /// The error of a write that failed before the staging file (the local file for written data)
     /// existed.
     pub(crate) failed_write: Option<Errno>,
-    /// The kernel has read the file and may have all of its pages.
+    /// `true` if the kernel has read the file, and so may have all of its pages cached.
     pub(crate) was_read: bool,
     pub(crate) pattern: ReadPattern,
     /// The number of times that the file was opened, appended to and closed.
@@ -227,9 +231,9 @@ impl Inode {
         self.io().staging.clone()
     }
 
-    /// Returns the staging file, which holds the inode's local changes. If there is none, calls
-    /// `create` with the stored version and the inode's copy in the read cache, which it may take.
-    /// The second value is `true` if the staging file was created.
+    /// Returns the inode's staging file, which holds its local changes, and `true` if this call
+    /// created that file. If there is no staging file yet, calls `create` with the stored version
+    /// and the inode's copy in the read cache. `create` may take ownership of that copy.
     pub(crate) fn staging_or_create<E>(
         &self,
         create: impl FnOnce(Option<Arc<FileStatus>>, &mut Option<CachedFile>) -> Result<Staging, E>,
@@ -270,21 +274,23 @@ impl Inode {
         io.verifies_access.then_some(permissions)
     }
 
-    /// Returns whether the kernel has certainly checked a request against the owner and group of `current`.
+    /// Returns `true` if the kernel's cached owner and group for this inode are certain to match
+    /// `current`, so that the kernel's permission check can be trusted.
     pub(crate) fn kernel_knows_owner(&self, current: Permissions) -> bool {
         let state = self.state.lock();
         !state.has_new_owner && state.attributes.permissions.has_owner_of(current)
     }
 
-    /// Records that the kernel is about to learn the current owner from a `SETATTR` reply. The
-    /// kernel applies such a reply before it checks the next `SETATTR`, which is not true of other
-    /// replies.
+    /// Records that the kernel is about to learn the file's current owner from a `SETATTR` reply.
+    /// Only `SETATTR` replies count, because only they are certain to be applied before the kernel
+    /// checks the next `SETATTR` request.
     pub(crate) fn confirm_owner(&self) {
         self.state.lock().has_new_owner = false;
     }
 
     /// Clears the setuid and setgid bits from the mode that the next commit of the file would
-    /// store. Returns whether the kernel may still show such bits.
+    /// store. Returns `true` if the inode's current mode has these bits, so the kernel may have
+    /// them cached.
     pub(crate) fn drop_privileges(&self) -> bool {
         let state = self.state.lock();
         let is_privileged = state.attributes.permissions.is_privileged();
@@ -295,7 +301,8 @@ impl Inode {
         is_privileged
     }
 
-    /// Returns whether the kernel may have reached this file through a name that it no longer has.
+    /// Returns `true` if the kernel may still have a cached directory entry for this inode,
+    /// although the entry has been removed or no longer refers to this inode.
     pub(crate) fn has_stale_entry(&self) -> bool {
         let state = self.state.lock();
         let is_cached = state
@@ -369,8 +376,8 @@ impl Inode {
         }
     }
 
-    /// Advances the times of a directory in which this mount has created a file that the namespace
-    /// does not have yet.
+    /// Advances this directory's mtime and ctime after this mount has created a file in it. The
+    /// times are updated locally because the new file is not in the namespace yet.
     pub(crate) fn record_new_child(&self, now: Timestamp) {
         let mut state = self.state.lock();
         let last = state.child_created.unwrap_or(state.attributes.changed);
@@ -380,8 +387,9 @@ impl Inode {
         state.child_created = Some(now.max(last.plus(step)));
     }
 
-    /// Returns whether the kernel may keep its cached listing of a directory with `names.ttl`. If not,
-    /// the age of the next listing counts from now.
+    /// Returns `true` if the kernel's cached listing of this directory is younger than the
+    /// `names.ttl` setting and can be kept. Otherwise restarts that timeout for the listing that
+    /// the kernel will fetch next.
     pub(crate) fn keep_cached_listing(&self) -> bool {
         let mut state = self.state.lock();
         let ttl = state.settings.names_ttl;

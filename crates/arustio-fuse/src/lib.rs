@@ -97,8 +97,8 @@ const FILE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// expensive, so this is longer than the timeout for files.
 const DIRECTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
-/// The kernel holds directory locks during rename, create and unlink, so these wait no longer than this
-/// for another client's write.
+/// The maximum time that rename, create and unlink wait for another client's write. It is limited
+/// because the kernel holds directory locks during these operations.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_SESSION_THREADS: usize = 8;
 
@@ -151,7 +151,8 @@ pub struct MountConfig {
     pub umask: u32,
     /// Which files the kernel reads directly from the read cache.
     pub passthrough: Passthrough,
-    /// Prefetches the other small files of a directory after many of them were read.
+    /// If `true`, the mount prefetches the remaining small files of a directory once an application
+    /// has read many of them.
     pub read_ahead: bool,
     /// How long an operation is retried while the metadata service or the store is unavailable, before
     /// it fails with `EIO`.
@@ -176,8 +177,8 @@ impl MountConfig {
         }
     }
 
-    /// Sets the timeouts of the client that this mount will use. Only the client can safely retry a
-    /// rename or a delete, because only it knows which steps were applied.
+    /// Sets the timeouts of the client that this mount will use. Retries of a rename or a delete
+    /// are left to the client, because only the client knows which steps were already applied.
     pub fn configure_client(&self, client: &mut ClientConfig) {
         client.request_timeout = self.timeout;
         client.pending_wait = self.timeout;
@@ -299,7 +300,7 @@ impl Mount {
     }
 }
 
-/// Creates the parts of a mount, from the bottom up.
+/// Creates and connects the components of a FUSE mount, and returns its request handlers.
 fn compose(
     fs: Arc<dyn FileSystem>,
     root: FileStatus,

@@ -98,7 +98,8 @@ impl Drop for NameGuard<'_> {
     }
 }
 
-/// Tracks the open uploads, each with an owner of type `T`, and the paths that are closed to new ones.
+/// Tracks the uploads in progress, each with an owner of type `T`, and the paths under which new
+/// uploads are blocked.
 #[derive(Debug)]
 pub(crate) struct UploadGate<T> {
     state: Mutex<GateState<T>>,
@@ -112,7 +113,8 @@ struct GateState<T> {
     closed: HashMap<u64, FsPath>,
 }
 
-/// Represents an open upload or a closed path until it is dropped.
+/// A guard that keeps an upload registered, or keeps new uploads to a path blocked, until it is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct GateTicket<T> {
     gate: Arc<UploadGate<T>>,
@@ -131,7 +133,7 @@ impl<T> UploadGate<T> {
         })
     }
 
-    /// Registers an upload to `path`, or returns `None` if the path is closed.
+    /// Registers an upload to `path`, or returns `None` if new uploads to that path are blocked.
     pub(crate) fn try_enter(
         self: &Arc<Self>,
         path: &FsPath,
@@ -147,7 +149,7 @@ impl<T> UploadGate<T> {
         Some(ticket)
     }
 
-    /// Closes `path` and everything under it to new uploads.
+    /// Blocks new uploads to `path` and everything under it until the returned guard is dropped.
     pub(crate) fn close(self: &Arc<Self>, path: &FsPath) -> GateTicket<T> {
         let mut state = self.state.lock();
         let ticket = self.ticket(&mut state);
@@ -165,7 +167,7 @@ impl<T> UploadGate<T> {
             .collect()
     }
 
-    /// Completes when a ticket is dropped after this call.
+    /// Returns a future that completes the next time an upload ends or a path is unblocked.
     pub(crate) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }

@@ -15,9 +15,9 @@ use arustio_types::{FileId, FsPath, InodeId};
 use crate::inode::{Entry, Inode, ROOT};
 use crate::retry::Retry;
 
-/// How often a request may fail its guard (the precondition that a path still refers to a
-/// directory) although no directory has moved. That happens if the directory was moved back, or the
-/// caller added a guard for the entry itself.
+/// Limits the retries of a request that fails because a path no longer refers to the expected
+/// directory, although the directory is then found at the same path. That can happen if the
+/// directory was moved and moved back, or if the caller added its own precondition on the entry.
 const MAX_UNEXPLAINED_FAILURES: u32 = 3;
 
 /// The file system that a mount serves.

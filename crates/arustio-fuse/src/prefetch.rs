@@ -21,11 +21,12 @@ use tokio::time::{Instant, timeout};
 use crate::reader::SMALL_FILE_BYTES;
 
 const SLOW_READS_BEFORE_PREFETCH: i32 = 32;
-/// Prefetching of a directory starts after enough slow reads. One fast read cancels this many slow
-/// ones, because a nearby store is also slow on a busy machine.
+/// The amount that one fast read subtracts from a directory's count of slow reads. Prefetching
+/// starts when that count is high enough. Fast reads weigh more because even a nearby store is
+/// sometimes slow on a busy machine.
 const FAST_READ_WEIGHT: i32 = 8;
-/// All fast reads in a directory together cancel at most this many of the slow reads that trigger
-/// prefetching.
+/// How far below zero fast reads can push a directory's count of slow reads. Prefetching starts
+/// when that count is high enough.
 const MAX_FAST_READ_CREDIT: i32 = 512;
 /// The minimum store latency at which files are prefetched. A faster store keeps up with the
 /// application, and prefetching only costs CPU time.
@@ -66,7 +67,8 @@ enum Directory {
     /// The directory is not being prefetched yet. Holds the number of slow reads in it, minus the
     /// weight of the fast ones.
     Observed(i32),
-    /// Each permit allows one file to be prefetched. The semaphore is closed when prefetching stops.
+    /// The directory is being prefetched. Each permit of the semaphore allows one more file, and
+    /// the semaphore is closed when prefetching stops.
     Prefetching(Arc<Semaphore>),
 }
 

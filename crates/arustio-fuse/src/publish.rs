@@ -36,7 +36,8 @@ use crate::tasks::Tasks;
 use conflict::{Resolution, Rights};
 pub(crate) use upload::{MAX_STREAMS, MAX_UNSENT_BYTES, PART_BYTES};
 
-/// Ids chosen by a mount are in `[2^62, 2^63)`. The namespace assigns the ones below.
+/// The smallest file id that a FUSE mount chooses at random. These ids are in `[2^62, 2^63)`, and
+/// the namespace assigns the lower ids.
 const FIRST_RANDOM_ID: u64 = 1 << 62;
 /// How often a rename checks whether an upload that it waits for has become idle.
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -80,9 +81,9 @@ impl Publisher {
         self.lock_and_publish(inode, scope, Trigger::Call).await
     }
 
-    /// Uploads and commits the appends that `append.delay` has deferred, before a write can
-    /// proceed. The kernel's outdated pages are invalidated in the background: it keeps the pages
-    /// of that write locked, so waiting would deadlock.
+    /// Uploads and commits the appends that `append.delay` has deferred, so that a waiting write
+    /// can proceed. The kernel's outdated pages are invalidated in the background. Waiting for the
+    /// invalidation would deadlock, because the kernel keeps the pages of the waiting write locked.
     pub(crate) async fn publish_before_write(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<()> {
         let name = inode.lock_exclusive(&self.locks).await;
         let result = self.run(inode, Scope::Acknowledged, Trigger::Call).await;
@@ -298,8 +299,9 @@ impl Publisher {
         conflict::resolve(staging, newest.map(Arc::new), access)
     }
 
-    /// Returns what every process that uses `inode` may do with `other`, the file that now has its
-    /// name. The kernel has only checked their access to the file that they did open.
+    /// Returns the access that all processes using `inode` have to `other`, a file that now exists
+    /// at the same path. The mount must check this itself, because the kernel has only checked
+    /// their access to the file that they opened.
     fn rights_to(&self, inode: &Inode, staging: &Staging, other: &FileStatus) -> Rights {
         let permissions = Attributes::of(other, &self.inodes.owners).permissions;
         let is_different = permissions != inode.attributes().permissions;
@@ -382,8 +384,9 @@ impl Publisher {
         upload::abort(slot.take()).await;
     }
 
-    /// Starts the task that uploads and commits a file's local changes when their deadline is due,
-    /// if they have one. `finished` runs when the task has done so and has nothing left to do.
+    /// Starts a background task that uploads and commits a file's local changes when their deadline
+    /// is due. Does nothing if there is no deadline or the task is already running. The future from
+    /// `finished` runs after the last scheduled upload.
     pub(crate) fn start_timer<F>(
         self: &Arc<Self>,
         inode: &Arc<Inode>,

@@ -97,8 +97,8 @@ impl ReadCache {
     }
 
     /// Removes the cached copy of a file version and returns it, so that the caller can modify it.
-    /// Returns `None` if anything other than `own`, the caller's reference to the copy, may still
-    /// read it.
+    /// Returns `None` if another reader might still be using the copy. `own` is the caller's own
+    /// reference, which does not count as another reader.
     pub(crate) fn take(
         &self,
         id: FileId,

@@ -34,9 +34,9 @@ use streams::{Plan, Streams};
 pub(crate) const SMALL_FILE_BYTES: u64 = 1 << 20;
 /// The prefix of a larger file that is fetched when it is opened.
 const HEAD_BYTES: u64 = 128 << 10;
-/// How long a read that skipped ahead waits for the read-ahead request that covers it before it
-/// also sends its own. The read-ahead may be waiting for the store although the requested bytes are
-/// cached.
+/// How long a read that skipped ahead waits for a read-ahead request that covers the same bytes,
+/// before sending a separate request. The read-ahead may be waiting for the store although the
+/// requested bytes are cached.
 const SKIP_WAIT: Duration = Duration::from_millis(2);
 
 /// A reader of one version, shared by all handles of an inode.
@@ -60,9 +60,9 @@ struct State {
     last_used: Instant,
 }
 
-/// One read-ahead request. It completes even if the chunk is dropped: a canceled request can leave
-/// behind its fill lease (the right to fetch the range for the cache), which the next reader of
-/// these bytes would wait for.
+/// One read-ahead request. The request runs to completion even if this value is dropped. A canceled
+/// request could keep holding its fill lease (the exclusive right to fetch the range for the
+/// cache), and the next reader of these bytes would have to wait for that lease.
 #[derive(Debug)]
 struct Chunk {
     range: Range<u64>,

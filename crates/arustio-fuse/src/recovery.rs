@@ -28,8 +28,9 @@ pub(crate) struct Recovery {
 
 impl Recovery {
     /// Ends the metadata sessions of earlier mounts that have died, and records this mount's client
-    /// so that the next mount can do the same. If that fails, the sessions still expire. Lookups
-    /// wait for the dead mounts' writes for at most `timeout` from now.
+    /// so that the next mount can end its sessions too. A session that cannot be ended expires
+    /// later. Lookups wait for the unfinished writes of the dead mounts for at most `timeout` from
+    /// now.
     pub(crate) async fn start(fs: Arc<dyn FileSystem>, dir: &CacheDir, timeout: Duration) -> Self {
         if let Some(Err(error)) = fs.lease_holder().map(|holder| dir.record_client(holder)) {
             tracing::debug!(%error, "cannot record the client in the cache directory");

@@ -57,10 +57,12 @@ impl Retry {
         self.time_left().is_zero()
     }
 
-    /// Waits before the next attempt. Returns `false` if the caller should give up.
+    /// Waits before the next attempt. Returns `false` if the deadline has passed and the caller
+    /// should give up.
     ///
-    /// A process that was suspended wakes up past its deadline, so the first failure is retried in
-    /// that case. An attempt that merely timed out ends much closer to the deadline.
+    /// If the first failure comes long after the deadline, the timeout restarts instead. Such a
+    /// delay means that the process was suspended, because an attempt that merely timed out ends
+    /// close to the deadline.
     pub(crate) async fn backoff(&mut self) -> bool {
         let was_suspended = self.started.elapsed() > self.timeout.saturating_mul(5) / 4;
         if self.failures == 0 && was_suspended {

@@ -33,7 +33,7 @@ pub(crate) struct SetAttributes {
     /// Whether the caller gave an explicit time for `modified`, which requires owning the file.
     /// Setting the current time does not.
     pub(crate) is_explicit_time: bool,
-    /// Clears the setuid and setgid bits of a regular file, as `chown` does.
+    /// If `true`, the setuid and setgid bits of a regular file are cleared, as `chown` does.
     pub(crate) clears_privileges: bool,
 }
 
@@ -53,8 +53,8 @@ struct Credentials {
 }
 
 impl Credentials {
-    /// Reads the caller's groups and capabilities from `/proc`. Those that it does not show count
-    /// as absent.
+    /// Reads the caller's groups and capabilities from `/proc`. If `/proc` does not show them, the
+    /// caller is treated as having none.
     fn of(Caller { thread, user }: Caller) -> Self {
         Self {
             user,
@@ -258,9 +258,10 @@ impl AttributeWriter {
         Ok(())
     }
 
-    /// Changes the attributes in the namespace of the file at `entry`, or without `entry` of the
-    /// directory `inode`. `decide` returns the change for its current status, and is called again
-    /// if another client changes it in between.
+    /// Changes the attributes of a file or directory in the namespace. The target is the file at
+    /// `entry`, or the directory `inode` if `entry` is `None`. `decide` computes the change from
+    /// the target's current status, and is called again if another client changes the target
+    /// concurrently.
     async fn store(
         &self,
         inode: &Inode,

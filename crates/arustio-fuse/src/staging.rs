@@ -92,7 +92,8 @@ pub(crate) struct Record {
     pub(crate) new_id: Option<FileId>,
     /// The file was created with `O_EXCL`.
     pub(crate) is_exclusive: bool,
-    /// A handle has modified the file although another host has appended since it was opened.
+    /// `true` if a handle has modified the file after another host appended to it while that handle
+    /// was open.
     pub(crate) is_outdated: bool,
     /// Attributes to set with the next commit of the file.
     pub(crate) pending: AttributeChange,
@@ -129,8 +130,9 @@ pub(crate) struct LocalFile {
     uncounted: u64,
 }
 
-/// A read of a locally modified file, in two parts: the stored version and the range that must be
-/// read from it, if any, and the local bytes that follow.
+/// The result of reading a locally modified file. The first part is the stored version and the
+/// range that the caller must still read from it, if any. The second part is the local bytes that
+/// follow that range.
 pub(crate) type SplitRead = (Option<(Arc<FileStatus>, Range<u64>)>, Bytes);
 
 /// A file that is being written through this mount.
@@ -180,7 +182,9 @@ impl Record {
         }
     }
 
-    /// Returns the stored file whose mode and owner the next version keeps, or `None` if it has its own.
+    /// Returns the inode id of the stored file from which the next commit inherits its mode and
+    /// owner. Returns `None` if there is no stored file, or if the commit sets the owner
+    /// explicitly.
     pub(crate) fn stored_inode(&self) -> Option<InodeId> {
         let base = self.base.as_ref().filter(|_| self.pending.owner.is_none());
         base.map(|base| base.inode)
@@ -194,8 +198,8 @@ impl Record {
         deadline.filter(|_| self.state.is_unpublished())
     }
 
-    /// Sets ctime to `now`, but always later than that of the stored version that the changes are
-    /// based on.
+    /// Advances the file's ctime to `now`. The new ctime is always later than the ctime of the
+    /// stored version that the local changes are based on.
     pub(crate) fn advance_ctime(&mut self, now: Timestamp) {
         let base = self.base.as_ref();
         let after_base = base.map_or(now, |base| base.changed.plus(Duration::from_millis(1)));
@@ -203,8 +207,8 @@ impl Record {
     }
 
     /// Returns whether data that could not be uploaded should stay on disk for the user to recover.
-    /// A file that ran out of space is not retained, because it would keep the disk full. The
-    /// application has seen its write fail.
+    /// A file whose write failed for lack of space is not retained: it would keep the disk full,
+    /// and the application has already received the error.
     fn is_worth_retaining(&self) -> bool {
         let is_incomplete = self.state.poison() == Some(Errno::NOSPC) || self.state.is_released();
         let has_changes = !matches!(self.state.phase(), Phase::Clean | Phase::Orphaned);
@@ -296,9 +300,9 @@ impl Staging {
         Ok(Self::with_file(dir, label, file, record))
     }
 
-    /// Creates the staging file (the local file for written data) for modifying a stored version.
-    /// Takes over that version's copy in `cache` unless another reader uses it. `own` is the
-    /// caller's reference to that copy, and is cleared if it is taken over.
+    /// Creates the staging file (the local file for written data) for modifying the stored
+    /// `version`. If `cache` has a copy of that version that no other reader uses, the copy becomes
+    /// the staging file. In that case `own`, the caller's reference to the copy, is cleared.
     pub(crate) fn of_version(
         dir: &Arc<CacheDir>,
         cache: &ReadCache,
@@ -532,8 +536,8 @@ impl Staging {
         }
     }
 
-    /// Makes this staging file reject further changes if it has none to upload, so that the inode
-    /// can drop it. Returns whether it now rejects them.
+    /// Makes this staging file reject further writes if it has no changes left to upload, so that
+    /// the inode can drop it. Returns `true` if the file now rejects writes.
     pub(crate) fn try_retire(&self) -> bool {
         let mut record = self.record();
         record.retired |= record.state.phase() == Phase::Clean && record.state.poison().is_none();

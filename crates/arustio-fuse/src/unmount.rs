@@ -23,11 +23,12 @@ pub fn is_mounted(dir: &Path) -> io::Result<bool> {
     Ok(mounted)
 }
 
-/// Publishes the appends that the mount at `dir` has delayed with `append.delay`.
+/// Makes the mount at `dir` upload and commit the appends that it has deferred with `append.delay`.
 ///
 /// # Errors
-/// Fails if the mount cannot publish them. A mount that has exited, or that this user may not access,
-/// is not an error: a running mount also publishes them after it is unmounted.
+/// Fails if the mount cannot upload or commit the appends. It is not an error if the mount has
+/// exited or if this user may not access it. A running mount also uploads its deferred appends
+/// after it is unmounted.
 pub fn publish_delayed_appends(dir: &Path) -> io::Result<()> {
     std::fs::File::open(dir).map_or(Ok(()), |root| root.sync_all())
 }

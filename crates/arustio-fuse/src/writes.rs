@@ -166,8 +166,10 @@ impl Writes {
         self.dir.space.available() > available || self.contents.cache.evict_oldest()
     }
 
-    /// Frees disk space: from the read cache first, then from the stored or uploaded parts of staging
-    /// files. `from_requester` is whether to start with the file that needs the space, or to skip it.
+    /// Frees local disk space for a write to `requester`. Evicts from the read cache first, and
+    /// then frees the parts of staging files that are already stored or uploaded. If
+    /// `from_requester` is `true`, the staging file of `requester` is tried first; otherwise it is
+    /// skipped.
     async fn make_room(&self, requester: &Arc<Inode>, from_requester: bool) -> Result<(), FsError> {
         if self.evict() {
             return Ok(());
@@ -234,8 +236,8 @@ impl Writes {
     }
 
     /// Returns the minimum number of uploaded bytes that are worth freeing from the local disk.
-    /// Once any are freed, the upload cannot be restarted, which is not worth it for less than one
-    /// part.
+    /// Freeing any bytes makes it impossible to restart the upload, and that risk is not worth
+    /// taking for less than one part.
     fn min_release_bytes(&self) -> u64 {
         PART_BYTES.min(self.dir.space.limit() / 4)
     }
@@ -329,9 +331,9 @@ impl Writes {
         errno
     }
 
-    /// Makes lookups return the stored version again once none of the inode's local changes can be
-    /// uploaded. Otherwise a daemon that keeps a log open after a failed write would block every
-    /// other process.
+    /// If a failed write has left the inode with no changes that can be uploaded, makes lookups
+    /// return a new inode for the stored version. Otherwise a daemon that keeps a log open after a
+    /// failed write would block every other process from using the file.
     fn detach_if_incomplete(&self, inode: &Arc<Inode>) {
         let is_incomplete = |staging: Arc<Staging>| {
             let state = &staging.record().state;
@@ -415,9 +417,9 @@ impl Writes {
         }
     }
 
-    /// Uploads and commits the changes that the last writer left behind, such as writes to a memory
-    /// mapping, and frees the inode's resources once no handle is open. The caller holds the
-    /// inode's open lock.
+    /// Uploads and commits any changes that remain after the last writer has closed the file, such
+    /// as writes to a memory mapping. Frees the inode's resources if no handle is open. The caller
+    /// holds the inode's open lock.
     pub(crate) async fn finish(&self, inode: &Arc<Inode>) {
         self.detach_if_incomplete(inode);
         let has_writers = {

@@ -12,8 +12,9 @@ const PATH: &str = arustio_client::mount_table::PATH_XATTR;
 const KEY: &str = "user.arustio.key";
 /// The extended attribute that reports the version of a file's object, such as its ETag.
 const VERSION: &str = "user.arustio.version";
-/// The extended attribute that reports why a file could not be read or uploaded. A new file that
-/// could not be uploaded has no name, so its directory reports the error too.
+/// The extended attribute that reports why a file could not be read or uploaded. The parent
+/// directory reports the error too, because a new file whose upload failed does not appear in the
+/// directory.
 const ERROR: &str = "user.arustio.error";
 const NAMES: [&str; 4] = [PATH, KEY, VERSION, ERROR];
 

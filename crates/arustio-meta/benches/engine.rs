@@ -12,7 +12,8 @@ use arustio_meta::engine::{RocksConfig, RocksEngine};
 use arustio_types::{InodeId, MountId, UfsKey};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 
-/// Number of files per batch. Each one writes about as much as creating a file does.
+/// Number of files per write batch. For each file, the benchmark writes about as much data as a
+/// real file creation does.
 const FILES_PER_BATCH: u64 = 64;
 
 fn keys(c: &mut Criterion) {

@@ -87,8 +87,8 @@ pub enum BackupError {
         /// The newest format version that this release can read.
         supported: u32,
     },
-    /// The backup file is truncated: it ends before its final section, which holds the totals, is
-    /// complete.
+    /// The backup file is truncated: its final section, which holds the totals, is missing or
+    /// incomplete.
     #[error(
         "the backup is truncated after {at} bytes: copy the file again, or use an earlier backup"
     )]

@@ -97,7 +97,7 @@ fn fail_all<T>(waiting: impl IntoIterator<Item = ReplySender<T>>, error: &StoreE
 pub struct MemberIdentity {
     /// The ID of the cluster that the member belongs to.
     pub cluster: ClusterId,
-    /// The cluster's incarnation, which changes when it is restored from a backup (N9).
+    /// The cluster's incarnation, which changes when it is restored from a backup (guarantee N9).
     pub incarnation: Incarnation,
     /// The member ID, which is never 0.
     pub member: NodeId,
@@ -110,8 +110,9 @@ impl MemberIdentity {
     }
 }
 
-/// Creates the Raft log of a single-member group in an empty engine, for a state that was restored
-/// from a backup taken at `position`. The log is durable on return.
+/// Creates the Raft log of a single-member group in an empty engine, after the state has been
+/// restored from a backup. `position` is the last log entry that the backup includes. The log is
+/// durable on return.
 pub(crate) fn bootstrap_restored_log(
     log: &dyn KvEngine,
     identity: MemberIdentity,
@@ -175,8 +176,8 @@ pub struct GroupStatus {
     pub log_bytes: u64,
 }
 
-/// A state checkpoint: the hash of one member's state at a log entry where all members record
-/// theirs. Comparing the hashes detects diverged replicas.
+/// The hash of one member's state at a given Raft log entry. All members record a hash at the same
+/// entry, and comparing the hashes detects diverged replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateCheckpoint {
     /// Index of the log entry at which the hash was recorded.
@@ -225,9 +226,9 @@ impl<S: StateMachine> ConsensusBuilder<S> {
         }
     }
 
-    /// Sets the initial members for bootstrapping a new group. The list must be the same on each of
-    /// them, and empty for a member that joins an existing group. It is ignored if the log already
-    /// exists.
+    /// Sets the initial members for bootstrapping a new group. Every initial member must be given
+    /// the same list, and a member that joins an existing group must be given an empty list. The
+    /// list is ignored if the log already exists.
     pub fn initial_members(
         mut self,
         members: impl IntoIterator<Item = (NodeId, MemberInfo)>,

@@ -242,7 +242,7 @@ pub enum FatalError {
         /// Index of the last entry known to be applied or committed.
         applied: LogIndex,
     },
-    /// The Raft log was compacted beyond the entries that the state still has to apply.
+    /// Compaction has removed Raft log entries that were not yet applied to the state.
     #[error(
         "the Raft log starts after entry {truncated}, but the state has only applied entry \
          {applied}: the log and state directories do not belong together; restore both from the \
@@ -351,8 +351,9 @@ impl Classify for FatalError {
     }
 }
 
-/// The reason a proposal or query failed. Unless the variant is documented as rejected, a proposal
-/// may still have been applied. Retrying with the same request id is safe in either case (N2).
+/// The reason a proposal or query failed. A failed proposal may still have been applied, unless the
+/// variant's documentation says that the request was rejected. Retrying with the same request id is
+/// always safe (guarantee N2).
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// The request was rejected because the queue is full.
@@ -404,7 +405,7 @@ pub enum StoreError {
         limit: usize,
     },
     /// The request was rejected because it is addressed to another cluster, or to this cluster as
-    /// it was before a restore from backup (N9).
+    /// it was before a restore from backup (guarantee N9).
     #[error(
         "the request is for a different cluster or incarnation; this is cluster {cluster}, \
          incarnation {incarnation}: reconnect"
@@ -416,8 +417,8 @@ pub enum StoreError {
         /// backup.
         incarnation: Incarnation,
     },
-    /// This member recorded no state checkpoint (hash of its state) at the requested log entry, or
-    /// no longer retains it.
+    /// This member has no hash of its state for the requested log index. It either never recorded
+    /// one or has since discarded it.
     #[error(
         "this metadata server has no state checkpoint at entry {index}: run the comparison again"
     )]

@@ -45,16 +45,16 @@ pub enum Family {
     /// Sealed (encrypted) credentials of mounts.
     Credentials,
     /// The column family of intents: records of file writes that have started but not finished
-    /// (W3).
+    /// (guarantee W3).
     Intents,
     /// The column family of effects: recorded changes that an object store still needs, such as
-    /// deleting the object of a deleted file (P1).
+    /// deleting the object of a deleted file (guarantee P1).
     Effects,
     /// Per-path settings.
     Settings,
     /// Records of registered block nodes.
     Nodes,
-    /// Client sessions and the recorded outcomes of their requests (N2).
+    /// Client sessions and the recorded outcomes of their requests (guarantee N2).
     Sessions,
     /// Records of server-side jobs.
     Jobs,

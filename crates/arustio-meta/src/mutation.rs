@@ -28,11 +28,11 @@ pub enum Mutation {
     InstallOverVote,
     /// Injected bug: a store listing is applied to the namespace no matter how stale it is.
     MergeWithoutIndexes,
-    /// Injected bug: an unfinished write or store operation can be taken over while its holder's
-    /// lease is still valid, and both sessions may continue.
+    /// Injected bug: a session can take over another session's unfinished write or store operation
+    /// before that session's lease has expired, so both sessions execute the operation.
     TwoExecutors,
-    /// Injected bug: a write or store operation completes while the store may still execute one of
-    /// its requests that got no response.
+    /// Injected bug: a write or store operation is marked as complete too early, while an object
+    /// store request that got no response could still take effect.
     EndTooEarly,
 }
 

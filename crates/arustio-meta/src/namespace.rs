@@ -79,8 +79,9 @@ use limits::Limits;
 use query::QueryView;
 use txn::{Read, Txn};
 
-/// The payload that is proposed in place of a command with a plaintext credential. It is rejected
-/// when it is applied, and the secret never reaches the log (C1).
+/// The payload that is written to the Raft log instead of a command that contains a plaintext
+/// credential, so that the secret never reaches the log (guarantee C1). Applying this payload results in a
+/// rejection.
 const UNSEALED_PAYLOAD: &[u8] = b"\0unsealed";
 
 /// A cluster's replicated metadata, stored in a key/value engine.
@@ -90,8 +91,8 @@ pub struct Namespace {
     applied: Applied,
     identity: IdentityRecord,
     hash: StateHash,
-    /// Whether any path has settings. Cached because every response needs it and few clusters have
-    /// many settings.
+    /// Whether per-path settings exist for any path. If `false`, requests can skip looking up
+    /// settings. The value is cached because every response needs it.
     has_settings: bool,
     /// The limits of each feature level (version of the rules for applying commands) that this
     /// release supports, starting with level 1.
@@ -155,8 +156,9 @@ impl Namespace {
         })
     }
 
-    /// Uses the given per-command limits and behavior flags at every feature level (version of the
-    /// rules for applying commands). All members of a Raft group must use the same limits.
+    /// Overrides the per-command work limits and behavior flags with `limits`, regardless of which
+    /// version of the rules (feature level) the cluster runs. All members of a Raft group must use
+    /// the same limits.
     pub fn with_limits(self, limits: Limits) -> Self {
         self.with_limits_by_level(vec![limits; Limits::BY_LEVEL.len()])
     }
@@ -198,8 +200,8 @@ impl Namespace {
         credential::load(&Txn::new(&*self.engine), mount)
     }
 
-    /// Returns `true` if records of deleted trees remain to be freed. Commands of every kind free
-    /// them incrementally.
+    /// Returns `true` if the records of deleted directory trees still await garbage collection.
+    /// They are freed in small batches as a side effect of applying other commands.
     pub fn has_garbage(&self) -> Result<bool, StateMachineError> {
         Ok(tree::first_discarded(&Txn::new(&*self.engine))?.is_some())
     }

@@ -96,8 +96,9 @@ pub enum Growth {
     /// The command adds nothing or completes an operation in progress. It is accepted as long as
     /// there is any space.
     None,
-    /// The command adds data that a client may need before it can delete something, so on a nearly
-    /// full disk it is accepted for longer than one that adds new data.
+    /// The command adds data, but a client may have to run it before it can delete anything; for
+    /// example, it loads a directory listing. It needs only half as much free disk space as other
+    /// commands that add data.
     Needed,
     /// The command adds new data. Such commands are the first to be rejected.
     New,

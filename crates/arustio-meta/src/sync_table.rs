@@ -94,8 +94,8 @@ struct SyncLock {
     started: SyncTime,
     /// The monotonic time at which the holder last acquired or renewed the lock.
     renewed_at: Duration,
-    /// Whether the lock's holder is making no progress, in which case it keeps the lock only while
-    /// no other client requests it.
+    /// Whether the lock's holder has paused its work. A paused holder loses the lock as soon as
+    /// another client requests it.
     paused: bool,
 }
 
@@ -164,8 +164,8 @@ impl SyncTable {
     }
 
     /// Releases the sync lock (the exclusive right to refresh a path from the store) that `ticket`
-    /// identifies. If the sync `succeeded`, its start becomes the path's last sync time. Does
-    /// nothing if the lock has passed to another client.
+    /// identifies. If `succeeded` is `true`, records the start time of the refresh as the path's
+    /// last sync time. Does nothing if the lock has passed to another client.
     pub fn finish(&self, ticket: u64, succeeded: bool) {
         let mut inner = self.inner.lock();
         let Some(target) = inner.tickets.remove(&ticket) else {
@@ -181,9 +181,9 @@ impl SyncTable {
         }
     }
 
-    /// Records that the recursive refresh from the store, whose lock `ticket` identifies, also
-    /// covered the directories in `below`, as if each had been synced individually. Must be called
-    /// before [`Self::finish`].
+    /// Marks the subdirectories in `below` as refreshed from the object store by a recursive sync,
+    /// as if each had been synced individually. `ticket` identifies the lock of that sync. Must be
+    /// called before [`Self::finish`].
     pub fn record_synced_subdirs(&self, ticket: u64, below: &[InodeId]) {
         // Release the mutex between batches, so that other requests do not wait long.
         for batch in below.chunks(MAX_DIRS_PER_BATCH) {
@@ -198,9 +198,10 @@ impl SyncTable {
         }
     }
 
-    /// Returns the start time of the last sync of `name` in `dir`, whether individually or as part
-    /// of the whole directory. If `name` is `None`, returns that of the directory. Returns `None`
-    /// if no sync is recorded.
+    /// Returns when the entry `name` in `dir` was last refreshed from the object store, either
+    /// individually or as part of the whole directory. If `name` is `None`, returns when the
+    /// directory was last refreshed. The time is the start of the refresh, or `None` if no refresh
+    /// is recorded.
     pub fn checked_at(&self, dir: InodeId, name: Option<&str>) -> Option<Timestamp> {
         let name = name.map(str::to_owned);
         let last_sync = self.inner.lock().last_sync(&SyncTarget { dir, name });
@@ -226,8 +227,8 @@ impl SyncTable {
         Some((last_sync.wall, age))
     }
 
-    /// Returns `true` if the table tracks any individual entry of `dir`. If not, all its entries
-    /// were last synced with the directory's listing.
+    /// Returns `true` if the table tracks any individual entry of `dir`. If it returns `false`, the
+    /// directory's own last sync time applies to all its entries.
     pub fn has_child_entries(&self, dir: InodeId) -> bool {
         let dir_target = SyncTarget { dir, name: None };
         let inner = self.inner.lock();

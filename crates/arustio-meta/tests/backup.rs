@@ -384,7 +384,8 @@ fn restore_does_not_overwrite_existing_state() {
     );
 }
 
-/// Uses a golden file with the exact bytes that the first release would have written.
+/// Checks that a backup in the first format version can still be restored. The backup is a golden
+/// file with the exact bytes that the first release would have written.
 #[test]
 fn a_backup_of_the_first_format_is_still_read_and_restored() {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/backup");

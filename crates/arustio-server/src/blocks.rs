@@ -55,8 +55,8 @@ impl BlockNodeIdentity {
     /// Records the epoch (version number of the set of block nodes) that the current leader
     /// reported.
     ///
-    /// The epoch is stored even if a previous leader reported a higher one, because clients could
-    /// never catch up with that higher epoch.
+    /// This overwrites a higher epoch from a previous leader. Otherwise clients, which get their
+    /// epoch from the current leader, would always consider their node list outdated.
     pub(crate) fn set_epoch(&self, epoch: u64) {
         self.epoch.store(epoch, Ordering::Relaxed);
     }
@@ -166,12 +166,12 @@ pub(crate) async fn count_cached_bytes(
     Ok(cached_bytes)
 }
 
-/// Waits for a fill offer: the cached bytes of the requested range, and for the missing bytes
-/// either leases (the right to fetch them from the store) or a rejection.
+/// Looks up a byte range in the cache, waiting while another client is fetching it from the store.
+/// The returned offer contains the cached bytes. For missing bytes, it contains either leases (the
+/// right to fetch them from the store) or the reason why none were granted.
 ///
-/// Returns the offer and the budget permits to hold until its bytes are sent, or an empty offer if
-/// `deadline` passes first. No permits are held while waiting for another client to fetch the
-/// bytes. Cancel safe.
+/// Also returns the memory budget permits to hold until the bytes are sent; no permits are held
+/// while waiting. Returns an empty offer if `deadline` passes first. Cancel safe.
 pub(crate) async fn wait_for_offer(
     fills: &Arc<FillCoordinator>,
     budgets: &[&ByteBudget],

@@ -101,8 +101,8 @@ pub(crate) enum BootstrapStep {
     Create(BTreeMap<NodeId, MemberInfo>),
     /// Adopt this bootstrap record, which lists this server as an initial member.
     Adopt(BootstrapRecord),
-    /// Join an existing cluster. This server's member ID has been added, and must now be bound to
-    /// its data directory.
+    /// Join an existing cluster. The cluster has already added this server's member ID, and must
+    /// now record which data directory that ID belongs to.
     Join(BootstrapRecord, Members),
     /// Exit, because this server can never be a member with its current settings and data
     /// directory.
@@ -171,11 +171,12 @@ fn copied_dir_error(local: &LocalMember, member_id: NodeId) -> JoinError {
     )
 }
 
-/// Checks that all peers have the same cluster key as this server, and returns `None` if they do.
+/// Checks that all peers have the same cluster key (shared secret) as this server, and returns
+/// `None` if they do.
 ///
-/// Returns `Fail` if this server's key differs from that of an existing cluster or of more than
-/// half of the listed servers. For any other mismatch it is unclear which key is wrong, so it
-/// returns `Wait`.
+/// Returns `Fail` if a peer with a different key already belongs to a cluster, or if more than half
+/// of the listed servers have a different key. For any other mismatch, returns `Wait`, because it
+/// is unclear which key is wrong.
 fn check_cluster_key(local: &LocalMember, responses: &HelloResponses) -> Option<BootstrapStep> {
     let others: Vec<_> = responders(responses)
         .filter(|(_, hello)| hello.key != local.key)

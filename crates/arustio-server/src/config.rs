@@ -233,8 +233,8 @@ pub struct FramesConfig {
     /// `nobody`, `same-user` or `anyone`.
     pub pass: Passing,
     /// Maximum number of block file descriptors that one connection may hold. Beyond that, the
-    /// client reads through the socket. By default, a client keeps up to 256 descriptors of blocks
-    /// on disk, and as many of blocks in memory as it can map.
+    /// client reads through the socket. By default, a client keeps up to 256 descriptors for blocks
+    /// on disk, plus one for each in-memory block that it can map.
     pub passes_per_connection: usize,
     /// Maximum number of open frame protocol connections. Further connections are rejected with a
     /// retryable error.

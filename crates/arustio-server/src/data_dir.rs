@@ -143,8 +143,9 @@ impl DataDir {
         &self.path
     }
 
-    /// Lets other users traverse the directory without listing it, so that they can reach only the
-    /// entries that are accessible to them, such as the UNIX socket.
+    /// Gives other users search (execute) permission on the data directory, so that they can
+    /// connect to the UNIX socket in it. They still cannot list the directory or open its private
+    /// files.
     pub(crate) fn allow_traversal_by_others(&self) -> Result<(), ServerError> {
         let updated = fs::metadata(&self.path).and_then(|metadata| {
             let mode = metadata.permissions().mode();
@@ -310,11 +311,11 @@ impl RestoreDir {
         self.path.join(RESTORE_DIR_NAME).join(name)
     }
 
-    /// Moves the restored engines into place and assigns the directory to `member` of the restored
-    /// cluster.
+    /// Moves the restored metadata databases into place and assigns the data directory to `member`
+    /// of the restored cluster.
     ///
-    /// `node.json` is written last. After a crash before that, both server startup and another
-    /// restore reject the directory.
+    /// `node.json` is written last. If the process crashes before writing it, both server startup
+    /// and a new restore reject the directory.
     pub fn finish(
         self,
         cluster: ClusterId,

@@ -131,8 +131,9 @@ impl PeerHandshake {
         Failure::new(ErrorKind::Unauthenticated, message)
     }
 
-    /// Sends a `Hello` and returns the response with the challenge that was sent. Fails if the peer
-    /// claims this server's key but cannot prove it.
+    /// Sends a `Hello` request with a random challenge, and returns the response and that
+    /// challenge. Fails if the peer claims to have the same cluster key as this server but cannot
+    /// prove it.
     async fn exchange_hello(
         &self,
         channel: &Channel,
@@ -271,9 +272,9 @@ pub(crate) fn encode_peer(identity: MemberIdentity) -> wire::Peer {
     }
 }
 
-/// Validates and returns the sender's identity. Fails unless it is another member of the same
-/// cluster, incarnation (an ID that changes with each restore from a backup) and Raft group as
-/// `own`.
+/// Validates and returns the sender's identity. The sender must be a member other than `own`, with
+/// the same cluster ID, Raft group and incarnation (an ID that changes with each restore from a
+/// backup).
 pub(crate) fn check_peer(
     peer: Option<wire::Peer>,
     own: MemberIdentity,

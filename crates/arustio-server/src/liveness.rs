@@ -105,9 +105,10 @@ impl Inner {
         (is_recent && !self.departed.contains(&node)).then_some(heartbeat)
     }
 
-    /// Returns the nodes in `nodes` that count as alive: the local node, those with a heartbeat
-    /// within `expiry` and, for `expiry` after the current Raft term started at `since`, all that
-    /// have not shut down.
+    /// Returns the block nodes in `nodes` that count as alive: the node in this process, and every
+    /// node with a heartbeat within `expiry`. A new leader has no heartbeats yet, so until `expiry`
+    /// has passed since its term started (`since`), every node that has not reported a shutdown
+    /// counts as alive.
     fn filter_live(
         &self,
         mut nodes: Vec<NodeInfo>,

@@ -3,8 +3,9 @@
 
 use std::process::ExitCode;
 
-/// The server constantly allocates and frees multi-megabyte blocks. The C library's allocator would
-/// return that memory to the operating system each time and fault it back in page by page.
+/// Uses mimalloc as the global allocator, because the server constantly allocates and frees
+/// multi-megabyte blocks. The C library's allocator would return that memory to the operating
+/// system each time and fault it back in page by page.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -55,8 +55,8 @@ impl MemberKey {
         Self(Key::new(HMAC_SHA256, derived.as_ref()))
     }
 
-    /// Returns the HMAC over the challenges of the caller and the responder that `side` sends to
-    /// prove that it has the cluster key.
+    /// Returns the proof that `side` has the cluster key, which is an HMAC over the random
+    /// challenges of both the caller and the responder.
     pub(crate) fn prove(&self, side: Side, caller: &[u8], responder: &Challenge) -> Vec<u8> {
         let message = signed_message(side, caller, responder);
         hmac::sign(&self.0, &message).as_ref().to_vec()

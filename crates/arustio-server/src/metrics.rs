@@ -111,7 +111,8 @@ impl Metrics {
         &self.clients
     }
 
-    /// Exports the size of the blocks whose descriptors are shared with clients.
+    /// Exports a gauge with the total size of the cached blocks for which local clients hold file
+    /// descriptors.
     pub(crate) fn watch_shared_blocks(&self, lending: SharedBytes) {
         self.register_collector(move || {
             vec![MetricSample {

@@ -13,8 +13,8 @@ use arustio_client::{
 use arustio_ufs::uri::UfsUri;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of operations, left unfinished by crashed clients, that one recovery round takes
-/// over.
+/// Maximum number of unfinished operations of crashed clients that the server takes over in one
+/// recovery round.
 const MAX_OPS_PER_ROUND: usize = 256;
 
 /// Every `interval`, completes the writes and object store changes that crashed clients left
@@ -111,8 +111,8 @@ impl Recovery {
         }
     }
 
-    /// Closes the recovery client, which releases the unfinished operations that it has taken over,
-    /// so that another client can complete them.
+    /// Closes the client that performs recovery. This releases any operations that the client took
+    /// over but did not finish, so that another client can complete them.
     async fn release(&mut self) {
         if let Some(client) = self.client.take()
             && let Err(error) = client.close().await

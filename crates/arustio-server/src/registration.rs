@@ -34,8 +34,8 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of servers to try, including leader hints, before waiting for the next heartbeat.
 const MAX_ATTEMPTS_PER_HEARTBEAT: usize = 3;
-/// How long after startup a failed registration is logged as normal waiting, because the metadata
-/// servers may still be starting. Later failures are logged as warnings.
+/// For this long after startup, a failed registration is not logged as a warning, because the
+/// metadata servers may still be starting.
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 
 /// Delay between registration attempts during `STARTUP_PERIOD`.
@@ -133,11 +133,12 @@ pub(crate) async fn run_heartbeats(registrar: Registrar, stop: CancellationToken
 }
 
 impl Registrar {
-    /// Sends one heartbeat to the cached `leader`. If there is none or that fails, tries the
-    /// servers round-robin from `next_server` and follows leader hints.
+    /// Sends one heartbeat to the metadata leader. Tries the cached `leader` first. If no leader is
+    /// cached or the heartbeat fails, tries the servers round-robin from `next_server`, following
+    /// their redirects to the leader.
     ///
-    /// Sets `new_leader` when it connects to a new leader. Returns the server and the error if a
-    /// request fails in a way that should be logged.
+    /// Sets `new_leader` when it connects to a new leader. If a request fails with an error that
+    /// should be logged, returns the server's address and that error.
     async fn heartbeat_leader(
         &self,
         leader: &mut Option<(String, Channel)>,
@@ -181,9 +182,9 @@ impl Registrar {
         None
     }
 
-    /// Notifies the leader that the node is leaving, even if the node was stopped between
-    /// registering and its first heartbeat response. Errors are ignored, because the node soon
-    /// expires from the cluster view anyway.
+    /// Notifies the metadata leader that this block node is leaving. If the node has registered but
+    /// has no `leader` connection yet, the first known server is notified instead. Errors are
+    /// ignored, because a node that sends no heartbeats is soon marked as down anyway.
     async fn leave(&self, leader: Option<Channel>) {
         let channel = match leader {
             Some(channel) => Some(channel),

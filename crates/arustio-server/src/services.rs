@@ -51,8 +51,9 @@ const MAX_HTTP2_FRAME_SIZE: u32 = 1 << 20;
 /// Allowance for the bytes of a gRPC message in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 64 * 1024;
 
-/// Maximum payload size between metadata servers, in bytes. A batch is full at 1 MiB, and its last
-/// message can add up to `max_message` or one command.
+/// Maximum payload size of a gRPC message between metadata servers, in bytes. A batch of Raft
+/// messages is closed once it reaches 1 MiB, so the limit also leaves room for the batch's last
+/// message: the largest allowed `max_message` setting plus one command.
 const MAX_RAFT_MESSAGE_SIZE: usize =
     (1 << 20) + arustio_meta::config::MAX_MESSAGE + MAX_COMMAND_BYTES;
 
@@ -135,8 +136,9 @@ async fn handle_request<T>(
     respond(method, result)
 }
 
-/// Runs the handler of a stream that only responds at its end. Unlike [`handle_request`], it
-/// records no latency.
+/// Runs the handler of a client-streaming RPC, counts its result, and converts an error to a gRPC
+/// status. Unlike [`handle_request`], it records no latency, because the stream can stay open for a
+/// long time.
 async fn handle_stream_request<T>(
     metrics: &Metrics,
     method: &'static str,
@@ -244,8 +246,8 @@ where
     T::try_from(required(message, field_name)?).map_err(failure)
 }
 
-/// Returns the error for a request addressed to a different member, which presumably used this
-/// address before.
+/// Returns the error for a request that is addressed to the Raft member `member` but arrived at the
+/// member `own`. The likely cause is that `member` previously used this server's address.
 fn wrong_member_error(own: NodeId, member: u64) -> Failure {
     let message = format!(
         "this is member {own}, not member {member}: the address now belongs to a different server"

@@ -50,8 +50,8 @@ pub(crate) struct Token {
 struct Directory {
     path: PathBuf,
     file_mode: u32,
-    /// The directory's group and mode when it last existed. They decide which other users can read
-    /// the token.
+    /// The group ID and permissions that the directory had when it was last seen. They determine
+    /// which other users can read the token, and are restored if the directory has to be recreated.
     access: Mutex<Option<(u32, Permissions)>>,
 }
 
@@ -64,8 +64,8 @@ impl Directory {
         }
     }
 
-    /// Creates the token directory unless it exists. It is accessible only to its owner, unless it
-    /// replaces a directory that had wider permissions.
+    /// Creates the token directory if it is missing. If the directory existed earlier, its previous
+    /// group and permissions are restored. Otherwise only its owner can access it.
     fn create(&self) -> io::Result<()> {
         match DirBuilder::new().mode(0o700).create(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
@@ -127,10 +127,11 @@ impl Token {
         Ok(token)
     }
 
-    /// Writes the token to the first usable directory, unless all of its files exist.
+    /// Writes the token files to the first usable directory, unless they all exist already.
     ///
-    /// A file with different contents does not count as missing. It belongs to another server with
-    /// the same address, and the two would overwrite each other's token indefinitely.
+    /// A file that contains a different token is left alone, because it belongs to another server
+    /// with the same address. Otherwise the two servers would overwrite each other's token
+    /// indefinitely.
     fn ensure_files(&self) -> Result<(), ServerError> {
         let mut files = self.files.lock();
         self.directories.iter().for_each(Directory::record_access);
@@ -184,7 +185,8 @@ impl Token {
         }
     }
 
-    /// Removes those of `files` that contain this token. Another server may have replaced the rest.
+    /// Deletes each of `files` that still contains this token. The other files are kept, because
+    /// another server may have overwritten them with its own token.
     fn remove_files(&self, files: &[PathBuf]) {
         for file in files {
             let trusted = file

@@ -171,8 +171,9 @@ fn systemd_analyze_accepts_the_unit_and_the_drop_in() {
     assert!(complaints.is_empty(), "{complaints:?}");
 }
 
-/// A fake `docker` that recognizes the container command at the end of its arguments. Its store
-/// accepts only the user `test-user` with the password `right`.
+/// A shell script that stands in for `docker`. It simulates the command to run in the container,
+/// which it finds at the end of its arguments. A simulated mount accepts only the user `test-user`
+/// with the password `right`.
 const FAKE_DOCKER: &str = r#"#!/bin/sh
 echo "$*" >>"$CALLS"
 case "$*" in

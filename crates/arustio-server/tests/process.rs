@@ -102,8 +102,8 @@ fn prints_its_addresses_and_exits_with_0_on_sigterm_and_sigint() {
     }
 }
 
-/// Tasks abandoned at shutdown still hold the engines, and must not use them while the process
-/// exits.
+/// Checks that the server exits cleanly while requests are still incomplete. The tasks for those
+/// requests still hold the storage engines, and must not use them while the process exits.
 #[test]
 fn exits_with_0_even_if_clients_never_finish_their_requests() {
     let dir = tempfile::tempdir().unwrap();

@@ -220,7 +220,8 @@ pub struct BuiltinS3Endpoints {
     pub stats: String,
 }
 
-/// The simulated network between the built-in S3 server and its clients. The default adds nothing.
+/// The simulated network between the built-in S3 server and its clients. The default has no added
+/// latency and no bandwidth limit.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StoreLink {
     /// The latency added to each response.

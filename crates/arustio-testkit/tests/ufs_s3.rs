@@ -315,9 +315,9 @@ async fn u3_keys_that_cannot_be_sent_in_a_url_are_still_listed() {
     server.stop().await;
 }
 
-/// The support for conditional requests that the capability probe must detect for each profile of
-/// the test S3 server, in this order: writes, the source of a copy, and the target of a copy
-/// together with deletes.
+/// The precondition support that the capability probe must detect for each kind of emulated store.
+/// The three values are for writes, for the source of a copy, and for both the target of a copy and
+/// deletes.
 const EXPECTED_SUPPORT: [(Profile, [Support; 3]); 6] = {
     use Support::{Atomic, Checked};
     [
@@ -466,9 +466,9 @@ async fn u7_unsupported_precondition_is_omitted_and_checked_by_the_client() {
     server.stop().await;
 }
 
-/// Checks that the time spent on a `HEAD` is deducted from the deadline of the mutation that
-/// follows it. Covers every request whose precondition the client checks with a `HEAD` because the
-/// store does not enforce it.
+/// If a store does not enforce a precondition, the client checks it with a `HEAD` before sending
+/// the mutation. This test checks, for each such mutation, that the time spent on the `HEAD` counts
+/// against the mutation's deadline.
 #[tokio::test]
 async fn p5_request_after_a_head_check_gets_only_the_remaining_deadline() {
     let server = start(Profile::NoPreconditions).await;

@@ -10,14 +10,16 @@ use std::ops::Range;
 use crate::content::ContentId;
 use crate::id::MountId;
 
-/// The size of a chunk in bytes. A block node can cache part of a block, in whole chunks. The
-/// ranges that readers fill and wait for are aligned to chunks, except at the end of a block.
+/// The size in bytes of a chunk, the smallest part of a block that a block node can cache. A range
+/// that a reader adds to the cache or waits for must be aligned to chunks, except at the end of a
+/// block.
 pub const CHUNK: u64 = 32 << 10;
 
 /// The number of bytes to write to a local file per system call.
 ///
-/// Linux allocates page cache memory in units as large as the write. Larger writes were no faster,
-/// and took three times as long on a virtual machine that had no such units available.
+/// Linux allocates page cache memory in contiguous units as large as the write. In measurements,
+/// larger writes were no faster, and took three times as long on a virtual machine that had no
+/// large contiguous units free.
 pub const FILE_WRITE_BYTES: usize = 128 << 10;
 
 /// The size of a cache block: a power of two from 64 KiB to 256 MiB.

@@ -12,8 +12,8 @@ pub struct NodeInfo {
     /// The node's share of the blocks, relative to other nodes. A node with weight 0 owns no blocks
     /// and receives no reads.
     pub weight: u32,
-    /// Whether the node is draining. A draining node receives no new blocks, but still serves the
-    /// blocks that its weight assigned to it.
+    /// `true` if the node is being drained. It then receives no new blocks, but still serves reads
+    /// of the blocks that were placed on it.
     pub draining: bool,
     /// The node's optional TCP and UNIX socket endpoints for transferring block data, which are
     /// faster than gRPC.

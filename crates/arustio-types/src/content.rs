@@ -25,7 +25,8 @@ bits_id!(
 );
 bits_id!(
     /// A random ID for one write attempt, stored in the object's metadata. It lets a writer that
-    /// retries distinguish its own object from another writer's (W2).
+    /// retries distinguish its own object from another writer's (guarantee W2 in
+    /// `docs/semantics.md`).
     WriteId
 );
 
@@ -160,7 +161,7 @@ pub struct Source {
     /// The object's key, relative to the mount's root in the store.
     pub key: UfsKey,
     /// The object version that holds the file's bytes. Reads send it as a precondition, so that
-    /// they never mix data of two versions (R1).
+    /// they never mix data of two versions (guarantee R1 in `docs/semantics.md`).
     pub version: ObjectVersion,
 }
 

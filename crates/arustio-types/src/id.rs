@@ -46,14 +46,17 @@ number_id!(
     InodeId
 );
 number_id!(
-    /// Identifies a directory, or a file together with every version that only appends to it.
+    /// Identifies a file or directory. A file keeps its ID when data is appended to it, but any
+    /// other new version of the file gets a new ID.
     ///
-    /// Two statuses with the same id have the same bytes up to the smaller size. The id survives
-    /// a rename, a change of attributes and a restart. A directory's id is its inode number.
+    /// Two versions of a file with the same ID therefore have the same bytes up to the smaller
+    /// size. The ID survives a rename, a change of attributes and a restart. A directory's ID is
+    /// its inode number.
     FileId
 );
 number_id!(
-    /// The ID of a mount. Mounting a store again at the same path assigns a new ID (N8).
+    /// The ID of a mount. Mounting a store again at the same path assigns a new ID (guarantee N8 in
+    /// `docs/semantics.md`).
     MountId
 );
 number_id!(
@@ -61,31 +64,34 @@ number_id!(
     NodeId
 );
 number_id!(
-    /// The ID of a client's session with the metadata service, within which each command is applied
-    /// exactly once (N2). 0 means no session.
+    /// The ID of a client's session with the metadata service, or 0 for no session. Each command in
+    /// a session is applied exactly once (guarantee N2 in `docs/semantics.md`).
     SessionId
 );
 number_id!(
-    /// The ID of one running client. It forms the upper half of the nonce (the value that
-    /// identifies an open request) of each session that the client opens.
+    /// The random ID of one running client. Each request to open a session carries a unique nonce,
+    /// and this ID is the upper half of that nonce.
     ClientId
 );
 number_id!(
-    /// The ID of an intent, the durable record of a write in progress (W3).
+    /// The ID of an intent, the durable record of a write in progress (see W3 in
+    /// `docs/semantics.md`).
     IntentId
 );
 number_id!(
-    /// The ID of an effect, the durable record of a change that the object store still needs, such
-    /// as a deletion (P1).
+    /// The ID of an effect. An effect is the durable record of a change, such as a deletion, that
+    /// has yet to be applied to the object store (guarantee P1).
     EffectId
 );
 number_id!(
-    /// A position in the replicated metadata log, which orders all changes (L2).
+    /// A position in the replicated metadata log, which orders all changes (guarantee L2 in
+    /// `docs/semantics.md`).
     LogIndex
 );
 number_id!(
     /// Distinguishes a cluster from its restored copies. A new value is generated when the cluster
-    /// is bootstrapped and each time it is restored from a backup (N9).
+    /// is bootstrapped and each time it is restored from a backup (guarantee N9 in
+    /// `docs/semantics.md`).
     Incarnation
 );
 
@@ -167,7 +173,7 @@ bits_id!(
 );
 
 /// Identifies one mutation from one client, so that it is applied exactly once even if it is
-/// retried (N2).
+/// retried (guarantee N2 in `docs/semantics.md`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct RequestId {
     /// The session in which the request was sent.
@@ -175,7 +181,7 @@ pub struct RequestId {
     /// The request's sequence number. It starts at 1 and increases by one with each mutation in the
     /// session.
     pub sequence: u64,
-    /// The lowest sequence number that may still await a response. The server may discard the
-    /// recorded outcomes of all earlier requests.
+    /// The lowest sequence number for which the client might still be waiting for a response. The
+    /// server can discard the recorded outcomes of all earlier requests.
     pub first_unacked: u64,
 }

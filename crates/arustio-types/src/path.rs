@@ -9,9 +9,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// The maximum length of a path in bytes (N6).
+/// The maximum length of a path in bytes (guarantee N6).
 pub const MAX_PATH: usize = 4096;
-/// The maximum length of one path component in bytes (N6).
+/// The maximum length of one path component in bytes (guarantee N6).
 pub const MAX_NAME: usize = 255;
 /// The maximum length of a symbolic link's target in bytes, the same as on Linux.
 pub const MAX_TARGET: usize = 4095;
@@ -132,8 +132,8 @@ impl FsPath {
         }
     }
 
-    /// Creates a path without validating it. `text` must be a path joined with a name that
-    /// [`FsPath::check_child`] has accepted for it.
+    /// Creates a path without validating it. `text` must consist of a valid parent path and a child
+    /// name, and [`FsPath::check_child`] must have accepted that name.
     pub(crate) fn new_unchecked(text: &str) -> Self {
         Self(Arc::from(text))
     }

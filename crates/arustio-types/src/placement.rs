@@ -15,8 +15,8 @@ pub fn ranked<'a>(view: &'a ClusterView, key: &BlockKey) -> Vec<&'a NodeInfo> {
     nodes
 }
 
-/// Returns the draining nodes that would otherwise be among the first `replicas` owners of `key`,
-/// in order of preference. They may still have the block cached.
+/// Returns the nodes that are being drained and would otherwise hold one of the `replicas` copies
+/// of the block `key`, in order of preference. These nodes might still have the block cached.
 pub fn draining_owners<'a>(
     view: &'a ClusterView,
     key: &BlockKey,

@@ -13,8 +13,9 @@ use arustio_types::meta::mount::MountCapabilities;
 pub enum Support {
     /// The store does not support the operation.
     No,
-    /// The store does not enforce the precondition, so the client checks it immediately before the
-    /// request. This leaves a race window until the request gets a response or expires.
+    /// The store does not enforce the precondition, so the client checks it immediately before
+    /// sending the request. Another writer can still change the object between the check and the
+    /// execution of the request.
     Checked,
     /// The store enforces the precondition atomically with the operation.
     Atomic,
@@ -63,13 +64,14 @@ pub struct Capabilities {
     pub atomic_rename: bool,
     /// How reliably version identifiers distinguish versions of an object.
     pub identity: IdentityKind,
-    /// Whether the store can keep a write ID (a random ID of the write attempt) in an object's
-    /// metadata and return it from `head`.
+    /// Whether the store can save a write ID in an object's metadata and return it from `head`. A
+    /// write ID is a random value that identifies one write attempt.
     pub write_id: bool,
     /// Whether incomplete multipart uploads can be listed by key prefix, not only by exact key.
     pub list_uploads_by_prefix: bool,
-    /// Whether the cost of a listing page is independent of key depth. If so, one recursive listing
-    /// of a tree needs fewer requests than listing it directory by directory.
+    /// `true` if a listing page costs the same no matter how deeply its keys are nested. One
+    /// recursive listing of a tree then needs fewer requests than listing each directory
+    /// separately.
     pub lists_trees: bool,
     /// Maximum object size for a single-request write, in bytes.
     pub max_write: u64,
@@ -79,7 +81,7 @@ pub struct Capabilities {
     pub max_part: u64,
     /// Maximum number of parts in a multipart upload.
     pub max_parts: u32,
-    /// `true` if these values were measured by probing this store (U7), `false` if they are assumed
+    /// `true` if these values were measured by probing this store (guarantee U7), `false` if they are assumed
     /// from the type of store.
     pub measured: bool,
 }
@@ -121,7 +123,7 @@ impl Capabilities {
         ]
     }
 
-    /// Converts these capabilities to the form stored in a mount (U7), so that clients that open
+    /// Converts these capabilities to the form stored in a mount (guarantee U7), so that clients that open
     /// the store later need not probe it again.
     pub fn to_mount(&self) -> MountCapabilities {
         let atomic = |support: Support| support == Support::Atomic;
@@ -164,8 +166,8 @@ impl Capabilities {
         self
     }
 
-    /// Returns a user-facing description of each guarantee that this store weakens. The list is
-    /// empty if there is none.
+    /// Returns one user-facing message for each file system guarantee that is weaker on this store
+    /// because the store lacks a capability. The list is empty if all guarantees hold.
     pub fn caveats(&self) -> Vec<&'static str> {
         let checked = |support: Support| support != Support::Atomic;
         let mut caveats = Vec::new();

@@ -18,9 +18,9 @@ enum OptionKind {
     Plain,
     /// An option whose value must never be displayed.
     Secret,
-    /// An option that selects the client's own identity. Mounts may not set it: every client that
-    /// opened the mount would send its own credentials, and the contents of its local files, to a
-    /// store chosen by the mount's creator.
+    /// An option that selects which of the client's own credentials to use, such as `profile`. A
+    /// mount is not allowed to set it. Otherwise the mount's creator could make every client send
+    /// its credentials and the contents of its local files to a store of the creator's choice.
     Identity,
 }
 
@@ -257,9 +257,9 @@ impl UfsOptions {
 
     /// Parses a mount's stored options and decrypted credentials, which are untrusted input.
     ///
-    /// Mounts created by earlier releases may contain identity options such as `profile`. These are
-    /// ignored if `has_own_identity` is set, meaning that this client configures its own identity
-    /// for the store, and are an error otherwise.
+    /// A mount from an earlier release can contain options that select the client's identity, such
+    /// as `profile`. `has_own_identity` is `true` if this client has configured its own identity
+    /// for the store, and those options are then ignored. Otherwise they cause an error.
     pub fn from_mount(
         scheme: Scheme,
         plain: &BTreeMap<String, String>,
@@ -323,8 +323,9 @@ fn find(scheme: Scheme, key: &str) -> Result<&'static OptionSpec, ConfigError> {
     })
 }
 
-/// Suggests a canonical key for the unknown `key`: one with a similar spelling, one with a similar
-/// alias, or one that contains `key` as a word (as with `secret` and `token`).
+/// Returns the valid option key that the user probably meant by the unknown `key`, if any. An
+/// option matches if its key or an alias is spelled similarly, or if its key contains `key` as a
+/// word, such as `secret` or `token`.
 fn suggest_key(scheme: Scheme, key: &str) -> Option<String> {
     let aliases = known_options(scheme).flat_map(|spec| spec.aliases.iter().copied());
     let by_alias = || {

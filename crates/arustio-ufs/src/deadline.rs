@@ -31,8 +31,8 @@ impl DeadlineTimer {
         self.deadline.saturating_sub(self.start.elapsed())
     }
 
-    /// Returns the time remaining, or a timeout error if the deadline has passed. Nothing may be
-    /// sent or made visible after the deadline.
+    /// Returns the time remaining, or a timeout error if the deadline has passed. After the
+    /// deadline, the caller must not send a request or make a write visible.
     pub(crate) fn check(self, at: KeyLocation) -> Result<Duration> {
         match self.remaining() {
             remaining if remaining.is_zero() => Err(self.timeout_error(at)),

@@ -287,7 +287,7 @@ impl fmt::Display for Hint<'_> {
 
 impl UfsError {
     /// Returns whether the outcome is unknown because the request, or an earlier attempt, got no
-    /// usable response. Such a request may still take effect until its deadline (P5).
+    /// usable response. Such a request may still take effect until its deadline (guarantee P5).
     pub fn in_doubt(&self) -> bool {
         match self {
             Self::Unavailable { in_doubt, .. }
@@ -411,8 +411,8 @@ pub enum ConfigError {
         /// A comma-separated list of the schemes that this build supports.
         known: String,
     },
-    /// A service acting for other clients would have to use its own credentials or local files to
-    /// access the store, which is not allowed.
+    /// The store could only be accessed with this process's own credentials or local files. That is
+    /// not allowed, because this process is a service that acts for other clients.
     #[error(
         "{uri} is accessed with each client's own credentials, and this process may not use its \
          own on behalf of other clients"

@@ -292,8 +292,9 @@ impl UnderFileSystem for LocalUfs {
     }
 }
 
-/// Opens the object `key`, failing with `Stale` if `required` is set and that version no longer
-/// exists. The descriptor is `None` for a directory.
+/// Opens the object `key` and returns its file descriptor and metadata. The descriptor is `None`
+/// for a directory. If `required` is set and the object no longer has that version, fails with
+/// `Stale`.
 fn open_version(
     tree: &Tree,
     key: &UfsKey,

@@ -30,8 +30,9 @@ use crate::upload::{AbortOptions, CompleteOptions, UploadOptions};
 /// it supports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeReport {
-    /// The store's capabilities as the probe measured them. If the credentials cannot delete, the
-    /// probe writes no test objects, and these are the capabilities assumed for the type of store.
+    /// The store's capabilities, as measured with test objects. If the credentials lack permission
+    /// to delete, no test objects are written, and this holds the defaults for the type of store
+    /// instead.
     pub capabilities: Capabilities,
     /// One message for each missing optional permission, describing its consequence.
     pub permission_warnings: Vec<String>,
@@ -155,8 +156,9 @@ impl Probe<'_> {
         Ok(self.ufs.head(key).await?.map(|entry| entry.version))
     }
 
-    /// Determines precondition support from the `result` of a request that should have been
-    /// rejected. Returns `Atomic` only if it was rejected and `key` still has the version `before`.
+    /// Determines whether the store enforces a precondition. `result` comes from a test request
+    /// whose precondition was false. Returns `Atomic` if the store rejected the request and `key`
+    /// still has the version `before`, and `Checked` otherwise.
     async fn classify_support<T>(
         &self,
         key: &UfsKey,
@@ -245,8 +247,9 @@ impl Probe<'_> {
         self.ufs.copy(&self.key, &self.copy_key, options).await
     }
 
-    /// Returns the support for a copy's preconditions as `(source, target)`. Each is tested
-    /// separately, so that a rejection has only one possible cause.
+    /// Tests whether the store enforces a copy's preconditions on the source and on the target, and
+    /// returns the results in that order. Each precondition gets its own test request, so that a
+    /// rejection has only one possible cause.
     async fn copy_preconditions(
         &self,
         stale_version: &ObjectVersion,

@@ -27,9 +27,10 @@ pub trait UfsProvider: Send + Sync + fmt::Debug {
     /// Opens the store described by `request`. Fails if its options are invalid.
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>>;
 
-    /// Returns the resolved value of every option that determines the store's location, whether it
-    /// comes from the request, the environment or a default. With these options, the URI refers to
-    /// the same store for every client, regardless of its environment.
+    /// Returns the values of the options that determine where the store is, such as its endpoint.
+    /// Each value is taken from the request, the environment or a default. Together with the URI,
+    /// these values identify the same store for every client, regardless of the client's
+    /// environment.
     fn location(&self, _request: &OpenRequest) -> Result<BTreeMap<String, String>, ConfigError> {
         Ok(BTreeMap::new())
     }
@@ -42,10 +43,10 @@ pub struct OpenRequest {
     pub uri: UfsUri,
     /// The validated mount options.
     pub options: UfsOptions,
-    /// The capabilities recorded in the mount (U7), or `None` if there is no mount yet.
+    /// The capabilities recorded in the mount (guarantee U7), or `None` if there is no mount yet.
     pub measured: Option<MountCapabilities>,
     /// The environment variables that the credential chain uses if the options contain no
-    /// credentials (C2).
+    /// credentials (guarantee C2).
     pub environment: Environment,
     /// The mount's refreshable secrets. If `None`, the secrets in `options` are used for as long as
     /// the store is open.
@@ -131,7 +132,8 @@ impl OpenRequest {
     }
 }
 
-/// Maximum length of a store URI, in bytes. A longer path could not be mounted either.
+/// Maximum length of a store URI, in bytes. It equals the maximum length of a path in the
+/// namespace.
 const MAX_URI_BYTES: usize = 4096;
 
 /// The environment variables that can each select the client's AWS identity.

@@ -112,7 +112,8 @@ impl UfsRegistry {
     }
 }
 
-/// The provider for `mem://` URIs. It keeps in-memory stores by name for its own lifetime.
+/// The provider for `mem://` URIs. It holds the in-memory stores by name, and keeps them until the
+/// provider is dropped.
 #[derive(Debug)]
 pub struct MemoryProvider {
     seed: u64,

@@ -14,8 +14,8 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Minimum time before fetching again after a refresh that found no new secrets. Without it, a
-/// store that denies many objects would cause one fetch each.
+/// Minimum delay before a mount's secrets are fetched again after a fetch that returned no new
+/// ones. Without this delay, every request that the store denies would trigger another fetch.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A callback that fetches a mount's current secrets. It returns `None` if they are unavailable.
@@ -31,8 +31,8 @@ struct Inner {
     /// The number of times the secrets have changed.
     generation: AtomicU64,
     fetch: Option<FetchSecrets>,
-    /// The time of the last fetch if it found no new secrets. The lock is held during a fetch, so
-    /// that concurrent refreshes are single-flight.
+    /// The time of the last fetch of the secrets, set only if that fetch returned no new ones. The
+    /// mutex is held during a fetch, so that only one fetch runs at a time.
     last_unchanged_fetch: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -75,8 +75,8 @@ impl Secrets {
         self.0.generation.load(Ordering::Relaxed)
     }
 
-    /// Refreshes the secrets after the store rejected those of `generation`. Returns whether newer
-    /// secrets are now available.
+    /// Fetches the secrets again after the store rejected them. `generation` is the version counter
+    /// of the rejected secrets. Returns `true` if newer secrets are now available.
     pub(crate) async fn refresh_since(&self, generation: u64) -> bool {
         let Some(fetch) = &self.0.fetch else {
             return false;

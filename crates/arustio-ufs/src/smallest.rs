@@ -20,8 +20,9 @@ pub struct SmallestItems<T> {
 }
 
 impl<T: Ord> SmallestItems<T> {
-    /// Creates a collector for a directory whose ancestors already buffer `ancestor_names` names.
-    /// Its capacity is half of the remaining budget, but at least 1,000.
+    /// Creates a collector for the entry names of one directory in a recursive listing.
+    /// `ancestor_names` is the number of names that are already buffered for the directory's
+    /// ancestors. The capacity is half of what remains of `MAX_BUFFERED_NAMES`, but at least 1,000.
     pub fn for_nested_directory(ancestor_names: usize) -> Self {
         Self::with_capacity(
             (MAX_BUFFERED_NAMES.saturating_sub(ancestor_names) / 2).max(MIN_NAMES_PER_DIRECTORY),

@@ -38,8 +38,8 @@ pub use crate::write::{ConditionCheck, Payload, WriteMode, Written};
 pub const MAX_DELETES_PER_BATCH: usize = 1000;
 /// Maximum number of concurrent batches in one [`delete_many`] call.
 const DELETE_BATCH_CONCURRENCY: usize = 4;
-/// Maximum number of concurrent deletes for a batch of [`delete_many`] that falls back to single
-/// deletes.
+/// Maximum number of concurrent single-object deletes per batch, when [`delete_many`] cannot use
+/// the store's batch delete.
 const SINGLE_DELETE_CONCURRENCY: usize = 16;
 
 /// An object store, such as an S3 bucket or a local directory, that holds the data of a mount.
@@ -193,7 +193,7 @@ pub struct ObjectEntry {
     /// and for stores without object metadata.
     pub link: bool,
     /// Whether the object changed so recently that another change might not produce a new version.
-    /// Such an object may be read but must not be cached (U8).
+    /// Such an object may be read but must not be cached (guarantee U8).
     pub recently_modified: bool,
 }
 
@@ -274,24 +274,24 @@ impl fmt::Debug for ReadBody {
 pub struct UfsWriteOptions {
     /// The write's precondition, such as create-only.
     pub mode: WriteMode,
-    /// An ID to store in the object's metadata, by which a retry recognizes its own object. The
-    /// caller picks a new random one for each of its attempts.
+    /// An ID to store in the object's metadata, so that an automatic retry can detect that the
+    /// write already succeeded. The caller must pick a new random ID for each call.
     pub write_id: WriteId,
     /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
-    /// Whether the client also checks the precondition if the store may not enforce it.
+    /// Whether the client checks the precondition itself when the store is not known to enforce it.
     pub condition_check: ConditionCheck,
     /// Whether to mark the object as a symbolic link whose target is the payload.
     pub link: bool,
-    /// Keeps the HTTP headers, user metadata and tags of the version named by
-    /// [`WriteMode::ReplaceIf`]. Otherwise the object gets a content type from its extension. Stores
-    /// without headers ignore this.
+    /// If `true`, the new object keeps the HTTP headers, user metadata and tags of the version that
+    /// it replaces ([`WriteMode::ReplaceIf`]). If `false`, it gets a content type based on its file
+    /// extension. Stores without headers ignore this.
     pub keep_headers: bool,
 }
 
 impl UfsWriteOptions {
-    /// Creates options for writing a regular object. The client checks the precondition itself if
-    /// the store may not enforce it.
+    /// Creates options for writing a regular object. The client checks the precondition itself
+    /// unless the store is known to enforce it.
     pub fn new(mode: WriteMode, write_id: WriteId, deadline: Duration) -> Self {
         Self {
             mode,
@@ -311,13 +311,14 @@ pub struct UfsDeleteOptions {
     pub required: Option<ObjectVersion>,
     /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
-    /// Whether the client also checks the version if the store may not enforce it.
+    /// Whether the client checks the object's version itself when the store is not known to enforce
+    /// the required version.
     pub condition_check: ConditionCheck,
 }
 
 impl UfsDeleteOptions {
-    /// Creates options for a delete that requires the version `required`, if set. The client checks
-    /// the version itself if the store may not enforce it.
+    /// Creates options for a delete. If `required` is set, only that version is deleted. The client
+    /// checks the version itself unless the store is known to enforce it.
     pub fn new(required: Option<ObjectVersion>, deadline: Duration) -> Self {
         Self {
             required,
@@ -424,11 +425,13 @@ pub struct UfsCopyOptions {
     pub source_version: ObjectVersion,
     /// The precondition on the copy's target.
     pub mode: WriteMode,
-    /// An ID to store in the copy's metadata, by which a retry recognizes its own copy.
+    /// An ID to store in the copy's metadata, so that a retry can detect that an earlier attempt
+    /// already made the copy.
     pub write_id: WriteId,
     /// Maximum lifetime of all the copy's requests, measured from the call.
     pub deadline: Duration,
-    /// Whether the client also checks the preconditions if the store may not enforce them.
+    /// Whether the client checks the preconditions itself when the store is not known to enforce
+    /// them.
     pub condition_check: ConditionCheck,
 }
 
@@ -440,7 +443,8 @@ pub struct UfsRenameOptions {
     pub source_version: ObjectVersion,
     /// The precondition on the rename's target.
     pub mode: WriteMode,
-    /// An ID to store in the renamed object's metadata, by which a retry recognizes its own result.
+    /// An ID to store in the renamed object's metadata, so that a retry can detect that an earlier
+    /// attempt already succeeded.
     pub write_id: WriteId,
     /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
@@ -520,8 +524,8 @@ impl ListPage {
     }
 }
 
-/// An entry that was omitted from a store listing, and the reason, which is reported to the user
-/// after a sync (U3).
+/// An entry that exists in the store but was left out of a listing, with the reason. Skipped
+/// entries are reported to the user after metadata is refreshed from the store (guarantee U3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Skipped {
     /// The entry's path, with invalid UTF-8 replaced by U+FFFD.
@@ -537,8 +541,8 @@ pub struct UploadEntry {
     pub key: UfsKey,
     /// The upload's ID, for [`UnderFileSystem::abort_upload`].
     pub id: UploadId,
-    /// The time since the upload started. It is measured by the store's clock alone, because client
-    /// clocks may be skewed.
+    /// The time since the upload started. Both the start time and the current time come from the
+    /// store's clock, because client clocks can be skewed.
     pub age: Duration,
     /// The ID of the write attempt that started the upload, if the store reports it.
     pub write_id: Option<WriteId>,

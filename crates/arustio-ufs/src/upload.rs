@@ -45,14 +45,14 @@ impl fmt::Debug for UploadId {
 /// Options for starting a multipart upload.
 #[derive(Debug, Clone)]
 pub struct UploadOptions {
-    /// An ID to store in the completed object's metadata, by which a retry recognizes its own
-    /// object.
+    /// An ID to store in the completed object's metadata, so that a retry can detect that an
+    /// earlier attempt already completed the upload.
     pub write_id: WriteId,
     /// Maximum lifetime of the request that starts the upload, measured from the call.
     pub deadline: Duration,
-    /// Keeps the HTTP headers, user metadata and tags of this version of the object. Starting the
-    /// upload may fail with [`Conflict`](crate::UfsError::Conflict) if the version is gone. Stores
-    /// without headers ignore this.
+    /// If set, the new object keeps the HTTP headers, user metadata and tags of this existing
+    /// version. If that version no longer exists, starting the upload can fail with
+    /// [`Conflict`](crate::UfsError::Conflict). Stores without headers ignore this.
     pub keep_headers_of: Option<ObjectVersion>,
 }
 
@@ -75,13 +75,13 @@ pub struct CompleteOptions {
     pub mode: WriteMode,
     /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
-    /// Whether the client also checks the precondition if the store may not enforce it.
+    /// Whether the client checks the precondition itself when the store is not known to enforce it.
     pub condition_check: ConditionCheck,
 }
 
 impl CompleteOptions {
     /// Creates options for completing an upload with the precondition `mode`. The client checks the
-    /// precondition itself if the store may not enforce it.
+    /// precondition itself unless the store is known to enforce it.
     pub fn new(mode: WriteMode, deadline: Duration) -> Self {
         Self {
             mode,

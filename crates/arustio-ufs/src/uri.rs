@@ -156,8 +156,8 @@ impl UfsUri {
         &self.path
     }
 
-    /// Returns whether `other` has the same scheme and authority as this URI, and a path at or
-    /// under this one.
+    /// Returns whether the location `other` is equal to or inside this one: the scheme and
+    /// authority match, and the path of `other` is at or under this URI's path.
     pub fn covers(&self, other: &Self) -> bool {
         let inside = other.key_prefix().starts_with(&self.key_prefix());
         (self.scheme, &self.authority) == (other.scheme, &other.authority) && inside

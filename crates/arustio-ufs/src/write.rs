@@ -72,7 +72,7 @@ pub enum WriteMode {
     ReplaceIf(ObjectVersion),
 }
 
-/// Whether the client checks a precondition itself if the store may not enforce it.
+/// Whether the client checks a precondition itself when the store is not known to enforce it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ConditionCheck {
     /// Rely on the store if it is known to enforce the precondition. Otherwise also check it with a
@@ -80,7 +80,7 @@ pub enum ConditionCheck {
     #[default]
     WithFallback,
     /// Rely on the store alone, with no client-side check. Used to probe the store's capabilities
-    /// (U7).
+    /// (guarantee U7).
     StoreOnly,
 }
 
@@ -95,8 +95,8 @@ pub struct Written {
 }
 
 impl Written {
-    /// Creates the result of a write that produced `version`, with no earlier attempt that may
-    /// still take effect.
+    /// Creates the result of a successful write that produced `version`. `in_doubt` is `false`,
+    /// meaning that no earlier attempt can still take effect.
     pub fn acknowledged(version: ObjectVersion) -> Self {
         Self {
             version,

@@ -5,8 +5,8 @@ use arustio_types::client_usage::{ClientUsage, StoreUsage, UFS_OPERATIONS};
 use super::ConvertError;
 use crate::meta::v1 as wire;
 
-/// Maximum number of per-operation counters that are read from one client usage report, including
-/// those for store operations that only newer clients know. The rest are ignored.
+/// Maximum number of per-operation counters that are read from one client usage report; any further
+/// ones are ignored. The limit leaves space for store operations that newer clients might add.
 const MAX_OPERATIONS: usize = 64;
 
 impl From<&ClientUsage> for wire::ClientUsage {

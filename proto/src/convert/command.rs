@@ -311,8 +311,8 @@ impl TryFrom<wire::Command> for Command {
     }
 }
 
-/// Encodes an attribute change. An empty change is omitted, which matches the encoding from before
-/// the field existed.
+/// Encodes an attribute change. Returns `None` if it changes nothing, so that the message is
+/// encoded exactly as in releases that lack this field.
 pub(super) fn encode_attribute_change(change: &AttributeChange) -> Option<wire::AttributeChange> {
     (*change != AttributeChange::default()).then(|| wire::AttributeChange {
         mode: change.mode,

@@ -9,8 +9,8 @@ use super::field::{MAX_TEXT_LEN, bits, message, optional_text, required, require
 use crate::common::v1 as wire;
 use crate::meta::v1 as meta;
 
-/// Encodes a node's data endpoints. They are omitted if none is set, which matches the encoding
-/// from before the field existed.
+/// Encodes the endpoints on which a block node transfers data. Returns `None` if none is set, so
+/// that the message is encoded exactly as in releases that lack this field.
 pub(super) fn encode_endpoints(data: &DataEndpoints) -> Option<wire::DataEndpoints> {
     (*data != DataEndpoints::default()).then(|| wire::DataEndpoints {
         frames: data.frames.clone(),
@@ -60,8 +60,8 @@ pub fn decode_node_change(message: meta::ChangeNode) -> Result<Command, ConvertE
     })
 }
 
-/// Encodes a draining node with weight 0, so that older clients, which do not support draining,
-/// avoid it.
+/// Converts a block node's description to its protobuf message. If the node is being drained,
+/// `weight` is sent as 0, so that older clients that do not support draining also avoid the node.
 impl From<&NodeInfo> for meta::NodeInfo {
     fn from(node: &NodeInfo) -> Self {
         Self {

@@ -41,11 +41,11 @@ use crate::meta::v1 as wire;
 /// The newest version of the packed format (the compact encoding of a directory listing page) that
 /// this release can read and write.
 pub const PACKED_FORMAT: u32 = 3;
-/// The packed format version for directory listing pages that contain symbolic links, but none of
-/// the fields that version 3 added (file IDs, ctimes and `maybe_link`).
+/// Version 2 of the compact encoding of a directory listing page. It is used for pages that contain
+/// symbolic links but need none of the version 3 fields: file IDs, ctimes and `maybe_link`.
 const FORMAT_WITH_LINKS: u32 = 2;
-/// The packed format version for directory listing pages that contain neither symbolic links nor
-/// the fields that version 3 added (file IDs, ctimes and `maybe_link`).
+/// Version 1 of the compact encoding of a directory listing page. It is used for pages that contain
+/// no symbolic links and need none of the version 3 fields: file IDs, ctimes and `maybe_link`.
 const FORMAT_WITHOUT_LINKS: u32 = 1;
 
 /// Estimated size in bytes of one directory entry in the packed encoding, used to preallocate the
@@ -153,8 +153,8 @@ impl TryFrom<wire::PackedPage> for Page {
     }
 }
 
-/// Returns the oldest packed format version that can encode `page`. Clients that do not support
-/// that version get a [`plain_page`].
+/// Returns the oldest version of the compact listing encoding that can represent `page`. A client
+/// that does not support this version gets a [`plain_page`] instead.
 pub fn packed_format(page: &Page) -> u32 {
     let format = |entry: Entry<'_>| match (format_3_flags(&entry), entry.target) {
         (0, None) => FORMAT_WITHOUT_LINKS,

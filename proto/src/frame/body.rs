@@ -17,17 +17,18 @@ pub(super) const MAX_HELLO_LEN: usize = HELLO_FIXED_LEN + MAX_TOKEN_LEN;
 pub(super) const EXTENT_LEN: usize = 32;
 /// Encoded size in bytes of one count of cached bytes in a `Stat` response.
 pub(super) const COUNT_LEN: usize = 8;
-/// Encoded size in bytes of one fill lease (the right to fetch a missing range from the store) in a
-/// `YouFill` response.
+/// Encoded size in bytes of one lease in a `YouFill` response. Each lease assigns the client to
+/// fetch one uncached byte range from the object store.
 pub(super) const GRANT_LEN: usize = 24;
 /// Handshake feature bit: the sender supports fill leases, which let one client fetch a missing
 /// range from the store while the others wait.
 pub const LEASES: u32 = 1;
-/// Handshake feature bit: the node supports `Stat` queries for block ranges that start at any block
-/// ([`BlockExtent::first`]), not only at a file's first.
+/// Handshake feature bit: the block ranges in a `Stat` query can start at any block of a file
+/// ([`BlockExtent::first`]). Without this bit, the node supports only ranges that start at the
+/// first block.
 pub const RUNS: u32 = 2;
-/// Feature bit: the node accepts write data in a memfd. Only advertised to peers that are allowed
-/// to use it.
+/// Handshake feature bit: the node accepts the data of a write in a memfd instead of the payload.
+/// The node sets this bit only for peers that are allowed to send memfds.
 pub const FILES: u32 = 4;
 /// Feature bit: the node supports `Cancel` requests.
 pub const CANCELS: u32 = 8;
@@ -68,7 +69,7 @@ pub struct Hello {
     pub features: u32,
     /// The cluster that the sender belongs to.
     pub cluster: ClusterId,
-    /// The cluster's incarnation, which changes when it is restored from a backup (N9).
+    /// The cluster's incarnation, which changes when it is restored from a backup (guarantee N9).
     pub incarnation: Incarnation,
     /// In a response, the responding node. In a request, the node that the client expects to reach.
     pub node: NodeId,
@@ -249,8 +250,9 @@ pub fn decode_grants(bytes: &[u8]) -> Result<Vec<LeaseGrant>, FrameError> {
     grants.collect::<Option<_>>().ok_or(invalid)
 }
 
-/// Encodes the payload of a `Pass` response, which shares a block's file descriptor. The payload is
-/// the checksum that the whole block had when the node received it.
+/// Encodes the payload of a `Pass` response, in which a node shares a cached block's file
+/// descriptor with a client. The payload is the block's checksum from the time the node stored the
+/// block.
 pub fn encode_pass_checksum(checksum: Checksum) -> Vec<u8> {
     checksum.0.to_le_bytes().to_vec()
 }

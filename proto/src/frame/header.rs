@@ -29,8 +29,8 @@ pub enum FrameOperation {
     Read,
     /// Stores a byte range of a block in the node's cache.
     Write,
-    /// Caches data that the client fetched from the store under a fill lease (the right to fetch a
-    /// missing range). Without data, renews or ends the lease.
+    /// Sends the node data to cache, which the client fetched from the object store under a lease
+    /// from that node. A `Fill` without data renews or ends the lease.
     Fill,
     /// Queries how many bytes of each given block extent are cached.
     Stat,
@@ -120,18 +120,20 @@ impl FrameOperation {
     }
 }
 
-/// The result of a request to a block node. Requests themselves carry [`Status::Ok`], except for a
-/// `Fill` that ends its lease on fetching a range from the store.
+/// The result of a request to a block node. Request frames also have a status field, which is
+/// normally [`Status::Ok`]. The exception is a `Fill` request, in which a client can use another
+/// status to end its lease on fetching data from the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Status {
     /// The request succeeded. For a `Read`, the payload contains cached data.
     #[default]
     Ok,
-    /// The requested data is not cached. For a `Fill`, the client no longer holds its lease on
-    /// fetching the range from the store.
+    /// The requested data is not cached. In the response to a `Fill`, this means that the client
+    /// has lost its lease on fetching the data from the store.
     Miss,
-    /// Data is missing from the cache, and this client should fetch it from the store. The payload
-    /// has a fill lease (the right to fetch) for each range, which lasts for [`Header::millis`].
+    /// The data is not cached, and this client should fetch it from the object store. The payload
+    /// has one lease for each byte range that the client is assigned to fetch. The leases last for
+    /// [`Header::millis`].
     YouFill,
     /// The node is overloaded. The client should retry after [`Header::millis`].
     Busy,
@@ -195,8 +197,9 @@ pub struct Flags(u16);
 impl Flags {
     /// No flags set.
     pub const NONE: Self = Self(0);
-    /// On a `Read`: the client offers to fetch missing data from the store and send it to the node,
-    /// if it is granted a lease on the range. The node may ignore this flag.
+    /// On a `Read`: if the data is not cached, the client offers to fetch it from the store and
+    /// send it to the node. The node accepts the offer by granting a lease, and is free to ignore
+    /// this flag.
     pub const WANT_FILL: Self = Self(0x0001);
     /// On the response to a `Fill` (a write of data fetched from the store): other readers are
     /// waiting for more of this block. The client may ignore this flag.
@@ -256,14 +259,15 @@ pub struct Header {
     pub operation: FrameOperation,
     /// Flags that modify the request or describe the response.
     pub flags: Flags,
-    /// In a response, the result of the request. In a `Fill` request without data, whether to renew
-    /// or end the client's lease on fetching a range from the store.
+    /// In a response, the result of the request. In a `Fill` request without data, it selects
+    /// whether the client renews or ends its lease on fetching a range from the store.
     pub status: Status,
-    /// A duration in milliseconds.
+    /// A duration in milliseconds, whose meaning depends on the frame:
     ///
-    /// In a request, this is the client's timeout (0 for none) or, with [`Flags::WANT_FILL`], how
-    /// long the node may wait for another client to fetch the data from the store. In a response,
-    /// it is the suggested retry delay or the duration of the granted leases.
+    /// - In a request with [`Flags::WANT_FILL`]: how long the node is allowed to wait for another
+    ///   client to fetch the data from the store.
+    /// - In any other request: the client's timeout, or 0 for none.
+    /// - In a response: the suggested retry delay, or the duration of the granted leases.
     pub millis: u32,
     /// The request ID, chosen by the client and echoed in the response.
     pub request_id: u64,
@@ -293,8 +297,8 @@ pub struct Header {
     pub block_length: u32,
     /// The length of the payload that follows the header, in bytes.
     pub payload_length: u32,
-    /// The CRC32C of the payload or the attached file. In a `Read` response, this is the checksum
-    /// from when the node received the data.
+    /// The CRC32C of the payload or the attached file. In a `Read` response, the node does not
+    /// recompute it, but sends the checksum that it recorded when it cached the data.
     pub payload_crc32c: u32,
 }
 

@@ -15,8 +15,8 @@ pub(super) struct Facts {
     pub(super) packages: Vec<Member>,
     /// Every package that is built for the host platform, including development dependencies.
     pub(super) built: Names,
-    /// The direct dependents of each package that the `only_through` table of `layers.toml`
-    /// restricts to certain dependents.
+    /// Maps each package in the `only_through` table of `layers.toml` to the packages that directly
+    /// depend on it. That table limits which direct dependents a package is allowed to have.
     pub(super) dependents: BTreeMap<String, Names>,
     pub(super) mentions: Vec<Mention>,
 }

@@ -30,8 +30,9 @@ pub(super) struct Table {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Rule {
-    /// Exempts a test, benchmark or example package from layering. It may depend on anything, and
-    /// no layered package may depend on it.
+    /// If `true`, the dependency layering rules do not apply to this package, which is for tests,
+    /// benchmarks or examples. It can depend on anything, but packages that are subject to the
+    /// rules must not depend on it.
     #[serde(default)]
     free: bool,
     #[serde(default)]

@@ -21,8 +21,8 @@ const LIBRARIES: [&str; 7] = [
     "crates/arustio-fuse/",
 ];
 
-/// The packages that deny `unsafe` instead of forbidding it, because one module maps memory or
-/// takes ownership of a raw descriptor.
+/// The packages that use `deny(unsafe_code)` instead of `forbid(unsafe_code)`. Each has one module
+/// that needs `unsafe` to map memory or take ownership of a raw descriptor.
 const MAY_BE_UNSAFE: [&str; 3] = [
     "crates/arustio-block/",
     "crates/arustio-client/",
@@ -136,7 +136,8 @@ fn trait_name(text: &str) -> Option<&str> {
         .next()
 }
 
-/// Returns the doc comment lines at the end of `above` in reverse order, skipping attributes.
+/// Returns the lines of an item's doc comment, last line first. `above` holds the source lines that
+/// precede the item. Attribute lines are skipped.
 fn documentation<'a>(above: &'a [Line<'a>]) -> impl Iterator<Item = &'a str> {
     let texts = above.iter().rev().map(|line| line.text.trim());
     texts

@@ -73,8 +73,8 @@ fn parse_number(text: &str) -> Option<String> {
     is_number.then(|| text.to_lowercase())
 }
 
-/// Returns the IDs of the documented guarantees that `text` cites in parentheses that contain
-/// nothing else, as in (N1) or (R4 to R6).
+/// Returns the guarantee IDs that `text` cites. A citation is a pair of parentheses that contains
+/// only guarantee IDs, as in (N1) or (R4 to R6).
 fn citations(text: &str) -> impl Iterator<Item = String> {
     let inside = text
         .split('(')
@@ -83,7 +83,7 @@ fn citations(text: &str) -> impl Iterator<Item = String> {
     inside.flat_map(|(inside, _)| {
         let words = inside
             .split([' ', ','])
-            .filter(|word| !matches!(*word, "" | "to" | "and"));
+            .filter(|word| !matches!(*word, "" | "to" | "and" | "guarantee" | "guarantees"));
         words
             .map(parse_number)
             .collect::<Option<Vec<_>>>()

@@ -34,12 +34,12 @@ const BARE_CONSTANTS: [&str; 7] = [
     "MOST", "FEWEST", "LEAST", "LONGEST", "SHORTEST", "MANY", "AT_ONCE",
 ];
 
-/// The files that the wording check skips, because they define it and therefore contain the
-/// rejected words.
+/// The files that the wording check skips. They list the rejected words, so the check would always
+/// fail on them.
 const EXEMPT_FILES: [&str; 2] = ["docs/style.md", "xtask/src/tidy/wording.rs"];
 
-/// Text that is allowed because it cannot change: a JSON key, a stored sample, and the name of a
-/// pjdfstest case.
+/// Strings that the wording check accepts although they contain rejected words, because they cannot
+/// be changed: a JSON key, a stored test sample, and the name of a pjdfstest case.
 const FIXED_TEXTS: [&str; 3] = [
     "\"under_way\"",
     "\"somebody writes it\"",
@@ -89,7 +89,8 @@ fn normalized_words(text: &str) -> String {
     words + " "
 }
 
-/// Returns a finding for each constant whose name has no noun.
+/// Returns a finding for each constant with a name in `BARE_CONSTANTS`, which lists names that do
+/// not state what the constant limits.
 pub(super) fn bare_constants(sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for source in sources

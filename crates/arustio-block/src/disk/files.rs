@@ -133,8 +133,8 @@ impl BlockFiles {
         read_header(&*self.backend.open(&format::file_name(key))?, key)
     }
 
-    /// Drops a block whose file is unusable, unless a newer file has replaced the version of it
-    /// that `generation` identifies.
+    /// Drops a block whose file is unusable. `generation` is the version number of that file: if a
+    /// newer file has replaced it, this does nothing.
     fn discard_if_unchanged(&self, key: BlockKey, generation: u32, file_error: &BlockFileError) {
         let claim = self.catalog.claim(key);
         let is_same_file = claim.entry().is_some_and(|e| e.generation == generation);
@@ -284,8 +284,8 @@ impl BlockFiles {
         Ok(WriteOutcome::Stored)
     }
 
-    /// Reads the chunks that are already on disk of the block that `incoming` belongs to. The
-    /// result has no chunks if there is no usable file.
+    /// Reads the chunks of a block that are already on disk, so that the new chunks `incoming` can
+    /// be merged with them. The result has no chunks if the block has no usable file.
     fn existing(
         &self,
         claim: &Claim<'_>,
@@ -385,8 +385,8 @@ impl BlockFiles {
         Err(WriteRejection::WritesOff)
     }
 
-    /// Removes the selected blocks. Unless the selector names a single block, whose file is found
-    /// by name, the startup scan must have finished.
+    /// Removes the selected blocks from the disk. A single block can be removed at any time. For
+    /// any other selector, the caller must first wait until the startup scan has indexed all files.
     pub(crate) fn remove(&self, selector: BlockSelector) -> Removed {
         if let BlockSelector::Block(key) = selector {
             // The startup scan may not have indexed the block yet.

@@ -13,9 +13,9 @@ const INDEX_OFFSET: usize = 40;
 /// Upper bound on the header length in bytes. The header of the largest block fits within it.
 const MAX_HEADER_LEN: u64 = 64 << 10;
 
-/// Parses `bytes` as a block file and checks the result. To reach the code behind the key and
-/// checksum checks, it takes the expected key from the header and also tries a corrected header
-/// checksum.
+/// Fuzz target that parses `bytes` as a block file and checks the result. Random input would rarely
+/// pass the key and checksum checks, so this uses the key found in the header, and also tries the
+/// header with a corrected checksum.
 ///
 /// # Panics
 /// Panics if an accepted header does not round-trip, or describes data beyond the end of the file.

@@ -49,7 +49,8 @@ struct Index {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Entry {
     pub(crate) mount: MountId,
-    /// Distinguishes successive files of the same block. Each new file gets the next value.
+    /// The version number of the block's file. Each file that is written for the block gets a new
+    /// number, so that a replaced file can be detected.
     pub(crate) generation: u32,
     block_len: u32,
     present: u32,
@@ -62,8 +63,8 @@ pub(crate) struct Entry {
 #[derive(Debug)]
 struct HoldState {
     count: u32,
-    /// The disk space in bytes to release when the last reader unpins the file. Set only if the
-    /// file was unlinked or replaced while it was pinned.
+    /// If the file was deleted or replaced while readers had it pinned, its disk space in bytes.
+    /// That space is released when the last reader unpins the file.
     orphaned_bytes: Option<u64>,
 }
 
@@ -323,8 +324,8 @@ impl Catalog {
         }
     }
 
-    /// Records that the checksums of the block's file were verified, unless a newer file has
-    /// replaced the version of it that `generation` identifies.
+    /// Records that the checksums of the block's file were verified. `generation` is the version
+    /// number of the verified file: if a newer file has replaced it, this does nothing.
     pub(crate) fn mark_verified(&self, key: BlockKey, generation: u32) {
         let mut index = self.index.lock();
         if let Some(mut entry) = index.blocks.entry_mut(key) {

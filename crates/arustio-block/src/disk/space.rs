@@ -48,8 +48,8 @@ impl WriteGate {
         }
     }
 
-    /// Returns whether a disk write may be attempted at `now`, which is not the case while writes
-    /// are suspended. If the clock has jumped backward, the suspension ends.
+    /// Returns `true` if writes to the disk are allowed at time `now`, and `false` while they are
+    /// suspended. A suspension ends early if the clock jumps backward.
     pub(crate) fn is_open(&self, now: Timestamp) -> bool {
         let since = *self.suspended_since.lock();
         since.is_none_or(|since| now < since || now.since(since) >= self.retry_after)
@@ -77,14 +77,14 @@ impl WriteGate {
     }
 }
 
-/// Returns how many bytes below the capacity an eviction run aims for, so that evictions happen in
-/// batches: 2% of the capacity, at most 64 MiB.
+/// Returns how many extra bytes to free once eviction is needed, so that blocks are evicted in
+/// batches. This is 2% of `capacity`, but at most 64 MiB.
 pub(crate) fn eviction_headroom(capacity: u64) -> u64 {
     (capacity / 50).min(MAX_EVICTION_BATCH_BYTES)
 }
 
-/// Maximum bytes to evict before a single write to restore the file system's free space. Also caps
-/// [`eviction_headroom`].
+/// Maximum bytes that one write may evict when the file system is low on free space. Also the upper
+/// limit of [`eviction_headroom`].
 pub(crate) const MAX_EVICTION_BATCH_BYTES: u64 = ByteSize::mib(64).get();
 
 #[cfg(test)]

@@ -49,9 +49,9 @@ impl Ghosts {
         }
     }
 
-    /// Removes the key's ghost (the record of its recent eviction). Returns `true` if it had one
-    /// that had not expired. A ghost expires after `key_count` evictions, the number of keys in the
-    /// cache.
+    /// Removes the record of a key's recent eviction (its ghost). Returns `true` if the record
+    /// existed and had not expired. A record expires after `key_count` further evictions, where
+    /// `key_count` is the number of keys in the cache.
     pub(super) fn take(&mut self, fingerprint: KeyFingerprint, key_count: usize) -> bool {
         let found = self.contains(fingerprint, key_count);
         if let Some(bucket) = self.bucket(fingerprint).filter(|_| found) {
@@ -125,9 +125,9 @@ impl Ghosts {
     }
 }
 
-/// Stores the ghost `new` (the record of an evicted key) in `bucket`, replacing a ghost with the
-/// same fingerprint, or else an empty slot, or else the oldest ghost. `now` is the current eviction
-/// count.
+/// Stores `new`, the record of an evicted key, in `bucket`. It overwrites a record with the same
+/// fingerprint if there is one. Otherwise it takes an empty slot or, if the bucket is full,
+/// replaces the oldest record. `now` is the current eviction count.
 fn insert_into_bucket(bucket: &mut [Ghost; BUCKET_SIZE], new: Ghost, now: u32) {
     let rank = |ghost: &&mut Ghost| match ghost.evicted_at {
         evicted_at if evicted_at != 0 && ghost.fingerprint == new.fingerprint => u64::MAX,

@@ -83,8 +83,8 @@ impl QueueSet {
         &mut self.nodes[slot.index()]
     }
 
-    /// Moves the entry in `slot` to the back of `queue`. A parked entry (one that was unlinked from
-    /// its queue because it is pinned) joins `queue` when it is unpinned.
+    /// Moves the entry in `slot` to the back of `queue`. If the entry is temporarily unlinked
+    /// because it is pinned, it joins `queue` only when it is unpinned.
     pub(super) fn move_to_back(&mut self, slot: Slot, queue: u8) {
         let parked = self.nodes[slot.index()].parked;
         if !parked {

@@ -32,8 +32,8 @@ use super::{KeyFingerprint, Slot};
 const SMALL: u8 = 0;
 const MAIN: u8 = 1;
 const DEMOTED: u8 = 2;
-/// The target size of S3-FIFO's small queue, which receives new keys, is the total size of all
-/// entries divided by this.
+/// Sets the target size of S3-FIFO's small queue, which receives new keys. The target is the total
+/// size of all entries divided by this number.
 const SMALL_QUEUE_DIVISOR: u64 = 10;
 /// Number of uses that a key needs to be promoted from S3-FIFO's small (probationary) queue to its
 /// main queue.
@@ -131,7 +131,8 @@ impl S3Fifo {
         self.queues.move_to_back(slot, MAIN);
     }
 
-    /// Marks the key to be evicted before all keys that are not demoted, unless it is used again.
+    /// Marks the key for early eviction: it is evicted before all unmarked keys, unless it is used
+    /// again first.
     pub fn demote(&mut self, slot: Slot) {
         self.queues.node(slot).uses = 0;
         self.queues.move_to_back(slot, DEMOTED);

@@ -81,7 +81,8 @@ fn demoted_keys_are_evicted_first_unless_used_again() {
     assert_eq!([cache.pop(), cache.pop()], [Some(4), Some(5)]);
 }
 
-/// Preloads 25% of the capacity into a cache whose other keys were all read often.
+/// Preloads and promotes new keys that fill 25% of the cache. Checks that they all stay cached,
+/// although every other key was read often.
 #[test]
 fn promoted_keys_stay_in_a_cache_full_of_hot_keys() {
     let mut cache = TestCache::new();
@@ -97,8 +98,8 @@ fn promoted_keys_stay_in_a_cache_full_of_hot_keys() {
     assert!((2000..2250).all(|loaded| cache.slots.contains_key(&loaded)));
 }
 
-/// Clients report their reads to a node with a delay, so uses of other keys are interleaved with
-/// the preload.
+/// Checks that preloaded keys stay cached when other keys are used during the preload. This happens
+/// in practice because clients report their reads to a node with a delay.
 #[test]
 fn promoted_keys_stay_while_other_keys_are_used() {
     let mut cache = TestCache::new();
@@ -331,8 +332,8 @@ impl ReferenceModel {
         None
     }
 
-    /// Moves the key to the back of `queue`. A parked key (one that was taken out of its queue
-    /// because it is pinned) joins `queue` when it is unpinned.
+    /// Moves the key to the back of `queue`. If the key is temporarily out of its queue because it
+    /// is pinned, it joins `queue` only when it is unpinned.
     fn move_to_back(&mut self, key_id: u32, queue: Queue) {
         match self.parked.iter_mut().find(|(other, _)| *other == key_id) {
             Some((_, parked)) => *parked = queue,

@@ -31,8 +31,9 @@ use tokio::time::Instant;
 
 use crate::config::FillConfig;
 
-/// Number of lease durations after which an expired fill lease (the right to fetch a missing range)
-/// is dropped even if no other reader wants it. Its holder is assumed to be dead.
+/// An expired fill lease (the right to fetch a missing range) normally stays until another reader
+/// takes over its range. After this many further lease durations, the holder is assumed dead and
+/// the lease is dropped anyway.
 const ABANDONED_AFTER_DURATIONS: u32 = 16;
 /// Maximum number of fill leases (rights to fetch missing ranges) in one response. The reader must
 /// request the remaining ranges again.
@@ -98,16 +99,15 @@ pub enum FillRejection {
 pub enum FillDecision {
     /// The block changed since the reader read it, so the reader must read it again.
     Retry,
-    /// The reader must fetch these ranges. It waits for, or requests again, any other missing
-    /// ranges.
+    /// The reader must fetch these ranges from the store. If other ranges are missing too, the
+    /// reader must wait for them or request them again.
     Granted(Vec<FillGrant>),
     /// Other readers are fetching all missing ranges. The reader counts as a waiter until
     /// [`LeaseTable::remove_waiter`] is called.
     Filling {
         /// Signaled when the block's cached bytes or leases change.
         changes: watch::Receiver<()>,
-        /// The time at which the first lease of the readers that are fetching the missing ranges
-        /// expires.
+        /// The earliest expiry time among the other readers' leases on the missing ranges.
         until: Instant,
     },
     /// The reader may neither fetch the ranges into the cache nor wait for them, and must read
@@ -206,8 +206,9 @@ pub struct LeaseTable {
     leases: HashMap<LeaseId, BlockKey>,
     /// All leases, ordered by expiry time.
     by_expiry: BTreeSet<(Instant, LeaseId)>,
-    /// The blocks for which new leases are temporarily rejected, each with the time at which that
-    /// ends, oldest first. All rejections last equally long, so this is also expiry order.
+    /// The blocks for which new leases are temporarily rejected, each with the expiry time of its
+    /// rejection. The queue is in insertion order, which is also expiry order because all
+    /// rejections last equally long.
     cached_rejections: VecDeque<(Instant, BlockKey)>,
     waiters: usize,
     pub(super) metrics: FillMetrics,
@@ -292,9 +293,9 @@ impl LeaseTable {
         self.leases.get(&lease) == Some(key) && self.find(lease).is_some_and(covers)
     }
 
-    /// Records that `bytes` more bytes of the range leased under `id` have been fetched and cached,
-    /// and wakes the readers that wait for the block. Renews the lease, or completes it if no bytes
-    /// remain.
+    /// Records that the holder of lease `id` has cached another `bytes` bytes of its range, and
+    /// wakes the readers that wait for the block. Completes the lease if no bytes remain, and
+    /// renews it otherwise.
     pub fn progress(&mut self, id: LeaseId, bytes: u64, now: Instant) {
         self.renew(id, now);
         let Some(key) = self.leases.get(&id).copied() else {
@@ -385,8 +386,8 @@ impl LeaseTable {
         self.blocks.get(key).is_some_and(|block| block.waiters > 0)
     }
 
-    /// Returns the numbers of fill leases (ranges being fetched), of blocks with a remembered
-    /// rejection, and of waiting readers, in that order.
+    /// Returns three counts: the active fill leases (ranges being fetched), the blocks for which
+    /// new leases are temporarily rejected, and the waiting readers.
     #[cfg(test)]
     pub(super) fn counts(&self) -> (usize, usize, usize) {
         (
@@ -413,8 +414,8 @@ impl LeaseTable {
         FillDecision::Rejected(reason)
     }
 
-    /// Drops the remembered rejections of blocks once they have expired, and the leases that
-    /// expired so long ago that their holders are assumed dead.
+    /// Removes expired rejections, so that their blocks can be leased again. Also ends leases that
+    /// expired long ago, because their holders are assumed dead.
     fn purge_expired(&mut self, now: Instant) {
         while let Some(&(at, key)) = self.cached_rejections.front().filter(|(at, _)| *at <= now) {
             self.cached_rejections.pop_front();

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The memory tier's budget. It tracks reserved bytes against the tier's limit, less the memory
-/// that the disk tier's index uses.
+/// Tracks how much of the memory tier's capacity is reserved. The memory that the disk tier's index
+/// needs is deducted from that capacity.
 #[derive(Debug)]
 pub(super) struct Budget {
     pub(super) total: u64,
@@ -26,8 +26,8 @@ impl Budget {
         }
     }
 
-    /// Returns the bytes available for blocks: the total minus twice the memory of the disk tier's
-    /// index, which leaves that index space to double.
+    /// Returns the bytes available for blocks: the total budget minus twice the memory of the disk
+    /// tier's index. The index counts twice because it doubles in size when it grows.
     pub(super) fn capacity(&self) -> u64 {
         let external = self.external.load(Ordering::Relaxed);
         self.total.saturating_sub(external.saturating_mul(2))

@@ -147,8 +147,9 @@ impl MemfdPool {
     }
 }
 
-/// Returns the memfd in which a client passed the whole block, provided that it has no excess pages
-/// and so can be accounted by its length.
+/// Returns the memfd in which a client sent the whole block, so that the cache can reuse it.
+/// Returns `None` if there is no such memfd, or if it has pages allocated beyond its length, which
+/// the memory budget would not count.
 fn passed_memfd(image: &BlockImage) -> Option<SealedMemfd> {
     let [run] = &image.runs[..] else {
         return None;

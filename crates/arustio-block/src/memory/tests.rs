@@ -132,7 +132,7 @@ fn writing_other_chunks_to_disk_leaves_a_block_dirty() {
     assert!(tier.dirty_keys().is_empty());
 }
 
-/// Returns a write of only `range` of the whole-block write `all`.
+/// Takes `all`, a write of a whole block, and returns a write of only the bytes in `range`.
 fn part_of(all: &BlockWrite, range: Range<u64>) -> BlockWrite {
     let payload = all.payload.slice(range.start as usize..range.end as usize);
     BlockWrite {

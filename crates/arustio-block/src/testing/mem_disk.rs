@@ -24,8 +24,8 @@ pub struct MemDisk {
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<String, Bytes>,
-    /// The last durable contents of each file that has unsynced changes, or `None` if it did not
-    /// exist.
+    /// For each file with unsynced changes, its contents before those changes. `None` means that
+    /// the file did not exist then.
     synced: BTreeMap<String, Option<Bytes>>,
     capacity: Option<u64>,
 }

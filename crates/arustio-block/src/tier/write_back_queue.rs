@@ -18,8 +18,9 @@ use std::time::Duration;
 use arustio_types::BlockKey;
 use tokio::time::Instant;
 
-/// Time without a new block after which the cache counts as idle. It must exceed the few hundred
-/// milliseconds for which a multipart writer stalls whenever all its parts are in flight.
+/// The cache counts as idle once no new block has arrived for this long. A client that does a
+/// multipart upload regularly pauses for a few hundred milliseconds, and those pauses must not
+/// count as idle.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Maximum time that a block stays queued before it must be written to disk.
 const MAX_WRITE_BACK_DELAY: Duration = Duration::from_secs(10);
@@ -31,7 +32,8 @@ const MIN_WRITE_BYTES_PER_SEC: u64 = 128 << 20;
 pub(super) struct WriteBackQueue {
     queue: VecDeque<QueuedBlock>,
     bytes: u64,
-    /// The time of the next write, unless a deadline, a flush or memory pressure makes it earlier.
+    /// When the next block is scheduled to be written to disk. A block is written earlier if it has
+    /// been queued too long, a flush is requested, or memory runs low.
     next: Option<Instant>,
     /// Whether a caller is waiting for the queue to drain, which makes every block due immediately.
     flushing: bool,

@@ -164,7 +164,7 @@ fn member_json(group: &MetadataGroup, member: &GroupMember) -> Value {
     })
 }
 
-/// The replication state of a member.
+/// How far a member of the Raft group has caught up with the leader's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MemberState {
     Responding,
@@ -216,8 +216,9 @@ fn state(group: &MetadataGroup, member: &GroupMember) -> MemberState {
     }
 }
 
-/// Returns the index of the last Raft log entry that `member` has applied. It is known only for the
-/// member that reported `group`, and `None` for the others.
+/// Returns the index of the last Raft log entry that `member` has applied. Returns `None` unless
+/// `member` is the server that sent the status `group`, because a server reports only its own
+/// index.
 fn applied(group: &MetadataGroup, member: &GroupMember) -> Option<LogIndex> {
     (member.id == group.responder_id).then_some(group.applied)
 }

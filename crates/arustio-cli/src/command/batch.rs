@@ -67,8 +67,9 @@ async fn for_each_path(
     exit_code(summary)
 }
 
-/// Prints the failures in `summary` and returns the exit code. If the only item failed, returns its
-/// error instead, so that the command exits with that error's code.
+/// Prints the failures in `summary` and returns the exit code. If the command had just one item and
+/// that item failed, returns the item's error instead, so that the command exits with that error's
+/// code.
 pub(crate) fn exit_code(mut summary: TreeSummary) -> Result<u8, FsError> {
     let done = summary.done + summary.unchanged + summary.removed;
     if summary.failed == 0 {

@@ -134,9 +134,9 @@ async fn show_all(
     rows.iter().try_for_each(|row| out.line(row))
 }
 
-/// Formats all rows into one string and returns it with each row's sort key and start offset,
-/// largest or newest first. This layout minimizes memory use for directories with millions of
-/// entries.
+/// Formats a sorted directory listing. Returns one string with all rows, and a vector with each
+/// row's sort key and offset in that string. The vector is sorted largest or newest first. Using
+/// one string minimizes memory for directories with millions of entries.
 async fn sorted(
     fs: &dyn FileSystem,
     json: bool,

@@ -369,8 +369,9 @@ fn apply_option(
     Ok(())
 }
 
-/// Returns the absolute path from `token=@FILE`. Any other value may be the token itself, so the
-/// error does not echo it.
+/// Parses the value of the mount option `token=@FILE` and returns the file's absolute path. A value
+/// without `@` is rejected. The error does not include that value, because it may be the secret
+/// token itself.
 fn token_file(value: &str) -> Result<PathBuf, FsError> {
     let Some(file) = value.strip_prefix('@').map(Path::new) else {
         let message =

@@ -231,8 +231,9 @@ pub(crate) async fn list(
     Ok(0)
 }
 
-/// Formats how long ago the mount's root directory was last listed in the store. Does not trigger a
-/// sync. The time is not replicated, and access to paths under the root does not update it.
+/// Formats how long ago the mount's root directory was last listed in the object store, without
+/// triggering a new listing. This time is not replicated between metadata servers, and accessing
+/// paths under the root does not update it.
 async fn root_last_listed(fs: &dyn FileSystem, entry: &MountEntry) -> String {
     let allow_stale = StatOptions {
         stale_ok: true,

@@ -11,8 +11,8 @@ use super::batch::EXIT_PARTIAL_FAILURE;
 use crate::output::{Output, age, printable};
 use crate::path_args::fs_path;
 
-/// Runs `fs sync`, which refreshes metadata from the store or, with `report`, lists the keys that
-/// cannot be shown as paths.
+/// Runs `fs sync`, which refreshes metadata from the object store. With `report`, it instead lists
+/// the object keys that are not valid file paths.
 pub(crate) async fn sync(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -59,8 +59,8 @@ pub(crate) async fn sync(
     Ok(0)
 }
 
-/// Returns the error for `sync SOURCE TARGET`. That form copies files in other tools but not here,
-/// so the error suggests `fs mirror`.
+/// Returns the error for `sync SOURCE TARGET`, which suggests `fs mirror` instead. In other tools
+/// `sync` copies files, but in Arustio it only refreshes metadata.
 pub(crate) fn use_mirror_error() -> FsError {
     let message = "this command takes one path and refreshes its metadata from the store; to \
                    update one directory tree to match another, use: arustio fs mirror SOURCE \

@@ -48,8 +48,8 @@ impl BlockNode {
         self.entry.node.id
     }
 
-    /// Returns the node's state. This is the first of `removed`, `down`, `draining` and `serves`
-    /// that applies.
+    /// Returns the node's state: `removed`, `down`, `draining` or `serves`. If several apply,
+    /// returns the earliest in this list.
     pub fn state(&self) -> &'static str {
         match (&self.entry, self.is_alive) {
             (entry, _) if entry.removed => "removed",

@@ -336,7 +336,7 @@ impl Admin {
     }
 }
 
-/// Returns `error` with the Raft member's ID in place of a path, so that the message says which
+/// Replaces the path in `error` with the Raft member's ID, so that the error message says which
 /// server failed.
 fn with_member(member: NodeId, error: FsError) -> FsError {
     error.at_text(&format!("member {member}"))

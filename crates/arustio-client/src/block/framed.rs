@@ -77,8 +77,8 @@ impl FramedBlocks {
         }
     }
 
-    /// Sets the tracker that records the newest version (epoch) of the list of block nodes that any
-    /// node's response has reported.
+    /// Sets the shared tracker for the cluster's list of block nodes. Nodes report the version
+    /// (epoch) of that list in their responses, and the tracker records the highest version seen.
     #[must_use]
     pub fn with_epoch_tracker(mut self, epoch: Arc<ViewEpochHint>) -> Self {
         self.epoch = epoch;
@@ -277,8 +277,8 @@ fn parse_write_response(
     }
 }
 
-/// Converts the result of a plain write to that of a write under a lease, reporting that no other
-/// readers are known to be waiting for the block.
+/// Wraps the result of a write without a lease in a `BlockFillResult`. Such a write does not report
+/// whether other readers are waiting, so `has_waiters` is `false`.
 fn without_waiters(stored: BlockWriteResult) -> BlockFillResult {
     BlockFillResult {
         write_result: stored,

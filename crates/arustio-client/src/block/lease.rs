@@ -24,7 +24,8 @@ pub struct ReadOrLeaseRequest {
     /// The total length of the block in bytes. The last block of a file may be shorter than the
     /// block size.
     pub block_length: u64,
-    /// The version (epoch) of the client's list of block nodes from which the node was selected.
+    /// The version number of the list of block nodes that the client used to choose the node for
+    /// this request.
     pub epoch: u64,
     /// The maximum time that the node may wait for data that other readers are fetching.
     pub wait: Duration,

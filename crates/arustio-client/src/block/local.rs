@@ -135,9 +135,9 @@ impl LocalBlocks {
         Some(parts)
     }
 
-    /// Prefetches the descriptor of the block after `key` if the block before `key` is cached,
-    /// which indicates a sequential read. If the next block belongs to another node, it is
-    /// requested when it is read.
+    /// Prefetches the file descriptor of the next block during a sequential read. The read counts
+    /// as sequential if this client already holds the block before `key`. The prefetch asks only
+    /// `node`, so a next block on another node is requested later, when it is read.
     fn prefetch_next_block(&self, node: &NodeInfo, key: BlockKey, timeout: Duration) {
         let key_at = |index: Option<u64>| index.map(|index| BlockKey { index, ..key });
         let (previous, next) = (key.index.checked_sub(1), key.index.checked_add(1));
@@ -202,8 +202,8 @@ impl Shared {
     }
 }
 
-/// Returns the share of a read's timeout to wait for a descriptor before the read falls back to the
-/// socket.
+/// Returns how long a read waits for a block's file descriptor before it falls back to the socket:
+/// a quarter of the read's `timeout`.
 fn fd_request_timeout(timeout: Duration) -> Duration {
     timeout / 4
 }
@@ -233,8 +233,9 @@ impl FdRequestGuard {
         Ok(Some(cached))
     }
 
-    /// Requests and caches the block's descriptor. On a cache miss or an error, returns `None` and
-    /// starts a backoff for the block or the node, respectively.
+    /// Requests and caches the block's file descriptor. Returns `None` on a cache miss or an error.
+    /// A miss suspends descriptor requests for this block for a while, and an error suspends them
+    /// for the whole node.
     async fn request_fd_or_back_off(
         self,
         node: &NodeInfo,

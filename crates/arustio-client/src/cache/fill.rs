@@ -34,8 +34,9 @@ use crate::config::ReadConfig;
 use crate::metadata::MetadataClient;
 use crate::tasks::ClientTasks;
 
-/// The maximum number of blocks of removed or replaced files that are queued for a hint to evict
-/// them first. A node rejects a request that covers more.
+/// The maximum number of blocks in the queue of eviction hints. These hints tell nodes to evict the
+/// blocks of deleted or replaced files first. A node rejects a request that covers more blocks than
+/// this.
 const MAX_PENDING_OBSOLETE_BLOCKS: u64 = 1_000_000;
 /// The minimum timeout for sending one block to a node to be cached. It is longer than the read
 /// timeout because no caller waits for the result.
@@ -55,9 +56,9 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Sends fetched data to the node under this lease, in the background. If the limit on bytes in
-    /// flight is reached, waits for as long as `demand`, which tracks waiting readers, allows
-    /// (backpressure).
+    /// Sends fetched data to the node under this lease, in the background. If too many bytes are
+    /// already in flight, first waits for buffer space. `demand` sets the maximum wait, depending
+    /// on whether other readers need the data.
     ///
     /// Returns `false` if the data was dropped. The lease has then ended, because its range can no
     /// longer be completed.

@@ -10,18 +10,19 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The `read.fill_wait` setting divided by this is how long a reader waits for buffer space to send
-/// fetched data to the cache, while it is unknown whether other readers need that data: 100 ms for
-/// the default of 5 s.
+/// Sets how long a reader initially waits for buffer space to send fetched data to the cache. The
+/// wait is the `read.fill_wait` setting divided by this, 100 ms for the default of 5 s. It applies
+/// until the reader knows whether other readers need the data.
 ///
 /// The wait scales with the setting because a longer `read.fill_wait` implies slower peers.
 const INITIAL_WAIT_DIVISOR: u32 = 50;
-/// How long after a node's first response further readers of the same file are still expected, as a
-/// multiple of the initial wait for buffer space (see `INITIAL_WAIT_DIVISOR`): 300 ms by default.
+/// Sets how long a reader that fills the cache expects other readers of the same file to show up,
+/// counted from the node's first response. The period is this multiple of the initial wait (see
+/// `INITIAL_WAIT_DIVISOR`), or 300 ms by default.
 const ARRIVAL_WINDOW_FACTOR: u32 = 3;
 
-/// Tracks whether other readers are waiting for the data of one file version that this reader is
-/// fetching into the cache.
+/// Tracks whether other readers are waiting for the file data that this reader is fetching into the
+/// cache. There is one tracker per file version.
 #[derive(Debug)]
 pub(crate) struct FillDemand {
     initial_wait: Duration,
@@ -55,8 +56,10 @@ impl FillDemand {
         }
     }
 
-    /// Returns how long the reader may currently wait for buffer space to send fetched data to the
-    /// cache. A node's report of waiting readers is assumed to hold for `lease_ttl`.
+    /// Returns how long the reader should wait for buffer space before it drops fetched data
+    /// instead of caching it. If a node reported waiting readers within the last `lease_ttl`, this
+    /// is half of `lease_ttl`. Otherwise it is a short time at the start of the read, and zero
+    /// later.
     pub(crate) fn max_buffer_wait(&self, lease_ttl: Duration) -> Duration {
         let state = self.state.lock();
         let has_recent_waiters = state
@@ -73,8 +76,9 @@ impl FillDemand {
         }
     }
 
-    /// Returns `true` if other readers of the same data have had time to arrive and none is known
-    /// to be waiting for it. A node's report of waiting readers is assumed to hold for `lease_ttl`.
+    /// Returns `true` if no other reader seems to need the data. This requires that other readers
+    /// have had time to start, and that no node has reported a waiting reader within the last
+    /// `lease_ttl`.
     pub(crate) fn has_no_waiters(&self, lease_ttl: Duration) -> bool {
         self.max_buffer_wait(lease_ttl).is_zero()
     }

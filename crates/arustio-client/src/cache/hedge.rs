@@ -16,20 +16,21 @@ use arustio_types::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The credits that each read adds to the budget for hedging (sending a backup request when a read
-/// is slow). A backup request costs 100, so this is the maximum percentage of hedged reads.
+/// The credits that each read earns toward hedging, which sends a backup request when a read is
+/// slow. A backup request costs 100 credits, so at most 2% of reads are hedged.
 const CREDITS_PER_REQUEST: u32 = 2;
-/// The credits that one backup request for a slow read takes from the hedging budget, which regular
-/// reads replenish.
+/// The cost in credits of one backup (hedged) request for a slow read. Regular reads earn these
+/// credits, which limits how often backup requests are sent.
 const CREDITS_PER_HEDGE: u32 = 100;
 /// The maximum credits in the hedging budget, which allows a burst of 10 backup requests for slow
 /// reads.
 const MAX_CREDITS: u32 = 10 * CREDITS_PER_HEDGE;
 
-/// The minimum delay before a backup request. Any earlier, the extra request costs more than it can
-/// save.
+/// The minimum time to wait for a slow read before sending a backup (hedged) request. An earlier
+/// backup request would cost more than it can save.
 const MIN_HEDGE_DELAY: Duration = Duration::from_millis(10);
-/// The maximum delay before a backup request, regardless of the node's usual latency.
+/// The maximum time to wait for a slow read before sending a backup (hedged) request, regardless of
+/// the node's usual latency.
 const MAX_HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// The number of latency samples needed before a node's p99 is used.
 const MIN_SAMPLES: u32 = 32;
@@ -92,12 +93,13 @@ impl Hedges {
         self.inner.lock().stats
     }
 
-    /// Awaits `primary`, a request to `node`, and races it against `backup` if it is slow.
+    /// Awaits `primary`, a request to `node`. If it is slow, also starts the request `backup` and
+    /// races the two.
     ///
-    /// `backup` is called at most once, and only if the budget allows. It is never called before
-    /// `min_delay`, which should be the backup's best-case latency. If `primary` then fails, or its
-    /// result does not satisfy `is_sufficient`, the backup is still awaited. Dropping the future
-    /// drops both requests.
+    /// `backup` is called at most once, and only if the hedging budget allows. It is never called
+    /// before `min_delay`, which should be the backup's best-case latency. If the backup has
+    /// started and `primary` fails or its result does not satisfy `is_sufficient`, this waits for
+    /// the backup. Dropping the future drops both requests.
     pub(crate) async fn race<T, E, B>(
         &self,
         node: NodeId,

@@ -21,12 +21,12 @@ const NODE_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(500),
     max: Duration::from_secs(30),
 };
-/// How long to wait for a probe (the one request that tests whether a failed node has recovered)
-/// before allowing another. It is longer than a read may take, and bounds how long a canceled probe
-/// blocks other requests.
+/// How long a failed node gets no other requests while one probe request tests whether it has
+/// recovered. This is longer than a read may take. The limit ensures that a canceled probe does not
+/// block the node permanently.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of consecutive times that a backup (hedged) request may finish before a node's
-/// response until that node is avoided as slow.
+/// A node is avoided as slow after it loses this many races in a row. It loses a race when a backup
+/// (hedged) request finishes before the node responds.
 const MAX_LOST_HEDGES: u32 = 3;
 
 /// Tracks node health and selects the nodes for a block. The lock is held briefly and never across
@@ -40,8 +40,8 @@ pub(crate) struct NodeSelector {
 struct Health {
     /// The number of consecutive failures.
     failures: u32,
-    /// The number of consecutive times, since the node's last failure, that a backup (hedged)
-    /// request finished before the node responded.
+    /// How many times in a row a backup (hedged) request finished before this node responded. The
+    /// count restarts when the node fails.
     lost_hedges: u32,
     /// The node gets no requests until this time.
     avoid_until: Instant,
@@ -50,11 +50,12 @@ struct Health {
 }
 
 impl NodeSelector {
-    /// Returns the first node in the placement order for `key` that is not in a backoff after
-    /// failures at `now`, or `None` if there is no such node.
+    /// Returns the node from which to read the block `key`: the highest-ranked node for that block
+    /// that is usable at time `now`. A node that failed recently is unusable until its backoff
+    /// expires. Returns `None` if no node is usable.
     ///
-    /// The caller is expected to send a request: if the node's backoff has just expired, that
-    /// request is the probe that tests whether it has recovered.
+    /// The caller must send a request to the returned node, because that request may be the probe
+    /// that tests whether the node has recovered.
     pub(crate) fn choose<'a>(
         &self,
         view: &'a ClusterView,
@@ -65,9 +66,12 @@ impl NodeSelector {
         ranked.find(|node| self.admit_request(node.id, now))
     }
 
-    /// Returns the nodes that a block should be written to: the first `replicas` nodes in its
-    /// placement order that are not in a backoff after failures at `now`. The caller is expected to
-    /// send a request to each, which may be the probe that tests its recovery.
+    /// Returns the nodes to which the block `key` should be written: the `replicas` highest-ranked
+    /// nodes for that block. Skips nodes that failed recently and whose backoff has not expired by
+    /// `now`.
+    ///
+    /// The caller must send a request to each returned node, because that request may be the probe
+    /// that tests whether the node has recovered.
     pub(crate) fn write_targets<'a>(
         &self,
         view: &'a ClusterView,
@@ -102,9 +106,9 @@ impl NodeSelector {
             .collect()
     }
 
-    /// Returns whether a request may be sent to `node` at `now`, which is not the case during a
-    /// backoff after failures. When the backoff expires, admits only one request, to test whether
-    /// the node has recovered.
+    /// Returns whether a request may be sent to `node` at time `now`. After a failure, this returns
+    /// `false` until the node's backoff expires. It then allows a single request, which tests
+    /// whether the node has recovered.
     pub(crate) fn admit_request(&self, node: NodeId, now: Instant) -> bool {
         let mut nodes = self.nodes.lock();
         match nodes.get_mut(&node) {

@@ -55,7 +55,8 @@ impl BlockCache {
     }
 }
 
-/// Returns how many of the leading `files` fit in one request, which is at least one.
+/// Returns how many files from the start of `files` fit in one request to a block node. The result
+/// is at least 1.
 fn batch_len(files: &[FileStatus]) -> usize {
     let mut blocks = 0;
     let fits = |file: &&FileStatus| {

@@ -31,8 +31,9 @@ use crate::metadata::{clock_skew, unexpected};
 /// by the next client that uses the path.
 pub(crate) const MAX_BACKGROUND_CLEANUPS: usize = 1024;
 
-/// The upper bound for an exited client's `late_request` setting (how long the store may still
-/// execute its requests), which is read from disk. No session lasts longer than a day.
+/// The upper bound for the `late_request` setting of an exited client, which is how long the store
+/// may still execute that client's requests. The value is read from disk, so it is capped at one
+/// day, the maximum length of a session.
 const MAX_LATE_REQUEST: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The backoff between background attempts to finish an abandoned write or store change, each of
@@ -156,9 +157,10 @@ impl EffectRunner {
         });
     }
 
-    /// Lets other sessions claim the unfinished `work`, once any store request of it that got no
-    /// response has expired. If this fails, [`sweep_orphans`] or the expiry of the session releases
-    /// the work later.
+    /// Releases the unfinished write or store change `work`, so that other clients can claim it. If
+    /// one of its store requests got no response, they must first wait for that request to expire.
+    /// If the release fails, [`sweep_orphans`] or the expiry of the session releases the work
+    /// later.
     pub(super) async fn release(&self, work: &Abandoned) {
         if let Err(error) = self.try_release(work).await {
             tracing::debug!(pending_op = ?work.pending_op, %error, "cannot release abandoned work yet");
@@ -186,9 +188,10 @@ impl EffectRunner {
         self.sessions.propose_in(session, command).await.map(drop)
     }
 
-    /// Claims and completes the abandoned `work` in the background, as soon as its store requests
-    /// that got no response have expired (P5) and the services respond. Stops at an error that a
-    /// retry cannot fix, and leaves the work to other clients.
+    /// Claims and completes the abandoned write or store change `work` in a background task. If a
+    /// store request got no response, the task first waits for that request to expire (see P5 in
+    /// `docs/semantics.md`). The task retries during outages, and leaves the work to other clients
+    /// after a permanent error.
     pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
         let permit = Arc::clone(&self.cleanup_permits).try_acquire_owned();
         // The service was told how long the request can remain in flight. Until that time has
@@ -211,8 +214,8 @@ impl EffectRunner {
         });
     }
 
-    /// Ends the sessions of an exited client, and finishes its unfinished writes and store changes
-    /// in the background. Returns a list of them.
+    /// Ends the sessions of an exited client, and returns that client's unfinished writes and store
+    /// changes. This client finishes them in the background.
     pub(crate) async fn revoke_sessions(
         self: &Arc<Self>,
         exited: LeaseHolder,
@@ -302,9 +305,9 @@ async fn claim_until_ended(runner: Weak<EffectRunner>, pending_op: PendingOp) {
     }
 }
 
-/// After every command that failed without a known outcome, searches for work that this client's
-/// session holds but no task is working on. Such a command may have recorded or claimed a write or
-/// store change whose id this client never received.
+/// Cleans up unfinished writes and store changes that this client's session owns but that no task
+/// is working on. The search runs after each command that failed with an unknown outcome, because
+/// the command may have recorded or claimed work whose ID this client never received.
 pub(crate) async fn sweep_orphans(
     runner: Weak<EffectRunner>,
     mut failed_commands: watch::Receiver<()>,

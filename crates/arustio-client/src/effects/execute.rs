@@ -42,15 +42,17 @@ use crate::mounts::OpenedMount;
 use crate::store_retry::StoreRetry;
 use rename::RenameParams;
 
-/// The number of effects (recorded store changes, such as moving or deleting an object) of one
-/// command that are executed concurrently.
+/// The maximum number of store changes, such as object moves or deletes, that one command executes
+/// concurrently.
 const EFFECT_CONCURRENCY: usize = 128;
-/// The number of entries that one query reads, and one command frees, of a deleted directory tree
-/// whose objects are still being removed from the store.
+/// The page size, in entries, for cleaning up a deleted directory tree. The client reads a page of
+/// entries with one query, deletes their objects from the store, and then removes the entries with
+/// one command.
 const TREE_PAGE_SIZE: usize = MAX_DELETES_PER_BATCH;
-/// The number of pages of entries of a deleted directory tree whose objects are deleted
-/// concurrently, so that they share one round trip to a high-latency store. The query for each page
-/// has to skip the earlier pages, so a higher value would cost the metadata service more.
+/// The maximum number of pages of entries that are processed together when cleaning up a deleted
+/// directory tree. Their objects are deleted concurrently, which saves round trips to a
+/// high-latency store. A higher value would add load on the metadata service, because the query for
+/// each page has to skip the earlier pages.
 const MAX_TREE_PAGES_PER_BATCH: usize = 4;
 /// The number of attempts to check and change an object in the store. After that, the change stays
 /// pending for a later retry.
@@ -61,8 +63,9 @@ const MAX_ATTEMPTS: usize = 8;
 enum StopReason {
     /// Another client or server has taken over the store change, or it is already complete.
     Superseded,
-    /// The store has the change, but an earlier request got no response, so the change must stay
-    /// recorded as pending until that request has expired (P5). It is completed in the background.
+    /// The change was applied to the store, but an earlier request got no response and could still
+    /// be executed. The change stays recorded as pending until that request has expired (see P5 in
+    /// `docs/semantics.md`), and a background task then marks it as complete.
     Deferred,
     Failed(FsError),
 }
@@ -116,12 +119,13 @@ impl EffectRunner {
         effects.into_iter().filter_map(mark_running).collect()
     }
 
-    /// Executes effects (recorded store changes) that are marked as running, in the order that the
-    /// store needs.
+    /// Executes the store changes in `started`, which are already marked as running, in an order
+    /// that suits the store.
     ///
-    /// With real directories, files come first, and then directories, deepest first. In other
-    /// stores, directory markers (empty objects that represent directories) do not wait for large
-    /// files, because a client may want to recreate the directory.
+    /// If the store has real directories, files are processed first, and then directories, deepest
+    /// first. Otherwise directory markers (empty objects that represent directories) are processed
+    /// concurrently with files, so that a large file does not delay a client that wants to recreate
+    /// a directory.
     async fn execute_in_order(
         self: &Arc<Self>,
         origin: EffectOrigin,
@@ -162,9 +166,9 @@ impl EffectRunner {
         first_result
     }
 
-    /// Executes effects (recorded store changes) that do not depend on each other. One that another
-    /// client or server has taken over counts as a success. Continues if the future is dropped, so
-    /// that requests in flight run to completion.
+    /// Executes recorded store changes that do not depend on each other. A change that another
+    /// client or server has taken over counts as a success. Execution continues if the future is
+    /// dropped, so that requests in flight run to completion.
     pub(crate) async fn execute_group(
         self: &Arc<Self>,
         origin: EffectOrigin,
@@ -206,8 +210,8 @@ impl EffectRunner {
         }
     }
 
-    /// Executes effects (recorded store changes) concurrently, except for their final object
-    /// deletes, which it then sends in one batch per mount.
+    /// Executes recorded store changes concurrently. If the last step of a change is to delete an
+    /// object, that delete is postponed, and all such deletes are then sent in one batch per mount.
     async fn execute_concurrently(
         self: Arc<Self>,
         origin: EffectOrigin,
@@ -261,9 +265,9 @@ impl EffectRunner {
     }
 }
 
-/// Splits the result of a conditional delete into whether an attempt got no response and may still
-/// be executed, and whether the delete succeeded. A version conflict counts as success, because
-/// another version at the key must be left alone (P3).
+/// Converts the result of a conditional delete into a flag and a plain result. The flag is `true`
+/// if an attempt got no response and could still be executed. A version conflict counts as success,
+/// because a different version of the object must not be deleted (guarantee P3).
 fn classify_delete_result(result: Result<Deleted, UfsError>) -> (bool, Result<(), UfsError>) {
     match result {
         Ok(deleted) => (deleted.in_doubt, Ok(())),
@@ -334,8 +338,8 @@ pub(crate) struct EffectOrigin {
     taken_over: bool,
     /// Whether a caller is waiting for the store change and receives its result.
     pub(super) awaited: bool,
-    /// Whether the command that recorded the store change has not returned yet, so that its caller
-    /// receives any error.
+    /// `true` if the command that recorded the store change is still running, so that an error can
+    /// be returned to the command's caller.
     command_waits: bool,
     /// Whether an operator has requested that the pending store change be resolved, even if that
     /// undoes a rename.
@@ -357,7 +361,8 @@ impl EffectOrigin {
         command_waits: false,
         is_manual: false,
     };
-    /// The unfinished store change was taken over by an operation that it blocks.
+    /// The unfinished store change was blocking an operation of this client, so that operation took
+    /// it over.
     pub(crate) const ON_DEMAND: Self = Self {
         taken_over: true,
         awaited: true,
@@ -477,7 +482,8 @@ impl RejectedDeletes {
     }
 }
 
-/// Returns the directories at and under `prefix` that contained `files`, each before its parent.
+/// Returns the keys of the ancestor directories of `files`, up to and including `prefix`. Each
+/// directory comes before its parent.
 fn parent_dirs(files: &[DetachedFile], prefix: &UfsKey) -> Vec<UfsKey> {
     let mut dirs = BTreeSet::new();
     for source in files.iter().filter_map(|file| file.source.as_ref()) {
@@ -560,8 +566,8 @@ impl EffectExecutor {
 
     // ---- deletes ----
 
-    /// Completes a pending store change after the batched delete of its `object`, sent as the
-    /// request `sent`, returned `result`. Retries the delete if necessary.
+    /// Handles the `result` of deleting `object` as part of the batch request `sent`. Retries the
+    /// delete if necessary, and then marks the pending store change as complete.
     async fn complete_delete(
         &self,
         object: &Source,
@@ -652,10 +658,10 @@ impl EffectExecutor {
         }
     }
 
-    /// Deletes the empty directories that a store created implicitly as parents of objects. The
-    /// namespace has no record of them, but the next listing of the store would bring them back. A
-    /// directory that is not empty stays. The namespace creates nothing under the prefix until this
-    /// store change is complete.
+    /// Deletes those of `dirs` that are empty, if the store has real directories. The store created
+    /// them implicitly as parents of objects, and the next listing would add them back to the
+    /// namespace. No client can create files in them through the namespace until this store change
+    /// is complete.
     async fn delete_empty_dirs(&self, dirs: Vec<UfsKey>) -> Result<()> {
         if !has_real_directories(&self.mounted) {
             return Ok(());
@@ -669,9 +675,9 @@ impl EffectExecutor {
         Ok(())
     }
 
-    /// Returns the range of cache blocks of a deleted file, under the content id (the cache key of
-    /// its data) that it had before it was deleted. If no writer set a block size, the default is
-    /// assumed.
+    /// Returns the range of blocks that a deleted file may occupy in the cache, or `None` if its
+    /// cache key (content id) cannot be determined. Assumes the default block size if the file has
+    /// none recorded.
     fn cached_extent(&self, file: &DetachedFile, incarnation: Incarnation) -> Option<BlockExtent> {
         let derived = |source: &Source| {
             let mount = &self.mounted.entry;
@@ -731,9 +737,10 @@ impl EffectExecutor {
         }
     }
 
-    /// Deletes `sources`, and counts permanent rejections in `rejected` without stopping. Any other
-    /// error stops it, but only after every request has got a response or has expired, because a
-    /// late request could hit a newer object (P5).
+    /// Deletes the objects `sources` from the store. A delete that the store rejects permanently is
+    /// counted in `rejected`, and the others continue. Any other error is returned, but only after
+    /// every request has received a response or has expired, because a delayed request could delete
+    /// a newer object (guarantee P5).
     async fn delete_all(&self, sources: Vec<Source>, rejected: &mut RejectedDeletes) -> StepResult {
         let deadline = self.deadline(SMALL_REQUEST_DEADLINE).await?;
         let failed = Arc::new(AtomicBool::new(false));
@@ -848,9 +855,10 @@ impl EffectExecutor {
     /// Waits until the last store request that got no response has expired, and returns whether
     /// there was such a request.
     ///
-    /// If a retry has `succeeded`, the caller need not wait: this returns `StopReason::Deferred`,
-    /// and the store change is completed in the background. A client without `store_timeout` always
-    /// waits, because it may exit right after the operation.
+    /// If `succeeded` is `true`, meaning that a retry of the request has succeeded, this returns
+    /// `StopReason::Deferred` without waiting, and a background task completes the store change.
+    /// The exception is a client with no `store_timeout`, which always waits because it may exit
+    /// right after the operation.
     async fn await_expiry_or_defer(&self, key: &UfsKey, succeeded: bool) -> StepResult<bool> {
         let Some(sent) = *self.in_doubt.lock() else {
             return Ok(false);

@@ -35,11 +35,11 @@ const MAX_RECOVERIES_PER_SCAN: usize = 16;
 /// concurrently.
 const TAKEOVER_CONCURRENCY: usize = 32;
 
-/// The state that a recovery service keeps between scans for pending operations (unfinished writes
-/// and store changes): which ones it has seen, and when each may be retried.
+/// The state that a recovery service keeps between scans for unfinished writes and store changes:
+/// which operations it has seen, and when each may be retried.
 ///
-/// A new operation is skipped in the first scan that sees it, because its owner is probably still
-/// working on it. An operation without an owner is tried immediately.
+/// An operation without an owner is tried as soon as a scan finds it. An operation with an owner is
+/// not tried until the following scan, because the owner is probably still working on it.
 #[derive(Debug, Default)]
 pub struct RecoveryScanState {
     /// The highest ID of an intent (the record of a write in progress) that a scan has seen. IDs
@@ -146,8 +146,8 @@ impl PendingOpEntry {
 pub(crate) enum ClaimResult {
     /// The operation is complete, through this attempt or earlier.
     Completed,
-    /// The operation cannot be claimed for this long, until its owner's session, or a store request
-    /// that got no response, has expired.
+    /// The operation cannot be claimed yet. Holds the time until its owner's session expires, or
+    /// until a store request that got no response expires.
     RetryAfter(Duration),
     /// The metadata service rejected the claim, or this client cannot open the store.
     Rejected,
@@ -340,9 +340,11 @@ impl EffectRunner {
         Ok(report)
     }
 
-    /// Takes over the unfinished operations `items` and adds the results to `report`. Returns those
-    /// that have no owner and can be retried within `pending_wait`, once a store request that got
-    /// no response has expired (P5), and the longest of those waits.
+    /// Takes over the unfinished operations `items` and adds the results to `report`. Returns the
+    /// operations that are worth retrying, and how long to wait before the retry.
+    ///
+    /// An operation is worth retrying if it has no owner and is blocked by a store request that got
+    /// no response and expires within `pending_wait` (guarantee P5).
     async fn settle_items(
         self: &Arc<Self>,
         items: Vec<PendingOpEntry>,
@@ -417,12 +419,14 @@ impl EffectRunner {
         }
     }
 
-    /// Releases effects (recorded changes that the store still needs) of `session` so that a server
-    /// takes them over immediately. Returns the effects that the caller still has to execute.
+    /// Releases the pending store changes `effects` from `session`, so that a server takes them
+    /// over immediately. Returns the changes that were not released, which the caller must execute
+    /// itself.
     ///
-    /// Nothing is released if the mount has no credentials of its own, because a server then needs
-    /// its operator's permission to open the store, or if the store has an atomic rename, which is
-    /// as fast as the handover.
+    /// Nothing is released in two cases:
+    /// - The mount has no credentials of its own, so a server could open the store only with its
+    ///   operator's permission.
+    /// - The store has an atomic rename, which is as fast as the handover.
     pub(crate) async fn hand_over_to_server(
         &self,
         effects: Vec<Effect>,
@@ -563,9 +567,9 @@ impl EffectRunner {
     }
 }
 
-/// Periodically completes operations that dead clients left on the stores that this client has open
-/// with its own credentials. Servers cannot access those stores, so clients have to do the
-/// recovery.
+/// Periodically completes the unfinished writes and store changes of dead clients. It covers only
+/// the open stores that this client accesses with its own credentials, because servers cannot
+/// access those stores to do the recovery.
 pub(crate) async fn recover_abandoned_work(runner: Weak<EffectRunner>) {
     let mut scan_state = RecoveryScanState::default();
     loop {

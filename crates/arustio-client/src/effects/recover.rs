@@ -131,8 +131,8 @@ impl EffectRunner {
         Ok(())
     }
 
-    /// Returns an upper bound on the age of a multipart upload that belongs to an operation
-    /// recorded at `recorded_at`, in milliseconds on the metadata service's replicated clock.
+    /// Returns the maximum age that a multipart upload can have if it belongs to an operation that
+    /// was recorded at `recorded_at`. That time is in milliseconds on the metadata service's clock.
     pub(crate) async fn max_upload_age(&self, recorded_at: u64) -> Result<Duration> {
         let query = Query::Pending {
             after: None,

@@ -17,8 +17,8 @@ use crate::error::FsError;
 /// of the file.
 #[derive(Debug, Clone, Default)]
 pub struct OpenOptions {
-    /// Allows any metadata server to respond from its local state, however stale it is (N1).
-    /// Default: `false`.
+    /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
+    /// `docs/semantics.md`). Default: `false`.
     pub stale_ok: bool,
     /// Opens exactly the version described by this status from an earlier `stat`, without another
     /// lookup. A read fails with `Stale` if that version no longer exists. Default: `None`.
@@ -33,7 +33,7 @@ pub struct CreateOptions {
     /// `AlreadyExists`.
     pub overwrite: bool,
     /// Requests appending to an existing file. Stores cannot do that, so `true` always fails with
-    /// `Unsupported` (W6).
+    /// `Unsupported` (guarantee W6).
     pub append: bool,
     /// Replaces the file only if it has this content ID, and fails with `Conflict` otherwise. The
     /// new object keeps the HTTP headers, user metadata and tags of the old one.
@@ -57,15 +57,18 @@ pub struct CreateOptions {
     /// The modification time to record, such as that of a copy's source. `None` uses the current
     /// time.
     pub modified: Option<Timestamp>,
-    /// The attributes that the file gets at the commit; an existing file keeps those that are not
-    /// set. They also apply if recovery publishes the file. `mode` and `modified` above take
-    /// precedence, and [`FileWriter::set_attributes`](crate::FileWriter::set_attributes) overrides
-    /// both.
+    /// The attributes to set on the file when the write is committed, whether by this writer or by
+    /// crash recovery. An existing file keeps any attribute that is not set here. The `mode` and
+    /// `modified` options take precedence over these attributes, and
+    /// [`FileWriter::set_attributes`](crate::FileWriter::set_attributes) takes precedence over all
+    /// three options.
     pub attributes: AttributeChange,
-    /// The file id to give the new version: a random one from [`FileId::MINTED`] (the range that
-    /// writers may choose from) or, together with `replaces`, the id of the replaced version if the
-    /// write only appends to it. The file gets a fresh id if this is `None`, if it is any other id,
-    /// or if the new version is shorter than the one whose id it would keep.
+    /// The file id for the new version. Two kinds of id are accepted:
+    /// - A random id from [`FileId::MINTED`], the range that writers may choose from.
+    /// - The id of the version given by `replaces`, if the write only appends to that version. It
+    ///   is ignored if the new version is shorter.
+    ///
+    /// In every other case, including `None`, the file gets a fresh id.
     pub id: Option<FileId>,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
@@ -75,14 +78,16 @@ pub struct CreateOptions {
 /// Options for [`FileSystem::stat`](crate::FileSystem::stat). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
 pub struct StatOptions {
-    /// Allows any metadata server to respond from its local state, however stale it is (N1).
+    /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
+    /// `docs/semantics.md`).
     pub stale_ok: bool,
     /// Checks the store now, regardless of `sync.interval`. Takes precedence over `stale_ok`.
     pub refresh: bool,
-    /// Checks the store for a file that may be a symbolic link ([`FileStatus::maybe_link`]), so
-    /// that the status of a link includes its target. This costs one `HEAD` per file and cluster,
-    /// even with `stale_ok`. `maybe_link` stays set only if the listed version has vanished from
-    /// the store and a write to the path is pending.
+    /// If `true`, and the file may be a symbolic link ([`FileStatus::maybe_link`]), checks the
+    /// store so that the status of a link includes its target. The check is one `HEAD` request,
+    /// which is sent even with `stale_ok` and whose result all clients share. Afterward,
+    /// `maybe_link` is still set only if the store no longer has the listed version and a write to
+    /// the path is pending.
     pub resolve_link: bool,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
@@ -95,16 +100,18 @@ pub struct StatOptions {
 pub struct ListOptions {
     /// Lists all descendants, each directory before its entries.
     pub recursive: bool,
-    /// Allows any metadata server to respond from its local state, however stale it is (N1). The
-    /// store is never queried, even for a directory that has not been loaded yet.
+    /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
+    /// `docs/semantics.md`). The store is never queried, even for a directory that has not been
+    /// loaded yet.
     pub stale_ok: bool,
     /// In a recursive listing, returns nested mount points but not their contents.
     pub skip_mounts: bool,
     /// Returns only entries whose name sorts after this one. Fails with `InvalidArgument` in a
     /// recursive listing.
     pub start_after: Option<String>,
-    /// Paths that must still resolve to given file ids, checked for every page. The listing ends
-    /// with `Moved` if one does not. If any are given, the listed directory itself is checked too.
+    /// Paths that must still resolve to given file ids. They are checked for every page, and the
+    /// listing ends with `Moved` if a check fails. If there is at least one guard, the listed
+    /// directory must also keep its id.
     pub guards: Vec<Guard>,
 }
 
@@ -133,8 +140,9 @@ pub struct RenameOptions {
     /// When the objects in the store are moved, and by which process. By default they are moved
     /// before the call returns.
     pub objects: ObjectsMove,
-    /// Writes a directory marker (an empty object) for the source's parent if that is left empty
-    /// and has none, so that it survives the next sync with the store.
+    /// If `true`, and the rename leaves the source's parent directory empty, ensures that the
+    /// parent has a directory marker (an empty object) in the store. Without a marker, the next
+    /// sync would remove the empty directory.
     pub keep_parent: bool,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
@@ -160,8 +168,8 @@ pub enum ObjectsMove {
 /// The result of [`FileSystem::rename`](crate::FileSystem::rename).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RenameSummary {
-    /// Whether a server has taken over moving the objects in the store, so that they may not have
-    /// moved yet. Only [`ObjectsMove::ByServer`] can make this `true`.
+    /// `true` if a server is moving the objects in the background, so the store may not reflect the
+    /// rename yet. This happens only with [`ObjectsMove::ByServer`].
     pub objects_pending: bool,
 }
 
@@ -190,8 +198,9 @@ pub struct DeleteOptions {
     pub recursive: bool,
     /// Removes the entry from the namespace only, and leaves its objects in the store.
     pub arustio_only: bool,
-    /// Writes a directory marker (an empty object) for the parent if that is left empty and has
-    /// none, so that it survives the next sync with the store.
+    /// If `true`, and the delete leaves the parent directory empty, ensures that the parent has a
+    /// directory marker (an empty object) in the store. Without a marker, the next sync would
+    /// remove the empty directory.
     pub keep_parent: bool,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
@@ -204,7 +213,7 @@ pub struct DeleteSummary {
     /// The number of entries that were removed from the namespace.
     pub entries: u64,
     /// The number of keys below the deleted directory that remain in the store because they are not
-    /// valid paths (U3).
+    /// valid paths (guarantee U3).
     pub unusable: u64,
     /// The first 20 of the keys that the delete left in the store because they are not valid paths.
     /// `unusable` counts all of them.
@@ -331,7 +340,8 @@ pub struct SyncSummary {
     pub unusable: u64,
 }
 
-/// A store key that is not a valid path, and so does not appear in the namespace (U3).
+/// A store key that is not a valid path, and so does not appear in the namespace (see U3 in
+/// `docs/semantics.md`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncFinding {
     /// The key as it is in the store, relative to the mount's root.
@@ -345,7 +355,8 @@ pub struct SyncFinding {
 pub struct LeaseHolder {
     /// The client's random id.
     pub client: arustio_types::ClientId,
-    /// How long a store may still execute a request after the client closed the connection (P5).
+    /// How long a store may still execute a request after the client closed the connection (see P5
+    /// in `docs/semantics.md`).
     pub late_request: Duration,
 }
 
@@ -375,9 +386,9 @@ pub enum PendingKind {
     /// A change that was applied to the namespace but not yet to the store, such as deleting or
     /// moving objects.
     Effect,
-    /// A file that a rename could not move after it had returned, because another application
-    /// replaced or deleted the object first. It blocks nothing, and is listed until
-    /// [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files) removes it.
+    /// A report that a rename returned success but could not move a file's object, because another
+    /// application replaced or deleted the object first. The report blocks no operation, and is
+    /// listed until [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files) removes it.
     LostFile,
 }
 
@@ -395,9 +406,9 @@ impl PendingKind {
 /// Options for [`FileSystem::usage`](crate::FileSystem::usage).
 #[derive(Debug, Clone, Default)]
 pub struct UsageOptions {
-    /// Allows any metadata server to respond from its local state, however stale it is (N1).
-    /// Objects in directories that were never loaded from the store are not counted. Default:
-    /// `false`.
+    /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
+    /// `docs/semantics.md`). Objects in directories that were never loaded from the store are not
+    /// counted. Default: `false`.
     pub stale_ok: bool,
 }
 
@@ -447,7 +458,8 @@ pub enum LoadEvent {
         /// nodes accept blocks.
         replicas: usize,
     },
-    /// This many more bytes were loaded or found to be cached already.
+    /// The number of bytes that were loaded, or found to be cached already, since the previous
+    /// `Bytes` event.
     Bytes(u64),
     /// A file has finished loading, successfully or not.
     File(LoadedFile),

@@ -12,19 +12,22 @@
 
 use std::time::Duration;
 
-/// Two clocks may disagree about a duration by one part in this many.
+/// The assumed bound on clock drift: two clocks that measure the same duration differ by at most `1
+/// / SKEW_DIVISOR` of that duration.
 const SKEW_DIVISOR: u32 = 16;
-/// The time that can be lost at both ends of a duration by counting whole milliseconds.
+/// The margin for rounding errors. A clock that counts whole milliseconds can be off by 1 ms at
+/// each end of a duration.
 const ROUNDING_MARGIN: Duration = Duration::from_millis(2);
 
-/// Shortens `span` by the maximum clock drift. After the returned time has passed on this clock,
-/// `span` has certainly not yet passed on any other.
+/// Returns `span` shortened by the maximum clock drift. When the returned duration has elapsed on
+/// the local clock, less than `span` has elapsed on every other machine's clock.
 pub(crate) fn shrink_for_skew(span: Duration) -> Duration {
     (span - span / SKEW_DIVISOR).saturating_sub(ROUNDING_MARGIN)
 }
 
-/// Returns how much time must pass on one clock so that `span` has certainly passed on any other.
-/// Zero stays zero.
+/// Returns `span` lengthened by the maximum clock drift. When the returned duration has elapsed on
+/// one machine's clock, at least `span` has elapsed on every other clock. A zero `span` is returned
+/// unchanged.
 pub(crate) fn extend_for_skew(span: Duration) -> Duration {
     if span.is_zero() {
         return span;

@@ -6,9 +6,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The highest epoch (version number) of the cluster view, the set of block nodes, that those nodes
-/// have reported. Connections to block nodes update it, and the metadata client reads it to decide
-/// when to refresh its view.
+/// The highest version number (epoch) of the cluster's block node list that any block node has
+/// reported. Connections to block nodes update it, and the metadata client reads it to decide when
+/// to fetch the list again.
 #[derive(Debug, Default)]
 pub struct ViewEpochHint(AtomicU64);
 

@@ -46,8 +46,8 @@ const RETRY_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(50),
     max: Duration::from_secs(1),
 };
-/// The timeout of the first attempt at a server that has responded before. It is longer than an
-/// election, so that a new leader exists by the time it expires.
+/// The timeout of a request's first attempt, if the server has responded before. It is longer than
+/// a Raft election, so that a failed leader has been replaced by the time the attempt times out.
 const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time allowed for a server's first response, in addition to the connect timeout.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -62,7 +62,8 @@ const MAX_IMMEDIATE_RETRIES: u32 = 3;
 pub(crate) enum RouteTarget {
     /// Only the Raft leader can serve the request, directly or through a follower that forwards it.
     Leader,
-    /// The leader if it is known, or else any server, which has to find out the latest state.
+    /// The request goes to the leader if the leader is known. Otherwise it goes to any server,
+    /// which must make sure that its state is up to date before it responds.
     PreferLeader,
     /// Any metadata server can serve the request.
     Any,
@@ -73,7 +74,7 @@ pub(crate) enum RouteTarget {
 pub(crate) enum RetryPolicy {
     /// The request is idempotent and can always be retried.
     Always,
-    /// The request is retried only if no earlier attempt can have been executed.
+    /// The request is retried only if it is certain that no earlier attempt was executed.
     IfNotExecuted,
 }
 
@@ -180,8 +181,9 @@ impl FailedAttempt {
         self.failure.from_service && !matches!(kind, ErrorKind::Unavailable | ErrorKind::Timeout)
     }
 
-    /// Returns the failure if a server that is responsible for the request responded that it is
-    /// temporarily unable to execute it, and `None` for any other failure.
+    /// Returns the error if the metadata service reported that it is temporarily unable to execute
+    /// the request. Returns `None` for any other failure, such as a connection error or a response
+    /// that the server is not the leader.
     fn into_transient_failure(self) -> Option<Failure> {
         let failure = self.failure;
         (failure.from_service && !failure.not_leader && !failure.undecided).then_some(failure)
@@ -345,8 +347,9 @@ impl LeaderRouter {
         }
     }
 
-    /// Sends a request that only `server` can execute, without retries. If that server is
-    /// unreachable, sends the request to another one, which forwards it by its member ID.
+    /// Sends a request that only `server` can execute, without retries. If `server` is unreachable,
+    /// sends the request to another metadata server, which forwards it to `server` using the Raft
+    /// member ID.
     pub(crate) async fn call_server<T, F>(
         &self,
         server: &str,
@@ -477,9 +480,9 @@ impl LeaderRouter {
 
     /// Sleeps before the next attempt, or fails the request if too little time is left.
     ///
-    /// If no server was ever reached, the request waits no longer than the connect timeout. An
-    /// attempt is not started just before the deadline, because a timeout would turn a certain
-    /// failure into an unknown outcome.
+    /// If no server was ever reached, the request is retried for no longer than the connect
+    /// timeout. No attempt starts just before the deadline: it could time out, and the caller would
+    /// then not know whether the request was executed.
     async fn back_off(&self, state: &mut CallState) -> Result<(), RequestFailure> {
         if let Some(auth_failure) = state.auth_failure.take() {
             return Err(state.take_failure(Some(auth_failure)));

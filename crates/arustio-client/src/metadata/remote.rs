@@ -37,8 +37,8 @@ use crate::net::Channel;
 
 /// How long the cached cluster view (the list of block nodes) is used before it is refreshed.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(5);
-/// The minimum age at which the cluster view (the list of block nodes) is refreshed after a block
-/// node has reported a newer version of it. It limits the load that block nodes can cause on the
+/// The minimum time between refreshes of the cluster view (the list of block nodes) when block
+/// nodes report that a newer version exists. It limits the load that those reports can cause on the
 /// leader.
 const MIN_VIEW_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for fetching the cluster view, unless `read.node_timeout` is longer. It is short
@@ -126,8 +126,8 @@ impl RemoteMetadata {
         }))
     }
 
-    /// Returns the shared cell in which block node connections record the newest version (epoch) of
-    /// the block node list that nodes report.
+    /// Returns the shared record of the newest version (epoch) of the block node list. Connections
+    /// to block nodes update it with the versions that the nodes report.
     pub fn epoch(&self) -> Arc<ViewEpochHint> {
         Arc::clone(&self.epoch)
     }
@@ -193,9 +193,9 @@ impl RemoteMetadata {
         Ok((first_response, responses.more))
     }
 
-    /// Sends `proposals` in one RPC. Returns the reply to the first, and the replies to the others.
-    /// A reply of `None` means that the server did not accept the command, which must be resent by
-    /// itself to get the reason.
+    /// Sends `proposals` in one RPC. Returns the reply to the first proposal, and a list of the
+    /// replies to the others. A reply of `None` means that the server did not accept that command.
+    /// The caller must then resend the command outside a batch to learn the reason.
     async fn propose_batch(
         &self,
         proposals: Vec<Proposal>,
@@ -262,9 +262,9 @@ impl RemoteMetadata {
         (at.elapsed() < max_age).then(|| Arc::clone(view))
     }
 
-    /// Returns the cached cluster view, unless it has to be refreshed. That is the case after
-    /// [`MAX_VIEW_AGE`], or after [`MIN_VIEW_REFRESH_INTERVAL`] if a block node has reported a
-    /// newer epoch.
+    /// Returns the cached cluster view (the list of block nodes), or `None` if it must be
+    /// refreshed. The view expires after [`MAX_VIEW_AGE`], or after only
+    /// [`MIN_VIEW_REFRESH_INTERVAL`] if a block node has reported a newer version.
     fn fresh_view(&self) -> Option<Arc<ClusterView>> {
         let view = self.cached_view(MAX_VIEW_AGE)?;
         if self.epoch.is_newer_than(view.epoch) {

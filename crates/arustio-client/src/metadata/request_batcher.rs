@@ -80,9 +80,9 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
         }
     }
 
-    /// Queues a request, whose response goes to `reply_tx`. Returns a new sending task for the
-    /// caller to spawn if the tasks that are about to take a batch have no capacity for the request
-    /// and the in-flight limit allows another.
+    /// Queues a request, whose response is sent to `reply_tx`. If the queue now holds more requests
+    /// than the sending tasks are about to take, and the in-flight limit allows another batch,
+    /// returns a new sending task that the caller must spawn.
     fn enqueue(
         &self,
         request: Q,

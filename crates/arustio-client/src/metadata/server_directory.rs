@@ -92,8 +92,8 @@ impl ServerDirectory {
         self.leader().or_else(|| self.relay.clone())
     }
 
-    /// Selects the follower at `address` as the relay, which forwards this client's requests to the
-    /// leader, unless there already is one.
+    /// Selects the follower at `address` as the relay, the server that forwards this client's
+    /// requests to the leader. Does nothing if a relay is already selected.
     pub(super) fn offer_relay(&mut self, address: &str) {
         self.relay.get_or_insert_with(|| address.to_owned());
     }
@@ -152,8 +152,8 @@ impl ServerDirectory {
             .insert(address.to_owned(), now + FAILED_ADDRESS_COOLDOWN);
     }
 
-    /// Processes a hint from the server `from` that `leader` is the leader. Returns `true`, and
-    /// remembers the address, if it is valid, differs from `from` and has not failed recently.
+    /// Handles a hint from the server `from` that the leader's address is `leader`. If that address
+    /// is valid, differs from `from` and has not failed recently, remembers it and returns `true`.
     pub(super) fn accept_hint(&mut self, from: &str, leader: &str, now: Instant) -> bool {
         let in_cooldown = self
             .cooldown_until
@@ -181,10 +181,11 @@ impl ServerDirectory {
         self.identity
     }
 
-    /// Returns whether a server with this `identity` belongs to this client's cluster, which the
-    /// first call determines. The incarnation is ignored, because it only shows that the same
-    /// cluster was restored from a backup; the service itself rejects requests from before the
-    /// restore.
+    /// Returns whether a server that reports `identity` belongs to this client's cluster. The first
+    /// call records its `identity` as the client's cluster.
+    ///
+    /// Only cluster IDs are compared. The incarnation, which changes when the cluster is restored
+    /// from a backup, is ignored because the service itself rejects requests from before a restore.
     pub(super) fn check_cluster(&mut self, identity: ClusterIdentity) -> bool {
         self.identity.get_or_insert(identity).cluster == identity.cluster
     }

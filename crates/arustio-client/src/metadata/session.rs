@@ -57,7 +57,7 @@ pub(crate) struct Sessions(Arc<Inner>);
 struct Inner {
     config: SessionConfig,
     client: ClientId,
-    /// Held while a session is being opened, so that only one is.
+    /// Held while a session is being opened, so that concurrent callers do not each open one.
     opening: tokio::sync::Mutex<()>,
     current: Mutex<Option<CurrentSession>>,
     /// Signaled whenever a command fails without a result from the metadata service, for example
@@ -88,9 +88,10 @@ impl SentRequest {
         }
     }
 
-    /// Shortens the request's deadline to now, after the call that sent it has returned and closed
-    /// its connection. The store can then execute the request for at most the configured
-    /// `late_request` time (P5).
+    /// Returns this request with its deadline moved up to the current time. Call it after the call
+    /// that sent the request has returned and closed its connection. From then on, the store can
+    /// execute the request for at most the configured `late_request` duration (see P5 in
+    /// `docs/semantics.md`).
     pub(crate) fn closed(self) -> Self {
         Self {
             deadline: self.deadline.min(self.at.elapsed()),
@@ -126,8 +127,8 @@ impl RequestTracker {
     }
 }
 
-/// Marks a request as finished when dropped. That includes a canceled request, which is never
-/// retried.
+/// A guard that marks a request as finished when the guard is dropped. A canceled request also
+/// counts as finished, because it is never retried.
 struct InFlightRequestGuard<'a> {
     sessions: &'a Sessions,
     id: RequestId,
@@ -186,9 +187,9 @@ impl Sessions {
         Ok(proposed.outcome)
     }
 
-    /// Returns the deadline for a mutating store request sent now under `session`: at most
-    /// `max_deadline`, and within the lease. Renews the lease first if it is running low, and fails
-    /// if it has expired.
+    /// Returns the timeout for a mutating store request that is sent now under `session`. The
+    /// timeout is at most `max_deadline`, and ends before the session's lease does. Renews the
+    /// lease first if little of it is left, and fails if the lease has expired.
     pub(crate) async fn deadline(
         &self,
         session: SessionId,
@@ -225,15 +226,16 @@ impl Sessions {
         }
     }
 
-    /// Returns the time after which the store can no longer execute the request `sent`. That is its
-    /// deadline, measured by this client's clock, plus the `late_request` allowance for delayed
-    /// requests, measured by the store's.
+    /// Returns the time after which the store can no longer execute the request `sent`. That is the
+    /// request's deadline plus the `late_request` allowance for delayed requests. The allowance
+    /// includes a margin for clock drift between this client and the store.
     pub(crate) fn expires_at(&self, sent: SentRequest) -> Instant {
         sent.at + sent.deadline + clock_skew::extend_for_skew(self.0.config.late_request)
     }
 
-    /// Returns how much longer the store can execute the request `sent`, with a margin that makes
-    /// it valid on the metadata service's clock.
+    /// Returns how much longer the store could still execute the request `sent`. The result
+    /// includes a margin for clock drift, so that the metadata service can safely measure it with
+    /// its own clock.
     pub(crate) fn time_until_expiry(&self, sent: SentRequest) -> Duration {
         clock_skew::extend_for_skew(
             self.expires_at(sent)
@@ -247,8 +249,8 @@ impl Sessions {
         self.0.failed_commands.subscribe()
     }
 
-    /// Waits until every command sent so far has been applied or never will be. Returns the current
-    /// session, or `None` if there is none.
+    /// Waits until every command sent so far either has been applied or can no longer be applied.
+    /// Returns the current session, or `None` if there is none.
     pub(crate) async fn fence(&self) -> Result<Option<SessionId>> {
         let progress = || {
             let current = self.0.current.lock();
@@ -366,8 +368,9 @@ impl Sessions {
         }
     }
 
-    /// Returns the lease duration on the client's clock, shortened so that it ends before the
-    /// service's.
+    /// Returns how long this client treats the session's lease as valid. The duration is shortened
+    /// by the maximum clock drift, so that the client stops using the lease before the metadata
+    /// service expires it.
     fn lease_duration(&self) -> Duration {
         let config = &self.0.config;
         clock_skew::shrink_for_skew(config.ttl + config.late_request)

@@ -50,8 +50,9 @@ const CHANNEL_CAPACITY: usize = 1;
 /// The number of upcoming entries that are checked for subdirectories whose first page can be
 /// prefetched.
 const LOOKAHEAD_ENTRIES: usize = 8;
-/// In a recursive listing, the number of subdirectories of an up-to-date directory that are synced
-/// with the store one at a time. The last of these syncs covers the whole parent tree instead.
+/// The threshold at which a recursive listing stops syncing subdirectories with the store one at a
+/// time. Once this many subdirectories of an up-to-date directory have needed a sync, the listing
+/// syncs that directory's whole tree in one pass.
 const MAX_INDIVIDUAL_SYNCS: usize = 8;
 /// The maximum number of entries in a batch that is not a whole page.
 const MAX_ENTRIES_PER_BATCH: usize = 256;
@@ -108,8 +109,9 @@ struct Lister<'a> {
     namespace: &'a Arc<NamespaceOps>,
     started: Instant,
     sender: mpsc::Sender<Result<EntryBatch>>,
-    /// Set while the listing waits for its consumer, so that another client can take over the sync
-    /// of the directory instead of waiting (L4).
+    /// `true` while the listing is blocked on its consumer. Another client may then take over the
+    /// refresh of the directory from the store, instead of waiting for this listing (see L4 in
+    /// `docs/semantics.md`).
     paused: Arc<AtomicBool>,
     recursive: bool,
     skip_mounts: bool,
@@ -127,14 +129,16 @@ struct DirFrame {
     cursor: Cursor,
     /// The index in [`Traversal::walks`] of the store listing that covers this directory.
     walk: Option<usize>,
-    /// Whether the store listing in `walk` was started for this directory and ends with it.
+    /// `true` if the store listing in `walk` was started for this directory, and `false` if it
+    /// belongs to an ancestor or there is none.
     owns_walk: bool,
     /// The sync lock (the right to refresh this directory from the store), held until the store
     /// listing that was started for this directory is complete.
     lock: Option<SyncLock>,
     /// The rest of the current page.
     entries: EntryBatch,
-    /// The next entries, each with its first page if that was requested early.
+    /// The upcoming entries of the directory. A subdirectory is paired with the request for its
+    /// first page, if that page is being prefetched.
     lookahead: VecDeque<(FileStatus, Option<PageFuture>)>,
     /// The number of subdirectories that needed a store listing of their own.
     synced_children: usize,
@@ -146,7 +150,8 @@ enum Cursor {
     Syncing {
         /// The last name that was returned.
         after: Option<String>,
-        /// All names that sort before this one were returned.
+        /// An exclusive upper bound: every entry whose name sorts before it has already been
+        /// returned.
         done_below: String,
     },
     /// The namespace has all entries. Holds the request for the next page, or `None` after the last
@@ -197,8 +202,10 @@ impl Traversal<'_> {
         }
     }
 
-    /// Handles an error in a subdirectory of the innermost directory. A deleted subdirectory is
-    /// skipped. Any other error closes directories up to one that can continue, or is returned.
+    /// Handles an `error` from listing a subdirectory. If the subdirectory was deleted, returns
+    /// `Ok` so that the traversal skips it, after closing any enclosing directories whose store
+    /// listing has failed. For any other error, or if no directory is left open, ends the traversal
+    /// and returns the error.
     async fn skip_deleted(&mut self, error: FsError) -> Result<()> {
         while let Some(parent) = self.frames.last() {
             let walk_failed = parent.walk.is_some_and(|at| self.walks[at].has_failed());
@@ -287,8 +294,9 @@ impl<'a> Lister<'a> {
         Ok(())
     }
 
-    /// Starts listing a directory that no store listing in progress covers. If `sync` is set, also
-    /// starts a store listing for it.
+    /// Opens the directory at `path` and pushes it onto the traversal stack. Use this for a
+    /// directory that is not part of a store listing in progress. If `sync` is `Some`, also starts
+    /// a store listing for the directory.
     async fn push(
         &self,
         open: &mut Traversal<'a>,
@@ -317,10 +325,11 @@ impl<'a> Lister<'a> {
         Ok(())
     }
 
-    /// Acquires the sync lock (the right to refresh a directory from the store) like
-    /// [`lock_for_sync`](Self::lock_for_sync), for a subdirectory whose parent needs no sync.
-    /// `synced_siblings` counts the siblings that needed one. At [`MAX_INDIVIDUAL_SYNCS`], the
-    /// parent is synced as a tree.
+    /// Acquires the lock for refreshing the subdirectory `dir` from the store, like
+    /// [`lock_for_sync`](Self::lock_for_sync). Use it when the parent directory is up to date.
+    ///
+    /// `synced_siblings` counts the parent's subdirectories that needed a refresh. When the count
+    /// reaches [`MAX_INDIVIDUAL_SYNCS`], this refreshes the parent's whole tree and returns `None`.
     async fn lock_subdir_for_sync(
         &self,
         dir: &FileStatus,
@@ -341,10 +350,12 @@ impl<'a> Lister<'a> {
         Ok(None)
     }
 
-    /// Acquires the sync lock (the right to refresh a directory from the store) for `dir` if this
-    /// listing has to sync it. Returns `None` if its metadata was fresh when the listing started,
-    /// or another client has synced it. `parent_synced` means that a tree sync may have loaded
-    /// `dir` since its status was read.
+    /// Acquires the lock for refreshing `dir` from the store, if this listing has to refresh it.
+    /// Returns `None` if the directory's metadata was fresh when the listing started, or if another
+    /// client has refreshed it.
+    ///
+    /// Set `parent_synced` if the parent's whole tree was refreshed, in which case the status in
+    /// `dir` may be out of date.
     async fn lock_for_sync(
         &self,
         dir: &FileStatus,

@@ -178,7 +178,8 @@ impl NamespaceOps {
         }
     }
 
-    /// Fails if `path` is a file or is under one. This needs no request to the store being mounted.
+    /// Fails if the mount point `path`, or one of its ancestors, is a file. The check sends no
+    /// request to the store that is being mounted.
     async fn check_mount_path(&self, path: &FsPath) -> Result<()> {
         // Force a sync, or the mount could hide a file that has not been synced yet (L3).
         match self.stat(path, SyncPolicy::Always).await {
@@ -192,8 +193,10 @@ impl NamespaceOps {
         }
     }
 
-    /// Fails if a new writable mount overlaps another one through a different endpoint of the same
-    /// store (N7). If the URIs overlap, it compares what is visible through both endpoints.
+    /// Fails if a new writable mount would share objects with an existing writable mount that uses
+    /// a different endpoint URL (guarantee N7). Two URLs can lead to the same
+    /// store, so if the mounts' URIs overlap, this compares the objects that are visible through
+    /// each endpoint.
     async fn check_endpoint_aliases(
         &self,
         spec: &MountSpec,
@@ -238,7 +241,7 @@ impl NamespaceOps {
     }
 
     /// Checks that the store can be listed and, for a writable mount, probes which preconditions it
-    /// enforces (U7).
+    /// enforces (guarantee U7).
     async fn probe_store(&self, open_request: &OpenRequest, readonly: bool) -> Result<MountCheck> {
         let ufs = self.mounts.open(open_request)?;
         check_list_permission(&*ufs)

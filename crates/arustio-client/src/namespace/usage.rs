@@ -16,8 +16,9 @@ use crate::fs::{Usage, UsageOptions};
 use crate::metadata::unexpected;
 use crate::ufs_sync::tree::is_not_found;
 
-/// The maximum number of rounds of loading directories. Several can be needed, because mounts nest
-/// and directories are created and deleted concurrently.
+/// The maximum number of times that a usage query loads missing directories from the store and
+/// tries again. Several rounds can be needed, because mounts can be nested and other clients can
+/// create and delete directories concurrently.
 const MAX_LOAD_ROUNDS: usize = 16;
 
 impl NamespaceOps {

@@ -44,11 +44,12 @@ pub(super) const FILL_ALIGNMENT: u64 = 256 << 10;
 /// How long a node may wait for other readers' data before it sends an empty response (long
 /// polling).
 pub(super) const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a request for a fill lease (the right to fetch a missing range from the store) waits
-/// for other readers when this reader has other ranges to fetch.
+/// The wait time (zero) for block node requests that must not wait for another reader's fetch,
+/// because this reader has its own ranges to fetch from the store.
 const NO_WAIT: Duration = Duration::ZERO;
-/// The number of blocks on which fill leases (the right to fetch a missing range from the store)
-/// are requested concurrently, once this reader holds the leases on the blocks before them.
+/// The maximum number of blocks for which a reader concurrently requests fill leases (the right to
+/// fetch a missing range from the store). It requests the next batch only if it was granted leases
+/// on the preceding blocks.
 pub(super) const LEASE_BATCH_BLOCKS: usize = 8;
 /// The number of node failures after which readers fall back to the store.
 const MAX_NODE_FAILURES: u32 = 3;
@@ -89,7 +90,8 @@ enum PendingData {
     StoreRead(StoreRead),
 }
 
-/// A store read in progress. Its channel is bounded in practice by the size of its range.
+/// A store read in progress. The channel for its data has no capacity limit, but never holds more
+/// than the size of the requested range.
 struct StoreRead {
     pieces: mpsc::UnboundedReceiver<Result<Piece>>,
     /// Aborts the store read when dropped. Only set for a read without a fill lease, because no
@@ -182,9 +184,9 @@ impl ColdRangeReader {
         self.position..next.unwrap_or(self.range.end)
     }
 
-    /// Decides how to get the next missing bytes: from the block node, from the store under a fill
-    /// lease (the right to fetch them for all readers), or from the store without one. If it
-    /// returns without adding pending data, the caller calls it again.
+    /// Arranges for the next missing bytes to be read. They come from the block node's cache, from
+    /// the store under a fill lease (the right to fetch them for all readers), or directly from the
+    /// store as a fallback. If this adds no pending data, the caller must call it again.
     async fn schedule_next_range(&mut self) {
         let gap = self.gap();
         let time_left = self.wait_deadline.saturating_duration_since(Instant::now());
@@ -230,9 +232,10 @@ impl ColdRangeReader {
         slices.map(wanted).collect()
     }
 
-    /// Requests the cached data of `blocks`, or fill leases (the right to fetch missing ranges from
-    /// the store), concurrently and without waiting for other readers. Appends granted leases to
-    /// `leases`. Returns `true` if this reader got the lease on the end of every block's range.
+    /// Requests `blocks` from their nodes concurrently, without waiting for other readers. A node
+    /// returns cached data, or grants fill leases (the right to fetch missing ranges from the
+    /// store), which are appended to `leases`. Returns `true` if, for every block, a granted lease
+    /// extends to the end of the requested range.
     async fn lease_next_blocks(
         &mut self,
         blocks: Vec<(BlockKey, Range<u64>)>,
@@ -252,8 +255,8 @@ impl ColdRangeReader {
     }
 
     /// Queues the data in a node's response, and appends its fill leases (ranges that this reader
-    /// must fetch from the store) to `leases`. Returns `true` if this reader got the lease on the
-    /// end of `slice`, the requested range of the block.
+    /// must fetch from the store) to `leases`. Returns `true` if the last lease extends to the end
+    /// of `slice`, the requested range of the block.
     fn accept_response(
         &mut self,
         response: LeaseResult,
@@ -549,8 +552,8 @@ impl LeasedFetch {
     }
 
     /// Renews the fill leases (the right to fetch a range for the cache) on the ranges after the
-    /// current one, at most once per third of their TTL. Called when data arrives, so that they
-    /// stay valid while the fetch makes progress.
+    /// current range. It is called whenever data arrives, so the leases stay valid while the fetch
+    /// makes progress. Renewals are sent at most once per third of the lease TTL.
     fn renew(&mut self) {
         let Some(last) = self.leases.back() else {
             return;

@@ -24,7 +24,8 @@ use crate::cache::fill::checksum;
 pub(super) const MIN_STORE_HEDGE_DELAY: Duration = Duration::from_millis(100);
 
 /// How long a stream must receive nothing before a read is hedged to the store. Prefetched blocks
-/// hide shorter stalls, and fetching a whole block twice is expensive (R5).
+/// hide shorter stalls, and fetching a whole block twice is expensive (see R5 in
+/// `docs/semantics.md`).
 const STREAM_IDLE_BEFORE_HEDGE: Duration = Duration::from_millis(500);
 
 impl Fetcher {

@@ -132,7 +132,7 @@ impl NodeReadResult {
 
 impl Fetcher {
     /// Fails with `Stale` if the file's mount has been removed. Its blocks may still be cached, but
-    /// must not be returned (N8).
+    /// must not be returned (guarantee N8).
     pub(crate) async fn check_mount(&self) -> Result<()> {
         let result = self
             .read_path
@@ -273,12 +273,12 @@ impl Fetcher {
         result.parts
     }
 
-    /// Returns whether this is a small file that follows a run of cache misses, so that its cache
-    /// lookup should be skipped.
+    /// Returns `true` if the separate cache lookup should be skipped, because the file is small and
+    /// many recent reads were cache misses.
     ///
-    /// The lookup would cost as much as the rest of the read and is redundant. After a miss, the
-    /// reader requests the right to fill the cache from the same node, which returns the data
-    /// instead if it has it.
+    /// The lookup would cost as much as the rest of the read. Skipping it loses no cache hits: the
+    /// reader next requests permission to fill the cache from the same node, and the node returns
+    /// the data if it is cached.
     fn is_likely_cold(&self) -> bool {
         let (read_path, length) = (&self.read_path, self.content.length());
         length <= read_path.config.min_fetch.get()
@@ -416,8 +416,9 @@ impl Fetcher {
         })
     }
 
-    /// Syncs the file's entry so that the namespace records it as a symbolic link. If the file is
-    /// only known from listings, a reader is the first to find that out (U2).
+    /// Refreshes the file's metadata from the store, so that the namespace records the file as a
+    /// symbolic link. Store listings do not identify links, so a reader can be the first to
+    /// discover that a file is a link (guarantee U2).
     async fn record_symlink(&self) {
         let path = &self.content.status.path;
         let (Some(dir), Some(name)) = (path.parent(), path.name()) else {
@@ -498,8 +499,9 @@ impl Fetcher {
 
 /// Reads the body of a store response for one range of the pinned version.
 pub(super) struct StoreRangeReader {
-    /// Whether the data may be cached. An object that was modified too recently to be distinguished
-    /// from its next version is not cached (U8).
+    /// Whether the data may be cached. It is `false` if the object was modified so recently that a
+    /// further change might not produce a different version identifier (see U8 in
+    /// `docs/semantics.md`).
     pub(super) cacheable: bool,
     position: u64,
     range: Range<u64>,

@@ -36,8 +36,9 @@ struct CoalescedRun {
 }
 
 impl FillCoalescer {
-    /// Creates a coalescer that buffers data for up to `max_delay`, and up to a quarter of
-    /// `fill_buffer`, the limit on bytes in flight to nodes.
+    /// Creates a coalescer that buffers data for at most `max_delay`. `fill_buffer` is the client's
+    /// limit on bytes in flight to block nodes, and the coalescer flushes no later than when it
+    /// holds a quarter of that limit.
     pub(super) fn new(fill_buffer: u64, max_delay: Duration) -> Self {
         Self {
             max_bytes: MAX_COALESCED_BYTES.min(fill_buffer / 4),
@@ -46,9 +47,10 @@ impl FillCoalescer {
         }
     }
 
-    /// Appends `block_piece`, which must directly follow the buffered data. `end` is the content
-    /// offset at which its block, or the range that this reader fetches for the cache, ends.
-    /// Returns the buffered data if it should be sent now.
+    /// Appends `block_piece`, which must directly follow the buffered data. Returns the buffered
+    /// data if it should be sent now, because it is large enough, is old enough or has reached
+    /// `end`. `end` is the file offset at which the current block, or the range being fetched,
+    /// ends.
     pub(super) fn push(
         &mut self,
         block_piece: BlockPiece,

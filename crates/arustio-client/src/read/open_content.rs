@@ -68,8 +68,9 @@ impl OpenContent {
         self.source.lock().clone()
     }
 
-    /// Looks up the content's new location after `old_source` was not found. Returns `true`, and
-    /// updates the source, if the path still has this content and it is now in a different object.
+    /// Checks whether a rename moved this file's data, after the store reported that the object
+    /// `old_source` does not exist. If the path still has the same content but in a different
+    /// object, switches to that object and returns `true`.
     pub(crate) async fn follow_rename(&self, read_path: &ReadPath, old_source: &Source) -> bool {
         let path = &self.status.path;
         for attempt in 0..MAX_RENAME_POLLS {

@@ -89,7 +89,7 @@ pub(crate) struct AccessPattern {
 
 impl AccessPattern {
     /// The number of consecutive contiguous reads after which whole blocks are worth prefetching
-    /// (R6).
+    /// (guarantee R6).
     const MIN_SEQUENTIAL_READS: u32 = 2;
 
     /// Records a read of `range`. Returns `true` if the access pattern is now sequential.

@@ -85,8 +85,9 @@ pub(crate) struct Handle {
     prefetched: Mutex<Option<Prefetched>>,
 }
 
-/// The version that a handle reads. It becomes final, under the same lock, when the first bytes are
-/// returned, because concurrent reads must all see the same version (R1).
+/// The file version that a handle reads. One lock protects both the version and the flag that makes
+/// it final when the first bytes are returned, so that concurrent reads all see the same version
+/// (guarantee R1).
 #[derive(Debug)]
 struct Pinned {
     content: Arc<OpenContent>,

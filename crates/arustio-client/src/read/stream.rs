@@ -22,7 +22,8 @@ use super::plan::{self, PrefetchWindow};
 use super::reader::Handle;
 use crate::error::Result;
 
-/// A segment that is being fetched. Its channel is bounded in practice by the size of the segment.
+/// A byte range of a stream that is being fetched. The channel for its data has no capacity limit,
+/// but never holds more than the size of the range.
 struct Segment {
     bytes: mpsc::UnboundedReceiver<Result<Bytes>>,
     _task: AbortOnDropHandle<()>,

@@ -43,7 +43,8 @@ use crate::ufs_sync::tree::is_not_found;
 pub struct MirrorOptions {
     /// Deletes target entries that do not exist in the source.
     pub delete: bool,
-    /// Lets `delete` proceed even if the source, or a mount in it, has no files (T2).
+    /// Lets `delete` proceed even if the source, or a mount in it, has no files (see T2 in
+    /// `docs/semantics.md`).
     pub force: bool,
     /// Reports what would be copied and deleted without changing anything.
     pub dry_run: bool,
@@ -62,17 +63,18 @@ enum Difference {
     /// Both sides have a file of the same size, which is copied only if the contents differ.
     Compare {
         step: CopyStep,
-        /// The file's relative path if the target's times should be updated when the contents turn
-        /// out equal, and `None` otherwise.
+        /// The relative path of the target file whose mtime should be updated if the contents are
+        /// equal, or `None` if no update is needed.
         touch: Option<String>,
     },
 }
 
-/// The results of comparing both trees that are needed after the copy phase.
+/// What a mirror learns from comparing the source and target trees, and still needs after it has
+/// copied the files.
 #[derive(Debug, Default)]
 struct ComparisonState {
-    /// The entries that exist only in the target and are to be deleted. Unless whole trees are
-    /// deleted, a directory follows its contents.
+    /// The entries that exist only in the target and are to be deleted. If directories are deleted
+    /// entry by entry, each directory is listed after its contents.
     extra: NameList,
     /// The number of files in the source.
     files: u64,
@@ -80,7 +82,8 @@ struct ComparisonState {
     unchanged: u64,
     /// The mounts of the source that were entered, in walk order.
     mounts: Vec<SourceMount>,
-    /// The paths that change between file and directory. They are copied after the deletions.
+    /// The paths that are a file on one side and a directory on the other. They are copied after
+    /// the conflicting target entries have been deleted.
     replaced: HashSet<String>,
 }
 
@@ -105,8 +108,9 @@ impl ComparisonState {
     }
 }
 
-/// The top directory of a mirror's source, or a mount below it, tracked to detect that it has no
-/// files. The mounts nested in it are tracked separately.
+/// The top directory of a mirror's source, or a mount below that directory. The mirror tracks
+/// whether each one contains any files, so that an unexpectedly empty source does not cause
+/// deletions in the target. Files in a nested mount count only for that nested mount.
 #[derive(Debug, Default)]
 struct SourceMount {
     path: String,
@@ -152,10 +156,12 @@ struct Comparison<'a> {
     /// Whether directories that exist only in the target are deleted recursively instead of entry
     /// by entry.
     delete_trees: bool,
-    /// The ancestors of the current target entry that exist only in the target, outermost first.
-    /// One is deleted only if everything in it is.
+    /// The ancestor directories of the current target entry that exist only in the target,
+    /// outermost first. Such a directory is deleted only if all of its contents are deleted.
     extra_dirs: Vec<String>,
-    /// A source directory that is a file, a link or a mount in the target, and the error to report once.
+    /// The path of a source directory that cannot be written because the target has a file, a link
+    /// or a mount point there. It is paired with the error to report, if that has not been reported
+    /// yet.
     blocked: Option<(String, Option<FsError>)>,
     /// The last target directory that must be deleted because the source has a file at its path.
     replaced_dir: Option<String>,
@@ -271,8 +277,8 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Schedules the deletion of the target-only directories that the walk has left, because they
-    /// do not contain the path `next`. The innermost comes first.
+    /// Schedules the deletion of each target-only directory that the walk has finished, innermost
+    /// first. A directory is finished if it does not contain `next`, the next path of the walk.
     fn close_extra_dirs(&mut self, next: &str) {
         while let Some(dir) = self.extra_dirs.pop_if(|dir| !is_below(next, dir)) {
             self.state.lock().extra.push(&dir, TreeKind::Directory);
@@ -304,8 +310,10 @@ impl<'a> Comparison<'a> {
         self.ready.push_back(Err(error));
     }
 
-    /// Returns whether `source` is at or below a link, a mount point or an entry of the other type in
-    /// the target. Unless that is replaced, the first entry that would be written there queues an error.
+    /// Returns whether `source` cannot be copied now, because the target has a conflicting entry at
+    /// its path or at an ancestor. A conflicting entry is a link, a mount point, or a file where
+    /// the source has a directory or the reverse. Unless the mirror replaces the conflicting entry,
+    /// one error is queued for it.
     fn is_blocked(&mut self, source: &TreeEntry, target: Option<&TreeEntry>) -> bool {
         let is_dir = source.kind == TreeKind::Directory;
         if let Some(target) = target
@@ -404,8 +412,9 @@ fn may_be_identical(source: &TreeEntry, target: &TreeEntry) -> bool {
     form(source) == form(target) && source.target == target.target
 }
 
-/// Returns whether the times show that `target` is a copy of the current `source`. The ctime detects
-/// a file with the same mtime that was moved into place after the copy.
+/// Returns whether the timestamps show that `target` is an up-to-date copy of `source`: the mtimes
+/// are equal, and the target has the later ctime. Comparing ctimes detects a source file that was
+/// replaced after the copy by another file with the same mtime.
 fn is_current(source: &TreeEntry, target: &TreeEntry) -> bool {
     target.modified == source.modified && target.changed > source.changed
 }
@@ -424,7 +433,7 @@ impl TreeRunner<'_> {
     /// # Errors
     /// An error means that nothing was changed. It is `NotFound` if the source does not exist,
     /// `NotADirectory` if either side is not a directory, and `InvalidArgument` if the two overlap
-    /// (T7).
+    /// (guarantee T7).
     pub async fn mirror(
         &self,
         from: &TreePath,
@@ -559,8 +568,9 @@ impl TreeRunner<'_> {
         }
     }
 
-    /// Gives a target file the mtime of its identical source, so that the next run need not read
-    /// either. Errors are ignored because they only cost that comparison.
+    /// Sets the mtime of a target file to that of its identical source file, so that the next
+    /// mirror run can skip comparing their contents. Errors are ignored, because they only cause
+    /// the comparison to be repeated.
     async fn touch(
         &self,
         side: &TargetSide<'_>,
@@ -658,9 +668,9 @@ impl TreeRunner<'_> {
         }
     }
 
-    /// Deletes the entries that exist only in the target. Deletes nothing and records a failure if
-    /// there was an earlier error or, without `force`, if the source or a mount in it is empty
-    /// (T2).
+    /// Deletes the entries that exist only in the target. As a safeguard, it deletes nothing and
+    /// records a failure in two cases (guarantee T2): the mirror had an earlier
+    /// error, or the source or one of its mounts has no files and `force` is not set.
     async fn remove_extra(
         &self,
         side: &TargetSide<'_>,
@@ -759,8 +769,9 @@ impl TreeRunner<'_> {
     }
 }
 
-/// Returns `walk` with each followed symbolic link that overlaps the mirror's target, and
-/// everything below that link, replaced by one error.
+/// Filters the source `walk` so that a mirror does not read its own target through a symbolic link.
+/// Each followed link that overlaps the target becomes an error item, and the entries below that
+/// link are dropped.
 fn reject_links_into_target(
     walk: BoxStream<'static, Result<TreeEntry>>,
     from: &TreePath,

@@ -39,7 +39,8 @@ pub(super) struct DirectoryModes<'a> {
 struct State {
     /// Ancestors of the current entry that were not created yet, with their modes.
     pending: Vec<(String, u32)>,
-    /// The last directory that is a link or a file in the target. Nothing below it is changed.
+    /// The most recent source directory for which the target has a link or a file instead. No
+    /// permission bits are set below that path.
     skipped: Option<String>,
     /// The target directories in the namespace whose permission bits are set at the end of the
     /// copy, grouped by those bits.
@@ -132,8 +133,8 @@ impl<'a> DirectoryModes<'a> {
     }
 }
 
-/// Creates a local directory unless it exists. Returns `false` if there is no directory at `path`
-/// afterwards, which the steps that write there report.
+/// Creates a local directory unless it exists, and returns whether `path` is now a directory. No
+/// error is returned, because copying files into `path` will fail and report the problem.
 fn create_local(path: &Path, mode: u32, follow_links: bool) -> bool {
     if path
         .parent()

@@ -23,8 +23,9 @@ const OPTIONS: MatchOptions = MatchOptions {
 /// directory that it matches. An include pattern matches files, or everything under a directory if it
 /// has a trailing slash.
 ///
-/// If there are include patterns, a file must match one. That overrides the exclude patterns that
-/// match the file itself, but not those that match only a directory above it.
+/// If there are include patterns, a file is selected only if it matches one of them. An include
+/// pattern overrides an exclude pattern that matches the file itself. It does not override an
+/// exclude pattern that matches only an ancestor directory.
 #[derive(Debug, Clone, Default)]
 pub struct Filter {
     include: Vec<Pattern>,
@@ -120,7 +121,9 @@ impl Filter {
     }
 }
 
-/// Rejects patterns that mean something else in a shell or in rsync, and so would protect the wrong files.
+/// Rejects pattern syntax that has a different meaning in a shell or in rsync. Such a pattern would
+/// match other files than the user expects, so a mirror could delete files that were meant to be
+/// excluded.
 fn check_syntax(input: &str) -> Result<()> {
     // A brace in a character class is literal, as in `[{]`.
     let unquoted = input.replace("[{]", "").replace("[}]", "");
@@ -353,8 +356,9 @@ async fn matching(
     Ok(matches)
 }
 
-/// Lists `directories` recursively and returns the entries whose relative path matches `names`, the
-/// pattern's components from the first one that contains `**`.
+/// Lists `directories` recursively and returns the entries whose relative path matches `names`.
+/// `names` holds the remaining components of a glob pattern, starting with the first component that
+/// contains `**`.
 async fn matching_recursively(
     fs: &dyn FileSystem,
     directories: Vec<FsPath>,

@@ -254,10 +254,12 @@ impl StoreLocator {
         nested.cloned().collect()
     }
 
-    /// Returns the mount points of the namespace and the operating system that are strictly below a
-    /// place, relative to it. A `file://` store and a FUSE mount show them as ordinary directories.
+    /// Returns all mount points strictly below `top`, as paths relative to `top`. This includes
+    /// both namespace mounts and operating system mounts, which look like ordinary directories when
+    /// seen through a `file://` store or a FUSE mount.
     ///
-    /// A FUSE mount at a path for which `is_pruned` returns `true` is not queried, since it may hang.
+    /// If `is_pruned` returns `true` for the path of a FUSE mount, that mount is not queried,
+    /// because the query could hang.
     pub(super) fn mount_points(
         &self,
         top: &TreePath,
@@ -339,8 +341,8 @@ impl StoreLocator {
     }
 }
 
-/// Returns the place in the namespace that `mount` shows at the relative path `inside`, if it is an
-/// Arustio FUSE mount.
+/// Returns the namespace path that corresponds to the relative path `inside` within `mount`.
+/// Returns `None` if `mount` is not an Arustio FUSE mount.
 pub(super) fn shown_by_fuse(mount: &SystemMount, inside: &Path) -> Option<TreePath> {
     let path = join(&mount.current_namespace_path()?, inside);
     FsPath::new(path.to_str()?).ok().map(TreePath::Namespace)

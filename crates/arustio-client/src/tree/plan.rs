@@ -48,8 +48,8 @@ struct Plan<'a> {
     target: &'a TreePath,
     /// Whether the target is a directory that the sources go into.
     into_directory: bool,
-    /// Whether there is a single source and the target does not exist. A directory is then copied
-    /// as the target instead of into it, as with `cp -r`.
+    /// `true` if there is a single source and the target does not exist. As with `cp -r`, a source
+    /// directory is then copied to the target path itself, not to a subdirectory of it.
     rename_tree: bool,
     recursive: bool,
     stores: StoreLocator,

@@ -20,8 +20,9 @@ use crate::error::Result;
 use crate::mounts::OpenedMount;
 
 impl UfsSync {
-    /// Lists `dir` instead of probing one of its entries, if enough of them were probed recently.
-    /// Returns `None` if the caller still has to probe its entry.
+    /// Lists the whole directory `dir` in the store if many of its entries were recently looked up
+    /// there one at a time. Returns `None` if the caller still has to look up its entry
+    /// individually.
     pub(super) async fn list_dir_if_cheaper(
         &self,
         mounted: &OpenedMount,

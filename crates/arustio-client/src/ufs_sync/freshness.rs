@@ -20,14 +20,16 @@ use tokio::time::Instant;
 const MAX_ENTRIES: usize = 8_192;
 /// How long a path's cached settings are trusted.
 const SETTINGS_TTL: Duration = Duration::from_secs(1);
-/// The longest gap between two file creations for which this client still counts as populating a
-/// new directory, and so trusts the sync that found it empty.
+/// The maximum pause between two file creations while this client counts as populating a new
+/// directory. While it is populating the directory, lookups of missing files rely on the sync that
+/// found the directory empty, and skip the store.
 const MAX_FILL_PAUSE: Duration = Duration::from_secs(1);
 /// The number of a directory's entries that are probed individually before the directory is listed
 /// instead.
 const PROBES_BEFORE_LISTING: usize = 8;
-/// The factor by which the number of single-entry probes that triggers a directory listing grows
-/// when the directory was too large to list completely.
+/// The factor by which a directory's listing threshold grows when the directory was too large to
+/// list completely. The threshold is the number of single-entry lookups in the store after which
+/// the whole directory is listed instead.
 const THRESHOLD_GROWTH_FACTOR: usize = 4;
 
 /// An in-memory cache of recent syncs and of each path's `sync.interval`.
@@ -37,8 +39,9 @@ pub(crate) struct FreshnessCache {
     intervals: Mutex<HashMap<FsPath, (Instant, SyncInterval)>>,
     /// The number of individual probes in each directory, by its key prefix.
     probe_counts: Mutex<HashMap<(MountId, String), ProbeCount>>,
-    /// Store listings in progress, by key prefix: the start time, and the name before which all
-    /// entries have been applied to the namespace.
+    /// The store listings in progress, by mount and key prefix. Each value holds the listing's
+    /// start time and its position: all entries that sort before that name have been applied to the
+    /// namespace.
     partial_listings: Mutex<HashMap<(MountId, String), (Instant, String)>>,
     /// Recent responses from the namespace that a path does not exist.
     missing: Mutex<HashMap<FsPath, (Instant, Absent)>>,
@@ -96,9 +99,9 @@ impl FreshnessCache {
         fresh(key) || fresh(&listing_key(dir_prefix)) || in_partial_listing()
     }
 
-    /// Returns whether a file can be created at `key`, which the namespace does not have. That
-    /// holds if, within `max_age`, its directory was listed, or the store had nothing under the key
-    /// or under one of its ancestors.
+    /// Returns whether a recent sync shows that the store has no object at `key`, which the caller
+    /// found missing in the namespace. The sync must be at most `max_age` old. It must have listed
+    /// the key's directory, or found nothing under the key or under one of its ancestors.
     pub(crate) fn is_free(&self, mount: MountId, key: &str, max_age: Duration) -> bool {
         let keys = self.keys.lock();
         let fresh = |text: String| {
@@ -117,9 +120,10 @@ impl FreshnessCache {
     /// Returns whether `prefix` was found empty within `max_age` and this client is now creating
     /// files under it.
     ///
-    /// Applications create a directory and then stat each file before creating it. The sync that
-    /// proved the directory missing also serves those lookups. It does not serve later ones, which
-    /// may be polling for another client's files.
+    /// Applications often create a directory and then stat each file before creating it. Those
+    /// lookups can skip the store, because the directory was just found empty. Once the client
+    /// stops creating files, lookups check the store again, because the application may be polling
+    /// for another client's files.
     pub(crate) fn is_being_filled(&self, mount: MountId, prefix: &str, max_age: Duration) -> bool {
         let keys = self.keys.lock();
         let within = |text, max_age| {
@@ -216,8 +220,9 @@ impl FreshnessCache {
             .unwrap_or_default()
     }
 
-    /// Records that a store listing in progress has applied all entries before `name` to the
-    /// namespace. A listing advances only as fast as its consumer, which often opens each entry.
+    /// Records that a store listing in progress has applied all entries that sort before `name` to
+    /// the namespace. Lookups of those entries can then skip the store. That matters because the
+    /// listing's consumer often opens each entry before the listing has finished.
     pub(crate) fn record_partial_listing(
         &self,
         mount: MountId,

@@ -26,8 +26,8 @@ use crate::mounts::OpenedMount;
 /// The number of a directory's files that are checked for being symbolic links one at a time,
 /// before the checks are batched.
 const SINGLE_CHECKS: usize = 3;
-/// The number of additional files that each lookup allows the next batch of symbolic link checks to
-/// include. Each costs one `HEAD` request.
+/// The number of credits that each lookup adds to its directory. One credit lets the next batch of
+/// symbolic link checks include one extra file, at the cost of one `HEAD` request.
 const CREDITS_PER_LOOKUP: usize = 8;
 /// The maximum number of files that a batch of symbolic link checks includes besides the requested
 /// one. The caller waits for the whole batch, which takes at most four round trips to the store.
@@ -36,8 +36,8 @@ const MAX_CONCURRENT_HEADS: usize = 64;
 /// The number of tracked directories at which idle ones are evicted.
 const MAX_DIRECTORIES: usize = 1024;
 
-/// The state of the checks that determine whether listed files are symbolic links, by directory.
-/// Losing an entry only costs requests.
+/// The per-directory state of the checks that determine whether listed files are symbolic links.
+/// Evicting a directory's state is safe, and only causes extra requests.
 #[derive(Debug, Default)]
 pub(crate) struct LinkChecks(Mutex<HashMap<FsPath, Arc<Directory>>>);
 

@@ -40,8 +40,9 @@ use crate::mounts::OpenedMount;
 
 /// The number of store pages that are prefetched.
 const PREFETCH_PAGES: usize = 2;
-/// How long one store listing is applied to the namespace under the same Raft log index. After
-/// that, the listing restarts from its current key with a newly read index.
+/// The maximum duration of one uninterrupted store listing. The listing uses a Raft log index, read
+/// at its start, to avoid overwriting newer namespace changes. After this duration, it reads a new
+/// index and restarts from its current key.
 const MAX_STAGE_DURATION: Duration = Duration::from_secs(60);
 /// If one page takes longer than this, the listing checks that no other client has taken over its
 /// sync lock (the right to refresh the directory from the store).
@@ -94,14 +95,15 @@ pub(crate) struct DirWalk<'a> {
     failed: bool,
     result: WalkResult,
     /// The request that renews the sync lock (the right to refresh the directory from the store).
-    /// Set if another client may take the lock over while the walk is paused (L4).
+    /// Set if another client may take the lock over while the walk is paused (see L4 in
+    /// `docs/semantics.md`).
     pub(crate) renewal: Option<SyncRequest>,
     /// When the work on the last page started.
     page_started: Instant,
 }
 
-/// One uninterrupted store listing within a directory walk. All of its pages are applied to the
-/// namespace under the Raft log index that was read before it started.
+/// One uninterrupted store listing within a directory walk. The Raft log index is read once before
+/// the listing starts, and every page uses that index to avoid overwriting newer namespace changes.
 #[derive(Debug)]
 struct Stage {
     pages: mpsc::Receiver<arustio_ufs::Result<ListPage>>,
@@ -244,8 +246,8 @@ impl<'a> DirWalk<'a> {
         Self::new(self.sync, mounted, scope, self.seen, open)
     }
 
-    /// Applies the next page of the store listing to the namespace, and returns the key range of
-    /// the outermost directory that it covered. Returns `None` at the end of the listing.
+    /// Applies the next page of the store listing to the namespace. Returns the range of keys that
+    /// the page covered in the walk's outermost directory, or `None` at the end of the listing.
     pub(crate) async fn next(&mut self) -> Result<Option<CoveredRange>> {
         self.failed = true;
         self.resume().await?;
@@ -254,9 +256,10 @@ impl<'a> DirWalk<'a> {
         Ok(covered)
     }
 
-    /// Discards the prefetched pages if another client took over the sync of this directory during
-    /// a pause. That sync is newer than those pages but does not mark the entries that it found
-    /// unchanged, so the pages could overwrite them with older data (L2).
+    /// Discards the prefetched pages and restarts the listing, if another client took over the sync
+    /// of this directory while this walk was paused. The other client's sync is newer, but leaves
+    /// no record on entries that it found unchanged. The prefetched pages could therefore overwrite
+    /// those entries with older data (guarantee L2).
     async fn resume(&mut self) -> Result<()> {
         let has_pages = !self.exhausted || self.page_remainder.is_some();
         let was_paused = has_pages && self.page_started.elapsed() > MAX_UNCHECKED_PAUSE;
@@ -442,8 +445,9 @@ impl<'a> DirWalk<'a> {
         Ok(Some(covered))
     }
 
-    /// Applies the listing pages of the directories on one tree level to the namespace
-    /// concurrently. `open` is the first of them, if it continues from the previous page.
+    /// Concurrently applies the listing pages in `level`, whose directories all have the same
+    /// depth, to the namespace. If the first directory continues from the previous store page,
+    /// `open` holds its state.
     async fn merge_level(
         &self,
         parents: &[Option<ParentDir>],
@@ -490,8 +494,8 @@ impl<'a> DirWalk<'a> {
         }
     }
 
-    /// Applies one listing page to `dir` in the namespace, and finishes the directory if that was
-    /// its last. Returns `None` if the directory needs a separate sync.
+    /// Applies one listing page to the directory `dir` in the namespace, and finishes the directory
+    /// if this is its last page. Returns `None` if the directory needs a separate sync.
     async fn merge_dir(&self, mut dir: OpenDir, page: ListPage) -> Result<Option<SubdirMerge>> {
         let continues = page.next.is_some();
         if dir.merge_page(self.sync, page).await?.is_none() || dir.replaced {
@@ -509,8 +513,8 @@ impl<'a> DirWalk<'a> {
         Ok(Some(merged))
     }
 
-    /// Looks up the directory for the key prefix `prefix` in the namespace, to which it was added
-    /// when its parent's listing was applied.
+    /// Looks up the namespace directory that corresponds to the key prefix `prefix`. The directory
+    /// should exist, because applying its parent's listing added it to the namespace.
     async fn open_dir(
         &self,
         parent: &ParentDir,
@@ -549,8 +553,9 @@ impl<'a> DirWalk<'a> {
         self.restart_listing();
     }
 
-    /// Splits off the keys after the subdirectory that this walk is in, and returns a new walk for
-    /// them that can run concurrently. Returns `None` if there is nothing to split off.
+    /// Splits this walk in two. This walk keeps the subdirectory that it is currently listing, and
+    /// the returned walk covers the keys after that subdirectory and can run concurrently. Returns
+    /// `None` if there is nothing to split off.
     pub(super) fn split(&mut self) -> Option<DirWalk<'a>> {
         while self.open.len() > 1 {
             let outer = self.open.remove(0);
@@ -605,8 +610,9 @@ impl<'a> DirWalk<'a> {
         walks
     }
 
-    /// Returns the name before which the entries of the directory `path` are final and can be
-    /// returned. Returns `None` if this walk does not have that directory open.
+    /// Returns how far this walk has synced the directory `path`: entries whose names sort before
+    /// the returned name are up to date and can be returned to the caller. Returns `None` if the
+    /// walk is not currently listing that directory.
     pub(crate) fn final_bound(&self, path: &FsPath) -> Option<&str> {
         let dir = self.open.iter().find(|dir| dir.target.path == *path)?;
         Some(dir.final_bound())
@@ -631,8 +637,9 @@ impl<'a> DirWalk<'a> {
         Ok(dir.map(|dir| dir.oversized_dirs).unwrap_or_default())
     }
 
-    /// Finishes the walk after its last page. Syncs the entries again that were skipped because
-    /// they changed during the listing, and records the listing in the cache of recent syncs.
+    /// Finishes the walk after its last page, and returns its result. Entries that changed during
+    /// the listing were skipped, so this syncs them again. It also records the listing in the cache
+    /// of recent syncs.
     pub(crate) async fn finish(&mut self) -> Result<WalkResult> {
         let deferred = self.result.deferred.clone();
         let mut result = std::mem::take(&mut self.result);

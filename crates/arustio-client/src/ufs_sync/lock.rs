@@ -51,9 +51,9 @@ pub(super) struct SyncLockGuard {
 type PausedFlag = Arc<OnceLock<Arc<AtomicBool>>>;
 
 impl SyncLock {
-    /// Lets another client take over this lock, and with it the refresh from the store, while
-    /// `paused` is set. The flag is sampled with each renewal, so short pauses rarely count, and a
-    /// takeover only costs a second listing.
+    /// Allows another client to take over this sync lock whenever `paused` is `true`. The flag is
+    /// read only when the lock is renewed, so a short pause rarely causes a takeover. A takeover
+    /// only costs a second listing of the store.
     pub(crate) fn yield_while(&self, paused: &Arc<AtomicBool>) {
         if let Some(guard) = &self.guard {
             guard.paused.get_or_init(|| Arc::clone(paused));

@@ -20,9 +20,9 @@ use super::{SyncDir, UfsSync};
 use crate::error::Result;
 use crate::fs::SyncSummary;
 
-/// The maximum number of skipped entries that a listing syncs again individually. They were skipped
-/// because commands changed them during the listing, so the namespace is newer than the listing.
-/// The second sync only looks for external changes to them.
+/// The maximum number of skipped entries that are synced again, one by one, after a listing. A sync
+/// skips an entry that a client changed in the namespace during the listing. The second sync
+/// detects whether an external writer has also changed that entry in the store.
 const MAX_RESYNCED_ENTRIES: usize = 16;
 
 /// A directory that is being listed.
@@ -31,8 +31,8 @@ pub(super) struct OpenDir {
     pub(super) target: SyncDir,
     /// The prefix of all keys in the directory.
     pub(super) prefix: UfsKey,
-    /// Whether another walk applies this directory's entries to the namespace, so that this one
-    /// applies only the contents of its subdirectories.
+    /// `true` if another tree walk applies this directory's own entries to the namespace. This walk
+    /// then syncs only the contents of the subdirectories.
     pub(super) merged_elsewhere: bool,
     pub(super) replaced: bool,
     /// Subdirectories that the store no longer has and that are too large to remove from the
@@ -43,8 +43,8 @@ pub(super) struct OpenDir {
     /// The key, relative to this directory, at which the next page's range starts.
     from: String,
     known: Option<NamespaceCursor>,
-    /// The version of the directory's marker object in the store, and the Raft log index that was
-    /// read before it was listed.
+    /// The version of the directory's marker object in the store, and the namespace's Raft log
+    /// index from just before the listing that returned the marker.
     marker: Option<(ObjectVersion, LogIndex)>,
     /// The first [`MAX_RESYNCED_ENTRIES`] names that were skipped because they changed in the
     /// namespace during the listing. They are synced again at the end.
@@ -108,8 +108,8 @@ impl OpenDir {
     }
 
     /// Applies one page of this directory's store listing to the namespace, and returns the key
-    /// range that it covered. Returns `None` if the Raft log index read before the listing is too
-    /// old to add new entries.
+    /// range that the page covered. Returns `None` if the namespace rejects the listing as too old
+    /// to add new entries.
     pub(super) async fn merge_page(
         &mut self,
         sync: &UfsSync,
@@ -150,8 +150,9 @@ impl OpenDir {
         Ok(Some(covered))
     }
 
-    /// Counts the unusable keys that cannot be detected from the page alone: entries whose full
-    /// path is too long, and files from earlier pages that a directory hides.
+    /// Counts the store keys that cannot become namespace entries for a reason that the page alone
+    /// does not show: the full path is too long, or a file from an earlier page has the same name
+    /// as a directory.
     fn count_unusable_keys(&self, entries: &[MergeEntry], shadows: &mut ShadowTracker) -> u64 {
         let mut count = 0;
         for entry in entries {
@@ -166,8 +167,8 @@ impl OpenDir {
         count
     }
 
-    /// Returns the name before which all entries are final: the rest of the listing cannot change
-    /// them.
+    /// Returns a name that marks how far the directory has been synced. The rest of the listing
+    /// cannot change any entry that sorts before this name.
     pub(super) fn final_bound(&self) -> &str {
         // Whether these entries exist is not known until the listing has finished.
         let unresolved = self.skipped.iter().chain(&self.oversized_dirs);
@@ -232,8 +233,8 @@ impl OpenDir {
         Ok(difference.has_new || !stale.is_empty())
     }
 
-    /// Applies `slice`, a part of the store listing, to the namespace. Returns `false` if the Raft
-    /// log index read before the listing is too old to add new entries.
+    /// Applies `slice`, a part of the store listing, to the namespace. Returns `false` if the
+    /// namespace rejects the listing as too old to add new entries.
     async fn merge_slice(&mut self, sync: &UfsSync, slice: ListingSlice) -> Result<bool> {
         for (mut range, mut entries) in order::split_for_merge(slice) {
             loop {
@@ -260,9 +261,10 @@ impl OpenDir {
         Ok(true)
     }
 
-    /// Records the directory's marker (the empty object that represents it) in its entry in the
-    /// parent directory. The store lists the marker inside the directory itself, but the namespace
-    /// keeps it with that entry, and needs it before the directory can be deleted.
+    /// Records the directory's marker (the empty object that represents the directory in the store)
+    /// in the namespace, which needs the marker to delete the directory. This takes a separate
+    /// update of the parent directory, because the store lists the marker inside the directory
+    /// itself.
     async fn merge_marker(&mut self, sync: &UfsSync) -> Result<()> {
         let (Some((marker, seen)), Some(status)) = (self.marker.take(), &self.target.status) else {
             return Ok(());

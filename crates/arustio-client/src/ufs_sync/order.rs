@@ -106,12 +106,12 @@ pub(crate) struct DirPage {
     pub(crate) page: ListPage,
 }
 
-/// Splits a page of a listing without a delimiter into one page per directory, grouped by tree
-/// level.
+/// Splits a page of a recursive store listing into one page per directory, grouped by depth in the
+/// tree. Also returns the last key that was consumed, if more keys may follow it.
 ///
-/// `open` lists the directories that continue from the previous page; each comes first in its
-/// level. Keys beyond [`MAX_DIRS_PER_SPLIT`] directories stay in `page`. Also returns the last key
-/// that was consumed, if more keys may follow it.
+/// `open` lists the directories that continue from the previous page. Each of them comes first in
+/// the group for its depth. After [`MAX_DIRS_PER_SPLIT`] directories, the remaining keys stay in
+/// `page`.
 pub(crate) fn split_by_dir(
     open: Vec<UfsKey>,
     page: &mut ListPage,
@@ -159,8 +159,9 @@ fn empty_dir_page(parent_index: usize, prefix: UfsKey) -> DirPage {
     }
 }
 
-/// The state of [`split_by_dir`]: directories grouped by level. On each level down to `depth`, the
-/// last directory is open and is the parent of the next level's.
+/// The state of [`split_by_dir`]: the directories found so far, grouped by depth in the tree. The
+/// last directory of each group, down to `depth`, is still open for more keys. Together, these open
+/// directories form the path to the current key.
 struct PageSplitter {
     levels: Vec<Vec<DirPage>>,
     depth: usize,
@@ -223,8 +224,8 @@ impl PageSplitter {
         }
     }
 
-    /// Marks all open directories as continuing on the next page. `innermost` is the last key of
-    /// the innermost one.
+    /// Marks the listings of all unfinished directories as continuing on the next page. `innermost`
+    /// is the last key that was added to the deepest of these directories.
     fn mark_continued(&mut self, innermost: Option<UfsKey>) {
         let mut next = innermost;
         for level in self.levels.iter_mut().take(self.depth + 1).rev() {
@@ -302,8 +303,9 @@ pub(crate) fn split_for_merge(slice: ListingSlice) -> Vec<(KeyRange, Vec<MergeEn
     parts
 }
 
-/// Converts a bound on keys relative to a directory into a bound on entry names. For every name
-/// that sorts before the result, both `name` and `name/` sort before `bound`.
+/// Converts `bound`, an upper bound on the store keys in a directory, into an upper bound on entry
+/// names. If a name sorts before the result, both of its possible keys (`name` and `name/`) sort
+/// before `bound`.
 pub(crate) fn final_name_bound(bound: &str) -> &str {
     for (at, _) in bound.char_indices().skip(1) {
         let name = &bound[..at];
@@ -336,8 +338,8 @@ impl KnownEntries {
         self.0.len()
     }
 
-    /// Removes all entries before the end of the slice's range, and returns how they differ from
-    /// the slice.
+    /// Compares the buffered namespace entries with `slice`, a part of the store listing, and
+    /// returns the differences. Removes the compared entries from the buffer.
     pub(crate) fn compare(&mut self, slice: &ListingSlice) -> Difference {
         let mut known = match &slice.range.to {
             Some(to) => {

@@ -102,10 +102,12 @@ pub(super) async fn probe_prefix(
     Ok(None)
 }
 
-/// Returns the key range and entries of a merge (the command that applies a store listing) that
-/// updates the entry `name` from `known`, the namespace's state, to `found`, the store's. Returns
-/// `None` if they already match. If a file has replaced a directory, the merge only removes the
-/// directory, and a second one has to add the file.
+/// Returns the key range and entries for a command that updates the namespace entry `name` to match
+/// the store. `known` is what the namespace has, and `found` is what the store has. Returns `None`
+/// if they already match.
+///
+/// If a file has replaced a directory, the command only removes the directory. A second command
+/// must add the file.
 pub(crate) fn merge_for_probe(
     name: &str,
     known: Option<&FileStatus>,

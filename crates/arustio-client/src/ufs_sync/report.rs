@@ -17,7 +17,7 @@ use crate::mounts::OpenedMount;
 
 impl UfsSync {
     /// Lists the store under `path`, and streams the keys that are not valid paths. `path` does not
-    /// have to exist in the namespace, because such keys may be all that is left there.
+    /// have to exist in the namespace, because the store may have only invalid keys under it.
     pub(crate) fn sync_report(
         self: Arc<Self>,
         path: FsPath,
@@ -107,8 +107,8 @@ impl ShadowTracker {
         self.0.push(key);
     }
 
-    /// Advances to `key`, and returns the earlier files that it shows to be hidden by a directory.
-    /// Keys must be passed in byte order.
+    /// Advances to the next listed `key`. Returns the files seen earlier that have the same name as
+    /// a directory in `key`, and are therefore hidden. Keys must be passed in byte order.
     pub(super) fn advance(&mut self, key: &str) -> Vec<String> {
         let mut hidden = Vec::new();
         self.0.retain(|file| match key.strip_prefix(file.as_str()) {

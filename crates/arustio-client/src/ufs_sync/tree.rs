@@ -25,14 +25,16 @@ use super::{SyncDir, SyncLock, UfsSync};
 use crate::error::{FsError, Result};
 use crate::fs::SyncSummary;
 
-/// How much of a directory to sync when a command needs proof of what the store has in it.
+/// How much of a directory to sync from the store before running a command that depends on the
+/// directory's contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SyncDepth {
     /// All of the directory's own entries.
     Entries,
     /// Only enough to determine whether the directory is empty.
     FirstEntry,
-    /// Sync the whole tree, for a command that would request that next anyway.
+    /// The directory and everything under it. Used when the command would need the whole tree next
+    /// anyway.
     Tree,
 }
 
@@ -62,9 +64,9 @@ enum Progress<'a> {
 }
 
 impl UfsSync {
-    /// Syncs `dir` with the store to the given `depth`. If the listing was complete, the result has
-    /// a proof: evidence of the directory's contents, which a command needs before it relies on
-    /// them (L3).
+    /// Syncs `dir` with the store to the given `depth`. If the listing was complete, the result
+    /// includes a proof that the directory is synced. A metadata command that depends on the
+    /// directory's contents must carry this proof (guarantee L3).
     pub(crate) async fn prove_dir(&self, dir: &FsPath, depth: SyncDepth) -> Result<LoadResult> {
         if depth == SyncDepth::Tree {
             return self.load_tree(dir).await;
@@ -140,8 +142,8 @@ impl UfsSync {
         }
     }
 
-    /// Returns the tasks for the subdirectories `names` that a non-recursive walk has found. A
-    /// recursive walk covers them itself.
+    /// Returns the tasks that sync the subdirectories `names`, which `walk` has found. Returns no
+    /// tasks if `walk` is a recursive listing, which already includes the subdirectories.
     fn subdir_tasks<'a>(&self, walk: &DirWalk<'a>, names: &[String]) -> Vec<TreeTask<'a>> {
         if walk.scope == WalkScope::Tree {
             return Vec::new();

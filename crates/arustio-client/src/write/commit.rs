@@ -25,9 +25,9 @@ use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::store_retry::StoreRetry;
 
-/// The minimum time for which a commit reports that a store request without a response may still be
-/// executed. It is not zero, so that the intent (the metadata record of the write) is kept after
-/// the commit.
+/// If a store request got no response, the commit reports how much longer the store might execute
+/// that request. This is the minimum reported time. It is not zero, so that the metadata record of
+/// the write (its intent) is kept after the commit.
 const MIN_IN_DOUBT_DURATION: Duration = Duration::from_millis(1);
 
 /// The lowest upload rate, in bytes per second, that the deadline of a PUT allows for.
@@ -54,11 +54,13 @@ pub(crate) enum CommitOutcome {
 }
 
 impl PendingWrite {
-    /// Sends the request that creates the object, retrying during an outage, and returns whether the
-    /// object was stored. `send` receives the deadline of one call. `payload_bytes` is `None` for the
-    /// completion of an upload. After an error the outcome is unknown.
+    /// Sends the request that creates the object, retrying during an outage, and returns whether
+    /// the object was stored. `send` receives the deadline of one call. `payload_bytes` is `None`
+    /// when the request completes a multipart upload. If this function returns an error, the object
+    /// may or may not have been stored.
     ///
-    /// Resending a request in doubt is safe: it has the same precondition and the same write id.
+    /// It is safe to resend a request that got no response, because every attempt has the same
+    /// precondition and the same write id.
     pub(crate) async fn store_object<F>(
         &self,
         payload_bytes: Option<u64>,
@@ -187,9 +189,9 @@ impl PendingWrite {
         }
     }
 
-    /// Updates the file's entry in the namespace from the store after a failed precondition. The
-    /// intent (the metadata record of this write) must be cleared first, because a sync skips a
-    /// name that has one.
+    /// Updates the file's entry in the namespace from the store, after the write's precondition has
+    /// failed. The intent (the metadata record of this write) must be cleared first, because a sync
+    /// skips any path with a write in progress.
     pub(super) async fn refresh_name(&self) -> Result<()> {
         let (Some(dir), Some(name)) = (self.path.parent(), self.path.name()) else {
             return Ok(());
@@ -219,9 +221,10 @@ impl PendingWrite {
         }
     }
 
-    /// Starts a background task for a committed write whose request `in_doubt` got no response. It
-    /// waits until the store can no longer execute that request, aborts any upload that it left
-    /// behind, and clears the intent (the metadata record of the write).
+    /// Starts a background cleanup for a write that has committed, although its earlier store
+    /// request `in_doubt` got no response. The task waits until the store can no longer execute
+    /// that request. It then aborts any multipart upload that the request created, and clears the
+    /// write's metadata record (its intent).
     pub(crate) fn clear_intent_after_expiry(self: &Arc<Self>, in_doubt: SentRequest) {
         let write = Arc::clone(self);
         self.write_path.tasks.background(async move {

@@ -11,11 +11,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-/// A group of writes that wait to commit together is released once it exceeds one in this many of
-/// the writes in flight, so that the store stays busy. With this many writers or fewer, no write
-/// ever waits.
+/// Writes that wait to commit together are released once their number exceeds the number of writes
+/// in flight divided by this value. That keeps the store busy. With this many writers or fewer, no
+/// write ever waits.
 const GROUP_SIZE_DIVISOR: usize = 8;
-/// A write waits for other writes to commit with it for at most its store latency divided by this.
+/// Limits how long a write waits to be committed together with other writes. The limit is the
+/// latency of the write's store request divided by this value.
 const WAIT_DIVISOR: u32 = 8;
 const MAX_WAIT: Duration = Duration::from_millis(50);
 

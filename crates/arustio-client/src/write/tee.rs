@@ -146,8 +146,8 @@ struct WriteSplitter {
     declared_length: Option<u64>,
     buffers: Vec<Bytes>,
     buffered: u64,
-    /// The indexes of blocks whose length, as declared to the block node with their first segment,
-    /// turned out to be wrong.
+    /// The indexes of blocks that were sent to a block node with a wrong length. The length is
+    /// declared with a block's first segment, before all of its data has been written.
     wrong_length: Vec<u64>,
 }
 

@@ -18,15 +18,17 @@ use crate::error::{FsError, Result};
 /// A part size that is derived from the file's length is rounded up to a multiple of this many
 /// bytes.
 const PART_SIZE_ALIGNMENT: u64 = 1 << 20;
-/// Divides the store's part limit into equal steps. If the file's length is known, one step is
-/// reserved in case the file turns out longer. Otherwise, the part size doubles after each step.
+/// Controls the part sizes of a multipart upload. One step is the store's maximum number of parts
+/// divided by this value. If the file's length is known, one step's worth of parts is held in
+/// reserve in case the file turns out longer. Otherwise, the part size doubles after each step.
 const PART_COUNT_DIVISOR: u64 = 10;
 /// The deadline for uploading one part. It is long to allow for slow links. A request that stalls
 /// or gets no response fails much earlier.
 const PART_DEADLINE: Duration = Duration::from_secs(60 * 60);
 
-/// The margin added to a write's age when determining which of a key's multipart uploads it may
-/// have started. Stores report an upload's age in whole seconds, and clocks drift.
+/// Cleanup aborts the multipart uploads to a key that are no older than the write itself, plus this
+/// margin. The margin is needed because stores report an upload's age in whole seconds, and clocks
+/// drift.
 const UPLOAD_AGE_MARGIN: Duration = Duration::from_secs(10);
 
 /// A multipart upload in progress.
@@ -42,8 +44,8 @@ pub(crate) struct MultipartUpload {
 #[derive(Debug)]
 pub(crate) struct UploadStart {
     pub(crate) multipart: Result<MultipartUpload>,
-    /// The last request that created, or may still create, an upload that this writer has no handle
-    /// to.
+    /// The last request to start a multipart upload that got no response. That request may have
+    /// created, or may yet create, an upload whose ID this writer does not know.
     pub(crate) orphan_request: Option<SentRequest>,
 }
 
@@ -95,7 +97,7 @@ impl PartSizes {
 }
 
 impl PendingWrite {
-    /// Starts a multipart upload and records its ID before the first part is sent (W3). This
+    /// Starts a multipart upload and records its ID before the first part is sent (guarantee W3). This
     /// continues even if the receiver is dropped, because aborting the write requires the upload's
     /// ID.
     pub(crate) fn begin_upload(self: &Arc<Self>) -> oneshot::Receiver<UploadStart> {
@@ -136,9 +138,9 @@ impl PendingWrite {
         Ok(multipart)
     }
 
-    /// Starts a multipart upload. Retries once after a lost response, and for `store_timeout`
-    /// during an outage. Sets `orphan_request` to a request without a response, which may have
-    /// created another upload.
+    /// Starts a multipart upload. Retries once after a lost response, and for up to `store_timeout`
+    /// during an outage. If a request gets no response, it is saved in `orphan_request`, because it
+    /// may have created a second upload.
     async fn create_upload(
         &self,
         orphan_request: &mut Option<SentRequest>,
@@ -209,8 +211,8 @@ impl PendingWrite {
             .await
     }
 
-    /// Returns the error for a write that lost its lease, so that recovery has taken it over as
-    /// abandoned.
+    /// Returns the error for a write whose lease has expired. Recovery treats such a write as
+    /// abandoned and takes it over.
     pub(crate) fn lease_lost_error(&self) -> FsError {
         FsError::on(
             ErrorKind::Unknown,
@@ -222,9 +224,10 @@ impl PendingWrite {
 }
 
 impl MultipartUpload {
-    /// Starts uploading the next part, after waiting until it fits within `max_buffered` bytes,
-    /// `parallel` requests and the store's budget. `unchanged_at` is the offset at which the
-    /// replaced object has the same bytes, so that the store can copy them.
+    /// Starts uploading the next part. First waits until the part fits within the limits of
+    /// `max_buffered` bytes in flight, `parallel` requests, and the mount's upload budget. If the
+    /// object being replaced has the same bytes at the offset `unchanged_at`, the store copies them
+    /// from there if it can.
     pub(crate) async fn send(
         &mut self,
         write: &Arc<PendingWrite>,

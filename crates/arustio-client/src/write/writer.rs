@@ -41,13 +41,14 @@ pub(crate) struct Writer {
 struct WriteState {
     write: Arc<PendingWrite>,
     buffer: WriteBuffer,
-    /// The offset after which all bytes so far were declared unchanged from the replaced file.
+    /// The end offset of the last new data. The caller has declared all bytes written after this
+    /// offset to be the same as in the file being replaced.
     changed_end: u64,
     /// Receives the result while a multipart upload is being started.
     upload_start: Option<oneshot::Receiver<UploadStart>>,
     multipart: Option<MultipartUpload>,
-    /// The last request that created, or may still create, an upload that this writer has no handle
-    /// to.
+    /// The last request to start a multipart upload that got no response. That request may have
+    /// created, or may yet create, an upload whose ID this writer does not know.
     orphan_request: Option<SentRequest>,
     tee: Option<Tee>,
     stats: WriteStats,

@@ -21,7 +21,8 @@ use fake::{
     Behavior, FakeCluster, LONG_TIMEOUT, RunningServer, client, client_within, unused_addresses,
 };
 
-/// A timeout that allows several attempts and a response to the last of them.
+/// A request timeout that is short, but leaves time for several attempts and for the response to
+/// the last attempt.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Proposes a command with the given sequence number and a long deadline.

@@ -7,11 +7,11 @@ use super::{Entry, Inode};
 use crate::attributes::Kind;
 use crate::locks::NameKey;
 
-/// The current inode of each name.
+/// Maps each directory entry to its current inode.
 ///
-/// A directory that another host has moved can have two inodes. They share their files, so that the locks
-/// and unpublished data of a file are the same under both. They cannot share subdirectories, because the
-/// kernel allows only one entry for a directory.
+/// A directory that another host has moved can have two inodes. Both use the same inodes for the
+/// files inside, so that each file has only one set of locks and unsaved data. Subdirectories are
+/// not shared, because the kernel allows only one entry for a directory.
 #[derive(Debug, Default)]
 pub(super) struct NameIndex {
     /// The inodes of files and symbolic links, by the parent's file id and the name
@@ -42,7 +42,8 @@ impl NameIndex {
         self.files.remove(&entry.key()).or(directory)
     }
 
-    /// Removes the name of `inode` if it still refers to it. Returns whether it did.
+    /// Removes the directory entry of `inode` from the index, unless the entry now maps to another
+    /// inode. Returns `true` if the entry was removed.
     pub(super) fn remove_inode(&mut self, inode: &Arc<Inode>) -> bool {
         let Some(entry) = inode.entry() else {
             return false;

@@ -24,21 +24,23 @@ use crate::staging::Staging;
 
 /// The approximate memory of an inode with its version and index entries.
 const INODE_BYTES: u64 = 1_000;
-/// Inodes may use the memory budget divided by this before the mount makes the kernel evict some.
+/// The inode table's memory limit is the mount's memory budget divided by this value. Above that
+/// limit, the mount makes the kernel evict inodes.
 const MEMORY_DIVISOR: u64 = 2;
 /// The first substitute inode number, which is used when a file's id is already another inode's
 /// number. Substitutes are in `[2^61, 2^62)`, between sequential and randomly chosen file ids.
 const FIRST_SUBSTITUTE: u64 = 1 << 61;
-/// How long the kernel may not cache an entry after `open` found it out of date. The kernel retries an
-/// `open` only once, so the retry must not depend on a cached entry again.
+/// After `open` finds a directory entry out of date, the kernel is not allowed to cache that entry
+/// for this long. The kernel retries an `open` only once, so the retry must use a fresh lookup.
 const CONTENDED_FOR: Duration = Duration::from_secs(5);
-/// The interval within which the kernel may process replies out of order: a listing after a lookup
-/// that was sent later.
+/// The time window within which the kernel may process replies out of order. For example, it may
+/// process a listing reply after a lookup reply that was sent later.
 const REPLY_REORDER: Duration = Duration::from_millis(100);
 
 const MAX_REMOVED_NAMES: usize = 16_384;
 
-/// When a response was requested, and the time as of which it is current.
+/// The age of a metadata response: when its request was sent, and when its contents were last known
+/// to be current.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Observed {
     pub(crate) sent: Instant,
@@ -83,8 +85,9 @@ pub(crate) struct InodeTable {
 #[derive(Debug)]
 struct Index {
     by_number: HashMap<u64, Arc<Inode>>,
-    /// The current inode of each directory entry. An inode that another host replaced still
-    /// remembers its entry, to upload its changes there, but is not in this index.
+    /// The current inode of each directory entry. If another host has replaced a file, the old
+    /// inode is not in this index, although it keeps its entry so that its changes can be uploaded
+    /// there.
     by_name: NameIndex,
     /// The inodes of files by file id. Directories are not included: one that another host moved
     /// always gets a new inode, because the kernel cannot move a directory entry while it holds a
@@ -94,7 +97,8 @@ struct Index {
     /// or a staging file.
     written: HashMap<u64, Arc<Inode>>,
     contended: HashMap<NameKey, Instant>,
-    /// The names that this mount has removed most recently, for directory offsets that refer to them.
+    /// The directory entries that this mount has removed most recently. They let `readdir` resume
+    /// from an offset that refers to a removed entry.
     removed: VecDeque<NameKey>,
 
     memory: Reservation,
@@ -462,8 +466,9 @@ impl InodeTable {
         }
     }
 
-    /// Prepares a rename or unlink of `entry`: drops the kernel's entry for the same name under another
-    /// inode of the directory, which the kernel would not update.
+    /// Prepares a rename or unlink of `entry`. A moved directory can have two inodes, and the
+    /// kernel may have cached the same name under the other one. This drops that cached entry,
+    /// because the kernel would not update it.
     pub(crate) async fn invalidate_alias(&self, entry: &Entry) {
         let Some(inode) = self.find(entry) else {
             return;
@@ -484,8 +489,8 @@ impl InodeTable {
         }
     }
 
-    /// Makes the kernel drop its cached directory entry for `inode` if the path has `names.ttl`,
-    /// under which the kernel would otherwise use that entry for a long time.
+    /// Makes the kernel drop its cached directory entry for `inode`. Does this only if the path has
+    /// the `names.ttl` setting, which lets the kernel cache entries for a long time.
     fn invalidate_entry(&self, inode: &Inode) {
         if let Some(entry) = inode.entry()
             && !inode.settings().names_ttl.is_zero()
@@ -503,8 +508,8 @@ fn referenced(inode: &Arc<Inode>) -> Arc<Inode> {
     Arc::clone(inode)
 }
 
-/// Adds a kernel reference to the current inode of `entry`, which may have been found through another
-/// inode of the directory before.
+/// Adds a kernel reference to `inode`, and records `entry` as its directory entry. The previous
+/// entry may have used another inode of the same parent directory.
 fn found_at(entry: &Entry, inode: &Arc<Inode>) -> Arc<Inode> {
     let _previous = inode.state.lock().entry.replace(entry.clone());
     referenced(inode)
@@ -630,9 +635,9 @@ impl Inode {
     }
 
     /// Returns whether this inode may be reused for `entry` after another host has renamed the file
-    /// there. A file with a writer may not, because its changes go to the name that was opened. Nor
-    /// may one whose old entry the kernel has cached, because the old name would then reach the new
-    /// one.
+    /// to `entry`. It may not if the file has a writer, whose changes must go to the path that was
+    /// opened. It also may not if the kernel has cached the old entry, because the old path would
+    /// then open the renamed file.
     fn can_appear_at(&self, entry: &Entry) -> bool {
         let state = self.state.lock();
         let io = self.io();

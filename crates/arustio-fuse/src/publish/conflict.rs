@@ -13,8 +13,8 @@ use crate::staging::{Record, Staging};
 
 const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
-/// How a publish (the upload and commit of a file) continues after a failed attempt has been
-/// compared with the file's current version.
+/// What to do after an attempt to upload and commit a file has failed, based on the file's current
+/// version in the namespace.
 #[derive(Debug)]
 pub(super) enum Resolution {
     /// The namespace still has the version that the local changes are based on. Retry the upload
@@ -33,14 +33,16 @@ pub(super) enum Resolution {
     Replacing,
 }
 
-/// What all processes that use a locally written file may do with another file that has since taken
-/// its name.
+/// The access that the processes using a locally written file have to another file that has
+/// replaced it at the same path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rights {
     None,
-    /// The processes may open the other file in the way that they opened their own.
+    /// All processes that use the local file have the same read or write access to the file that
+    /// replaced it.
     Open,
-    /// The processes may open the other file, and also change its mode and times.
+    /// All processes that use the local file may open the file that replaced it, and may also
+    /// change that file's mode and times.
     Owner,
 }
 
@@ -134,9 +136,9 @@ fn is_same_version(base: Option<&FileStatus>, newest: Option<&FileStatus>) -> bo
     }
 }
 
-/// Checks whether `newest` was stored by one of this file's own commit attempts whose outcome was
-/// unknown, and if so returns how to continue. Each attempt has a random content id, and recovery
-/// assigns it only to the object that this attempt wrote.
+/// Checks whether the stored version `newest` came from an earlier commit attempt of this file
+/// whose outcome was unknown. If so, returns how to continue. The check compares content ids: each
+/// attempt has a random one, which recovery assigns only to the object that the attempt wrote.
 fn resolve_own_attempt(record: &mut Record, newest: &Arc<FileStatus>) -> Option<Resolution> {
     let mut attempts = record.in_doubt.iter();
     let attempt = *attempts.find(|attempt| Some(attempt.content) == newest.content_id())?;
@@ -161,7 +163,8 @@ fn resolve_own_attempt(record: &mut Record, newest: &Arc<FileStatus>) -> Option<
     Some(Resolution::Replacing)
 }
 
-/// Makes the file keep its mode and owner if it was deleted or another file took its name.
+/// If the stored file was deleted or replaced by another file, adds its mode and owner to the
+/// pending attributes, so that the next commit preserves them.
 fn keep_own_permissions(record: &mut Record, newest: Option<&FileStatus>) {
     if let Some(base) = &record.base
         && newest.is_none_or(|newest| newest.inode != base.inode)
@@ -174,9 +177,10 @@ fn keep_own_permissions(record: &mut Record, newest: Option<&FileStatus>) {
     }
 }
 
-/// Adjusts the pending attributes when local appends move onto `newest`, which may be another file.
-/// That file keeps its mode and owner, except that private data stays private. Fails if that takes
-/// a `chmod` that the writers may not make.
+/// Adjusts the pending attributes when local appends are moved to the end of `newest`, which may be
+/// a different file. That file keeps its mode and owner. However, if only the owner could access
+/// the appended data, the file's group and other permission bits are cleared. Fails if the writers
+/// are not allowed to change that mode.
 fn rebase_attributes(
     record: &mut Record,
     newest: Option<&FileStatus>,

@@ -23,7 +23,7 @@ use crate::staging::state::{Phase, WriteMode};
 use crate::staging::{Attempt, Staging, Upload};
 
 /// The upload of a file that is still open starts when this many new bytes are waiting. A smaller
-/// file is one request.
+/// file is uploaded with a single request.
 pub(crate) const PART_BYTES: u64 = 8 << 20;
 /// How many files are streamed at a time. Each holds up to one part in memory, even while it is idle.
 pub(crate) const MAX_STREAMS: usize = 16;
@@ -31,7 +31,8 @@ pub(crate) const MAX_STREAMS: usize = 16;
 pub(crate) const MAX_UNSENT_BYTES: u64 = 1 << 30;
 /// The size of one read from the staging file. An upload that waits for the store holds this much.
 const READ_BYTES: u64 = 2 << 20;
-/// A shorter read comes from the page cache faster than another thread could be woken.
+/// The minimum size of a local file read that runs on a blocking thread. A shorter read runs
+/// inline, because the page cache serves it faster than another thread could be woken.
 const MIN_BLOCKING_READ_BYTES: u64 = 1 << 20;
 
 pub(super) async fn abort(upload: Option<Upload>) {
@@ -162,8 +163,8 @@ impl Publisher {
         false
     }
 
-    /// Restarts the file's open upload if a rename has moved the object of the version that it is
-    /// based on. Returns whether it restarted the upload.
+    /// Restarts the file's upload in progress if a rename has moved the stored object that the
+    /// local changes are based on. Returns `true` if it restarted the upload.
     async fn follow_moved_base(&self, inode: &Inode, staging: &Staging) -> bool {
         let Some(entry) = inode.entry() else {
             return false;
@@ -185,8 +186,9 @@ impl Publisher {
         can_restart
     }
 
-    /// Starts the upload of a file that is still being written. If it replaces whatever has its name, a
-    /// conflict is resolved now, because the file may not fit on the local disk until `close`.
+    /// Starts the upload of a file that is still being written. If the write replaces the whole
+    /// file, a conflict with another host is resolved immediately instead of at `close`, because
+    /// the data may not fit on the local disk until then.
     async fn start_stream(
         &self,
         inode: &Inode,

@@ -11,8 +11,8 @@ use crate::read_cache::{Fill, ReadCache};
 
 /// Buffers are written to disk in batches of this size. A reader that stops earlier uses no disk space.
 const BATCH_BYTES: u64 = 2 << 20;
-/// A read this many bytes past the prefix that was copied to the read cache shows that the file is
-/// not read sequentially.
+/// Copying a file into the read cache stops if a read starts more than this many bytes past the
+/// copied part, because the file is then not being read sequentially.
 const MAX_GAP: u64 = 4 << 20;
 
 /// A copy of a file into the local read cache, built from the data of sequential reads.
@@ -44,8 +44,9 @@ impl CacheCopy {
         }
     }
 
-    /// Adds the result of a read. Returns `None` if the copy is finished or abandoned, which happens
-    /// when the disk falls so far behind that `memory` is exhausted. The reader never waits for it.
+    /// Adds the data of a read at `offset` to the copy, without waiting for the disk. Returns
+    /// `None` if the copy is finished or abandoned. It is abandoned, for example, if the data that
+    /// waits for the disk exceeds the `memory` budget.
     pub(super) fn add(
         mut self,
         mut offset: u64,

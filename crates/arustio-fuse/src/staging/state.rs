@@ -84,13 +84,14 @@ pub(crate) struct State {
     phase: Phase,
     /// The combined write mode of the modifications that are not committed yet.
     mode: WriteMode,
-    /// No later modification changes `mode`: the file was opened with `O_TRUNC` or `O_EXCL`.
+    /// `true` if later modifications cannot change `mode`, because the file was opened with
+    /// `O_TRUNC` or `O_EXCL`.
     mode_is_fixed: bool,
     size: u64,
     base_size: u64,
     unchanged: Unchanged,
-    /// Whether the stored version that the next commit replaces is another client's file, from
-    /// which the local contents are not derived.
+    /// `true` if the next commit will overwrite a version that another client wrote, and the local
+    /// contents are not based on that version.
     base_is_foreign: bool,
     local_from: u64,
     /// Whether the bytes below `local_from` were freed from the local disk and exist only in the
@@ -196,7 +197,8 @@ impl State {
         self.acknowledged.is_some()
     }
 
-    /// Returns whether the file has a name and its local state is not in the namespace.
+    /// Returns `true` if the file has uncommitted local changes or a failed write. Returns `false`
+    /// for a file that has been unlinked.
     pub(crate) fn is_unpublished(&self) -> bool {
         self.phase != Phase::Orphaned && (self.phase != Phase::Clean || self.poison.is_some())
     }
@@ -205,13 +207,14 @@ impl State {
         self.unchanged.covers(range)
     }
 
-    /// Returns whether the stored version that the changes are based on is a prefix of the current
-    /// contents, as after appends only.
+    /// Returns `true` if the local contents start with all bytes of the stored version that they
+    /// are based on. This is the case if the file has only been appended to.
     pub(crate) fn extends_base(&self) -> bool {
         !self.base_is_foreign && self.unchanged.covers(&(0..self.base_size))
     }
 
-    /// Admits a modification. The caller applies it to the disk and then calls [`Self::finish_edit`].
+    /// Checks that a modification can be applied now, and records that it has started. The caller
+    /// applies it to the disk and then calls [`Self::finish_edit`].
     pub(crate) fn start_edit(&mut self, edit: &Edit, mode: WriteMode) -> Result<(), Blocked> {
         self.check_edit(edit, mode)?;
         let truncates = *edit == Edit::Resize(0) && mode == WriteMode::Replace;
@@ -357,7 +360,8 @@ impl State {
         }
     }
 
-    /// Returns whether the open upload must be replaced, and assumes that the caller does so.
+    /// Returns `true` if the file's upload in progress must be restarted, and clears that flag. The
+    /// caller must then restart the upload.
     pub(crate) fn take_restart(&mut self) -> bool {
         std::mem::take(&mut self.restart)
     }
@@ -383,8 +387,9 @@ impl State {
         self.released = true;
     }
 
-    /// Lets `close` return before the file's changes are uploaded. Returns `false` if they cannot
-    /// be delayed, which requires that all of them are appends.
+    /// Tries to defer the upload of the file's changes, so that `close` can return immediately.
+    /// Returns `false` if the upload cannot be deferred, for example because some changes are not
+    /// appends.
     pub(crate) fn acknowledge(&mut self) -> bool {
         let is_healthy = self.phase == Phase::Dirty && self.poison.is_none() && !self.released;
         let can_delay = is_healthy && self.mode == WriteMode::Append && self.unreported.is_none();
@@ -394,8 +399,8 @@ impl State {
         can_delay
     }
 
-    /// Extends the commit of delayed appends, whose `close` has already returned, to the first
-    /// `size` bytes of the file, which are known to be stored.
+    /// Makes the current commit of deferred appends cover the first `size` bytes of the file. Used
+    /// when an earlier attempt turns out to have stored that many bytes.
     pub(crate) fn acknowledge_up_to(&mut self, size: u64) {
         self.acknowledged = Some(size);
     }
@@ -439,8 +444,8 @@ impl State {
         (self.unchanged, self.base_is_foreign) = (Unchanged::all(size), false);
     }
 
-    /// Records that the next commit replaces another stored version, of `size` bytes, from which
-    /// the local contents are not derived.
+    /// Records that the next commit will overwrite a different stored version, which has `size`
+    /// bytes. The local contents are not based on that version.
     pub(crate) fn base_replaced(&mut self, size: u64) {
         self.base_size = size;
         (self.unchanged, self.base_is_foreign) = (Unchanged::default(), true);

@@ -9,8 +9,9 @@ use tokio::time::Instant;
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// A file that is appended to continuously, such as a log, is uploaded at this interval.
 const MAX_LOG_DELAY: Duration = Duration::from_secs(60);
-/// After a background upload of an open file, the next one waits this many times its duration,
-/// because each upload writes a whole object.
+/// After a background upload of an open file, the delay before the next upload is the upload's
+/// duration multiplied by this factor. This limits the cost, because each upload rewrites the whole
+/// object.
 const IDLE_FACTOR: u32 = 10;
 
 /// The deadlines at which the appends to one file are uploaded without a `close` or `fsync`.
@@ -37,8 +38,8 @@ impl Timer {
         self.delayed.is_some()
     }
 
-    /// Returns when to upload the file, or `None` if nothing is due. A file of `size` bytes of
-    /// which at least 10% are `new_bytes` does not wait for a pause in the writes.
+    /// Returns when to upload the file, or `None` if nothing is due. If `new_bytes` is at least 10%
+    /// of the file's `size`, the upload is due early, even if the application keeps appending.
     pub(crate) fn deadline(&self, new_bytes: u64, size: u64) -> Option<Instant> {
         let log = self.appends.map(|(first, last)| {
             let max_delay = if new_bytes.saturating_mul(10) >= size {

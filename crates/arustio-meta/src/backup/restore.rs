@@ -37,10 +37,11 @@ use crate::namespace::txn::Txn;
 use crate::namespace::{StateHash, VerifyReport};
 
 /// Amount by which a restore advances every ID counter, so that IDs allocated after the backup was
-/// taken are not reused (N9).
+/// taken are not reused (guarantee N9).
 const COUNTER_SKIP: u64 = 1 << 32;
-/// Minimum time after a restore before a client may take over an unfinished write or store
-/// operation from the backup, in milliseconds. It equals the session lease that clients request.
+/// Minimum delay, in milliseconds, between a restore and the time at which a client may take over
+/// an unfinished write or store operation from the backup. It equals the duration of the session
+/// lease that clients request.
 const MIN_TAKEOVER_DELAY_MS: u64 = 60_000;
 
 /// Approximate size of each write batch during a restore, in bytes.

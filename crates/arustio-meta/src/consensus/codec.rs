@@ -20,8 +20,9 @@ use crate::state_machine::{FeatureLevel, LogPosition, ReplicatedTime};
 /// Format version of the Raft log records that this release writes, except those that use
 /// `FORMAT_WITH_LEVELS`.
 const FORMAT: u8 = 1;
-/// Format version of membership records that carry a feature level (the version of the rules for
-/// applying log entries) above the first.
+/// Format version of the membership records that include feature levels. A feature level is a
+/// version of the rules for applying log entries. This format is used only if a record has a level
+/// higher than the initial one.
 const FORMAT_WITH_LEVELS: u8 = 2;
 
 /// First byte of a normal entry that holds a timestamp and a state machine command.
@@ -29,12 +30,13 @@ const COMMAND: u8 = 1;
 /// First byte of a Raft log entry that binds a member to its data directory, so that the member ID
 /// cannot be used with another directory.
 const BIND: u8 = 2;
-/// First byte of a state checkpoint entry (a log entry at which replicas compare state hashes) from
-/// older releases. Their hash included the text of rejection messages, so it is no longer
-/// comparable and is ignored.
+/// First byte of the Raft log entries with which older releases compared the state hashes of
+/// replicas. The hash in such an entry is ignored: it included the text of rejection messages, so
+/// it cannot be compared with current hashes.
 const LEGACY_CHECKPOINT: u8 = 3;
 /// First byte of a state checkpoint entry, a Raft log entry at which every member records a hash of
-/// its state. The entry carries the hash that all members should have had at an earlier checkpoint.
+/// its state. The entry also carries the leader's hash from an earlier checkpoint, which each
+/// member compares with its own.
 const CHECKPOINT: u8 = 4;
 
 /// Size of the header before a command in an entry's data: the kind byte and the timestamp.
@@ -79,8 +81,9 @@ pub(crate) enum Payload<'a> {
     /// A membership change that records which data directory a member uses, so that its ID cannot
     /// be used with another.
     Bind(MembershipChange),
-    /// A state checkpoint, at which every member records a hash of its state. Holds the index of an
-    /// earlier checkpoint and the leader's hash there, for members to compare with their own.
+    /// A state checkpoint, at which every member records a hash of its state. Holds the log index
+    /// of an earlier checkpoint and the leader's state hash at that index. Each member compares
+    /// that hash with its own.
     Checkpoint(LogIndex, u128),
 }
 
@@ -409,8 +412,8 @@ fn decode_and_validate(bytes: &[u8], local_id: NodeId) -> Result<Message, &'stat
     Ok(message)
 }
 
-/// Checks that the entries of an append message have consecutive indexes, and that their terms
-/// never decrease from the preceding entry's term to the sender's term.
+/// Checks that the entries of a Raft append message have consecutive indexes and non-decreasing
+/// terms. The terms must lie between the term of the preceding log entry and the sender's term.
 fn validate_append(append: &Message) -> Result<(), &'static str> {
     let (mut index, mut term) = (append.index, append.log_term.max(1));
     for entry in &append.entries {
@@ -469,9 +472,9 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    /// Like `new`, but also accepts the format `FORMAT_WITH_LEVELS`, in which a record also has
-    /// feature levels (versions of the rules for applying entries). Returns `true` for that format,
-    /// together with the reader.
+    /// Like `new`, but also accepts the format `FORMAT_WITH_LEVELS`, whose records include feature
+    /// levels (versions of the rules for applying entries). Returns the reader, and `true` if the
+    /// record has that format.
     fn with_optional_levels(
         what: &'static str,
         bytes: &'a [u8],

@@ -35,8 +35,8 @@ const MEMBERS: &[u8] = b"members";
 const TRUNCATED: &[u8] = b"truncated";
 const INSTALLING: &[u8] = b"installing";
 
-/// The position (index 1, term 1) after which the log of a new Raft group starts, as if that entry
-/// had been compacted.
+/// The starting position (index 1, term 1) of a new Raft group's log. The first real entry follows
+/// it, as if the entry at this position had been compacted.
 pub(crate) const START: LogPosition = LogPosition::new(1, 1);
 
 /// Reads the member identity stored in a log engine. Returns `None` if the engine is empty.
@@ -122,9 +122,9 @@ impl RaftLog {
         Ok(log)
     }
 
-    /// Recovers from a crash during a snapshot installation. Completes the installation if the
-    /// state's `applied` index shows that the state was already replaced. Otherwise deletes the
-    /// record that an installation had started.
+    /// Recovers from a crash during a snapshot installation. If the `applied` index shows that the
+    /// snapshot has already replaced the state, this completes the installation. Otherwise it
+    /// deletes the installation marker from the log.
     pub(crate) fn recover_installation(&mut self, applied: LogIndex) -> Result<(), FatalError> {
         let Some(marker) = self.engine.get(Family::Meta, INSTALLING)? else {
             return Ok(());

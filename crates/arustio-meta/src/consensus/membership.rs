@@ -55,8 +55,8 @@ pub struct Membership {
     /// The highest feature level (version of the rules for applying log entries) that each member
     /// supports. A member that is not in the map supports only the first level.
     pub levels: BTreeMap<NodeId, FeatureLevel>,
-    /// The feature level (version of the rules for applying log entries) that the group uses: the
-    /// highest that all members have supported at the same time.
+    /// The feature level (version of the rules for applying log entries) that the group uses. It
+    /// rises once all members support a higher level, and never decreases.
     pub level: FeatureLevel,
 }
 
@@ -82,9 +82,9 @@ pub enum MembershipChange {
         /// The member to remove.
         id: NodeId,
     },
-    /// Records which data directory a member uses, so that its ID cannot be used with another. Also
-    /// updates its address and its feature level (the newest version of the rules for applying
-    /// entries that it supports).
+    /// Records which data directory a member uses, so that the member ID cannot be used with
+    /// another directory. Also updates the member's address and the highest feature level (version
+    /// of the rules for applying log entries) that the member supports.
     Bind {
         /// The member whose data directory is being recorded.
         id: NodeId,

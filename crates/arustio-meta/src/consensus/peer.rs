@@ -57,8 +57,9 @@ use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::{Applied, FeatureLevel, LogPosition, ReplicatedTime, StateMachine};
 use crate::store::{RaftRole, StoreStatus};
 
-/// Maximum amount by which a message's term may exceed this member's term. No real member misses
-/// this many elections, and it would take as many maximal jumps to overflow the term.
+/// Maximum amount by which the term of an incoming Raft message may exceed this member's term. No
+/// real member misses this many elections. The limit keeps an invalid message from overflowing the
+/// term, which would take 2^32 jumps of this size.
 const MAX_TERM_JUMP: u64 = 1 << 32;
 
 /// An encoded command waiting to be appended to the log.
@@ -130,8 +131,9 @@ pub(crate) enum EntryKind {
     /// A membership change. Holds the new membership, or the reason why binding a member to its
     /// data directory was rejected.
     Members(Result<Arc<Membership>, Rejection>),
-    /// A state checkpoint, at which every member records a hash of its state. Holds the index of an
-    /// earlier checkpoint and the leader's hash there, for members to compare with their own.
+    /// A state checkpoint, at which every member records a hash of its state. Holds the log index
+    /// of an earlier checkpoint and the leader's state hash at that index. Each member compares
+    /// that hash with its own.
     Checkpoint(LogIndex, u128),
 }
 
@@ -167,8 +169,8 @@ pub(crate) struct Peer {
     node: RawNode<RaftLog>,
     rng: StdRng,
     election_ticks: usize,
-    /// The current election timeout in ticks. It is drawn again when the term, role or leader
-    /// differs from `last_view`.
+    /// The current election timeout in ticks. A new random timeout is chosen whenever the term,
+    /// role or leader differs from the values in `last_view`.
     timeout: usize,
     last_view: Option<(u64, StateRole, u64)>,
     timestamps: timestamps::Timestamps,
@@ -322,9 +324,10 @@ impl Peer {
         }
     }
 
-    /// Restores the invariant that the next index for member `from` is above its matched index. A
-    /// raft-rs leader breaks it when a rejection arrives late during probing (tikv/raft-rs#557). It
-    /// would then resend acknowledged entries, which could be rejected again.
+    /// Restores the Raft invariant that the leader's next index for member `from` is above that
+    /// member's matched index. raft-rs breaks the invariant when a rejection arrives late during
+    /// probing (tikv/raft-rs#557). Without this fix, the leader would resend acknowledged entries,
+    /// which could be rejected again.
     fn keep_next_above_matched(&mut self, from: u64) {
         if self.node.raft.state != StateRole::Leader {
             return;
@@ -625,9 +628,9 @@ impl Peer {
         (leader != 0).then(|| NodeId::new(leader))
     }
 
-    /// Overrides the election timeout of raft-rs with one from the seeded RNG, to keep the peer
-    /// deterministic. Must be called after every input. A new timeout is drawn whenever the term,
-    /// role or leader changes, which is when raft-rs draws its own.
+    /// Replaces the election timeout that raft-rs chose with a value from the seeded RNG, to keep
+    /// the peer deterministic. Must be called after every input. Like raft-rs, it picks a new
+    /// timeout whenever the term, role or leader changes.
     fn randomize_election_timeout(&mut self) {
         let raft = &mut self.node.raft;
         let view = (raft.term, raft.state, raft.leader_id);
@@ -702,8 +705,9 @@ fn installation(ready: &Ready) -> Option<(LogPosition, Membership)> {
     Some((position, members))
 }
 
-/// Reconciles the commit index with the applied position after a crash, and returns the index to
-/// resume from. Fails if the log and the state cannot belong together.
+/// Reconciles the log's commit index with the state machine's applied position after a crash, and
+/// returns the index to resume from. Fails if the log and the state are inconsistent with each
+/// other.
 fn reconcile(log: &mut RaftLog, applied: Applied) -> Result<LogIndex, FatalError> {
     let applied = applied.position.index;
     let last = log.last().index;

@@ -41,8 +41,9 @@ pub const STATE_HASH: &[u8] = b"hash";
 /// Key in the `meta` column family that holds the cluster ID and the incarnation (which changes
 /// with every restore from a backup).
 pub const IDENTITY: &[u8] = b"identity";
-/// Key in the `meta` column family that holds the log index of the newest removal of a directory
-/// entry whose tombstone has been discarded.
+/// Key in the `meta` column family that holds the log index up to which tombstones have been
+/// pruned. A tombstone records the removal of a directory entry, and this index belongs to the
+/// newest pruned one.
 pub const LAST_PRUNED_REMOVAL: &[u8] = b"forgotten";
 /// Key in the `meta` column family that holds the log index of the most recent removal of a
 /// directory entry.
@@ -301,9 +302,9 @@ pub fn removals_since(index: LogIndex) -> Vec<u8> {
     tagged(REMOVAL_BY_INDEX, &[&index.get().to_be_bytes()])
 }
 
-/// Parses a [`removal_by_index`] key of the `jobs` column family into the log index at which a
-/// directory entry was removed and the [`removal`] key of its tombstone. Returns `None` for any
-/// other key.
+/// Parses a [`removal_by_index`] key of the `jobs` column family. Returns the log index at which a
+/// directory entry was removed, and the [`removal`] key of that entry's tombstone. Returns `None`
+/// for any other key.
 pub fn removal_of_index(key: &[u8]) -> Option<(LogIndex, Vec<u8>)> {
     let rest = key.strip_prefix(&[REMOVAL_BY_INDEX])?;
     let dir_and_name = rest.get(8..).filter(|rest| rest.len() > 8)?;

@@ -17,8 +17,9 @@ use super::{Batch, Direction, EngineError, Family, KvEngine, Scan, Visit};
 type Pending = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 type ReadCache = HashMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// A column family, a key, and the key's pending state before a change: `None` for no change,
-/// `Some(None)` for a deletion, or a value.
+/// The information needed to undo one change to the overlay: the column family, the key, and what
+/// the overlay held for the key before. That is `None` for nothing, `Some(None)` for a pending
+/// deletion, or a pending value.
 type UndoEntry = (Family, Vec<u8>, Option<Option<Vec<u8>>>);
 
 /// Pending changes layered over an engine. The engine is not modified until the batch from

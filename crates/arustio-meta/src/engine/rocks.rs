@@ -42,8 +42,8 @@ use super::{
 
 /// Format version of the engine directory, its column families and their tuning.
 const FORMAT: u32 = 1;
-/// The SST format version to write. RocksDB reads it since 6.6, but reads the next version only
-/// since 8.6.
+/// The format version in which SST files are written. RocksDB 6.6 and later can read version 5,
+/// whereas version 6 would require RocksDB 8.6.
 const TABLE_FORMAT: i32 = 5;
 /// The magic number in the last 8 bytes of an SST file.
 const SST_MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
@@ -224,8 +224,8 @@ impl RocksEngine {
         convert_error(self.kind, &self.path, action, error)
     }
 
-    /// Replaces the database, which must be closed, with the staged checkpoint and opens it. Rolls
-    /// back if opening fails.
+    /// Replaces the closed database with the checkpoint that a restore has copied to `db.new`, and
+    /// opens the result. If opening fails, puts the previous database back.
     fn swap(&self) -> Result<DB, EngineError> {
         let dir = self.dir();
         let (db, new, old) = (dir.join("db"), dir.join("db.new"), dir.join("db.old"));

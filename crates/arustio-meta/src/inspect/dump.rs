@@ -256,9 +256,9 @@ fn mount(entry: &MountEntry) -> Value {
     })
 }
 
-/// Converts a key/value pair from the column family of unfinished writes (`intents`) or pending
-/// store changes (`effects`) to JSON. The pair is either a record, which `record` decodes, or an
-/// index entry that points to one.
+/// Converts a key/value pair from the `intents` or `effects` column family to JSON. These families
+/// hold records of unfinished writes and store operations, as well as index entries that point to
+/// the records. The `record` callback decodes a record.
 fn pending_op_or_index(
     record_key: &[u8],
     value: &[u8],

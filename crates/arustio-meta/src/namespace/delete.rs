@@ -66,9 +66,9 @@ pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs<'_>)
     Ok(outcome)
 }
 
-/// Returns the `NotFound` rejection for a path that is not in the namespace. Aborts the command
-/// instead if the client must first check that the object store does not have the path either.
-/// `proofs` show which paths it has just checked.
+/// Returns the `NotFound` rejection for a path that is not in the namespace. The object store could
+/// still have the path, so unless `proofs` show that the client has just checked the store, this
+/// aborts the command and makes the client check first.
 pub(crate) fn reject_not_found(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -84,7 +84,7 @@ pub(crate) fn reject_not_found(
     ))
 }
 
-/// Rejects moving or deleting `/`, a mount point, or a directory that contains a mount point (N7).
+/// Rejects moving or deleting `/`, a mount point, or a directory that contains a mount point (guarantee N7).
 /// `verb` is the operation's past participle, for the error message.
 pub(crate) fn reject_root_or_mount(txn: &Txn<'_>, resolved: &ResolvedPath, verb: &str) -> Step<()> {
     let reject = |message: String| Rejection::on(ErrorKind::Unsupported, &resolved.path, message);
@@ -247,9 +247,9 @@ fn record_delete_tree_effect(
     pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)
 }
 
-/// Frees the records of `inodes`, which belong to a deleted directory tree and whose objects are
-/// now deleted from the store. A client that resumes `effect`, the pending delete of that tree,
-/// then starts after them.
+/// Frees the records of `inodes` after the client has deleted their objects from the store. The
+/// inodes belong to the directory tree that the pending operation `effect` is deleting. Also saves
+/// the progress, so that a client that resumes the delete skips these inodes.
 pub(crate) fn free_detached(
     txn: &mut Txn<'_>,
     ctx: &Context,

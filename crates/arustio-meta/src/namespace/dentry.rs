@@ -32,8 +32,9 @@ pub(crate) fn dir_record(txn: &Txn<'_>, id: InodeId) -> Read<DirRecord> {
     }
 }
 
-/// Stores an inode and links it under `name`, replacing any existing entry. A directory gets its
-/// parent pointer here. The caller updates the parent's mtime with [`entries_changed`].
+/// Stores an inode and links it under `name` in `parent`, replacing any existing entry. If the
+/// inode is a directory, also sets its parent pointer. The caller must update the parent's mtime
+/// with [`entries_changed`].
 pub(crate) fn link(
     txn: &mut Txn<'_>,
     parent: InodeId,
@@ -144,8 +145,8 @@ pub(crate) fn unlink_resolved(
     }
 }
 
-/// Marks the path of the object `key` as both changed and removed by this command, so that a store
-/// listing that started earlier cannot overwrite or recreate it. See [`touch_path`].
+/// Protects the path of the object `key` from stale store listings: a listing that started before
+/// this command can no longer overwrite or recreate the path's entry. See [`touch_path`].
 pub(crate) fn touch(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -158,9 +159,10 @@ pub(crate) fn touch(
     }
 }
 
-/// Marks the entry of `path` as both changed and removed by this command, so that a store listing
-/// that started earlier cannot overwrite or recreate it. If the path does not exist, records a
-/// tombstone for the component at which resolution stops.
+/// Protects `path` from stale store listings: a listing that started before this command can no
+/// longer overwrite or recreate its entry. To do so, stamps the entry with the command's log index
+/// and records a tombstone. If the path does not exist, the tombstone is for the component at which
+/// path resolution stops.
 pub(crate) fn touch_path(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Read<()> {
     match resolve::find(txn, path)? {
         Resolution::Exists(resolved) => {

@@ -23,7 +23,7 @@ pub(crate) struct MkdirArgs<'c> {
 }
 
 /// Creates a directory. Under a mount, also records an effect (a pending store operation) to write
-/// the marker object that represents the directory in the store (U2).
+/// the marker object that represents the directory in the store (guarantee U2).
 pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, request: &MkdirArgs<'_>) -> Step<Outcome> {
     match resolve::lookup(txn, request.path)? {
         Ok(resolved) => mkdir_existing(txn, ctx, request, &resolved),
@@ -110,9 +110,9 @@ pub(crate) fn record_marker_effect(
     pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)
 }
 
-/// Records and returns a pending store operation that writes a marker object for the parent of
-/// `removed`, if the parent is now empty and has none. Without one, the store would have no trace
-/// of the directory and the next sync would drop it. Does nothing if `write_id` is `None`.
+/// Keeps the parent directory of `removed` from disappearing from the object store when its last
+/// entry is removed. If the parent is now empty and has no directory marker object, records and
+/// returns a pending store operation that writes one. Does nothing if `write_id` is `None`.
 pub(crate) fn keep_parent(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -162,9 +162,9 @@ pub(crate) fn require_parent(path: &FsPath, missing: &MissingPath) -> Step<()> {
     Err(Rejection::on(ErrorKind::NotFound, path, message).into())
 }
 
-/// Creates the first `count` missing components as directories and returns them, outermost first.
-/// `loaded` is their initial state: complete if a sync has proven that the store has nothing under
-/// them.
+/// Creates the first `count` missing path components as directories and returns them, outermost
+/// first. `loaded` specifies whether their contents count as fully known, which is the case if the
+/// client has confirmed that the store has nothing under them.
 pub(crate) fn create_missing(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -31,9 +31,9 @@ struct RenameParts {
     new_path: FsPath,
 }
 
-/// Returns the effect (pending store operation) `id` and its mount. Aborts the command unless the
-/// caller's session is executing the effect, and all of its store requests that got no response
-/// have expired.
+/// Returns the effect (pending store operation) `id` and its mount if the caller is allowed to
+/// complete it. Aborts the command if the caller's session does not hold the effect, or if a store
+/// request for it got no response and could still execute.
 fn completable_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<(Effect, MountContext)> {
     let effect = pending_ops::held_effect(txn, ctx, id)?;
     let target = pending_ops::describe_target(txn, &effect)?;
@@ -199,9 +199,9 @@ fn restore_file(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<(
     Ok(())
 }
 
-/// Handles a directory marker (the object that represents a directory in the store) that a rename
-/// could not copy: assigns it to the directory at the old path again, recreating that directory if
-/// necessary.
+/// Undoes the rename of a directory's marker (the object that represents it in the store) after the
+/// marker could not be copied. Assigns the marker back to the directory at the old path, and
+/// recreates that directory if necessary.
 fn restore_marker(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -224,9 +224,10 @@ fn restore_marker(
     Ok(())
 }
 
-/// Drops a pending rename whose source object disappeared before it was copied. A file is deleted
-/// from the namespace, and reported as lost if `report` is set. A directory only loses its marker
-/// (the object that represented it in the store).
+/// Drops a pending rename whose source object disappeared from the store before it was copied. If
+/// the renamed entry is a file, deletes it from the namespace and, if `report` is set, reports it
+/// as lost. If it is a directory, keeps the directory and only clears the reference to its marker
+/// object.
 pub(crate) fn drop_rename(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -275,9 +276,9 @@ fn touch_both_keys(
     Ok(Outcome::Done)
 }
 
-/// Records that the caller cannot complete an effect (a pending store operation) for now. The
-/// effect stays pending with its error and is released, so the next client that needs it can claim
-/// it immediately.
+/// Records that the caller failed to execute an effect (a pending store operation), and stores
+/// `error` with it. The effect stays pending, but the caller no longer holds it, so another client
+/// can claim it immediately.
 pub(crate) fn record_failure(
     txn: &mut Txn<'_>,
     ctx: &Context,

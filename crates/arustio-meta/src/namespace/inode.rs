@@ -58,7 +58,8 @@ pub(crate) fn advance_ctime(attributes: &mut Attributes, now: Timestamp) {
 }
 
 /// Returns the record of a new, empty directory. Store listings that started before the log index
-/// `listed_since` cannot add entries to it, because it has no history of earlier removals.
+/// `listed_since` are not allowed to add entries to the directory, because they could bring back
+/// entries that were deleted before it was created.
 pub(crate) fn new_dir(attributes: Attributes, listed_since: LogIndex, loaded: Loaded) -> DirRecord {
     DirRecord {
         attributes,
@@ -124,9 +125,10 @@ pub(crate) fn marker_of(
     })
 }
 
-/// Returns how a file's content id (the ID under which its blocks are cached) is reported to
-/// clients: the `explicit_id` that its writer chose, or else, if `has_source` says that it has an
-/// object, the inputs for deriving one. A file with neither has no content.
+/// Returns the information from which a client obtains a file's content id, the ID under which its
+/// blocks are cached. This is `explicit_id` if the writer chose one. Otherwise it is the inputs for
+/// deriving the ID if the file has an object (`has_source`), and `Content::None` if it has no
+/// object.
 pub(crate) fn content(
     explicit_id: Option<ContentId>,
     has_source: bool,
@@ -236,7 +238,7 @@ pub(crate) fn status(
 }
 
 /// Returns the key by which an entry sorts in a listing: its name, followed by `/` for a directory
-/// (L1).
+/// (guarantee L1).
 pub(crate) fn child_key(name: &str, kind: FileKind) -> String {
     match kind {
         FileKind::File => name.to_owned(),
@@ -251,7 +253,7 @@ const MAX_PRINCIPAL_LEN: usize = 255;
 /// in `expected` is no longer current.
 ///
 /// These attributes are kept in the namespace and no store listing can undo them, so this does not
-/// count as a change of the directory entry (L2).
+/// count as a change of the directory entry (guarantee L2).
 pub(crate) fn set_attributes(
     txn: &mut Txn<'_>,
     ctx: &Context,

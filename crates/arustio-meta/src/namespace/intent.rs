@@ -23,14 +23,14 @@ use super::txn::{Context, Step, Txn};
 use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, settings};
 use crate::engine::record::{Attributes, FileRecord, InodeRecord};
 
-/// The maximum number of multipart uploads recorded for one unfinished file write. A writer starts
-/// one upload, and another after each request that gets no response.
+/// The maximum number of multipart uploads recorded for one unfinished file write. A writer
+/// normally needs one, but starts a new upload whenever a request gets no response.
 const MAX_UPLOADS: usize = 64;
 /// The maximum length of an upload id, in bytes.
 const MAX_UPLOAD_ID_LEN: usize = 4096;
 
 /// Starts a file write by recording an intent, the record that lets another client complete or
-/// abort the write if the writer dies (W3).
+/// abort the write if the writer dies (guarantee W3).
 pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> Step<Outcome> {
     // The commit supplies the mtime.
     let attributes = AttributeChange {
@@ -82,12 +82,12 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> S
     }))
 }
 
-/// Returns the file id that the writer requested for the new version, or `None` if it requested
-/// none or may not have it.
+/// Returns the file id that the writer requested for the new version of a file, or `None` if it
+/// requested no id or the id is not allowed.
 ///
-/// The file's current id stays only with a writer that has read the current content, because no
-/// other writer can know that it only appends. Any other id from the inode counter may belong to
-/// another file.
+/// A writer may keep the file's current id only if it has read the current content, because
+/// otherwise it cannot know that its write is an append. Any other id must be client-generated,
+/// because an id from the inode counter could belong to another file.
 fn granted_id(
     ctx: &Context,
     request: &BeginWrite,
@@ -102,9 +102,10 @@ fn granted_id(
     (request.replaces == Some(content)).then_some(id)
 }
 
-/// Returns the file id for the version that replaces `old`: the one granted when the write started
-/// if it is still allowed, and otherwise a new one. The old id is kept only if the write can be an
-/// append.
+/// Returns the file id for the new version that replaces the file `old`. Uses the id that was
+/// granted when the write started, if that id is still allowed, and otherwise allocates a new one.
+/// The id of `old` is allowed only if the write could be an append: the file does not shrink and
+/// neither version is a symbolic link.
 fn id_of_new_version(
     txn: &mut Txn<'_>,
     request: &CommitWrite,
@@ -159,8 +160,9 @@ fn prepare_replace(
     Ok((mount_ctx.clone(), file.version.clone()))
 }
 
-/// Checks that a missing path may be created, which requires that the client has just confirmed
-/// that the store does not have it, and creates its parents if requested. Returns its mount.
+/// Checks that a file can be created at a path that does not exist yet, and returns the path's
+/// mount. The client must have just confirmed that the object store does not have the path either.
+/// Creates missing parent directories if requested.
 fn prepare_create(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -212,9 +214,9 @@ pub(crate) fn record_upload(
     Ok(Outcome::Done)
 }
 
-/// Makes the file that the caller has written visible in the namespace (W1). If another version has
-/// taken the path, deletes the record of the unfinished write and rejects the commit with
-/// `Conflict`.
+/// Commits the caller's write, which makes the file visible in the namespace (guarantee W1). If a different
+/// version of the file was written concurrently, deletes the record of the unfinished write and
+/// rejects the commit with `Conflict`.
 pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, request: &CommitWrite) -> Step<Outcome> {
     let mut intent = pending_ops::held_intent(txn, ctx, request.intent)?;
     if intent.published && !ctx.limits.publishes_on_merge {
@@ -266,11 +268,11 @@ pub(crate) struct StoredWrite {
     pub(crate) target: Option<String>,
 }
 
-/// Makes `object` the visible version of `path` if it comes from an unfinished overwrite of that
-/// path, and returns whether it did.
+/// Makes `object` the visible version of `path` if it was uploaded by an overwrite of that path
+/// that has not been committed yet. Returns `true` if the version was made visible.
 ///
-/// The intent (the record of that write) stays with its holder, which may still have requests in
-/// flight (P5).
+/// The record of the unfinished write is kept, because the writer may still have store requests in
+/// flight (guarantee P5).
 pub(crate) fn publish_stored(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -320,9 +322,9 @@ pub(crate) fn publish_stored(
     Ok(true)
 }
 
-/// Applies the writer's commit to a file that is already visible, because a store listing found its
-/// object first. Returns the attributes that the writer requested if a later change has replaced
-/// any of them, and `None` otherwise.
+/// Commits a write whose file is already visible, because a store listing found the new object
+/// before the writer committed. If another change has since overridden any of the writer's
+/// attributes, returns the attributes that the writer requested. Otherwise returns `None`.
 fn amend(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -363,8 +365,9 @@ fn amend(
     Ok(replaced)
 }
 
-/// Returns the writer's attributes `written`, overridden by each attribute of `current` that
-/// differs from `merged`, the values that the file had when a store listing made it visible.
+/// Combines the attributes that a writer commits (`written`) with changes made since a store
+/// listing made the file visible. `merged` holds the file's attributes at that time. Each attribute
+/// that has a different value in `current` was changed later, and overrides the writer's value.
 fn with_later_changes(
     mut written: Attributes,
     merged: &AttributeChange,
@@ -490,9 +493,10 @@ fn committed_outcome(txn: &Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Outcom
     }
 }
 
-/// Deletes an intent (the record of an unfinished write) whose object is proven never to appear, or
-/// whose file is already visible and that was only waiting for a store request with no response to
-/// expire.
+/// Deletes an intent (the record of an unfinished write) without publishing a file. This is used
+/// when the write's object can no longer appear in the store, and to clean up after a write that is
+/// already visible. Aborts the command while a store request that got no response could still
+/// execute.
 pub(crate) fn abort(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Outcome> {
     let intent = pending_ops::held_intent(txn, ctx, id)?;
     let target = intent.path.to_string();
@@ -501,9 +505,8 @@ pub(crate) fn abort(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Outc
     Ok(Outcome::Done)
 }
 
-/// Deletes an intent (the record of an unfinished write). This counts as both a change and a
-/// removal of its directory entry, so store listings that started earlier are not trusted for that
-/// path.
+/// Deletes an intent (the record of an unfinished write). Also marks the file's path as changed, so
+/// that a store listing that started before this command cannot overwrite or recreate its entry.
 fn clear_intent(txn: &mut Txn<'_>, ctx: &Context, intent: &Intent) -> Step<()> {
     pending_ops::delete_intent(txn, intent);
     dentry::touch_path(txn, ctx, &intent.path)?;

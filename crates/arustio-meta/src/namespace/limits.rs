@@ -23,26 +23,28 @@ pub struct Limits {
     /// The maximum number of entries under a directory that are inspected before it is deleted or
     /// dropped from the namespace.
     pub max_surveyed_entries: u64,
-    /// The maximum number of entries under a directory for which the rename command itself records
-    /// the object moves that the store needs. A larger directory is moved in steps.
+    /// The maximum number of entries in a directory for which a single rename command records all
+    /// the required object moves. A larger directory is moved in several steps.
     pub max_inline_move_entries: usize,
     /// The maximum number of entries that one step of a large directory move processes.
     pub max_entries_per_move_step: usize,
     /// The maximum number of entries of deleted directory trees that one command garbage-collects.
     pub max_freed_entries: usize,
-    /// Only one command per interval of this length frees entries, so that deleting a tree of a
-    /// million files does not slow down other clients. If zero, every command frees entries.
+    /// Rate limit for the garbage collection of deleted directory trees. At most one batch is freed
+    /// per interval of this length, so that deleting a million files does not slow down other
+    /// clients. If zero, every command frees a batch.
     pub free_interval: Duration,
-    /// How long the tombstone of a removed directory entry is kept. Once it has expired, a store
-    /// listing that started before the removal can no longer add any entries.
+    /// How long the tombstone of a removed directory entry is kept. After a tombstone has expired,
+    /// store listings that started before that removal are too old to be checked, and are not
+    /// allowed to add entries.
     pub removal_retention: Duration,
-    /// If `true`, a directory that is new in a store listing is not added while a write or store
-    /// operation is pending under it. The directory may be listed only because of objects that are
-    /// being moved out of it (U4).
+    /// If `true`, a directory discovered in a store listing is not added to the namespace while a
+    /// write or store operation is pending under it. The store might list that directory only
+    /// because its objects have not been moved away yet (guarantee U4).
     pub pending_ops_hide_new_dirs: bool,
-    /// If `true`, a directory that a sync with the store discovers counts as existing since the
-    /// start of that sync, so the same sync can also load its contents. Otherwise it exists only
-    /// since the listing was applied, and needs another sync.
+    /// If `true`, a directory that is discovered while refreshing metadata from the store can have
+    /// its contents loaded by the same refresh, because the directory is dated to the start of the
+    /// refresh. If `false`, loading its contents takes a second refresh.
     pub dates_dirs_by_sync: bool,
     /// If `true`, a file's record can mark it as a symbolic link. Otherwise links are stored as
     /// regular files.
@@ -59,19 +61,21 @@ pub struct Limits {
     /// If `true`, a writer can release its unfinished write for another client to take over.
     /// Otherwise it holds the write until its session ends.
     pub releases_intents: bool,
-    /// If `true`, a merge (a command that applies a store listing) with an empty key range records
-    /// which of its files are symbolic links. Otherwise such a merge is rejected if it has entries.
+    /// If `true`, a client can report which files are symbolic links by sending a merge command
+    /// (which normally applies a store listing) with an empty key range. If `false`, a merge
+    /// command with an empty range must have no entries.
     pub link_merges: bool,
-    /// If `true`, writing new contents clears a file's setuid and setgid bits, and a change of
-    /// attributes checks the values that the caller expects. Otherwise the bits stay, and the
-    /// change is unconditional.
+    /// If `true`, overwriting a file clears its setuid and setgid bits, and an attribute change
+    /// fails if the current attributes differ from those that the caller expects. If `false`, the
+    /// bits are kept and attribute changes are unconditional.
     pub protects_permissions: bool,
-    /// If `true`, a store listing that shows the object of an unfinished overwrite makes that
-    /// version visible. Otherwise the file keeps its old version until the writer, or a client that
-    /// recovers the write, commits.
+    /// If `true`, an overwritten file switches to its new version as soon as a store listing shows
+    /// the new object, even before the write is committed. If `false`, the file keeps its old
+    /// version until the commit.
     pub publishes_on_merge: bool,
-    /// How many files that were lost during a rename are reported by name, per mount. Further ones
-    /// are only counted. With zero, none are reported.
+    /// The maximum number of lost-file reports per mount. A file is lost if its object disappears
+    /// from the store during a rename. Further lost files are only counted, and zero disables the
+    /// reports.
     pub max_lost_files: usize,
     /// If `true`, a client can revoke the sessions of another client that has exited. Otherwise
     /// they last until they expire.
@@ -79,8 +83,9 @@ pub struct Limits {
     /// If `true`, the namespace rejects paths whose object key exceeds the store's length limit.
     /// Otherwise only the store rejects them.
     pub checks_key_length: bool,
-    /// If `true`, committing a write that a store listing has already made visible keeps the
-    /// attributes that were changed since then. Otherwise the commit overwrites them.
+    /// Applies when a store listing makes a file visible before its writer commits. If `true`, the
+    /// commit preserves attribute changes that were made in between. If `false`, the commit
+    /// overwrites them.
     pub keeps_later_attributes: bool,
 }
 
@@ -218,10 +223,11 @@ impl Limits {
 }
 
 impl Limits {
-    /// Returns how many entries of deleted directory trees a command at time `now` may
-    /// garbage-collect, given the time `before` of the previous command.
+    /// Returns how many entries of deleted directory trees the current command is allowed to
+    /// garbage-collect. `now` is the time of this command, and `before` is the time of the previous
+    /// one.
     ///
-    /// Both times are in the Raft log, so every member frees the same entries.
+    /// Both times come from the Raft log, so every member frees the same entries.
     pub(crate) fn free_budget(&self, before: ReplicatedTime, now: ReplicatedTime) -> usize {
         let interval_of = |time: ReplicatedTime| {
             u128::from(time.millis()).checked_div(self.free_interval.as_millis())

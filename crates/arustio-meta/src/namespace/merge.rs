@@ -142,7 +142,7 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
 }
 
 /// Records the results of `HEAD` requests for files that may be symbolic links. A result applies
-/// only to the object version that it describes, so a stale one changes nothing (L2).
+/// only to the object version that it describes, so a stale one changes nothing (guarantee L2).
 fn record_links(txn: &mut Txn<'_>, dir: &ResolvedPath, entries: &[MergeEntry]) -> Read<()> {
     for (name, found) in group_by_name(&dir.path, entries, &KeyRange::all(), true) {
         let (Some(found), Some(entry)) = (found.file, txn.dentry(dir.id, &name)?) else {
@@ -287,9 +287,9 @@ impl MergeState<'_> {
         self.report.skipped.push(name.to_owned());
     }
 
-    /// Returns `true` if the store listing may change the directory entry `name`, last changed at
-    /// `changed_at`: the entry has not changed since the listing started, and no write or store
-    /// operation is pending on it.
+    /// Returns `true` if the store listing is allowed to change the directory entry `name`. This
+    /// requires that the entry's last change (`changed_at`) was before the listing started, and
+    /// that no write or store operation is pending on the entry.
     fn is_trusted(&self, txn: &Txn<'_>, name: &str, changed_at: LogIndex) -> Read<bool> {
         if changed_at > self.seen {
             return Ok(false);
@@ -300,9 +300,9 @@ impl MergeState<'_> {
         Ok(pending_ops::covering_path(txn, &self.mount_ctx, &self.path(name)?)?.is_none())
     }
 
-    /// Makes the new versions of unfinished overwrites visible if their objects are among the
-    /// listed `entries`. The write id on an object proves that the store accepted the write, so the
-    /// age of the listing does not matter.
+    /// Searches the listed `entries` for objects uploaded by overwrites that are not committed yet,
+    /// and makes those versions visible. Even a stale listing is safe to use for this, because the
+    /// write id stored with an object proves that the store accepted the write.
     fn publish_overwrites(
         &mut self,
         txn: &mut Txn<'_>,
@@ -539,8 +539,9 @@ impl MergeState<'_> {
         Ok(true)
     }
 
-    /// Adds a name from the store listing that the namespace does not have, or has only as the
-    /// other kind (file or directory) with a key outside the listed range.
+    /// Adds a file or directory from the store listing that matched no namespace entry in the
+    /// listed key range. If the name does exist outside that range, a listed directory replaces an
+    /// existing file, and any other existing entry is left unchanged.
     fn merge_new(&mut self, txn: &mut Txn<'_>, name: &str, found: ListedEntry) -> Read<()> {
         if let Some(entry) = txn.dentry(self.dir.id, name)? {
             // The entry is already handled, or its key is outside the range. A directory stays if a
@@ -573,9 +574,10 @@ impl MergeState<'_> {
         Ok(())
     }
 
-    /// Returns `true` if an earlier listing covered `child_key`, so that an entry found there is
-    /// new. Loading an entry for the first time must not change the directory's times: `tar` would
-    /// report that the directory changed while it was being read.
+    /// Returns `true` if an earlier store listing already covered the sort key `child_key`. An
+    /// entry discovered at such a key was really created since then, and so updates the directory's
+    /// mtime. An entry that is merely loaded for the first time must not, or `tar` would report
+    /// that the directory changed while it was being read.
     fn was_loaded(&self, child_key: &str) -> bool {
         self.dir.dir().is_some_and(|dir| match &dir.loaded {
             Loaded::None => false,
@@ -593,8 +595,8 @@ impl MergeState<'_> {
         Ok(pending_ops::first_below(txn, &self.mount_ctx, &self.path(name)?)?.is_some())
     }
 
-    /// Returns the log index from which a directory that is new in this store listing is considered
-    /// to exist. Listings that started earlier cannot add entries to it.
+    /// Returns the log index to record as the creation point of a directory that this store listing
+    /// discovered. Listings that started before that index cannot add entries to the directory.
     fn new_dir_index(&self) -> LogIndex {
         if self.ctx.limits.dates_dirs_by_sync {
             self.seen.min(self.ctx.log_index)

@@ -167,7 +167,7 @@ fn is_within(path: &str, ancestor: &str) -> bool {
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Rejects a writable mount that overlaps another writable mount in the same store (N7).
+/// Rejects a writable mount that overlaps another writable mount in the same store (guarantee N7).
 fn reject_overlap(mounts: &[MountEntry], spec: &MountSpec) -> Step<()> {
     let location = Location::of(spec);
     let conflict = mounts.iter().find(|mount| {
@@ -222,7 +222,7 @@ pub(crate) fn update(txn: &mut Txn<'_>, spec: &MountSpec) -> Step<Outcome> {
     })
 }
 
-/// Removes a mount and its subtree from the namespace, without changing the store (N8). Unfinished
+/// Removes a mount and its subtree from the namespace, without changing the store (guarantee N8). Unfinished
 /// writes or store operations on the mount cause a rejection, unless `force` is set to abandon
 /// them.
 pub(crate) fn unmount(

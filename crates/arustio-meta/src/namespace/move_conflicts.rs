@@ -20,17 +20,17 @@ use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::{pending_ops, permission, rename};
 use crate::engine::record::Loaded;
 
-/// A directory move in progress, in which the moves of some objects have not been recorded as
-/// individual store operations yet.
+/// A large directory move in progress. Its objects are moved in batches, and some batches have not
+/// been scheduled yet.
 struct MovingTree {
     effect: Effect,
     tree: TreeRename,
 }
 
 impl MovingTree {
-    /// Returns the directory move in progress whose old or new location contains `path`, if any.
-    /// Returns `None` if the cluster's current rules (its feature level) do not allow changes
-    /// during moves.
+    /// Returns the directory move in progress whose source or destination contains `path`, if any.
+    /// Always returns `None` if the cluster runs an older version of the rules, in which a moving
+    /// directory cannot be modified.
     fn enclosing(
         txn: &Txn<'_>,
         ctx: &Context,
@@ -95,9 +95,9 @@ fn await_own_keys(
     }
 }
 
-/// Aborts a command that writes the object key of `path`, for the client to retry, while an object
-/// still has to move to or from that key. If a directory move has not reached that object yet,
-/// records a store operation that moves it early.
+/// Checks that the object key of `path` can be written. If an object still has to be moved to or
+/// from that key, aborts the command so that the client retries later. If that object is waiting
+/// for a later batch of a directory move, schedules its move immediately.
 pub(crate) fn await_key_free(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -114,9 +114,12 @@ pub(crate) fn await_key_free(
     Ok(())
 }
 
-/// Aborts a command that creates `path` and its missing ancestors, for the client to retry, until
-/// no operation is pending on their keys and `proofs` show that a recent sync did not find them in
-/// the store (L3). Returns how much of the new directories' listings counts as loaded.
+/// Checks that `path` and its missing ancestors can be created. Aborts the command, for the client
+/// to retry, if an operation is pending on their object keys or if `proofs` do not show that the
+/// client has just found them absent from the store (guarantee L3).
+///
+/// Returns `Loaded::Complete` if the new directories are known to be empty in the store, and
+/// `Loaded::None` if objects are still being moved or deleted there.
 pub(crate) fn await_creatable(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -151,9 +154,9 @@ pub(crate) fn await_creatable(
     Ok(Loaded::Complete)
 }
 
-/// Aborts a command that is about to fail with `NotFound`, for the client to retry, until it is
-/// certain that `path` does not exist in the store. `proofs` show which paths the client has just
-/// synced.
+/// Confirms that a path that is missing from the namespace can be reported as `NotFound`. If the
+/// object store might still have the path, aborts the command so that the client checks the store
+/// and retries. `proofs` list the paths that the client has just checked.
 pub(crate) fn confirm_missing(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -198,8 +201,9 @@ pub(crate) fn await_empty_dir(
     }
 }
 
-/// Returns the unfinished store operation because of which objects still exist under `path`,
-/// although the namespace has no entries there. Returns `None` if there is none.
+/// Returns an unfinished operation, such as a move or delete, that has yet to remove objects under
+/// `path` from the store. The namespace already has no entries there. Returns `None` if there is no
+/// such operation.
 fn pending_departure(
     txn: &Txn<'_>,
     ctx: &Context,

@@ -19,8 +19,9 @@ const MAX_NODES: usize = 10_000;
 /// The maximum length of a block node's address, in bytes.
 const MAX_ADDRESS_LEN: usize = 512;
 
-/// Registers a block node and returns its ID in the outcome. `instance` identifies the node's data
-/// directory, which always gets the same ID. Rejects a node that was removed.
+/// Registers a block node and returns its node ID in the outcome. `instance` identifies the node's
+/// data directory; registering the same directory again returns the same node ID. Rejects a node
+/// that was removed.
 pub(crate) fn register(
     txn: &mut Txn<'_>,
     instance: u128,

@@ -46,7 +46,8 @@ pub(crate) fn path_of(txn: &Txn<'_>, directory: InodeId) -> Read<Result<FsPath, 
     }))
 }
 
-/// Returns a directory's parent pointer if the entry that it names still refers to the directory.
+/// Returns a directory's parent pointer, which consists of its parent and its name there. Returns
+/// `None` if the pointer is missing or the parent no longer has this directory under that name.
 fn linked_parent(txn: &Txn<'_>, directory: InodeId) -> Read<Option<Parent>> {
     let Some(InodeRecord::Dir(record)) = txn.inode(directory)? else {
         return Ok(None);

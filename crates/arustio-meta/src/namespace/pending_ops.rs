@@ -19,9 +19,9 @@ use crate::engine::{Family, key};
 use crate::error::StateMachineError;
 use crate::mutation::Mutation;
 
-/// The longest time for which a store request that got no response is assumed to be able to still
-/// execute. It covers the session lease, the 15 minutes after which S3 rejects a signed request,
-/// and twice the clock skew.
+/// The maximum time for which an object store request that got no response could still take effect.
+/// The value covers the session lease, the 15 minutes after which S3 rejects a signed request, and
+/// twice the clock skew.
 const MAX_IN_DOUBT: Duration = Duration::from_secs(20 * 60);
 
 // ---------- storage ----------
@@ -43,7 +43,7 @@ pub(crate) fn delete_intent(txn: &mut Txn<'_>, intent: &Intent) {
 }
 
 /// Records and returns a new effect (a change that the object store still needs), which the
-/// caller's session is to execute (P1).
+/// caller's session is to execute (guarantee P1).
 pub(crate) fn new_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -64,8 +64,9 @@ pub(crate) fn new_effect(
     Ok(effect)
 }
 
-/// Records a report that a file was lost during a rename that had already been acknowledged (U4).
-/// Once the mount has the maximum number of reports, its newest report counts the file instead.
+/// Records a report that a file's object disappeared from the store after the file's rename had
+/// been acknowledged (guarantee U4). If the mount already has the maximum number of reports, increments a
+/// counter in the newest report instead.
 pub(crate) fn report_lost_file(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -114,8 +115,8 @@ pub(crate) fn delete_effect(txn: &mut Txn<'_>, effect: &Effect) {
     }
 }
 
-/// Returns the index keys by which an effect (a pending store operation) is found from the object
-/// keys or prefixes that it covers.
+/// Returns the keys of the index entries for an effect (a pending store operation). The index is
+/// used to look up effects by the object key or prefix that they apply to.
 pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
     let (mount, id) = (effect.mount, effect.id.get());
     match &effect.kind {
@@ -339,9 +340,9 @@ fn millis_until_claimable(
     Ok(lease.max(in_doubt_until).saturating_sub(ctx.time))
 }
 
-/// Transfers an unfinished write or store operation to the caller's session (P4, W3). Aborts with
-/// `Outcome::Pending` until the holder's lease has expired, as well as its store requests that got
-/// no response.
+/// Transfers an unfinished write or store operation to the caller's session (guarantees P4, W3). Aborts with
+/// `Outcome::Pending` if the current holder's lease has not expired, or if one of its store
+/// requests got no response and could still execute.
 pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, pending_op: PendingOp) -> Step<Outcome> {
     match pending_op {
         PendingOp::Intent(id) => {
@@ -388,9 +389,9 @@ pub(crate) fn held_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<Ef
     }
 }
 
-/// Aborts a command that would complete the write or store operation `pending_op` before
-/// `in_doubt_until`, while the store may still execute a request that got no response (P5).
-/// `target` is the path to show in messages.
+/// Prevents the write or store operation `pending_op` from completing too early: aborts the command
+/// if the cluster's logical clock has not reached `in_doubt_until`. Until then, the store could
+/// still execute a request that got no response (guarantee P5). `target` is the path to show in messages.
 pub(crate) fn await_in_doubt_expiry(
     ctx: &Context,
     pending_op: PendingOp,
@@ -416,8 +417,8 @@ pub(crate) fn in_doubt_expired(ctx: &Context, in_doubt_until: u64) -> bool {
     in_doubt_until <= ctx.time || ctx.mutations.has(Mutation::EndTooEarly)
 }
 
-/// Returns the time on the cluster's logical clock, in milliseconds, at which a request expires if
-/// it can still reach the store for `at_most` from now. The duration is capped at [`MAX_IN_DOUBT`].
+/// Returns the expiry time of a store request that got no response: `at_most` from now, capped at
+/// [`MAX_IN_DOUBT`]. The result is in milliseconds on the cluster's logical clock.
 pub(crate) fn in_doubt_deadline(ctx: &Context, at_most: Duration) -> u64 {
     let millis = at_most.min(MAX_IN_DOUBT).as_millis();
     ctx.time
@@ -425,8 +426,8 @@ pub(crate) fn in_doubt_deadline(ctx: &Context, at_most: Duration) -> u64 {
 }
 
 /// Records that a store request for the write or store operation `pending_op` got no response and
-/// may still execute for `at_most` (P5). If `release` is set, the caller also releases its
-/// unfinished write for another client to take over (P4).
+/// may still execute for `at_most` (guarantee P5). If `release` is set, the caller also releases its
+/// unfinished write for another client to take over (guarantee P4).
 pub(crate) fn record_in_doubt(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -40,7 +40,7 @@ pub fn grants(attributes: &Attributes, principal: &Principal, access: Access) ->
     attributes.mode >> class & bit != 0
 }
 
-/// Rejects a change to `path` if its mount is read-only (U5).
+/// Rejects a change to `path` if its mount is read-only (guarantee U5).
 pub(crate) fn check_writable(mount_ctx: &MountContext, path: &FsPath) -> Result<(), Rejection> {
     if !mount_ctx.entry.spec.readonly {
         return Ok(());

@@ -10,10 +10,10 @@ use arustio_types::meta::command::{Outcome, Proof};
 use super::resolve::{MissingPath, ResolvedPath};
 use super::txn::{Context, Read, Step};
 
-/// The number of log entries after which a proof (a client's evidence that it has just synced a
-/// path with the store) is too old. A sync is run for one command, milliseconds before it. Changes
-/// to other paths in between say nothing about this path, and the namespace knows this path's own
-/// changes.
+/// The maximum age of a proof (a client's evidence that it has just checked a path in the object
+/// store), counted in Raft log entries. A proof is normally only milliseconds old. The limit can be
+/// generous, because entries for other paths do not invalidate the proof, and the namespace tracks
+/// changes to the path itself.
 const MAX_PROOF_AGE_ENTRIES: u64 = 100_000;
 
 /// The proofs that a client attached to a command. Each states that the client has just synced a

@@ -20,7 +20,8 @@ const EXPIRY_INTERVAL_ENTRIES: u64 = 16;
 const MAX_EXPIRED_PER_BATCH: usize = 1024;
 
 /// Records a tombstone for `name` in `dir`, so that an older store listing cannot bring the entry
-/// back. Called when the entry was removed or an operation that covered it has completed.
+/// back. Called when the entry is removed, and when a pending write or store operation on it
+/// completes.
 pub(crate) fn record(txn: &mut Txn<'_>, ctx: &Context, dir: InodeId, name: &str) {
     let index_bytes = ctx.log_index.get().to_be_bytes().to_vec();
     txn.put_raw(Family::Jobs, key::removal(dir, name), index_bytes);
@@ -55,8 +56,9 @@ impl Removals {
         })
     }
 
-    /// Returns `true` if a tombstone newer than `seen` has expired, so that a listing that started
-    /// at `seen` can no longer be checked.
+    /// Returns `true` if a tombstone recorded after the log index `seen` has already expired. In
+    /// that case, a store listing that started at `seen` can no longer be checked for entries that
+    /// were removed since.
     pub(crate) fn expired_since(self, seen: LogIndex) -> bool {
         self.newest_expired > seen
     }

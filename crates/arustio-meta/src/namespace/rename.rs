@@ -278,8 +278,9 @@ fn move_dir(
     Ok(effects)
 }
 
-/// Rejects moving a directory outside mounts if a path under it would become too long. There is no
-/// store in which such an entry could stay at its old path.
+/// Rejects the move of a directory that is not in any mount if a path under it would exceed the
+/// maximum length. In a mount, such an entry survives as an object at its old key, but outside
+/// mounts it would be lost.
 fn reject_too_deep(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -335,9 +336,9 @@ fn move_small_dir(
     Ok(record_effects(txn, ctx, mount_ctx.id(), moves)?)
 }
 
-/// Resolves `nodes`, the entries under the directory `source`, and the directory itself, children
-/// first. Aborts with `NeedsSync` unless the directory, and each subdirectory that is not fully
-/// loaded, was recently synced with the store.
+/// Returns the resolved paths of `nodes` (the entries under the directory `source`), followed by
+/// `source` itself. Aborts with `NeedsSync` if the client has not just refreshed `source` from the
+/// object store. The same applies to each subdirectory whose listing is not fully loaded.
 fn loaded_entries(
     txn: &Txn<'_>,
     ctx: &Context,

@@ -25,7 +25,7 @@ pub(crate) struct MountContext {
 }
 
 /// A directory that has been renamed in the namespace while its objects still have their old keys
-/// (P3).
+/// (guarantee P3).
 #[derive(Debug)]
 struct MoveOrigin {
     /// The directory's new path.
@@ -52,8 +52,8 @@ impl MountContext {
         self.entry.spec.uri.starts_with("file:")
     }
 
-    /// Records that resolution has entered `dir`. `origin` is the old key prefix of its objects if
-    /// they are still being moved.
+    /// Updates this context when path resolution descends into `dir`. If the directory was renamed
+    /// and its objects are still being moved, `origin` is their old key prefix.
     fn enter_dir(&mut self, dir: &FsPath, origin: Option<&UfsKey>) {
         if let Some(prefix) = origin {
             self.origin = Some(Arc::new(MoveOrigin {
@@ -70,9 +70,9 @@ impl MountContext {
             .unwrap_or_else(|| self.file_key(path))
     }
 
-    /// Returns the current key of the object that represents the directory `path`, if its inode
-    /// stores no explicit key. This is also the key prefix of the entries that store no key, and is
-    /// the old prefix while the directory or an ancestor is being moved.
+    /// Returns the key prefix that the objects under the directory `path` currently have, which is
+    /// also the key of its marker object. While the directory or an ancestor is being moved, this
+    /// is the prefix from before the move. Does not apply to inodes that store an explicit key.
     pub(crate) fn current_dir_key(&self, path: &FsPath) -> UfsKey {
         self.key_before_move(path, "/")
             .unwrap_or_else(|| self.dir_key(path))
@@ -129,8 +129,8 @@ impl MountContext {
     }
 }
 
-/// Returns `true` if `key` is where the object of `path` belongs, or where it still is while an
-/// enclosing directory is being moved.
+/// Returns `true` if `key` is the object key that corresponds to `path`. While an enclosing
+/// directory is being moved, the key from before the move is accepted too.
 pub(crate) fn is_expected_key(txn: &Txn<'_>, path: &FsPath, key: &UfsKey) -> Read<bool> {
     let Resolution::Exists(resolved) = find(txn, path)? else {
         return Ok(false);
@@ -177,9 +177,9 @@ impl ResolvedPath {
         }
     }
 
-    /// Returns the key to store in the record of `path`, which is this path or one under it.
-    /// Returns `None` if path resolution derives `key` anyway. Resolution derives the old key while
-    /// an enclosing directory is being moved (P3).
+    /// Returns `key` if it must be stored explicitly in the inode of `path`, or `None` if it equals
+    /// the key derived from the path. While an enclosing directory is being moved, the derived key
+    /// is the one from before the move (guarantee P3). `path` must be this path or a descendant.
     pub(crate) fn key_to_record(&self, path: &FsPath, key: &UfsKey) -> Option<UfsKey> {
         let derived = self.mount_ctx.as_ref().map(|mount_ctx| {
             if key.as_str().ends_with('/') {

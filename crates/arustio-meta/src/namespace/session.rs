@@ -28,8 +28,9 @@ const MAX_UNACKED: u64 = 4_096;
 /// The maximum length of a recorded rejection message, in bytes. A message can quote arbitrary
 /// input from the caller.
 const MAX_MESSAGE_LEN: usize = 4_096;
-/// If a client acknowledges up to this many requests at once, their stored results are deleted by
-/// sequence number. A larger range is scanned for the keys that exist.
+/// The largest number of acknowledged requests whose stored results are deleted one sequence number
+/// at a time. If a client acknowledges more in one request, a range scan finds the results to
+/// delete.
 const MAX_DELETES_WITHOUT_SCAN: u64 = 16;
 /// The maximum number of expired sessions that are deleted each time a session is opened.
 const MAX_SWEPT_SESSIONS: usize = 16;
@@ -216,7 +217,8 @@ pub(crate) fn renew(txn: &mut Txn<'_>, now: u64, id: SessionId) -> Step<Outcome>
     Ok(Outcome::Done)
 }
 
-/// Closes a session to further commands. Its lease still runs until it expires.
+/// Closes a session, so that it accepts no further commands. The session's lease stays valid until
+/// its normal expiry.
 pub(crate) fn close(txn: &mut Txn<'_>, id: SessionId) -> Step<Outcome> {
     let mut record = load(txn, id)?.ok_or(Outcome::SessionExpired)?;
     record.closed = true;
@@ -224,7 +226,8 @@ pub(crate) fn close(txn: &mut Txn<'_>, id: SessionId) -> Step<Outcome> {
     Ok(Outcome::Done)
 }
 
-/// Closes the sessions of an exited client, and ends their leases at `lease_end` at the latest.
+/// Closes all sessions of a client that has exited, and shortens their leases so that they expire
+/// no later than `lease_end`.
 pub(crate) fn revoke(txn: &mut Txn<'_>, client: ClientId, lease_end: u64) -> Step<Outcome> {
     let mut revoked = Vec::new();
     for record_key in txn.keys(Family::Sessions, &key::client_sessions(client), MAX_REVOKED)? {

@@ -105,8 +105,9 @@ pub(crate) fn change(
     Ok(Outcome::Done)
 }
 
-/// Converts a setting error to a rejection. Members of all releases must respond identically, so
-/// the message omits keys that were added later.
+/// Converts a setting error to a rejection. For an unknown key, the message lists only the settings
+/// of the first release, because Raft members that run different releases must produce identical
+/// responses.
 fn setting_rejection(path: &FsPath, error: SettingError) -> Rejection {
     let message = match error {
         SettingError::Key(key) => {

@@ -61,9 +61,10 @@ impl From<Rejection> for CommandAbort {
 /// The result of reading records. An error is a storage failure or corruption, never a rejection.
 pub(crate) type Read<T> = Result<T, StateMachineError>;
 
-/// A set of inodes is read with one scan if at least one in this many IDs in its range is wanted,
-/// as is typical for inodes created by a merge. Skipping a record in a scan is about this many
-/// times cheaper than a point lookup.
+/// The threshold for reading a set of inodes with one range scan instead of point lookups. A scan
+/// is used if the ID range spans at most this many IDs per requested inode, which is typical for
+/// inodes created from one store listing. A point lookup costs about this many times as much as
+/// skipping a record in a scan.
 const MAX_DENSE_IDS_PER_INODE: u64 = 4;
 
 /// A callback for each key/value pair of a scan. Returning `ControlFlow::Break` ends the scan.
@@ -239,8 +240,8 @@ impl<'e> Txn<'e> {
         self.inode(id)?.ok_or_else(|| missing_inode(id))
     }
 
-    /// Calls `visit` with the index in `ids` and the encoded record of each inode, in unspecified
-    /// order. This is cheaper than reading them one by one.
+    /// Reads the inodes `ids` and calls `visit` for each, in unspecified order, with its index in
+    /// `ids` and its encoded record. This is cheaper than reading the inodes one by one.
     pub(crate) fn each_inode(
         &self,
         ids: &[InodeId],

@@ -84,8 +84,8 @@ impl Walk<'_, '_> {
         });
     }
 
-    /// Rebuilds the stack to resume at `after`, which has itself been counted but whose entries
-    /// have not been visited.
+    /// Rebuilds the directory stack so that the disk usage walk resumes at the cursor `after`. The
+    /// previous request already counted `after` itself, but did not visit the entries under it.
     fn resume(&mut self, root: ResolvedPath, after: &FsPath) -> Read<()> {
         let mut dir = root;
         let relative = after.relative_to(&dir.path).unwrap_or_default().to_owned();

@@ -29,8 +29,9 @@ use crate::state_machine::Applied;
 
 /// The maximum number of problems that a report lists. Further ones are only counted.
 const MAX_REPORTED_PROBLEMS: usize = 1_000;
-/// The maximum number of suspect inodes that are held back to check whether they are in a tree that
-/// is being freed. Further ones are reported without that check.
+/// The maximum number of inodes whose problems are deferred until it is known whether they belong
+/// to a deleted tree, where inconsistencies are harmless. Problems of further inodes are reported
+/// immediately.
 const MAX_SUSPECTS: usize = 100_000;
 
 /// A violated invariant in the metadata state.
@@ -132,8 +133,9 @@ struct Verifier<'e> {
     moving: BTreeSet<InodeId>,
     /// The large directories whose objects are being moved in steps.
     moving_trees: BTreeSet<InodeId>,
-    /// Problems by inode, which are reported only if the inode is not in an unlinked tree awaiting
-    /// deletion, because counts are not maintained in those.
+    /// Deferred problem descriptions, by inode. They are discarded if the inode turns out to be in
+    /// a deleted tree that awaits garbage collection, because directory counts are not maintained
+    /// in such trees.
     suspects: BTreeMap<InodeId, Vec<String>>,
     /// The explicit keys stored in inodes that have no pending rename. Each must match the key that
     /// the inode's path implies.
@@ -242,11 +244,11 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Checks that every directory entry is reachable from the root or from an unlinked tree
-    /// awaiting deletion. Also drops the deferred problems of inodes in such trees, reports the
-    /// others, and adds paths to the problems.
+    /// Checks that every directory entry is reachable from the root or from a deleted tree that
+    /// awaits garbage collection. Also reports the problems that earlier checks deferred, except
+    /// for inodes in deleted trees, and adds the inode's path to each problem.
     ///
-    /// The walks are skipped unless `no_duplicate_links` is set, because an inode with two entries
+    /// The trees are walked only if `no_duplicate_links` is set, because an inode with two entries
     /// can form a cycle.
     fn check_reachability(&mut self, no_duplicate_links: bool) -> Read<()> {
         let mut reached = 0_u64;

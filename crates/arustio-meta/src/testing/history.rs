@@ -13,17 +13,17 @@ use std::collections::HashSet;
 /// Maximum number of calls in one history. The set of linearized calls is a `u128` bitmask.
 pub const MAX_EVENTS: usize = 128;
 
-/// An operation in a history. Names are identified by index, and a token of type `T` identifies the
-/// file or directory that a name refers to.
+/// An operation in a history that is checked for linearizability. A `usize` is an index into a
+/// fixed list of file names. A token of type `T` uniquely identifies a file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call<T> {
-    /// Creates the name with the given index, for a new file or directory that the token
-    /// identifies. The name must not exist.
+    /// Creates a file or directory. The fields are the index of its name, which must not exist yet,
+    /// and a token that identifies the new file or directory.
     Create(usize, T),
-    /// Makes the name with the given index refer to the file that the token identifies, whether or
-    /// not the name exists.
+    /// Creates or overwrites a file. The fields are the index of its name and a token that
+    /// identifies the new file.
     Write(usize, T),
-    /// Reads which file or directory the name with the given index refers to.
+    /// Looks up a file or directory. The field is the index of its name.
     Stat(usize),
     /// Lists the names that exist.
     List,

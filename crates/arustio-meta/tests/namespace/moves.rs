@@ -117,7 +117,8 @@ impl Harness {
     }
 
     /// Runs a scripted command like a real client: executes any pending store operation that blocks
-    /// it, then retries. Asserts that the blocking operation is never one on a whole tree.
+    /// the command, then retries. Asserts that the command never has to wait for an operation on a
+    /// whole directory tree.
     fn run_until_unblocked(&mut self, line: &str) -> String {
         loop {
             let response = self.run(line);
@@ -131,8 +132,9 @@ impl Harness {
         }
     }
 
-    /// Returns the `proof=` script arguments, which state that a path was just synced with the
-    /// store: one for each path along `key` that has no objects under it.
+    /// Returns the `proof=` script arguments for `key`. Each states that the client has just
+    /// checked a path in the store. One is generated for each path along `key` that has no objects
+    /// under it.
     fn proofs(&self, key: &str) -> String {
         let ends = key.match_indices('/').map(|(at, _)| at).chain([key.len()]);
         let is_free = |name: &&str| {

@@ -17,8 +17,8 @@ fn transcript_dir() -> PathBuf {
 /// Runs a transcript (a script of commands with their expected responses) and returns it with the
 /// actual responses.
 ///
-/// A `---` line starts over with an empty namespace. `--- tiny` does so with very small per-command
-/// work limits, and `--- level 3` with that earlier version of the rules.
+/// A `---` line starts over with an empty namespace. `--- tiny` also selects very small per-command
+/// work limits, and `--- level 3` selects version 3 of the rules for applying commands.
 fn replay(text: &str) -> String {
     let mut world = World::default();
     let mut actual = String::new();

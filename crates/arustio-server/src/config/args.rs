@@ -35,8 +35,8 @@ pub struct Args {
     #[arg(long, value_name = "DIR", global = true)]
     pub data_dir: Option<PathBuf>,
 
-    /// Listen address for gRPC. Port 0 picks a free port, and does so for the frame protocol and
-    /// HTTP too unless their addresses are set.
+    /// Listen address for gRPC. Port 0 picks a free port. In that case the frame protocol and HTTP
+    /// also use free ports, unless their addresses are set.
     #[arg(long, value_name = "HOST:PORT")]
     pub listen: Option<String>,
 

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::invalid_setting;
 use crate::error::ServerError;
 
-/// Maximum number of servers in `cluster.members`. More voters would slow down every write to
-/// tolerate an unrealistic number of failures.
+/// Maximum number of servers in `cluster.members`. More voters would slow down every write, and the
+/// extra fault tolerance is not needed in practice.
 const MAX_INITIAL_MEMBERS: usize = 9;
 /// Maximum length of a `host:port` address: a 253-byte host name, a colon and five digits.
 const MAX_ADDRESS_BYTES: usize = 259;

@@ -9,8 +9,9 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use super::invalid_setting;
 use crate::error::ServerError;
 
-/// Returns the local address of the route to one of `servers` (`host:port` each), in an address
-/// family that a listener on `wildcard` accepts. Blocks while it resolves host names.
+/// Returns the local IP address that this host would use to reach one of `servers` (each
+/// `host:port`). Considers only address families that a listener bound to `wildcard` accepts.
+/// Blocks while it resolves host names.
 pub(super) fn detect(wildcard: IpAddr, servers: &[String]) -> Result<IpAddr, ServerError> {
     let resolved = servers
         .iter()

@@ -17,8 +17,8 @@ use crate::raft_transport::free_space;
 /// Maximum size in bytes of the reserve file, a placeholder that is deleted to let the server start
 /// on a full disk. This is how much RocksDB may write while it opens.
 const MAX_RESERVE_BYTES: u64 = 128 << 20;
-/// The reserve file (a placeholder that is deleted to let the server start on a full disk) takes at
-/// most the free disk space divided by this number.
+/// Limits the size of the reserve file to 1/256 of the free disk space. The reserve file is a
+/// placeholder that is deleted to let the server start on a full disk.
 const FREE_SPACE_DIVISOR: u64 = 256;
 const FILE_NAME: &str = "reserve";
 

@@ -44,9 +44,9 @@ use crate::token::Token;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for in-flight responses to be sent when a connection closes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of reads per connection that wait for another client to fetch their data from the
-/// store into the cache. Waiting reads hold no resources, and a client has at most one for each of
-/// its cache-miss readers.
+/// Maximum number of reads per connection that can wait for another client to fetch their data from
+/// the store into the cache. A waiting read holds no resources, and a client sends at most one for
+/// each of its readers that has missed the cache.
 const MAX_FILL_WAITERS: usize = 256;
 /// Retry delay suggested to a writer when the memory budget for incoming block data is exhausted,
 /// in milliseconds.

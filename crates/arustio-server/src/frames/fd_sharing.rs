@@ -28,9 +28,9 @@ pub(super) fn may_receive_descriptors(
     }
 }
 
-/// The guards held while a client has a block's file descriptor: the pin that prevents eviction,
-/// the block's share of the cache tier's limit on pinned bytes, and its slot in the connection's
-/// descriptor limit.
+/// The guards that are held while a client has a block's file descriptor. They protect the block
+/// from eviction, count its size against the cache tier's limit on pinned bytes, and count the
+/// descriptor against the connection's limit.
 pub(super) type PinnedBlock = (BlockPin, SharedBytesGuard, OwnedSemaphorePermit);
 
 /// The blocks whose descriptors one connection holds, by request ID.

@@ -45,9 +45,9 @@ pub(super) async fn read_or_lease(
     Ok((reply, leases))
 }
 
-/// Builds the response to a read from `offer`: one frame per cached part and, if needed, a final
-/// frame that either grants leases to fetch the missing ranges from the store or gives the reason
-/// for granting none.
+/// Converts `offer`, the result of a cache lookup, to the response to a read. The response has one
+/// frame per cached part. If data is missing, a final frame either grants the client leases to
+/// fetch it from the store, or explains why no lease was granted.
 fn offer_to_reply(header: &Header, offer: FillOffer, permits: Vec<OwnedSemaphorePermit>) -> Reply {
     let response = |status| Header::response(FrameOperation::Read, header.request_id, status);
     let with_reason = |status, reason| {

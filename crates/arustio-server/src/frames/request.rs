@@ -106,8 +106,8 @@ impl Reply {
         }
     }
 
-    /// Appends `final_frame` (a header and its payload) to the response, if it is set. It replaces
-    /// a preceding `Miss` frame, because it already implies a cache miss.
+    /// Appends `final_frame` (a header and its payload) to the response, if it is `Some`. Also
+    /// removes any `Miss` frame, because the final frame already reports the cache miss.
     pub(super) fn with_final_frame(mut self, final_frame: Option<(Header, Bytes)>) -> Self {
         let Some(final_frame) = final_frame else {
             return self;
@@ -121,8 +121,9 @@ impl Reply {
         self
     }
 
-    /// Sets the `AWAITED` flag if `awaited` is `true`. The flag notifies a client that is copying a
-    /// block from the store into the cache that readers are waiting for more of it.
+    /// Sets the `AWAITED` flag on the response if `awaited` is `true`. The response goes to a
+    /// client that is copying a block from the store into the cache, and the flag means that other
+    /// readers are waiting for the rest of the block.
     pub(super) fn awaited(mut self, awaited: bool) -> Self {
         if let Some((header, _)) = self.frames.first_mut().filter(|_| awaited) {
             header.flags = header.flags.with(Flags::AWAITED);

@@ -215,8 +215,8 @@ impl MetadataNodeStarter {
     }
 }
 
-/// Returns this server's member ID: the one in the data directory, else the configured one, else 1.
-/// Fails if the directory belongs to a different member than the configured one.
+/// Returns this server's Raft member ID. Uses the ID recorded in the data directory if there is
+/// one, then the configured ID, and defaults to 1. Fails if the recorded and configured IDs differ.
 fn resolve_member_id(
     owner: Option<&DataDirOwner>,
     configured: Option<NodeId>,
@@ -260,9 +260,11 @@ fn open_engines(
     Ok((log, state))
 }
 
-/// Keeps this member's instance ID (which identifies its data directory), address and feature level
-/// (the newest state machine behavior that it supports) up to date in the Raft membership. Returns
-/// only if the group rejects them permanently.
+/// Keeps this member's entry in the Raft membership up to date. Returns only if the group
+/// permanently rejects an update.
+///
+/// The entry holds the member's address, the ID of its data directory, and the newest version of
+/// the state machine's behavior that the member supports.
 async fn keep_bound(node: &MetadataNode, introduction: &PeerHandshake) -> JoinError {
     let local = &introduction.me;
     let wanted = MemberInfo {
@@ -360,8 +362,9 @@ async fn watch_leader(node: &MetadataNode, introduction: &PeerHandshake) {
     }
 }
 
-/// Returns whether any server in this cluster reports that this member was removed. A learner never
-/// requests votes, so it would not find out otherwise.
+/// Asks the other servers of the cluster whether this member was removed from the Raft group, and
+/// returns `true` if any of them confirms it. A removed learner has no other way to find out,
+/// because it never requests votes.
 async fn is_removed(node: &MetadataNode, introduction: &PeerHandshake) -> bool {
     let local = &introduction.me;
     let members = node.store.membership();

@@ -35,7 +35,8 @@ impl FrameTransport {
     }
 }
 
-/// The `wire` label for blocks that are transferred as file descriptors.
+/// The value of the `wire` metric label (the transport) for blocks that are transferred by passing
+/// a file descriptor.
 const DESCRIPTOR_WIRE_LABEL: &str = "passed";
 
 /// The values of the `status` label, indexed by `status_index`.

@@ -230,8 +230,8 @@ pub(super) fn checksum(mut reader: impl io::Read) -> io::Result<(u64, u32)> {
 }
 
 impl IncomingSnapshot {
-    /// Returns the partial files already on disk. The sender can skip them if their checksums match
-    /// its own data.
+    /// Returns the length and checksum of each partial file that an earlier transfer attempt left
+    /// on disk. The sender skips those bytes if the checksum matches its own copy.
     pub(crate) fn received_parts(&self) -> Vec<wire::SnapshotPart> {
         self.parts.clone()
     }
@@ -292,8 +292,8 @@ impl IncomingSnapshot {
         Ok(())
     }
 
-    /// Opens the snapshot file at `path` for writing. Appends if `offset` is where an earlier
-    /// transfer attempt ended, and truncates otherwise.
+    /// Opens the snapshot file at `path` for writing. If an earlier transfer attempt wrote exactly
+    /// `offset` bytes of the file, new data is appended. Otherwise the file is truncated.
     fn open(&self, path: &Path, offset: u64) -> io::Result<OpenFile> {
         let part = self
             .parts

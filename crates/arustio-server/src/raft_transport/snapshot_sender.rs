@@ -237,8 +237,9 @@ struct FileChunker {
 }
 
 impl FileChunker {
-    /// Opens the snapshot file with index `file` and length `bytes`. Skips `part`, the prefix that
-    /// the receiver already has, if its checksum matches the local data.
+    /// Opens the snapshot file with index `file` and length `bytes`. `part` describes a prefix of
+    /// the file that the receiver already has. That prefix is skipped if its checksum matches the
+    /// local data.
     fn open(
         path: &Path,
         file: u32,

@@ -40,11 +40,13 @@ const GRPC_TIMEOUT: &str = "grpc-timeout";
 pub(super) enum Destination {
     /// This server executes the request itself.
     Local,
-    /// The leader executes the request. It fails as soon as another server is the leader, so that
-    /// the client retries instead of waiting for a leader that has hung.
+    /// The leader executes the request. If another server becomes the leader first, the forwarded
+    /// request fails immediately, so that the client retries instead of waiting for a hung former
+    /// leader.
     Leader,
-    /// The leader executes the request, which does not fail on a leader change. For a request that
-    /// the client cannot retry and that may itself change the leader.
+    /// The leader executes the request, and the forwarding server keeps waiting even if the leader
+    /// changes. Used for requests that the client cannot retry and that can themselves change the
+    /// leader.
     LeaderWithoutRetry,
     /// The member with this ID executes the request.
     Member(NodeId),
@@ -68,7 +70,8 @@ pub(crate) struct Forwarder {
     checks_token: bool,
     metrics: Metrics,
     stop: CancellationToken,
-    /// Connections by address. Those of former members are dropped when a new one is added.
+    /// Connections to other metadata servers, by address. Whenever a connection is added, the
+    /// connections to former members are dropped.
     channels: Mutex<HashMap<String, Channel>>,
 }
 
@@ -92,9 +95,12 @@ impl Forwarder {
 
     /// Sends `request` to `destination` with `send` and returns the response.
     ///
-    /// Returns `None` if nothing was executed and the caller has to handle the request: this server is
-    /// the destination, the request was already forwarded, or the leader is unknown, is
-    /// unreachable or does not accept this server's token. A client may still reach it directly.
+    /// Returns `None` if no other server executed the request, in which case the caller must handle
+    /// it locally. That happens if:
+    /// - this server is the destination;
+    /// - another server has already forwarded the request; or
+    /// - the leader is unknown, is unreachable or rejects this server's token. The client might
+    ///   still be able to reach the leader directly.
     pub(super) async fn forward<Q: Clone, R, F>(
         &self,
         destination: Destination,
@@ -203,14 +209,15 @@ async fn leader_replaced(node: &MetadataNode, leader: NodeId) {
     }
 }
 
-/// Returns whether `status` shows that a forwarded request was certainly not executed, because it
-/// did not get past the target server's connection and token checks.
+/// Returns `true` if `status` is a connection or authentication error, which proves that the target
+/// server did not execute the forwarded request.
 fn was_not_admitted(status: &Status) -> bool {
     net::is_connect_error(status) || status.code() == Code::Unauthenticated
 }
 
-/// Converts the error of a request that was forwarded to `target`. The target's own error is
-/// unchanged; a transport error is marked as having an unknown outcome.
+/// Converts the error of a request that was forwarded to `target`. An error that `target` itself
+/// returned is passed on unchanged. A transport error is marked as having an unknown outcome,
+/// because `target` may have executed the request.
 fn relayed_failure(target: NodeId, status: &Status) -> Failure {
     let failure = Failure::from(status);
     if failure.from_service {

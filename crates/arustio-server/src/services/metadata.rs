@@ -305,8 +305,9 @@ impl MetadataNode {
         Ok(responses)
     }
 
-    /// Runs a query and adds what is not in the replicated state: decrypted secrets, the time since
-    /// metadata was synced with the store, and block node liveness.
+    /// Runs a query and completes the response with data that the replicated state does not hold:
+    /// decrypted secrets, the time since the last sync with the object store, and which block nodes
+    /// are alive.
     async fn run_query(
         &self,
         query: Query,
@@ -358,8 +359,8 @@ impl MetadataNode {
         result.map_err(failure)
     }
 
-    /// Adds to `status` when the file or directory was last synced with the object store and, for a
-    /// directory, when its listing was.
+    /// Adds to `status` the time at which the entry's metadata was last synced with the object
+    /// store. For a directory, also adds the time at which its listing was last synced.
     fn with_sync_age(&self, mut status: FileStatus) -> FileStatus {
         if status.mount.is_none() {
             return status;
@@ -454,8 +455,8 @@ fn check_mount(spec: &MountSpec) -> Result<(), Failure> {
     parsed.map(drop).map_err(failed)
 }
 
-/// Returns the newest version of the packed (compact) encoding of listing pages that the client
-/// supports, or 0 for older clients that support none.
+/// Returns the newest version of the compact encoding for directory listings that the client
+/// supports. Returns 0 for older clients, which do not support that encoding.
 fn supported_packed_format(query: Option<&wire::Query>) -> u32 {
     match query.and_then(|query| query.kind.as_ref()) {
         Some(wire::query::Kind::List(list)) => list.packed,

@@ -100,8 +100,8 @@ impl NodeHandler {
     }
 }
 
-/// Returns all registered block nodes that were not removed, live or not, with the epoch (version
-/// number) that the replicated state has for that set.
+/// Returns all registered block nodes, whether alive or not, except removed ones. The version
+/// number of the returned list comes from the replicated state.
 pub(super) async fn registered_view(store: &Consensus<Namespace>) -> Result<ClusterView, Failure> {
     match query_local(store, Query::ClusterView).await? {
         QueryResponse::ClusterView(view) => Ok(view),

@@ -48,7 +48,7 @@ enum Backend {
 }
 
 /// Runs the agent, the process that executes file system operations on a client host. Prints one
-/// line when it is ready, and then serves requests from stdin until that is closed.
+/// line when it is ready, and then serves requests from stdin until EOF.
 pub(crate) async fn run(bin_dir: &Path, config: AgentConfig) -> Result<()> {
     let backend = Arc::new(Backend::start(bin_dir, &config).await?);
     println!("ready");

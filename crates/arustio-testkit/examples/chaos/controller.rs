@@ -32,8 +32,8 @@ struct Outcome {
     recovery: Duration,
 }
 
-/// When an intent (the record of an unfinished write) or an effect (a change that the store still
-/// needs) was created and last seen pending.
+/// The observed lifetime of one unfinished write or pending object store change: when it was
+/// created, and when it was last seen unfinished.
 struct PendingSpan {
     created: Instant,
     last_seen: Instant,

@@ -168,7 +168,8 @@ impl<'a> Injection<'a> {
         }
     }
 
-    /// Fails unless the packet filters of this fault match a packet.
+    /// Confirms that a network fault is effective, by waiting until one of its packet filters has
+    /// matched a packet. Fails on timeout. Does nothing for a fault without packet filters.
     pub(crate) async fn confirm(&self) -> Result<()> {
         if self.filtered_hosts.is_empty() {
             return Ok(());
@@ -233,7 +234,8 @@ impl<'a> Injection<'a> {
         Ok(())
     }
 
-    /// Kills a client in the middle of its store requests, which the store then executes.
+    /// Kills a client while its upload to the object store is in flight. The store is paused until
+    /// the client is dead, so the store executes the request after its sender has died.
     async fn kill_client(&mut self, candidates: &[Arc<Client>]) -> Result<()> {
         let client = self.choose(candidates)?;
         // The client rewrites a static file with the same content, so the file must stay readable. The
@@ -325,7 +327,8 @@ impl<'a> Injection<'a> {
         }
     }
 
-    /// Damages the cache files of a running block node, until reads make it detect that.
+    /// Corrupts the cache files of a running block node and reads the test files, repeating until
+    /// the node detects the corruption. Fails if a read returns wrong data.
     async fn corrupt_cache(&mut self) -> Result<()> {
         self.targets.push(DISK_ONLY_NODE.to_owned());
         let node = self.testbed.cluster.plan().find(DISK_ONLY_NODE)?;
@@ -351,8 +354,8 @@ impl<'a> Injection<'a> {
         }
     }
 
-    /// Replaces the newest member of the metadata group with a new server. The other two stay, so
-    /// that the addresses that clients were configured with remain usable.
+    /// Replaces the newest member of the metadata group with a new server. The other two members
+    /// are never replaced, so the server addresses in the clients' configuration stay valid.
     async fn replace_member(&mut self) -> Result<()> {
         let testbed = &mut *self.testbed;
         let old_name = testbed.members.pop().context("no members")?;

@@ -16,8 +16,8 @@ pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
 /// Maximum number of states that the linearizability search may visit. The workload keeps histories
 /// far below this limit.
 const MAX_SEARCH_STATES: usize = 5_000_000;
-/// How many recorded histories are deliberately corrupted in each way, to prove that the
-/// linearizability check can fail.
+/// Maximum number of recorded histories to which each kind of deliberate corruption is applied. The
+/// corrupted copies prove that the linearizability check can fail.
 const MAX_FALSIFIED: usize = 10;
 
 /// Whether the operations in a recorded history act on files or on directory trees.
@@ -35,8 +35,8 @@ pub(crate) struct History {
     pub(crate) records: Vec<Record>,
 }
 
-/// One operation. Times are measured by the controller from the start of the run, so they enclose the
-/// real call.
+/// One recorded file system operation. Its times are relative to the start of the run. The test
+/// controller measures them outside the client, so the interval contains the real call.
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
     pub(crate) client: String,
@@ -114,8 +114,10 @@ impl History {
     }
 
     /// Fails if an operation returned an unacceptable result or if the history is not linearizable.
-    /// Prints a note if it is linearizable only by assuming that the kernel skipped a `rename(2)`,
-    /// an exception that guarantee M6 allows.
+    ///
+    /// Guarantee M6 in `docs/semantics.md` allows the kernel to skip a `rename(2)` that races with
+    /// another client's rename. If the history is linearizable only with that exception, the check
+    /// passes and prints a note.
     pub(crate) fn check(&self) -> Result<()> {
         for record in &self.records {
             if let Some(Reply::Violation(message)) = record.reply() {
@@ -179,7 +181,8 @@ fn verdict(events: &[Event<u64>]) -> Verdict {
     history::check(NAMES.len(), events, MAX_SEARCH_STATES)
 }
 
-/// Returns the index of the event whose return makes a history non-linearizable.
+/// Finds the earliest point at which the history stops being linearizable, and returns the index of
+/// the operation that completed at that point.
 fn first_unexplained(events: &[Event<u64>]) -> usize {
     let mut by_return: Vec<_> = (0..events.len()).collect();
     by_return.sort_by_key(|index| events[*index].returned);
@@ -222,8 +225,8 @@ pub(crate) fn check_falsified(histories: &[History]) -> Result<usize> {
     Ok(total)
 }
 
-/// Returns the index of the file name and the token (the number that determines the content) of a
-/// successful write, or `None` for any other event.
+/// If `event` is a successful write, returns the index of the file's name and the number from which
+/// the content was generated. Returns `None` for any other event.
 fn written(event: &Event<u64>) -> Option<(usize, u64)> {
     match (event.call, &event.outcome) {
         (Call::Create(name, token) | Call::Write(name, token), CallOutcome::Done) => {

@@ -10,8 +10,8 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-/// The nominal length of a round that injects one short fault. A cycle, which injects every fault
-/// once, fits into two minutes.
+/// The nominal length of a round that injects one short fault. It is short enough to inject every
+/// kind of fault once within two minutes.
 const ROUND_TIME: Duration = Duration::from_secs(5);
 const SHORT_FAULT_MILLIS: std::ops::Range<u64> = 1_500..3_500;
 /// The duration of a long fault, in milliseconds. It exceeds the 60 s lease of a client session.
@@ -73,8 +73,8 @@ pub(crate) struct Round {
     pub(crate) duration: Duration,
     /// The earliest end of the round, measured from the start of the run.
     pub(crate) end: Duration,
-    /// Whether the round belongs to the first cycle through all faults, which runs even if the time
-    /// is up.
+    /// If `true`, the round runs even after the run's time limit has passed. Set for the first
+    /// round of each kind of fault.
     pub(crate) is_required: bool,
     /// The seed for choosing the targets of the fault.
     pub(crate) seed: u64,

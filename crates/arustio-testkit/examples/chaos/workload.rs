@@ -27,11 +27,11 @@ use crate::testbed::{STATIC_FILES, create_directory};
 
 const BURST_PAUSE: Duration = Duration::from_millis(300);
 const MAX_BURST_WAIT: Duration = Duration::from_millis(700);
-/// The spread of the start times within a burst (operations that all clients issue together), which
-/// is about the duration of an operation.
+/// Maximum random delay, in milliseconds, before each client starts its operation in a burst of
+/// concurrent operations. It is about as long as one operation takes.
 const MAX_JITTER_MILLIS: u64 = 40;
-/// The probability that the CLI client takes part in a burst of operations. It skips most, because
-/// every CLI operation starts a process.
+/// The probability that the CLI client takes part in a burst of concurrent operations. It is low
+/// because every CLI operation starts a process.
 const CLI_PROBABILITY: f64 = 0.35;
 /// One element for each directory that the workload uses concurrently, specifying whether it holds
 /// files or directory trees.
@@ -68,8 +68,8 @@ impl Recorder {
         self.next_token.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Records `call` now in the operation history with index `history`, and returns a future that
-    /// runs it on `client` after `delay`.
+    /// Records `call` in the operation history with index `history`. Returns a future that waits
+    /// for `delay`, runs the call on `client`, and records the result.
     pub(crate) fn call(
         self: &Arc<Self>,
         history: usize,

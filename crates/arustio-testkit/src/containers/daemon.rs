@@ -124,8 +124,8 @@ pub(super) async fn rerun_in_namespaces(dir: &Path) -> Result<u8> {
         .unwrap_or(1))
 }
 
-/// Waits for a termination signal or, with `has_parent`, for the parent process to exit, and then
-/// returns an error.
+/// Waits until this process receives a termination signal, and then returns an error. If
+/// `has_parent` is `true`, the exit of the parent process has the same effect as a signal.
 pub(super) async fn fail_on_shutdown(has_parent: bool) -> Result<()> {
     let parent_exit = async {
         if has_parent {

@@ -36,8 +36,8 @@ pub(super) struct Images {
 }
 
 impl Images {
-    /// Downloads into `dir` the image build inputs that need network access. Does nothing if
-    /// `can_pull` is set, because the Docker daemon then has network access too.
+    /// Downloads the files that the image builds need into `dir`. Does nothing if `can_pull` is
+    /// `true`, because the Docker daemon then has network access itself.
     pub(super) async fn prepare(dir: &Path, can_pull: bool) -> Result<Self> {
         let images = Self {
             dir: dir.to_owned(),

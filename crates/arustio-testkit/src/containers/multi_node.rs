@@ -87,8 +87,8 @@ async fn run_steps(fixture: &Fixture, project: &Project) -> Result<()> {
     Ok(())
 }
 
-/// Checks that an initial member that cannot resolve a peer during bootstrap logs the peer's
-/// address.
+/// Checks that a metadata server logs a peer's address if it cannot resolve that address while
+/// bootstrapping the cluster.
 async fn unresolvable_member(fixture: &Fixture, project: &Project) -> Result<()> {
     let file = "services:\n  meta1:\n    environment:\n      ARUSTIO_CLUSTER__MEMBERS: \
                 \"1=172.30.74.11:7411,2=nowhere.invalid:7411,3=172.30.74.13:7411\"\n";

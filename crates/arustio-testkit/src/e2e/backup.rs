@@ -13,7 +13,8 @@ use crate::cluster::{ClusterShape, LocalCluster};
 
 /// Number of block nodes in the restored cluster, which starts with one metadata server.
 const BLOCK_NODES: usize = 1;
-/// The check of the restored cluster lists all files, and reads one in this many from the store.
+/// When the restored cluster is verified, all files are listed, but only every `SAMPLE_INTERVAL`-th
+/// file is read from the object store.
 const SAMPLE_INTERVAL: usize = 5;
 pub(crate) const RESTORE_STEP: &str = "restore the backup into an empty cluster";
 

@@ -17,8 +17,8 @@ use super::tree::{FileDigest, FileHasher, Tree};
 
 /// Number of files that one client reads concurrently.
 const READ_CONCURRENCY: usize = 16;
-/// The final check reads one in this many files through a client. Earlier steps have already read
-/// all of them.
+/// The final check reads only every `SAMPLE_INTERVAL`-th file through a client, because earlier
+/// steps have already read all files.
 const SAMPLE_INTERVAL: usize = 3;
 
 /// Checks that the namespace and the bucket contain exactly the files that the test expects.

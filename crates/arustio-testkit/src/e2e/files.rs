@@ -22,8 +22,8 @@ const BIG_BYTES: u64 = 64 << 20;
 /// Number of files that the CLI copies concurrently.
 const COPY_THREADS: &str = "32";
 /// Number of library clients that read from the warm cache while the CLI reads the whole tree. Each
-/// reads one in `WARM_SAMPLE_INTERVAL` files, because reading all would take minutes and add no
-/// coverage.
+/// client reads only every `WARM_SAMPLE_INTERVAL`-th file, because reading all files would take
+/// minutes and add no coverage.
 const WARM_READERS: usize = 2;
 const WARM_SAMPLE_INTERVAL: usize = 3;
 
@@ -92,7 +92,7 @@ async fn copy(fixture: &mut Fixture) -> Result<StepCounters> {
 }
 
 /// Reads the tree with an empty cache, and checks that each file is fetched from the store once,
-/// regardless of the number of readers (R5).
+/// regardless of the number of readers (guarantee R5 in `docs/semantics.md`).
 async fn read_cold(fixture: &mut Fixture) -> Result<StepCounters> {
     let before = fixture.store.requests().await?;
     let counters = read_concurrently(fixture, vec![fixture.model.clone()]).await?;
@@ -116,8 +116,8 @@ async fn read_warm(fixture: &mut Fixture) -> Result<StepCounters> {
     read_concurrently(fixture, parts).await
 }
 
-/// Downloads the whole tree with the CLI while one library client per entry of `parts` reads those
-/// files.
+/// Downloads the whole tree with the CLI. At the same time, each set of files in `parts` is read
+/// and verified by its own library client.
 async fn read_concurrently(fixture: &Fixture, parts: Vec<Tree>) -> Result<StepCounters> {
     let mut clients = tokio::task::JoinSet::new();
     for part in parts {

@@ -67,8 +67,8 @@ impl CliOutput {
         number.with_context(|| format!("{name} is missing from {}", self.summary))
     }
 
-    /// Returns the command's file, byte and retry counts. A command that reports no file count is
-    /// one operation.
+    /// Returns the command's operation, byte and retry counts. Each file counts as one operation.
+    /// If the command reports no file count, the command itself counts as one operation.
     pub(crate) fn counters(&self) -> StepCounters {
         StepCounters {
             operations: self.summary["files"].as_u64().unwrap_or(1),

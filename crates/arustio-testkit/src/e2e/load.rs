@@ -56,7 +56,7 @@ impl Shared {
 #[derive(Debug, Default)]
 struct WorkerReport {
     counters: StepCounters,
-    /// The files that the worker left behind, by path relative to the mount.
+    /// The files that the worker created and that still exist, by path relative to the mount.
     files: Tree,
 }
 
@@ -120,8 +120,8 @@ impl Load {
         Ok(())
     }
 
-    /// Stops the workers and adds the files that they left behind to the fixture's expected
-    /// contents of the mount.
+    /// Stops the workers, and adds their remaining files to the fixture's record of what the mount
+    /// should contain.
     pub(crate) async fn stop(mut self, fixture: &mut Fixture) -> Result<StepCounters> {
         self.shared.stop.store(true, Ordering::Release);
         let mut counters = StepCounters::default();

@@ -48,8 +48,8 @@ fn large_dirs(fixture: &Fixture) -> Vec<(String, Tree)> {
     subtrees
 }
 
-/// Returns the path and files of the directory at index `rank` by file count (0 is the largest),
-/// among those that earlier steps have not moved or deleted.
+/// Ranks the uploaded directories by file count, and returns the path and files of the one at
+/// `rank` (0 is the largest). Directories that earlier test steps moved or deleted are not ranked.
 pub(crate) fn nth_largest_dir(fixture: &Fixture, rank: usize) -> Result<(String, Tree)> {
     large_dirs(fixture)
         .into_iter()
@@ -168,8 +168,9 @@ async fn remove(fixture: &mut Fixture) -> Result<StepCounters> {
     Ok(counters)
 }
 
-/// Waits until no write or store change is unfinished, then verifies the namespace, and the files
-/// under `dir` both through a client and in the bucket.
+/// Waits until all writes and object store changes have finished, and then verifies the listing of
+/// the whole mount. Also verifies the contents of the files under `dir`, both through a client and
+/// directly in the bucket.
 async fn wait_and_verify(fixture: &Fixture, dir: &str) -> Result<StepCounters> {
     eventually("operations are still pending", async || {
         let output = fixture.arustio(&["fs", "pending"]).await?;

@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use sha2::{Digest as _, Sha256};
 
-/// A directory is not used as test input if it has more files than the run's file limit divided by
-/// this number.
+/// Limits the size of one input directory. A directory is skipped if it has more than `max_files /
+/// MAX_DIR_SHARE_DIVISOR` files, where `max_files` is the file limit of the whole run.
 const MAX_DIR_SHARE_DIVISOR: usize = 10;
-/// Minimum number of files in a directory for the test steps that change the namespace to use it.
+/// The test steps that rename, delete or modify a directory use only directories with at least this
+/// many files.
 pub(crate) const MIN_FILES_PER_DIR: usize = 60;
-/// Number of large directories that the test steps that change the namespace use up. One of them
-/// loses a file before it is used.
+/// Minimum number of large directories in the test input. The test steps that change the namespace
+/// consume this many. The test deletes a file from one of the directories before using it.
 const MIN_LARGE_DIRS: usize = 5;
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -144,8 +145,8 @@ impl Tree {
         Self(renamed.collect())
     }
 
-    /// Checks that `found` equals this tree. The error lists the first differences, and `what`
-    /// describes `found` in it.
+    /// Checks that `found` equals this tree. On a mismatch, the error lists the first differences
+    /// and refers to `found` by the label `what`.
     pub(crate) fn check(&self, found: &Self, what: &str) -> Result<()> {
         let missing = self.0.keys().filter(|path| !found.0.contains_key(*path));
         let unexpected = found.0.keys().filter(|path| !self.0.contains_key(*path));

@@ -13,11 +13,11 @@ use arustio_server::http_client::{HttpTextResponse, http_get};
 use serde_json::Value;
 use tokio::time::timeout;
 
-/// Timeout for one request for the counters.
+/// Timeout for fetching the request counters from an S3 server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The path of MinIO's version 3 request metrics, which are current. Its version 2 metrics can be
-/// ten seconds old.
+/// The URL path of MinIO's version 3 request metrics. They are always up to date, whereas the
+/// version 2 metrics can be ten seconds old.
 const MINIO_METRICS: &str = "/minio/metrics/v3/api/requests";
 
 /// The location and format of an S3 server's request counters.

@@ -20,8 +20,8 @@ pub(crate) enum ConditionSupport {
 }
 
 impl ConditionSupport {
-    /// Returns the preconditions that the store enforces out of those requested, or an error if it
-    /// rejects them.
+    /// Returns the `requested` preconditions if the emulated store enforces them, or no
+    /// preconditions if it ignores them. Fails if the store rejects preconditions.
     pub(crate) fn effective(self, requested: Conditions) -> S3Result<Conditions> {
         match self {
             Self::Enforced => Ok(requested),

@@ -104,8 +104,8 @@ pub(crate) enum Truncation {
     Disabled,
     /// The body ends normally after this many more bytes.
     Short(u64),
-    /// The body fails with an error after `remaining` more bytes. `flushed` is set once those have
-    /// been flushed.
+    /// The body fails with an error after `remaining` more bytes. `flushed` becomes `true` once
+    /// those bytes have been flushed to the connection.
     Abort { remaining: u64, flushed: bool },
 }
 

@@ -16,8 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use super::stats::Stats;
 
-/// The S3 server state that the control port (the HTTP endpoint that reads and resets the request
-/// counters) uses.
+/// The state of the HTTP endpoint that reads and resets the S3 server's request counters.
 #[derive(Clone, Debug)]
 pub(crate) struct Control {
     pub(crate) stats: Stats,

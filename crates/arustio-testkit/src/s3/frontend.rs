@@ -78,8 +78,8 @@ impl Frontend {
         Ok(wrap_response(response, exchange, is_head))
     }
 
-    /// Runs the request in a task that outlives the connection but not the server. Returns `None`
-    /// if the task produced no response.
+    /// Executes the request in a separate task, which keeps running if the connection closes and is
+    /// canceled when the server stops. Returns `None` if the task produced no response.
     async fn execute(&self, request: Request<s3s::Body>) -> Option<HttpResponse> {
         let service = self.service.clone();
         let stopping = self.stopping.clone();
@@ -89,8 +89,8 @@ impl Frontend {
     }
 }
 
-/// Exists while a client is waiting for a response. On drop, it signals that the client is no
-/// longer waiting and records the request's outcome in the counters.
+/// A guard that is held while a client waits for a response. On drop, it signals that the client is
+/// no longer waiting and records the request's outcome in the counters.
 #[derive(Debug)]
 struct RequestGuard {
     exchange: Arc<Exchange>,

@@ -136,9 +136,9 @@ fn is_skipped(group: &str, resume: &Resume) -> bool {
     matches!(resume, Resume::Past(last) if group <= last.as_str())
 }
 
-/// Returns a bound after every key that starts with the common prefix `group`. Appending
-/// `char::MAX` skips all such keys except those that continue with that character, which the
-/// listing skips one by one.
+/// Returns a lower bound that skips every key with the prefix `group`. The bound is normally
+/// `group` followed by `char::MAX`. If keys with the prefix sort even after that string, the bound
+/// is moved past them.
 fn bound_after_group(objects: &BTreeMap<String, Arc<Object>>, group: &str) -> Bound<String> {
     let mut from = Bound::Excluded(format!("{group}{}", char::MAX));
     while let Some((key, _)) = first_from(objects, &from, group) {
@@ -147,8 +147,8 @@ fn bound_after_group(objects: &BTreeMap<String, Arc<Object>>, group: &str) -> Bo
     from
 }
 
-/// The characters to percent-encode for `encoding-type=url`: all except alphanumerics and those
-/// removed here.
+/// The characters that are percent-encoded for `encoding-type=url`: everything except ASCII
+/// letters, digits, `-`, `_`, `.`, `*`, `/` and the space.
 const UNENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')

@@ -9,11 +9,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Maximum number of bytes per write. A write is delayed only by earlier ones, so this bounds the
-/// burst.
+/// Maximum number of bytes per write. The rate limiter charges for a write only after it has been
+/// sent, so this is also the largest possible burst.
 const MAX_WRITE_BYTES: usize = 128 << 10;
-/// A transfer that is less than this far behind schedule catches up, so that late timers do not
-/// lower the rate. A longer gap is idle time, which earns no credit.
+/// How far the rate limiter may fall behind its schedule and still make up the lost time, so that
+/// late timers do not lower the rate. A longer gap counts as idle time and does not allow a burst
+/// afterward.
 const MAX_CATCH_UP: Duration = Duration::from_millis(10);
 
 /// A stream that transfers at most a given number of bytes per second in each direction.
@@ -101,8 +102,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Throttled<S> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 
-    /// Keeps hyper from copying bodies into one buffer. The default `poll_write_vectored` writes
-    /// the first slice through `poll_write`.
+    /// Returns `true`, so that hyper does not copy response bodies into one contiguous buffer. Real
+    /// vectored writes are not needed: the default `poll_write_vectored` passes the first slice to
+    /// `poll_write`.
     fn is_write_vectored(&self) -> bool {
         true
     }

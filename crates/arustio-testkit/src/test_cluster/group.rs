@@ -54,9 +54,9 @@ impl TestCluster {
         self.servers.push(server);
     }
 
-    /// Starts all servers and waits until they are ready and have all reached the newest feature
-    /// level (the version of the state machine's behavior). Members report their level only after
-    /// they are ready, and that changes the membership.
+    /// Starts all servers, and waits until they are ready and all use the newest version of the
+    /// state machine's behavior. Each member reports the version that it supports only after it is
+    /// ready, so the Raft membership would otherwise still change after this call.
     pub async fn start_all(&mut self) {
         for server in &mut self.servers {
             server.open().await.unwrap();

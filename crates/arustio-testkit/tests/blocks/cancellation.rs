@@ -13,7 +13,8 @@ const LENGTH: usize = 1 << 20;
 /// A timeout that is longer than any test runs.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// The request ID of a read that holds a fill lease (the right to fetch a missing range from the
-/// store). Another peer detects that the read was cancelled by receiving that lease.
+/// store). When that read is cancelled, the node grants the lease to another peer, which is how the
+/// tests observe the cancellation.
 const LEASE_REQUEST_ID: u64 = 5000;
 
 async fn server(memory: ByteSize) -> TestServer {

@@ -290,8 +290,8 @@ async fn canceling_reads_is_safe(fixture: &Fixture<'_>) {
     assert_single_range(&all, &parts, 0..length as u64);
 }
 
-/// Runs on a paused clock, which advances as soon as all tasks are idle. They are idle here because
-/// the node never responds.
+/// Checks that a read times out if the block node never responds. The test uses Tokio's paused
+/// clock, which jumps to the timeout as soon as all tasks are idle.
 #[tokio::test(start_paused = true)]
 async fn reads_time_out_when_a_node_does_not_respond() {
     for (name, client) in clients() {

@@ -31,8 +31,8 @@ const DESCRIPTOR_SLACK: usize = 16;
 /// The maximum growth of the server's memory during a flood, in bytes.
 const MAX_MEMORY_GROWTH: u64 = 64 << 20;
 
-/// Allows only one flood at a time. Two would use all descriptors of this process, including those
-/// that its other tests need.
+/// Ensures that only one test floods a server with connections at a time. Two floods would exhaust
+/// this process's file descriptors and break its other tests.
 static FLOOD_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Returns the number of connections that this process can open while leaving enough descriptors
@@ -52,9 +52,9 @@ fn flood_size() -> usize {
         .max(CONNECT_BATCH)
 }
 
-/// Opens at least `peers` connections and returns them. Connects only as fast as the server
-/// accepts: a peer that finds the listen backlog full appears to be connected, and is never
-/// notified that it is not.
+/// Opens at least `peers` connections and returns them. Connects no faster than the server accepts,
+/// because a connection that overflows the listen backlog looks established to the client although
+/// the server never accepts it.
 async fn open_connections(address: &str, peers: usize) -> Vec<TcpStream> {
     let connect = |_| TcpStream::connect(address.to_owned());
     let mut connected = Vec::with_capacity(peers);

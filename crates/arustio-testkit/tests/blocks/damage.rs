@@ -38,9 +38,9 @@ enum Damage {
 }
 
 impl Damage {
-    /// Returns whether the damage changes the body in place. If the running server wrote the file,
-    /// a client that reads through a shared descriptor does not detect this (ADR 0010), but one
-    /// that reads through a socket does.
+    /// Returns `true` if the damage overwrites the block's data within the existing file. For a
+    /// file that the running server wrote, such damage is detected by reads through a socket, but
+    /// not by reads through a shared file descriptor (ADR 0010).
     fn is_in_place(self) -> bool {
         matches!(self, Self::Body | Self::Garbage)
     }
@@ -68,8 +68,8 @@ impl Damage {
     }
 }
 
-/// Configures the node to cache blocks only on disk, and disables the scrub so that readers find
-/// the damage first.
+/// Configures the node to cache blocks only on disk. Disables background scrubbing, so that a
+/// corrupt block is first detected by a read.
 fn disk_only(config: &mut ServerConfig) {
     config.block.memory.capacity = Some(ByteSize(0));
     config.block.disk.scrub_bandwidth = ByteSize(0);

@@ -90,8 +90,9 @@ impl BlockNode for TestServer {
     }
 }
 
-/// Returns one client per transport, with its name: `framed` sends all data through sockets,
-/// `local` reads through shared descriptors, and `files` also writes by passing memfds.
+/// Returns one block client per transport, each with its name. The `framed` client sends all data
+/// through sockets. The `local` client reads through shared file descriptors. The `files` client
+/// reads the same way, and also writes by passing memfds.
 pub(crate) fn clients() -> [(&'static str, Box<dyn BlockClient>); 3] {
     [
         ("framed", Box::new(framed())),
@@ -104,8 +105,9 @@ pub(crate) fn framed() -> FramedBlocks {
     FramedBlocks::new(ClusterIdentity::default())
 }
 
-/// Returns the ID by which a client recognizes a block node on its own host, or an empty string if
-/// the system has none. That is safe because only the tests of this crate compare it.
+/// Returns the kernel's boot ID, by which a client recognizes a block node on its own host. Returns
+/// an empty string if there is no boot ID, which is safe because the value is compared only within
+/// these tests.
 fn host_id() -> String {
     boot_id().unwrap_or_default()
 }

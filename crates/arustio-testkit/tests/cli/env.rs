@@ -130,9 +130,9 @@ impl TestEnv {
         env
     }
 
-    /// Sets the session TTL of all later commands. If a command is killed, other clients wait this
-    /// long before they take over its pending operations. No request may outlive its session, so a
-    /// command that uploads a lot of data needs more than the minimum TTL.
+    /// Sets the session TTL for all later CLI commands. If a command is killed, other clients wait
+    /// this long before they take over its unfinished operations. Every request must finish within
+    /// the TTL, so a command that uploads a lot of data needs more than the minimum TTL.
     pub(crate) fn set_session_ttl(&self, session_ttl: &str) {
         let config = self.temp_dir.path().join("config/arustio");
         std::fs::create_dir_all(&config).unwrap();

@@ -12,8 +12,8 @@ use super::env::{TestEnv, signal};
 /// clients wait before they take over the command's pending operations.
 const SHORT_SESSION_TTL: &str = "5s";
 
-/// Counts the store's requests for one operation, starting from a baseline that excludes earlier
-/// requests such as the mount's probe.
+/// Counts the requests of one S3 operation that the store receives after the counter is created.
+/// This excludes setup requests, such as those made while mounting the bucket.
 struct RequestCounter<'a> {
     env: &'a TestEnv,
     operation: S3Operation,

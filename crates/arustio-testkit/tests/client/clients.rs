@@ -52,8 +52,8 @@ pub(crate) fn builder_with_view(view: ClusterView, config: ClientConfig) -> Buil
     Builder::new().config(config).metadata(Arc::new(metadata))
 }
 
-/// Returns a client, and a collector of the messages in which the client reports what it is waiting
-/// for.
+/// Returns a client and a collector for its status messages, which report what the client is
+/// waiting for.
 pub(crate) async fn client_with_notices(
     cluster: &TestCluster,
     configure: impl FnOnce(&mut ClientConfig),
@@ -76,8 +76,9 @@ pub(crate) async fn client_with_hook(
     connect(config, link, Box::new(hook)).await.unwrap()
 }
 
-/// Returns a client like [`client_with_hook`] that simulates a metadata group with a member of an
-/// older release: attributes that are sent as part of another command are dropped.
+/// Returns a client like [`client_with_hook`] that drops the file attributes from the commands that
+/// carry them. This simulates a metadata group in which one server runs an older release that
+/// ignores those attributes.
 pub(crate) async fn client_of_mixed_version_group(
     cluster: &TestCluster,
     hook: impl Fn(&Command) + Send + Sync + 'static,
@@ -194,7 +195,8 @@ impl KillableClient {
     }
 }
 
-/// A client that pauses before a chosen metadata RPC, so that a test can run another client there.
+/// A client that pauses before a chosen metadata RPC, so that a test can run another client's
+/// operation at exactly that point.
 pub(crate) struct PausingClient {
     pub(crate) fs: ArustioFileSystem,
     link: MetadataLink,
@@ -217,8 +219,11 @@ impl PausingClient {
         }
     }
 
-    /// Makes the client pause after `rpcs` more metadata RPCs, unless one of them applies a guarded
-    /// command (one that requires a path to still refer to a given file or directory).
+    /// Makes the client pause after `rpcs` more metadata RPCs.
+    ///
+    /// The pause is canceled if the client first applies a command with a guard, which is a
+    /// precondition that a path still refers to a given file or directory. Pausing after such a
+    /// command could block other clients.
     pub(crate) fn pause_after(&self, rpcs: u64) {
         let sent = self.link.sent.load(Ordering::Relaxed);
         self.link.pause_at.store(sent + rpcs, Ordering::Relaxed);
@@ -239,8 +244,8 @@ impl PausingClient {
 struct MetadataLink {
     up: watch::Sender<bool>,
     sent: Arc<AtomicU64>,
-    /// The client's connection to the metadata service goes down before the RPC with this sequence
-    /// number.
+    /// The sequence number of the RPC at which to pause. The client is disconnected from the
+    /// metadata service just before it sends that RPC.
     pause_at: Arc<AtomicU64>,
 }
 
@@ -274,14 +279,17 @@ struct InterceptedMetadata {
     inner: Arc<RemoteMetadata>,
     link: MetadataLink,
     hook: CommandHook,
-    /// If set, the cluster view to return instead of the metadata service's.
+    /// If set, this list of live block nodes is returned instead of the list from the metadata
+    /// service.
     view: Option<Arc<ClusterView>>,
     loses_attributes: bool,
-    /// The command or response to lose, if any. The first matching command consumes it.
+    /// Describes the command or response to drop, if any. Cleared after the first matching command,
+    /// so the loss happens only once.
     loss: Mutex<Option<CommandLoss>>,
 }
 
-/// Returns `command` as an older release decodes it, without the file attributes that it carries.
+/// Removes the file attributes from `command`. An older release ignores them when it decodes the
+/// command.
 fn without_attributes(mut command: Command) -> Command {
     match &mut command {
         Command::CommitWrite(commit) => commit.attributes = AttributeChange::default(),

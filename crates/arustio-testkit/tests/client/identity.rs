@@ -81,8 +81,8 @@ enum Request {
 }
 
 impl Request {
-    /// Sends the request with `guards`, which require a path to still refer to a given directory.
-    /// Every kind of request succeeds while that directory is in place.
+    /// Sends the request with `guards`, which are preconditions that a path still refers to a given
+    /// directory. Every kind of request succeeds as long as that directory has not been moved.
     async fn send(self, fs: &ArustioFileSystem, guards: Vec<Guard>) -> Result<()> {
         let dir = guards[0].path.clone();
         let [file, new, sub] = ["f", "new", "sub"].map(|name| dir.join(name).unwrap());
@@ -161,9 +161,9 @@ impl Request {
     }
 }
 
-/// Runs `request` repeatedly, pausing it before a different metadata RPC each time. During the
-/// pause, another client moves away the directory that the request requires at its path and, if
-/// `replace` is set, creates another one there.
+/// Runs `request` on a directory repeatedly, pausing it before a different metadata RPC each time.
+/// During each pause, the `other` client renames the directory. If `replace` is `true`, `other`
+/// also creates a new directory at the old path.
 async fn move_directory_at_every_step(
     cluster: &TestCluster,
     other: &ArustioFileSystem,

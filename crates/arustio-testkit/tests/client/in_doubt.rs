@@ -17,13 +17,15 @@ use crate::clients::{
     FileSystemExt as _, SHORT_SESSION_TTL, assert_fails, client_with_notices, multipart_content,
 };
 
-/// Returns the default time for which a store may still execute a request after its deadline.
+/// Returns the default of the `late_request` setting: how long after a request's deadline the
+/// client assumes that the object store might still execute the request.
 fn default_late_request() -> Duration {
     ClientConfig::default().late_request
 }
 
-/// The delay after which the store executes a late request: past the deadline of its sender, whose
-/// session TTL is [`SHORT_SESSION_TTL`], but long before the request expires.
+/// How long the test store waits before it executes a delayed request. The delay exceeds the
+/// sender's deadline, which [`SHORT_SESSION_TTL`] bounds. It is far shorter than the time after
+/// which clients assume that the request can no longer take effect.
 const ARRIVAL_DELAY: Duration = Duration::from_secs(8);
 
 async fn short_session_client(cluster: &TestCluster, late_request: Duration) -> ArustioFileSystem {

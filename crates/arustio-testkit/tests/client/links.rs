@@ -102,8 +102,8 @@ async fn invalid_link_operations_are_rejected() {
 
 const LISTED_FILES: usize = 600;
 
-/// Returns a cluster with the files `/data/000` and so on, which the namespace knows only from a
-/// listing of the store. Every 100th is a symbolic link.
+/// Returns a cluster with numbered files, starting at `/data/000`, of which every 100th is a
+/// symbolic link. The files were discovered by listing the store, and not written through Arustio.
 async fn listed_directory() -> TestCluster {
     let (cluster, fs) = TestCluster::mounted().await;
     let never = PathConf {

@@ -141,8 +141,9 @@ impl Obsoletion {
         Self::ReplacedExternally,
     ];
 
-    /// Makes the files in `/data/old` obsolete. Closing the client flushes the eviction hints that
-    /// it sends to the nodes in the background.
+    /// Deletes or replaces the files in `/data/old`, which makes their cached blocks obsolete. Then
+    /// closes the client, to ensure that its eviction hints for those blocks have been sent to the
+    /// block nodes.
     async fn apply(self, cluster: &TestCluster) {
         let fs = cluster.client().await;
         for file in OLD_FILES {
@@ -180,8 +181,8 @@ fn in_memory(config: &mut ServerConfig) {
     config.block.disk.capacity = Some(ByteSize::mib(0));
 }
 
-/// Checks that obsolete blocks are evicted first. Without the client's eviction hints, the file
-/// that was loaded before the obsolete files would be evicted first.
+/// Checks that the cached blocks of deleted or replaced files are evicted first. Without the
+/// client's eviction hints, the cache would instead evict an older file that still exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blocks_of_deleted_or_replaced_files_are_evicted_first() {
     for obsoletion in Obsoletion::ALL {
@@ -366,8 +367,8 @@ fn framed() -> FramedBlocks {
     FramedBlocks::new(ClusterIdentity::default())
 }
 
-/// Overrides reads so that a block appears lost or, if `damaged` is set, corrupt when a load
-/// verifies it.
+/// A fake block node whose reads report a block as missing or, if `damaged` is `true`, as corrupt.
+/// Used to test how loading files into the cache verifies the cached blocks.
 #[derive(Debug)]
 struct FaultyNode {
     /// The number of reads that will still fail.

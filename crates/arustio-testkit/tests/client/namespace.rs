@@ -29,8 +29,8 @@ const PATHS: [&str; 3] = ["/data/a", "/data/b", "/data/d/c"];
 const CLIENTS: u64 = 4;
 const CALLS: usize = 16;
 const SYNC_ALWAYS: SyncInterval = SyncInterval::Every(Duration::ZERO);
-/// A placeholder for the content id (the id of a file version's bytes) in a `Create` call, until
-/// the call has returned the real one.
+/// A dummy content ID for a `Create` call that has not run yet. It is replaced with the ID of the
+/// new file's content when the call returns.
 const PLACEHOLDER_CONTENT: ContentId = ContentId::new(0);
 
 type Call = history::Call<ContentId>;
@@ -226,8 +226,8 @@ async fn p4_a_removed_tree_leaves_no_directory_in_a_local_store() {
     assert!(!fs.exists("/local/c").await);
 }
 
-/// Removes a tree so large that its deletion from the store spans several pages of a listing, so
-/// directories end up in different pages than their contents.
+/// Checks that removing a large tree leaves no directory in a local store. The tree's listing spans
+/// several pages, so a directory can be on a different page than its contents.
 #[tokio::test]
 async fn p4_a_large_removed_tree_leaves_no_directory_in_a_local_store() {
     let (_cluster, fs) = TestCluster::mounted().await;
@@ -248,8 +248,8 @@ async fn p4_a_large_removed_tree_leaves_no_directory_in_a_local_store() {
     fs.wait_until_no_pending_ops().await;
 }
 
-/// Checks that removing a tree also deletes the parent directories that the store created
-/// implicitly for a file, although they were never created as directories of their own.
+/// Checks that removing a tree from a local store also deletes implicit directories. The store
+/// creates these as the parents of a written file, without a request to create a directory.
 #[tokio::test]
 async fn p4_a_removed_tree_leaves_no_directory_that_files_were_written_into() {
     let (_cluster, fs) = TestCluster::mounted().await;

@@ -42,8 +42,8 @@ const BLOCK: u64 = 64 << 10;
 const BLOCKS: u64 = 128;
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Configures frequent heartbeats, hundreds of which must be missed in a row before a node is
-/// considered down.
+/// Configures frequent heartbeats. A node is considered down only after it misses hundreds in a
+/// row.
 fn fast_heartbeats(config: &mut ServerConfig) {
     config.metadata.nodes.heartbeat = Duration::from_millis(50);
     config.metadata.nodes.expiry = Duration::from_secs(20);
@@ -412,8 +412,9 @@ impl ResponseOverrides for StallingNode {
     }
 }
 
-/// Caches a file on a node and then stalls the node. Returns the file's content and a client that
-/// has made enough requests to have the budget for one hedged read.
+/// Caches a file on a fake block node and then makes the node stop responding. Returns a client and
+/// the file's content. Hedged reads are limited to a share of all requests, and the client has
+/// already sent enough requests to be allowed one.
 async fn cached_on_a_stalled_node(cluster: &TestCluster) -> (ArustioFileSystem, Bytes) {
     let content = bytes(4);
     cluster.put("f", content.clone());

@@ -164,8 +164,9 @@ async fn u7_files_can_be_written_without_delete_permission() {
     );
 }
 
-/// Checks that two endpoints are recognized as the same store (N7) even if no probe object can be
-/// written. The second endpoint reaches the store through another name of this host.
+/// Checks that two endpoints are recognized as the same store even if no probe object can be
+/// written (guarantee N7 in `docs/semantics.md`). The two endpoints are different host names for
+/// the same server.
 #[tokio::test]
 async fn n7_endpoint_alias_is_detected_by_listing_without_delete_permission() {
     for may_delete in [true, false] {

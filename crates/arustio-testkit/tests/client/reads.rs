@@ -94,7 +94,8 @@ async fn r1_handle_reopens_once_if_its_first_read_is_stale() {
 }
 
 /// Reads `/data/f` repeatedly until `stop` is set, and returns the number of successful reads.
-/// Asserts that each read sees at least the version that was acknowledged before its open.
+/// Asserts that no read returns a version older than the last write that was acknowledged before
+/// the file was opened.
 async fn read_until_stopped(
     fs: ArustioFileSystem,
     acknowledged: Arc<AtomicU64>,

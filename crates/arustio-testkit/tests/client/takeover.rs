@@ -25,8 +25,9 @@ use crate::clients::{
 /// requests, and each scenario may leave one hanging.
 const SCENARIOS_PER_CLIENT: usize = 4;
 
-/// The session TTL of a client that dies during a multipart upload. No request may outlive the
-/// session, and large requests must finish in time even when other tests compete for a few CPUs.
+/// The session TTL of a client that is killed during a multipart upload. Every request must finish
+/// within the TTL, so it is long enough for large requests even when other tests compete for the
+/// CPUs.
 const MULTIPART_SESSION_TTL: Duration = Duration::from_secs(20);
 
 /// An operation that a client runs in its own directory before it is killed.
@@ -192,9 +193,9 @@ async fn run_and_kill(
     results.into_iter().flatten().collect()
 }
 
-/// Kills a client at each store request of each operation, and asserts that recovery leaves the
-/// complete old or new state. `max_requests` must exceed the number of requests that any of the
-/// operations sends for its keys.
+/// Kills a client at each store request of each operation, and asserts that recovery leaves either
+/// the complete old state or the complete new state. `max_requests` is the number of kill points to
+/// try, and must exceed the number of store requests in any of the operations.
 async fn die_at_every_request(profile: Profile, operations: &[Operation], max_requests: u64) {
     let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
     let mut scenarios = Vec::new();
@@ -429,8 +430,8 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
     }
 }
 
-/// The number of files in a large directory: too many for one command to record a separate effect
-/// (a change that the store still needs) for each.
+/// The number of files in a large directory. It is too many for one metadata command to record a
+/// separate pending object store change for each file.
 const LARGE_DIR_FILES: usize = 600;
 
 fn fill(cluster: &TestCluster, dir: &str) {

@@ -27,9 +27,11 @@ use crate::nodes::{admin, wait_for_node_state};
 
 const MIB: usize = 1 << 20;
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
-/// A `read.fill_wait` (how long a reader waits for another client to cache the data) that is
-/// effectively unlimited. Until a reader learns that others are waiting for it, it waits only a
-/// fraction of this time for space in its buffer of data to cache.
+/// An effectively unlimited value for `read.fill_wait`, the time that a reader waits for another
+/// client to cache the data.
+///
+/// The value is this large because the client that fetches the data waits only a fraction of it for
+/// buffer space, until it learns that other readers are waiting.
 const UNLIMITED_FILL_WAIT: Duration = Duration::from_secs(24 * 3600);
 const CLIENTS: usize = 8;
 
@@ -54,8 +56,8 @@ async fn cluster(configure: impl FnOnce(&mut ServerConfig)) -> TestCluster {
     cluster
 }
 
-/// Connects `CLIENTS` clients. On a cache miss, each waits longer than any test runs for another
-/// client that is already fetching the data.
+/// Connects `CLIENTS` clients. If one of them needs uncached data that another client is already
+/// fetching, it waits for that fetch, with a timeout that no test reaches.
 async fn herd(cluster: &TestCluster) -> Vec<ArustioFileSystem> {
     let connect = |_| cluster.client_with(|config| config.read.fill_wait = LONG_TIMEOUT);
     join_all((0..CLIENTS).map(connect)).await
@@ -137,8 +139,9 @@ async fn r5_a_large_file_is_read_from_the_store_once() {
     assert_eq!(take_get_stats(&cluster).bytes_out, bytes.len() as u64);
 }
 
-/// When the store is faster than the block node, the client that fetches data for the others waits
-/// for space in its buffer instead of leaving data uncached.
+/// Checks that data is fetched from the store only once, even if the store is faster than the block
+/// node. The fetching client must wait for buffer space instead of leaving data uncached, because
+/// other readers are waiting for that data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r5_small_fill_buffer_causes_no_extra_store_reads_while_others_wait() {
     let cluster = cluster(|_| ()).await;
@@ -375,8 +378,8 @@ async fn r4_reads_stay_correct_while_all_nodes_stop_one_by_one() {
     );
 }
 
-/// How a fake node that never stores anything responds to a request for a fill lease (the right to
-/// fetch a missing range from the store).
+/// The ways in which a fake block node mishandles a request for a fill lease (the right to fetch a
+/// missing range from the store). The fake node never caches any data.
 #[derive(Debug, Clone, Copy)]
 enum Misbehavior {
     /// The node immediately responds with neither data nor a lease, as if the wait for another

@@ -21,7 +21,8 @@ use crate::clients::{FileSystemExt as _, counted_client};
 /// The relative paths under a directory, each with its file size, or `None` for a directory.
 type Tree = BTreeMap<String, Option<u64>>;
 
-/// Lists `/data` recursively. If `stale` is set, returns what the namespace has without syncing.
+/// Lists `/data` recursively. If `stale` is `true`, returns the cached metadata without first
+/// syncing it with the object store.
 async fn listed(fs: &ArustioFileSystem, stale: bool) -> Tree {
     let options = ListOptions {
         recursive: true,

@@ -16,8 +16,8 @@ use crate::clients::{
 
 const WRITERS: usize = 6;
 const KILLS: usize = 2;
-/// Number of directories that the writers create before, between and after the test's kills of
-/// servers.
+/// Number of directories that the writers create in each phase of a test. A new phase starts each
+/// time the test kills a server.
 const DIRS_PER_PHASE: usize = 10 * WRITERS;
 
 /// State shared by all writers: the stop flag and the number of directories created.

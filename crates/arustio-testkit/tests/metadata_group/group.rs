@@ -98,9 +98,9 @@ async fn member_that_restarts_on_a_new_address_updates_the_membership() {
     cluster.stop_all().await;
 }
 
-/// Checks that a stopping leader immediately fails a query that waits for log entries that depend
-/// on the other members. Their streams to the leader close when it stops, so the wait could never
-/// finish.
+/// Checks that a leader that is shutting down immediately fails a query that is waiting for future
+/// log entries. The leader closes its Raft streams at shutdown, so those entries could never be
+/// committed.
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_leader_fails_waiting_queries_immediately() {
     let mut cluster = TestCluster::bootstrapped(3).await;

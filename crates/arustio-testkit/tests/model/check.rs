@@ -144,9 +144,9 @@ fn report_mismatches(subject: &str, mismatches: Vec<String>) -> Result<(), Strin
     }
 }
 
-/// Compares the whole namespace, the contents of one in `stride` files, and all stores with the
-/// expected state in `tree`, using the client with index `client`. Also checks that no write or
-/// store change is unfinished.
+/// Compares the real system with the expected state in `tree`, using the client with index
+/// `client`. Covers the whole namespace, the contents of every `stride`-th file, and the objects in
+/// all stores. Also checks that no write or store change is unfinished.
 pub(crate) async fn everything(
     world: &World,
     tree: &Tree,
@@ -176,7 +176,8 @@ pub(crate) async fn everything(
     )
 }
 
-/// Checks that a store's keys are exactly the paths under its mount, with the same contents (U1).
+/// Checks that a store's keys are exactly the paths under its mount, with the same contents
+/// (guarantee U1 in `docs/semantics.md`).
 fn check_store(tree: &Tree, mount_index: usize, objects: &Objects) -> Result<(), String> {
     let mount = MOUNTS[mount_index].path;
     let mut expected = BTreeMap::new();

@@ -12,15 +12,16 @@ use crate::world::World;
 
 /// The number of steps between two full comparisons with the model.
 const FULL_CHECK_INTERVAL: usize = 50;
-/// A periodic full comparison reads one in this many files.
+/// A periodic comparison with the model reads the contents of only every `FILE_SAMPLE_STRIDE`-th
+/// file.
 const FILE_SAMPLE_STRIDE: usize = 8;
 /// A timeout that only a step that hangs can reach.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum number of replays used to shrink a failing sequence.
 const MAX_SHRINK_ATTEMPTS: usize = 120;
 
-/// The seed number that determines a `World` (a server with its stores and clients) and its random
-/// operations, and the number of operations to generate.
+/// The input of one random test run: the seed that determines the test setup and the operations,
+/// and the number of operations to generate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Seed {
     pub(crate) number: u64,
@@ -147,8 +148,9 @@ async fn run_step(world: &mut World, tree: &mut Tree, step: &Step) -> Result<(),
     check::step_result(step, expected, actual, tree)
 }
 
-/// Syncs the stores whose state `step` depends on, so that its result is deterministic. Whether an
-/// empty implicit directory still exists depends on which paths have been synced.
+/// Syncs the mounts that `step` depends on with their stores, so that the step's result is
+/// deterministic. For example, an empty directory that existed only as a prefix of other keys
+/// disappears at the next sync.
 async fn sync_if_needed(world: &World, tree: &mut Tree, step: &Step) -> Result<(), String> {
     if matches!(step, Step::External { .. }) {
         return Ok(());

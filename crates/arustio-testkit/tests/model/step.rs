@@ -13,8 +13,8 @@ use crate::tree::{Content, MOUNTS, Node, Tree, mount_index_of};
 
 /// The number of clients in each run of the model test.
 pub(crate) const CLIENTS: usize = 3;
-/// The number of files in a large directory: more than any limit allows one command to read, change
-/// or free.
+/// The number of files in a large directory. It exceeds every limit on the number of entries that
+/// one metadata command can read, change or free.
 const LARGE_DIR_FILES: u32 = 25;
 /// Entry names, including some that an object store sorts differently than a directory does: `a-`,
 /// `a.txt`, `a/`, `a0`.
@@ -104,9 +104,12 @@ pub(crate) enum ExternalChange {
 }
 
 impl Step {
-    /// Returns whether the whole mount must be synced after this step. If every operation syncs its
-    /// own path, only directory changes need this, because a deleted directory would still accept
-    /// writes.
+    /// Returns `true` if the test must sync the whole mount after this step, which is needed only
+    /// after an external writer has changed the store.
+    ///
+    /// A mount that syncs on every operation detects changed files by itself. It needs the full
+    /// sync only after directory changes, because it would otherwise still accept writes into a
+    /// deleted directory.
     pub(crate) fn is_followed_by_sync(&self) -> bool {
         let affects_directory = |change: &ExternalChange| match change {
             ExternalChange::Put(..) | ExternalChange::Remove(_) => false,

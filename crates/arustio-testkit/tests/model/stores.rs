@@ -19,7 +19,7 @@ use futures::TryStreamExt as _;
 /// The contents of a store by key. A directory's key ends in `/`, and its content is empty.
 pub(crate) type Objects = BTreeMap<String, Bytes>;
 
-/// The deadline for requests to the in-memory store, which they never reach.
+/// The timeout for requests to the in-memory store. It is long enough that no request times out.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// A handle to the mounted root of one store.

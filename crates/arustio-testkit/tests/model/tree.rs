@@ -303,7 +303,7 @@ impl Tree {
     }
 
     /// Returns whether an external writer can make `change` without creating a file and a directory
-    /// with the same path (U3).
+    /// with the same path.
     pub(crate) fn allows_change(&self, change: &ExternalChange) -> bool {
         let uses_markers = |path| mount_index_of(path).is_some_and(|at| MOUNTS[at].uses_markers);
         let blocked = |path| ancestors(path).any(|dir| self.file(dir).is_some());

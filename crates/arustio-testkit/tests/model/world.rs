@@ -106,9 +106,12 @@ impl World {
         world
     }
 
-    /// Connects client `number`. The environment of client 0, which creates the mounts, points to
-    /// the mounted S3 server. That of client 1 points to the decoy server, and that of client 2 is
-    /// empty.
+    /// Connects the client with index `number`. Each client has a different `AWS_ENDPOINT_URL`
+    /// environment variable:
+    ///
+    /// - Client 0, which creates the mounts, has the URL of the mounted S3 server.
+    /// - Client 1 has the URL of a decoy S3 server that must never be accessed.
+    /// - Client 2 does not have the variable.
     async fn client(&self, number: usize) -> ArustioFileSystem {
         let endpoint = |server: &S3Server| ("AWS_ENDPOINT_URL".to_owned(), server.endpoint());
         let environment = self.s3.get(number).map(endpoint);
@@ -243,8 +246,8 @@ impl World {
         found
     }
 
-    /// Returns the keys that clients wrongly wrote to the decoy S3 server, which no mount uses but
-    /// one client's environment variables point to.
+    /// Returns the keys that clients wrongly wrote to the decoy S3 server. No mount uses that
+    /// server, but one client has its URL in an environment variable.
     pub(crate) fn misdirected_keys(&self) -> Vec<String> {
         let other = self.s3[1].backdoor();
         let keys = BUCKETS.iter().flat_map(|bucket| other.list(bucket, ""));

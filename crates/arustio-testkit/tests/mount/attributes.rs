@@ -18,7 +18,8 @@ use crate::fixture::{BUCKET, Cluster, MountOptions, eventually, random_bytes, wr
 use crate::isolation::{isolated, isolated_as_root};
 use crate::syscalls::close;
 
-/// Waits until the clock, which has millisecond precision in the namespace, has advanced.
+/// Waits until the clock has advanced enough to produce a different file timestamp. Timestamps have
+/// millisecond precision.
 fn wait_for_next_timestamp() {
     thread::sleep(Duration::from_millis(2));
 }

@@ -146,9 +146,9 @@ fn m4_exclusive_file_stays_reserved_when_its_directory_is_renamed() {
     });
 }
 
-/// Closes `file` and suspends its mount while the `PUT` of the object `f` is in flight. Calls
-/// `while_suspended` once crash recovery has completed the write in place of that mount, and
-/// returns the result of `close`.
+/// Closes `file`, and suspends the process of the `suspended` mount while its upload of the object
+/// `f` is in flight. Waits until the server's crash recovery has completed the write, and calls
+/// `while_suspended`. Then resumes the mount and returns the result of `close`.
 fn close_in_doubt(
     cluster: &Cluster,
     [suspended, other]: [&Mount; 2],

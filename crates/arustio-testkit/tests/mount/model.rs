@@ -27,7 +27,8 @@ const CONFIGS: &str = "ARUSTIO_MOUNT_CONFIGS";
 
 const DEFAULT_CONFIGS: &str = "default,names-ttl,passthrough,pid-namespace,faults";
 const THREADS: u64 = 4;
-/// The size of a large test file: just above the 1 MiB from which the mount uses FUSE passthrough.
+/// The size of a large test file, in bytes. It is just above 1 MiB, the minimum file size for FUSE
+/// passthrough.
 const LARGE_BYTES: usize = (1 << 20) + 8192;
 
 #[test]
@@ -137,7 +138,8 @@ impl Run {
     }
 }
 
-/// Fails 8% of the store's requests, and all of them for up to 0.6 s every 1 to 4 s.
+/// Makes 8% of the object store's requests fail. In addition, every 1 to 4 s, makes all requests
+/// fail for up to 0.6 s.
 fn inject_faults(faults: &Faults, seed: u64, stopped: &mpsc::Receiver<()>) {
     let mut rng = StdRng::seed_from_u64(seed);
     for action in [

@@ -33,8 +33,8 @@ fn mount_with_passthrough(cluster: &Cluster, options: &[&str]) -> Option<Mount> 
     Some(mount)
 }
 
-/// Reads a file until the kernel serves it with FUSE passthrough, and returns a descriptor that can
-/// be read while the mount's process is stopped.
+/// Reads a file repeatedly until the kernel serves it with FUSE passthrough, and returns the open
+/// file. Reads from that file succeed even while the FUSE process is stopped.
 fn open_with_passthrough(mount: &Mount, name: &str) -> File {
     eventually(|| {
         std::fs::read(mount.path(name)).unwrap();

@@ -97,8 +97,9 @@ fn m3_close_publishes_while_a_file_is_open_on_another_mount() {
     });
 }
 
-/// Checks that running `interrupt` on a half-written file does not upload it to the bucket, and
-/// that the last close does. `create` opens the file for writing.
+/// Checks that a file is uploaded to the bucket only at its last close. Opens the file with
+/// `create`, writes half of it, and calls `interrupt`, which must not trigger an upload. Then
+/// writes the rest and closes the file.
 fn assert_only_last_close_publishes(
     cluster: &Cluster,
     mount: &Mount,

@@ -86,7 +86,9 @@ fn fields<'a>(source: &'a str, name: &str) -> Option<Vec<Field<'a>>> {
     Some(fields.collect())
 }
 
-/// Appends the section at `path` of the settings `T`, whose struct is `name`, and its subsections.
+/// Appends the documentation of one configuration section and its subsections to `page`. `path`
+/// locates the section within the settings type `T`, and `name` is the name of the section's struct
+/// in `source`.
 fn describe<T: Default + Serialize + DeserializeOwned>(
     page: &mut Page,
     source: &str,
@@ -138,8 +140,9 @@ fn describe<T: Default + Serialize + DeserializeOwned>(
     }
 }
 
-/// Returns the keys that `T` accepts in the section at `path`, from serde's error for an unknown
-/// key. Unlike the serialized defaults, this includes the keys that are omitted when not set.
+/// Returns the keys that the settings type `T` accepts in the section at `path`. They are parsed
+/// from serde's error message for an unknown key, because serializing the defaults would omit the
+/// unset keys.
 fn accepted_keys<T: DeserializeOwned>(path: &[&str]) -> Vec<String> {
     let probe = path
         .iter()

@@ -11,8 +11,9 @@ pub(crate) fn read(files: &[&str]) -> String {
     files.iter().map(read).collect()
 }
 
-/// Returns the documented lines of the top-level block that starts with the line `opening`, each
-/// with its doc comment. Returns `None` if there is no such block.
+/// Finds the top-level block in the Rust code `source` whose first line is `opening`. Returns each
+/// line in the block that has a doc comment, paired with that comment. Returns `None` if there is
+/// no such block.
 pub(crate) fn documented_lines<'a>(
     source: &'a str,
     opening: &str,

@@ -26,8 +26,8 @@ use crate::meta::status::FileStatus;
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
-/// The maximum number of [`Proof`]s (claims that the sender has just checked a path in the store)
-/// in one command.
+/// The maximum number of [`Proof`]s in one command. A proof states that the sender has just checked
+/// a path in the object store.
 pub const MAX_PROOFS: usize = 20_000;
 
 /// The user on whose behalf a request is made.
@@ -45,7 +45,7 @@ pub struct RequestContext {
     /// The ID of the cluster that the client expects to be connected to.
     pub cluster: ClusterId,
     /// The cluster incarnation that the client expects. The incarnation changes when the cluster is
-    /// restored from a backup, and a restored cluster rejects clients of the previous one (N9).
+    /// restored from a backup, and a restored cluster rejects clients of the previous one (guarantee N9).
     pub incarnation: Incarnation,
     /// The ID of the Raft group. It is always 0 while a cluster has only one group.
     pub group: u32,
@@ -60,9 +60,9 @@ pub struct RequestContext {
     pub now: Timestamp,
 }
 
-/// Evidence, attached to a command, that a path does not exist in the store or that a directory is
-/// empty there. It refers to a store listing that the sender has just submitted to the namespace in
-/// a merge command (L3).
+/// Evidence that the sender of a command has just checked a path in the object store, and found it
+/// missing or an empty directory. Before the sender attaches this evidence, it submits the store's
+/// listing to the metadata service (guarantee L3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proof {
     /// The path that was checked in the store.
@@ -77,8 +77,8 @@ pub struct Proof {
 pub enum CreateMode {
     /// Creates the file, and fails if the path exists.
     Exclusive,
-    /// Creates the file, or replaces the version that exists when the write is registered with the
-    /// metadata service.
+    /// Creates the file if it does not exist. Otherwise replaces the version that the file had when
+    /// the write started.
     Overwrite,
 }
 
@@ -95,16 +95,16 @@ pub enum Command {
     /// Renews the client's session. This also renews its lease on every unfinished write (intent)
     /// and pending store operation (effect) that it holds.
     KeepSession,
-    /// Closes the client's session. Other sessions can take over its unfinished writes (intents)
-    /// and pending store operations (effects) once its lease would have expired.
+    /// Closes the client's session. Its unfinished writes and pending store operations stay
+    /// reserved until the session's lease runs out. After that, other sessions can take them over.
     CloseSession,
     /// Closes the sessions of a client that has exited, and shortens their leases so that other
     /// clients can take over its unfinished work sooner (ADR 0045).
     RevokeSessions {
         /// The client whose sessions to close. The sender must know that it has exited.
         client: ClientId,
-        /// How long from now a request that the exited client has already sent may still reach a
-        /// store (P5).
+        /// How much longer the object store could still execute a request that the client sent
+        /// before it exited (guarantee P5).
         in_doubt_for: Duration,
     },
 
@@ -113,7 +113,7 @@ pub enum Command {
     Mount(MountSpec),
     /// Replaces the options and credential of an existing mount.
     UpdateMount(MountSpec),
-    /// Removes a mount and its subtree from the namespace, without modifying the store (N8).
+    /// Removes a mount and its subtree from the namespace, without modifying the store (guarantee N8).
     Unmount {
         /// The mount point to remove.
         path: FsPath,
@@ -122,8 +122,9 @@ pub enum Command {
         force: bool,
     },
 
-    /// Creates a directory. Under a mount, this also records a pending store operation (an effect)
-    /// that writes a marker, the empty object that represents the directory in the store (U2).
+    /// Creates a directory. If the directory is in a mounted store, the command also records that a
+    /// marker must be written to that store. A marker is an empty object that represents the
+    /// directory (guarantee U2).
     Mkdir {
         /// The path of the directory to create.
         path: FsPath,
@@ -131,11 +132,11 @@ pub enum Command {
         parents: bool,
         /// Whether to succeed if the directory already exists.
         exist_ok: bool,
-        /// A random ID to store with the directory's marker object, by which a retry recognizes a
-        /// marker that it wrote itself.
+        /// A random ID to store in the metadata of the object that represents the directory. A
+        /// retry compares the ID to detect that an earlier attempt already wrote that object.
         write_id: WriteId,
-        /// Attributes that override the defaults for the new directory. Parents that are created
-        /// get the defaults.
+        /// Attributes, such as the mode and owner, for the new directory. Any parent directories
+        /// that the command creates get the default attributes instead.
         attributes: AttributeChange,
         /// Evidence from the sender's recent store requests that the paths to create do not exist
         /// in the store.
@@ -145,7 +146,7 @@ pub enum Command {
         guards: Vec<Guard>,
     },
     /// Records a write intent (the durable record of a write in progress), before the writer sends
-    /// its first request to the store (W3).
+    /// its first request to the store (guarantee W3).
     BeginWrite(BeginWrite),
     /// Records the ID of a multipart upload, before its first part is sent.
     RecordUpload {
@@ -154,9 +155,10 @@ pub enum Command {
         /// The upload ID that the store assigned.
         upload_id: String,
     },
-    /// Publishes a file whose object has been written to the store (W1). Checks that the sender
-    /// holds the write's intent (its in-progress record) and that the file has the expected
-    /// version, points the file at the new data, and clears the intent.
+    /// Makes a file visible in the namespace after its object has been written to the store
+    /// (guarantee W1). The sender must still own the write, and the file must still have the
+    /// expected version. The command then points the file at the new data and deletes the record of
+    /// the write in progress.
     CommitWrite(CommitWrite),
     /// Clears an intent (the record of a write in progress) after the sender has established that
     /// its object was not written and never will be.
@@ -165,15 +167,15 @@ pub enum Command {
         intent: IntentId,
     },
     /// Records that a store request for an unfinished write (intent) or pending store operation
-    /// (effect) is in doubt: it got no response, and the store may still execute it (P5).
+    /// (effect) is in doubt: it got no response, and the store may still execute it (guarantee P5).
     NoteInDoubt {
         /// The unfinished write or pending store operation that the in-doubt request was sent for.
         pending_op: PendingOp,
         /// How long from now the request may still reach the store.
         in_doubt_for: Duration,
-        /// Whether to also give up an intent (the record of a write in progress), so that any
-        /// session can take it over once `in_doubt_for` has passed (P4). Other pending store
-        /// operations are released by [`Command::EffectFailed`] instead.
+        /// If `true`, the sender also gives up ownership of the unfinished write, and any session
+        /// can take the write over after `in_doubt_for` (guarantee P4). This applies only to
+        /// writes. To give up another kind of store operation, send [`Command::EffectFailed`].
         release: bool,
     },
 
@@ -192,13 +194,13 @@ pub enum Command {
         /// Preconditions of the request: each requires that a path still resolves to a given file
         /// ID.
         guards: Vec<Guard>,
-        /// If set, and the deletion leaves the parent directory empty and without a marker (the
-        /// object that represents it in the store), a marker with this write id is written so that
-        /// the parent continues to exist.
+        /// Set this to keep the parent directory from disappearing from the store when its last
+        /// entry is deleted. If no marker object represents the empty parent in the store, one is
+        /// written with this write ID.
         keep_parent: Option<WriteId>,
     },
     /// Renames a file or directory within one mount, and records pending store operations (effects)
-    /// that copy its objects to their new keys and delete the old ones (U4).
+    /// that copy its objects to their new keys and delete the old ones (guarantee U4).
     Rename {
         /// The source path.
         from: FsPath,
@@ -206,8 +208,8 @@ pub enum Command {
         to: FsPath,
         /// Whether to replace an existing file at the destination.
         replace: bool,
-        /// The seed from which the write id of each copied object is derived. A write id is stored
-        /// with an object so that a retry recognizes its own copy.
+        /// The seed for the write IDs of the copied objects. Each copy stores its write ID in its
+        /// metadata, so a retry can detect that an earlier attempt already made the copy.
         write_id: WriteId,
         /// Evidence from the sender's recent store requests that the destination does not exist in
         /// the store, or that a directory's entries are fully loaded.
@@ -215,9 +217,9 @@ pub enum Command {
         /// Preconditions of the request: each requires that a path still resolves to a given file
         /// ID.
         guards: Vec<Guard>,
-        /// If set, and the rename leaves the source's parent empty and without a marker (the object
-        /// that represents a directory in the store), a marker with this write id is written so
-        /// that the parent continues to exist.
+        /// Set this to keep the source's parent directory from disappearing from the store when its
+        /// last entry is moved out. If no marker object represents the empty parent in the store,
+        /// one is written with this write ID.
         keep_parent: Option<WriteId>,
     },
     /// Changes attributes that are stored in the namespace instead of being derived from the store.
@@ -226,7 +228,8 @@ pub enum Command {
         path: FsPath,
         /// The new attribute values.
         change: AttributeChange,
-        /// The command fails with `Conflict` unless the attributes that are set here have these values.
+        /// The values that the attributes must have before the change. The command fails with
+        /// `Conflict` if one differs. Fields that are `None` are not compared.
         expected: AttributeChange,
         /// Preconditions of the request: each requires that a path still resolves to a given file
         /// ID.
@@ -242,18 +245,19 @@ pub enum Command {
         unset: Vec<String>,
     },
 
-    /// Updates the namespace with the result of listing a key range in a store (L1, L2).
+    /// Updates the namespace with the result of listing a key range in a store (guarantees L1, L2).
     Merge(Merge),
 
-    /// Makes the caller's session responsible for an unfinished write (intent) or pending store
-    /// operation (effect) that has no holder yet, or whose holder's lease has expired (P4, W3).
+    /// Makes the caller's session the owner of an unfinished write or a pending store operation.
+    /// This is allowed if the operation has no owner, or if the owner's lease has expired
+    /// (guarantees P4 and W3).
     Claim {
         /// The unfinished write or pending store operation to take over.
         pending_op: PendingOp,
     },
-    /// Records that a renamed file's object has been copied to its new key and verified. The file
-    /// is now read from the copy, and the pending operation turns into the deletion of the old
-    /// object (U4).
+    /// Records that the object of a renamed file has been copied to its new key and verified. From
+    /// now on, readers use the copy. The only remaining step of the rename is to delete the old
+    /// object (guarantee U4).
     CopyCompleted {
         /// The pending rename operation (effect) that made the copy.
         effect: EffectId,
@@ -265,36 +269,38 @@ pub enum Command {
     FinishEffect {
         /// The pending store operation (effect) to mark as complete.
         effect: EffectId,
-        /// If the completed operation was to write a directory's marker object, the version of the
-        /// marker that was written or found.
+        /// The version of the marker object that now represents the directory in the store. Set
+        /// only if the completed operation was to write that marker.
         marker: Option<ObjectVersion>,
     },
-    /// Frees inodes of a detached (deleted) tree whose objects have been deleted from the store.
+    /// Frees some inodes of a deleted directory tree, after their objects have been deleted from
+    /// the store.
     FreeDetached {
         /// The pending store operation (effect) that is deleting the tree's objects.
         effect: EffectId,
         /// The inodes whose objects have been deleted.
         inodes: Vec<InodeId>,
     },
-    /// Advances a directory rename in the store, by recording a pending rename operation (effect)
-    /// for each object in the directory's next batch.
+    /// Schedules the next batch of a directory rename. For each object in the batch, the command
+    /// records a pending operation that moves the object to its new key in the store.
     ExpandRename {
         /// The pending store operation (effect) that is renaming the directory tree.
         effect: EffectId,
     },
     /// Rolls back a rename because another writer's object is at the destination. The file returns
-    /// to its old path (U4).
+    /// to its old path (guarantee U4).
     UndoRename {
         /// The pending rename operation (effect) to roll back.
         effect: EffectId,
     },
     /// Abandons a rename whose source object disappeared before it was copied. The file is removed
-    /// from the namespace and reported as lost (U4).
+    /// from the namespace and reported as lost (guarantee U4).
     DropRename {
         /// The pending rename operation (effect) to abandon.
         effect: EffectId,
-        /// Whether to record the lost file in the list of pending operations. Set if the rename has
-        /// already returned to its caller, which therefore cannot get an error.
+        /// If `true`, the lost file is shown in the list of pending operations. Set this if the
+        /// rename call has already returned success, so that the loss can no longer be reported as
+        /// an error.
         report: bool,
     },
     /// Records that the store rejected the request of a pending operation (effect). The operation
@@ -363,7 +369,7 @@ pub struct BeginWrite {
     /// Whether to create missing parent directories.
     pub parents: bool,
     /// A random ID for this write attempt. It is stored in the object's metadata, so that a retry
-    /// can distinguish its own object from another writer's (W2).
+    /// can distinguish its own object from another writer's (guarantee W2).
     pub write_id: WriteId,
     /// The ID under which the new data is cached, which the writer generates before it caches the
     /// first byte.
@@ -378,15 +384,15 @@ pub struct BeginWrite {
     pub proofs: Vec<Proof>,
     /// Preconditions of the request: each requires that a path still resolves to a given file ID.
     pub guards: Vec<Guard>,
-    /// The file ID that the writer requests for the new version: one that it generated in the range
-    /// [`FileId::MINTED`], or the ID of the version that it appends to. Any other ID is replaced by
-    /// a fresh one.
+    /// The file ID that the writer requests for the new version. The writer either generates an ID
+    /// in the range [`FileId::MINTED`] or, for an append, passes the file's existing ID. The
+    /// metadata service replaces any other ID with a new one.
     pub id: Option<FileId>,
-    /// The content id of the file version that the writer has read and expects to replace. The file
-    /// keeps its file ID only if this is still its current version.
+    /// The content ID of the file version that the writer read and expects to replace. If the file
+    /// has changed since the writer read it, the new version does not keep the old file ID.
     pub replaces: Option<ContentId>,
-    /// The mode, owner and group that the file gets when it is committed, whether by the writer or
-    /// by recovery.
+    /// The mode, owner and group of the new file. They are recorded now so that they also apply if
+    /// the writer crashes and another client completes the write.
     pub attributes: AttributeChange,
 }
 
@@ -403,16 +409,17 @@ pub struct CommitWrite {
     pub modified: Timestamp,
     /// The link target, if the file is a symbolic link.
     pub target: Option<String>,
-    /// Attributes that override the defaults, or the attributes of the file that is replaced.
+    /// Attributes to set on the file. They take precedence over the defaults and over the
+    /// attributes of the replaced file.
     pub attributes: AttributeChange,
-    /// If an earlier attempt of this write got no response, how long the store may still execute
-    /// it. The file is published immediately, but the write's in-progress record (its intent)
-    /// remains until then (P5).
+    /// How much longer the store could still execute an earlier attempt of this write that got no
+    /// response, or `None` if there was no such attempt. The file becomes visible immediately, but
+    /// the write stays recorded as in progress for this long (guarantee P5).
     pub in_doubt: Option<Duration>,
 }
 
-/// The parameters that the metadata service gives a writer after recording its intent (the durable
-/// record of a write in progress).
+/// The metadata service's response to the start of a write: where and how the writer must store the
+/// data.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WriteGrant {
     /// The ID of the intent, the metadata service's record of this write in progress.
@@ -507,16 +514,17 @@ pub enum Outcome {
     IntentClaimed(Intent),
     /// The caller's session has taken over this pending store operation (effect).
     EffectClaimed(Effect),
-    /// The renamed file is now read from its copy at the new key. This is the updated pending
-    /// operation, which deletes the old object.
+    /// The copy step of a rename was recorded, and readers now use the new key. The value is the
+    /// remaining store operation, which deletes the old object.
     CopyCompleted(Effect),
     /// The block node was registered with this ID.
     NodeRegistered(NodeId),
 
     /// The command was rejected, and nothing changed.
     Rejected(Rejection),
-    /// The namespace lacks the metadata to decide the command. The caller must check the path in
-    /// the store, submit the result in a merge command, and retry (L3).
+    /// The metadata service needs current information from the object store before it can execute
+    /// the command. The caller must check the path in the store, submit the result in a `Merge`
+    /// command, and retry (guarantee L3).
     NeedsSync {
         /// The directory to refresh from the store. It exists in the namespace.
         dir: FsPath,
@@ -524,12 +532,12 @@ pub enum Outcome {
         name: Option<String>,
     },
     /// An unfinished write or pending store operation affects an object key that the command needs.
-    /// The caller must complete it or wait for it, and then retry (P2).
+    /// The caller must complete it or wait for it, and then retry (guarantee P2).
     Pending(PendingOn),
     /// The caller no longer holds this unfinished write or pending store operation: another session
-    /// has taken it over, or it has already completed (P4).
+    /// has taken it over, or it has already completed (guarantee P4).
     Superseded,
-    /// The request's session is unknown or has expired (N2).
+    /// The request's session is unknown or has expired (guarantee N2).
     SessionExpired,
 }
 
@@ -542,8 +550,8 @@ pub struct PendingOn {
     pub what: String,
     /// The ID of the unfinished write or pending store operation that blocks the command.
     pub pending_op: PendingOp,
-    /// The time until the lease of the session that holds the blocking operation expires, or zero
-    /// if another session can take it over now.
+    /// How long until another session can take over the blocking operation, which is when its
+    /// owner's lease expires. Zero if it can be taken over now.
     pub claimable_in: Duration,
 }
 

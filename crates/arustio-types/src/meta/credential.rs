@@ -39,7 +39,7 @@ impl fmt::Debug for SecretOptions {
 #[derive(Clone, PartialEq, Eq, Default)]
 pub enum Credential {
     /// No explicit credential. Each process that accesses the store uses the cloud's credential
-    /// provider chain (C2).
+    /// provider chain (guarantee C2).
     #[default]
     Provider,
     /// Plaintext secrets, which are sent only between a client and a server.

@@ -5,8 +5,8 @@ use crate::content::{ObjectVersion, UfsKey, WriteId};
 use crate::id::{EffectId, InodeId, LogIndex, MountId, SessionId};
 use crate::path::FsPath;
 
-/// A change that an object store still needs, such as deleting the object of a deleted file. It is
-/// recorded atomically with the namespace command that requires it.
+/// An operation that still has to be executed on an object store, such as deleting the object of a
+/// deleted file. It is recorded in the same transaction as the namespace change that requires it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Effect {
     /// The ID of this pending store operation.
@@ -15,24 +15,25 @@ pub struct Effect {
     pub mount: MountId,
     /// The store operation to execute, such as a delete or a rename.
     pub kind: EffectKind,
-    /// The only client session that may execute this store operation. Another session can take it
-    /// over once that session's lease has expired (P4).
+    /// The client session that owns this store operation and alone is allowed to execute it. If the
+    /// owner's lease expires, another session can take the operation over (guarantee P4).
     pub executor: SessionId,
-    /// The time until which a request that got no response may still reach the store, in
-    /// milliseconds of replicated time (the cluster clock that the Raft log carries).
+    /// The latest time at which the store could still execute a request for this operation that got
+    /// no response. It is in milliseconds on the cluster clock, which is replicated through the
+    /// Raft log.
     pub in_doubt_until: u64,
     /// The metadata log index at which this pending store operation was recorded.
     pub recorded_at: LogIndex,
-    /// When this pending store operation was recorded, in milliseconds of replicated time (the
-    /// cluster clock that the Raft log carries).
+    /// When this pending store operation was recorded. It is in milliseconds on the cluster clock,
+    /// which is replicated through the Raft log.
     pub recorded_time: u64,
     /// The error message from the last failed attempt, if the store rejected one.
     pub last_error: Option<String>,
 }
 
-/// The store operation that an [`Effect`] (a recorded change that the store still needs) performs.
-/// It modifies only the (key, version) pairs that were recorded, never another writer's object
-/// (P3).
+/// The kind and arguments of a pending store operation ([`Effect`]). Each operation changes only
+/// the object versions that were recorded for it, so it never touches another writer's object
+/// (guarantee P3).
 #[derive(Debug, Clone, PartialEq)]
 pub enum EffectKind {
     /// Deletes one version of an object.
@@ -43,8 +44,8 @@ pub enum EffectKind {
         version: ObjectVersion,
     },
     /// Deletes every object of a directory tree that was removed from the namespace. The tree's
-    /// detached inodes still hold the (key, version) pairs, which the executing client reads page
-    /// by page.
+    /// inodes are kept until then. The executing client reads the object keys and versions from
+    /// those inodes, page by page.
     DeleteTree {
         /// The common prefix of all object keys in the tree.
         prefix: UfsKey,
@@ -62,8 +63,8 @@ pub enum EffectKind {
         /// The version at the destination that may be replaced, or `None` if the destination must
         /// not exist.
         expected: Option<ObjectVersion>,
-        /// The ID to store in the copy's metadata, by which a retry recognizes its own copy. It
-        /// always differs from the original's write id.
+        /// The ID to store in the copy's metadata, so that a retry can detect that an earlier
+        /// attempt already made the copy. It always differs from the original object's write ID.
         write_id: WriteId,
         /// The inode whose object is being moved.
         inode: InodeId,
@@ -83,19 +84,21 @@ pub enum EffectKind {
         key: UfsKey,
         /// The inode of the directory.
         dir: InodeId,
-        /// The ID to store with the directory's marker object, by which a retry recognizes a marker
-        /// that it wrote itself.
+        /// The ID to store in the metadata of the object that represents the directory. A retry
+        /// compares the ID to detect that an earlier attempt already wrote that object.
         write_id: WriteId,
     },
-    /// Reports a file that was lost from a move that had already been acknowledged (U4). This is
-    /// only a notice: no session executes it, it blocks no key, and it remains until a user
-    /// dismisses it. [`Effect::last_error`] has the reason.
+    /// Reports that a file was lost during a rename, after the rename call had already returned
+    /// success (guarantee U4). This is only a notice: there is nothing to execute, and it blocks no
+    /// other operation. It remains until a user dismisses it. [`Effect::last_error`] has the
+    /// reason.
     LostFile {
         /// The path before the move.
         old_path: FsPath,
         /// The destination of the move.
         new_path: FsPath,
-        /// The number of other lost files in the same mount that have no report of their own.
+        /// The number of further files that were lost in the same mount after the limit on reports
+        /// was reached. They are only counted here.
         others: u64,
     },
 }
@@ -109,15 +112,15 @@ pub struct TreeRename {
     pub to: UfsKey,
     /// The inode of the renamed directory.
     pub root: InodeId,
-    /// The seed from which the write id of each copied object is derived. A write id is stored with
-    /// an object so that a retry recognizes its own copy.
+    /// The seed for the write IDs of the copied objects. Each copy stores its write ID in its
+    /// metadata, so a retry can detect that an earlier attempt already made the copy.
     pub write_id: WriteId,
     /// The directory's path before the rename.
     pub old_path: FsPath,
     /// The directory's path after the rename.
     pub new_path: FsPath,
-    /// The progress cursor of the directory rename: the last path, relative to the directory, whose
-    /// object has been scheduled to move. `None` if there is none yet.
+    /// The last path that has been scheduled to move, relative to the renamed directory. The next
+    /// batch starts after this path. `None` before the first batch.
     pub after: Option<String>,
     /// The number of objects that have been scheduled to move so far, including those already
     /// moved.
@@ -138,7 +141,7 @@ impl EffectKind {
     }
 
     /// Returns `true` if this pending store operation affects `key`, so that other operations on
-    /// `key` must wait for it to complete (P2).
+    /// `key` must wait for it to complete (guarantee P2).
     pub fn covers(&self, key: &UfsKey) -> bool {
         match self {
             Self::Delete { key: own, .. } | Self::PutMarker { key: own, .. } => own == key,

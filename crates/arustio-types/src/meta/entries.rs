@@ -332,8 +332,8 @@ impl Entries {
         self.rows.iter().any(|row| row.kind == FileKind::Directory)
     }
 
-    /// Sets each entry's `checked_at`, the time of its last check against the store, to the value
-    /// that `at` returns for it.
+    /// Calls `at` for each entry and stores the result in the entry's `checked_at`, the time at
+    /// which the entry was last checked against the store.
     pub fn set_checked(&mut self, mut at: impl FnMut(&Entry<'_>) -> Option<Timestamp>) {
         for row in &mut self.rows {
             row.checked_at = at(&row.entry(&self.text));
@@ -440,7 +440,7 @@ impl Row {
 struct StatusBuilder {
     path: String,
     key: String,
-    /// The lengths in bytes of the common prefixes in `path` and `key`.
+    /// The lengths in bytes of the prefixes that all entries share in the `path` and `key` buffers.
     prefix_lens: (usize, usize),
 }
 

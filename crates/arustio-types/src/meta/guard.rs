@@ -3,8 +3,9 @@
 use crate::id::FileId;
 use crate::path::FsPath;
 
-/// The maximum number of guards (preconditions that a path resolves to a given file ID) in one
-/// request. A rename needs four: two parents and two entries.
+/// The maximum number of guards in one request. A guard is a precondition that a path resolves to a
+/// given file ID. A rename needs four: one each for the source, the destination and their parent
+/// directories.
 pub const MAX_GUARDS: usize = 16;
 
 /// Requires that `path` resolves to `id`.

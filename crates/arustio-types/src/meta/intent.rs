@@ -31,23 +31,25 @@ pub struct Intent {
     pub block_size_log2: u8,
     /// The IDs of the multipart uploads recorded for this write so far.
     pub upload_ids: Vec<String>,
-    /// The only client session that may continue this write. Another session can take it over once
-    /// that session's lease has expired.
+    /// The client session that owns this write and alone is allowed to continue it. If the owner's
+    /// lease expires, another session can take the write over.
     pub holder: SessionId,
-    /// The time until which a request that got no response may still reach the store, in
-    /// milliseconds of replicated time (the cluster clock that the Raft log carries).
+    /// The latest time at which the store could still execute a request of this write that got no
+    /// response. It is in milliseconds on the cluster clock, which is replicated through the Raft
+    /// log.
     pub in_doubt_until: u64,
-    /// Whether the file is already published. This record then remains only until no earlier
-    /// request from the writer can still reach the store (P5).
+    /// `true` if the written file is already visible in the namespace. In that case this record is
+    /// kept only while the store could still execute an earlier request from the writer (guarantee
+    /// P5).
     pub published: bool,
     /// The metadata log index at which the start of this write was recorded.
     pub recorded_at: LogIndex,
-    /// When the start of this write was recorded, in milliseconds of replicated time (the cluster
-    /// clock that the Raft log carries).
+    /// When the start of this write was recorded. It is in milliseconds on the cluster clock, which
+    /// is replicated through the Raft log.
     pub recorded_time: u64,
     /// The file ID that the new version gets; `None` assigns one from the inode counter.
     pub file_id: Option<FileId>,
-    /// The mode, owner and group that the file gets when it is committed, whether by the writer or
-    /// by recovery.
+    /// The mode, owner and group of the new file. They also apply if the writer crashes and another
+    /// client completes the write.
     pub attributes: AttributeChange,
 }

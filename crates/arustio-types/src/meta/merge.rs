@@ -10,22 +10,24 @@ use crate::time::Timestamp;
 /// to the namespace.
 pub const MAX_MERGE_ENTRIES: usize = 1_000;
 
-/// A store listing to apply to the namespace: the contents of a key range of one directory, as
-/// returned by a store request that started after metadata log index `seen`.
+/// A command that updates one directory in the namespace from a listing of the object store. The
+/// listing covers one key range, and was requested after the metadata log had reached index `seen`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Merge {
     /// The path of the directory to update.
     pub dir: FsPath,
-    /// The inode that `dir` must still resolve to for this store listing to be applied.
+    /// The inode of the listed directory. The listing is not applied if `dir` now resolves to
+    /// another inode.
     pub dir_inode: InodeId,
-    /// The mount that must still contain `dir` for this store listing to be applied.
+    /// The mount whose store was listed. The listing is not applied if `dir` is no longer in this
+    /// mount.
     pub mount: MountId,
     /// The metadata log index that the sender read before it listed the store. Applying the listing
     /// does not undo namespace changes made after this index.
     pub seen: LogIndex,
-    /// The key range that the listing in `entries` covers completely. With [`KeyRange::none`],
-    /// applying it only records which of its files are symbolic links, for the versions that the
-    /// namespace already has.
+    /// The key range for which `entries` is the complete listing. [`KeyRange::none`] has a special
+    /// meaning: the command then adds and removes nothing, and only records which of the already
+    /// known files in `entries` are symbolic links.
     pub range: KeyRange,
     /// The entries that the store has in `range`, in key order.
     pub entries: Vec<MergeEntry>,
@@ -89,8 +91,8 @@ pub enum MergeKind {
         write_id: Option<WriteId>,
         /// The link target, if the object is a symbolic link. A LIST does not return it.
         target: Option<String>,
-        /// Whether the entry comes from a LIST, in which case a missing `target` does not rule out
-        /// a symbolic link.
+        /// `true` if the entry comes from a LIST request. A LIST does not report symbolic links, so
+        /// the file could be a link even if `target` is `None`.
         listed: bool,
     },
     /// A directory, which is a common key prefix in the store.
@@ -111,20 +113,20 @@ pub struct MergeReport {
     /// The number of files and directories that were removed from the namespace because the store
     /// no longer has them.
     pub removed: u64,
-    /// The names that the caller must check in the store again individually, because they changed
-    /// after the listing started or have an unfinished write or pending store operation.
+    /// The names of the entries that were not updated from the store listing. Each of them changed
+    /// after the listing started, or has an unfinished write or pending store operation. The caller
+    /// must check each one in the store again.
     pub skipped: Vec<String>,
-    /// Subdirectories that no longer exist in the store but have too many entries to remove in one
-    /// merge (a command that applies a store listing). Each is removed once separate merges have
-    /// emptied it.
+    /// Subdirectories that no longer exist in the store, but are too large to remove from the
+    /// namespace in one command. They are removed after further `Merge` commands have emptied them.
     pub full: Vec<String>,
-    /// The child key at which applying the store listing stopped, because the namespace has more
-    /// entries in the range than one command may process. The caller must submit the rest of the
-    /// range again. `None` if the whole range was applied.
+    /// The key at which the command stopped applying the store listing, or `None` if it applied the
+    /// whole listing. A command stops early if the namespace has too many entries in the key range.
+    /// The caller must then submit the rest of the range again.
     pub reached: Option<String>,
-    /// Whether the store request is too old to add entries: it started before the directory
-    /// existed, or before the oldest deletion that the namespace remembers. No entries were added,
-    /// and the caller must sync again.
+    /// `true` if the store listing was too old to add entries from, in which case the caller must
+    /// list the store again. A listing is too old if it started before the directory was created,
+    /// or if the records of deletions since its start have expired.
     pub stale: bool,
     /// Whether the directory was deleted or replaced after it was listed, in which case the store
     /// listing was not applied.

@@ -80,18 +80,19 @@ pub struct MountSpec {
     pub readonly: bool,
     /// Whether the mount is marked as usable by users other than its creator.
     pub shared: bool,
-    /// The conditional requests and other features that the store supports (U7).
+    /// The conditional requests and other features that the store supports (guarantee U7).
     pub capabilities: MountCapabilities,
-    /// The host that a `file://` store is on, or the process that a `mem://` store is in (U8).
+    /// The host that a `file://` store is on, or the process that a `mem://` store is in (guarantee U8).
     /// `None` for other stores.
     pub bound_to: Option<String>,
 }
 
 impl MountSpec {
-    /// The options that affect only how a store is accessed, and never which store it is.
+    /// The mount options that change only how a store is accessed, and cannot select a different
+    /// store.
     ///
-    /// Changing any other option may make a key refer to different bytes. That includes a profile,
-    /// because it also selects a region.
+    /// After a change to any other option, the same key could refer to different data. For example,
+    /// `profile` is not in this list, because a profile also selects a region.
     pub const ACCESS_ONLY_OPTIONS: [&str; 9] = [
         "allow_http",
         "conditional_put",
@@ -129,8 +130,8 @@ impl MountSpec {
         Err(super::Rejection::on(kind, path, message))
     }
 
-    /// Returns `true` if every key refers to the same bytes under `other`, a new definition of the
-    /// same mount point. Credentials are ignored, because they do not affect an object's content.
+    /// Returns `true` if `other`, a new definition of this mount, refers to the same data as
+    /// `self`. Credentials are not compared, because they do not affect an object's content.
     pub fn refers_to_same_data(&self, other: &Self) -> bool {
         let locating_options = |spec: &Self| -> Vec<(String, String)> {
             let options = spec.options.clone().into_iter();
@@ -149,8 +150,8 @@ impl MountSpec {
 pub struct MountEntry {
     /// The mount's ID. Mounting again at the same path assigns a new one.
     pub id: MountId,
-    /// A counter that increases with each update that could make a key refer to different bytes
-    /// (see [`MountSpec::refers_to_same_data`]).
+    /// A counter that increases whenever the mount is updated in a way that could point it at
+    /// different data (see [`MountSpec::refers_to_same_data`]).
     pub generation: u32,
     /// The inode of the mount point.
     pub root: InodeId,
@@ -158,8 +159,8 @@ pub struct MountEntry {
     pub spec: MountSpec,
 }
 
-/// The features that a store supports. Each conditional request is probed by checking that the
-/// store rejects a false precondition (U7).
+/// The features that a store supports. Support for a precondition is tested by sending a request
+/// whose precondition is false and checking that the store rejects it (guarantee U7).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MountCapabilities {
     /// Whether the store honors `If-None-Match: *` on a single PUT.

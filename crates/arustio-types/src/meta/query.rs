@@ -24,7 +24,7 @@ pub const MAX_LIST_ENTRIES: usize = 4_096;
 /// The consistency level of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// The response reflects every change that was acknowledged before the query was sent (N1).
+    /// The response reflects every change that was acknowledged before the query was sent (guarantee N1).
     #[default]
     Linearizable,
     /// The response reflects at least all changes up to this log index.
@@ -65,7 +65,7 @@ pub enum Query {
     },
     /// Requests the mount table.
     Mounts,
-    /// Requests a mount together with its secrets, so that the caller can access its store (C1).
+    /// Requests a mount together with its secrets, so that the caller can access its store (guarantee C1).
     OpenMount {
         /// The ID of the mount to open.
         mount: MountId,
@@ -159,8 +159,8 @@ pub enum QueryResponse {
         files: Vec<DetachedFile>,
         /// The `after` cursor for the next page, or `None` if this is the last page.
         next: Option<InodeId>,
-        /// The cluster's incarnation, which changes when it is restored from a backup. It is an
-        /// input for deriving the content id (cache ID) of a file that has no explicit one.
+        /// The cluster's incarnation, a value that changes when the cluster is restored from a
+        /// backup. The client needs it to compute the IDs under which the deleted files are cached.
         incarnation: Incarnation,
     },
     /// The file, directory and byte counts for one part of a tree.
@@ -195,11 +195,12 @@ pub struct Absent {
     pub mount: Option<MountId>,
     /// The first missing path component, which is a child of `dir`.
     pub name: String,
-    /// The metadata log index that the response reflects. If the client then checks the store, it
-    /// submits this index with the result, so that later changes are not undone.
+    /// The metadata log index at which the path was found missing. A client that then checks the
+    /// store submits this index with its result, so that the result cannot undo newer namespace
+    /// changes.
     pub position: LogIndex,
-    /// How long a client may cache the finding that the store also lacks the path, or `None` if the
-    /// server did not report it.
+    /// If the path is also missing in the store, how long the client is allowed to cache that
+    /// negative result. `None` if the server did not report an interval.
     pub interval: Option<SyncInterval>,
 }
 

@@ -8,7 +8,7 @@ use crate::meta::mount::WriteType;
 use crate::path::FsPath;
 use crate::unit::{ByteSize, InvalidUnit, format_duration, parse_duration};
 
-/// How long cached metadata is trusted before it is checked against the store again (R3). This is
+/// How long cached metadata is trusted before it is checked against the store again (guarantee R3). This is
 /// the `sync.interval` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncInterval {
@@ -46,7 +46,7 @@ pub struct PathConf {
     /// `block.size`: the size of the blocks into which files are split for caching.
     pub block_size: Option<BlockSize>,
     /// `names.ttl`: how long a FUSE mount may cache directory entries and the files that they
-    /// resolve to. Intended for trees that rarely change (M7).
+    /// resolve to. Intended for trees that rarely change (guarantee M7).
     pub names_ttl: Option<Duration>,
     /// `append.delay`: how long a FUSE mount may buffer appended data after `close` has returned.
     pub append_delay: Option<Duration>,

@@ -40,15 +40,15 @@ impl Persistence {
     }
 }
 
-/// The inputs that are needed to derive a file's content id (the ID under which its bytes are
-/// cached), in addition to its mount, object key, object version and size.
+/// The cluster and mount parameters for computing a file's content ID, under which its bytes are
+/// cached. The other inputs are the file's mount, object key, object version and size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Derivation {
     /// The cluster's incarnation, a value that changes each time the cluster is restored from a
     /// backup.
     pub incarnation: Incarnation,
-    /// The generation of the file's mount, a counter that increases when the mount changes in a way
-    /// that could make a key refer to different bytes.
+    /// The generation of the file's mount. This counter increases whenever the mount is updated in
+    /// a way that could point it at different data.
     pub generation: u32,
 }
 
@@ -62,13 +62,13 @@ pub enum Content {
     None,
     /// The file's content id (the ID under which its bytes are cached) is stored explicitly.
     Explicit(ContentId),
-    /// The file's content id (the ID under which its bytes are cached) is a hash of its object's
-    /// key and version and these parameters.
+    /// The file's content ID, under which its bytes are cached, is computed on demand. It is a hash
+    /// of the object key, the object version and the parameters in this variant.
     Derived(Derivation),
 }
 
-/// Returns the permission bits `mode` of a file without the ones that grant privileges to a process that
-/// executes it: setuid, and setgid if the group may execute it (see `inode(7)`).
+/// Returns `mode` without the bits that grant privileges on execution. The setuid bit is always
+/// cleared. The setgid bit is cleared only if the file is group-executable (see `inode(7)`).
 pub const fn mode_without_privileges(mode: u32) -> u32 {
     let setgid = if mode & 0o010 == 0 { 0 } else { 0o2000 };
     mode & !(0o4000 | setgid)
@@ -99,8 +99,9 @@ pub struct FileStatus {
     /// The link target, if the file is a symbolic link. It equals the file's content, so the file
     /// need not be read.
     pub target: Option<String>,
-    /// Whether the file could be a symbolic link: it has 1 to 4095 bytes and is known only from a
-    /// LIST, which does not report links. A HEAD request resolves this permanently.
+    /// `true` if it is not yet known whether the file is a symbolic link. This applies to a file of
+    /// 1 to 4095 bytes that has been seen only in a store listing, because listings do not report
+    /// links. One HEAD request determines the answer permanently.
     pub maybe_link: bool,
     /// The POSIX permission bits.
     pub mode: u32,
@@ -126,7 +127,7 @@ pub struct FileStatus {
     /// The metadata log index of the last change to this file or directory.
     pub changed_at: LogIndex,
     /// The wall-clock time at which the entry was last checked against the store, if known. This is
-    /// soft state and is not replicated (R3).
+    /// soft state and is not replicated (guarantee R3).
     pub checked_at: Option<Timestamp>,
     /// How fresh this metadata is. It is set only if the path was queried directly, not in a
     /// listing, and it is ignored when statuses are compared.
@@ -134,18 +135,17 @@ pub struct FileStatus {
 }
 
 /// The age of an entry's metadata according to the responding server, and the settings that govern
-/// caching it (R3).
+/// caching it (guarantee R3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
     /// The maximum age at which the metadata is trusted (`sync.interval`).
     pub interval: SyncInterval,
-    /// The time since the entry was last refreshed from the store, measured from the start of that
-    /// refresh by the server's monotonic clock. `None` if the server knows of no refresh, in which
-    /// case the age is unknown.
+    /// The time since the last refresh of this entry from the store started, measured on the
+    /// server's monotonic clock. `None` if the server has no record of a refresh.
     pub age: Option<Duration>,
-    /// The inode of the parent directory, which is needed to request the sync lock (the exclusive
-    /// right to refresh the entry from the store). `None` for the root, and in responses from
-    /// servers of earlier releases.
+    /// The inode of the parent directory. A client needs it to request the lock for refreshing this
+    /// entry from the store. `None` for the root, and in responses from servers of earlier
+    /// releases.
     pub dir: Option<InodeId>,
     /// How long a FUSE mount may cache the entry (`names.ttl`).
     pub names_ttl: Duration,

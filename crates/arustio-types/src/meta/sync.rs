@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::id::{InodeId, LogIndex};
 use crate::time::Timestamp;
 
-/// The directory or entry that a sync refreshes from the store. Targets sort by directory, with the
-/// whole listing before the individual entries.
+/// A directory, or one entry in it, whose metadata is to be refreshed from the store. Targets sort
+/// by directory. Within a directory, the target for the whole listing comes first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SyncTarget {
     /// The inode of the directory.
@@ -28,11 +28,12 @@ pub struct SyncRequest {
     /// The maximum age at which cached metadata needs no refresh from the store. Zero forces a
     /// refresh, and `None` uses the path's `sync.interval`.
     pub max_age: Option<Duration>,
-    /// To renew a sync lock (the exclusive right to refresh the target from the store), the ticket
-    /// that the caller received with it. `None` acquires the lock.
+    /// `None` to acquire the lock for refreshing the target from the store. To renew the lock
+    /// instead, pass the ticket that was returned when it was acquired.
     pub keep: Option<u64>,
-    /// On a lock renewal, whether the holder's store listing is paused because its consumer is not
-    /// reading. If so, the next client that requests the lock takes it over.
+    /// `true` if the lock holder has paused its store listing because the application is not
+    /// reading the results. The next client that requests the lock then takes it over. Used only
+    /// when renewing the lock.
     pub paused: bool,
 }
 
@@ -47,8 +48,8 @@ pub struct SyncCompletion {
     /// Whether the refresh from the store finished and its result was applied to the namespace. If
     /// `false`, the lock simply passes to the next client.
     pub complete: bool,
-    /// The descendant directories that the same refresh listed completely in the store, up to
-    /// [`MAX_SYNCED_SUBDIRS`].
+    /// The subdirectories, at any depth, that the client also listed completely during this refresh
+    /// from the store. Contains at most [`MAX_SYNCED_SUBDIRS`] inodes.
     pub below: Vec<InodeId>,
 }
 
@@ -62,9 +63,9 @@ pub enum SyncLockResult {
         /// The wall-clock time at which the directory or entry was last refreshed from the store.
         checked_at: Timestamp,
     },
-    /// The caller now has the exclusive right to refresh the target from the store, and must
-    /// release this lock with the ticket. It must also renew the lock periodically, or the lock
-    /// passes to another client.
+    /// The caller acquired the lock, and is now the only client that refreshes the target from the
+    /// store. The caller must renew the lock periodically, or another client gets it. When the
+    /// refresh ends, the caller must release the lock with `ticket`.
     Acquired {
         /// The token that identifies this hold of the lock, for renewing and releasing it.
         ticket: u64,

@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
 
-/// The bounds and initial value of the adaptive limit on concurrent requests to a store (U6).
+/// The bounds and initial value of the adaptive limit on concurrent requests to a store (guarantee U6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LimitConfig {
     /// Lower bound of the concurrency limit.
@@ -130,8 +130,8 @@ impl ConcurrencyLimiter {
         self.run_with_permit(permit, request).await
     }
 
-    /// Acquires a permit and runs a mutation, passing it the remainder of `deadline`. Fails with a
-    /// timeout, without sending the request, if the deadline expires first.
+    /// Waits for a concurrency permit, then calls `request` with the time that is left of
+    /// `deadline`. If the deadline expires during the wait, fails with a timeout and sends nothing.
     pub(super) async fn run_with_deadline<T, R>(
         &self,
         deadline: Duration,

@@ -147,10 +147,11 @@ impl ManagedUfs {
         }
     }
 
-    /// Runs a mutation that creates or replaces the object `key`, retrying transient failures.
+    /// Runs a request that creates or replaces the object `key`, retrying transient failures.
     ///
-    /// If a retry fails with an error accepted by `may_be_own_retry`, an earlier attempt may have
-    /// succeeded. The call then succeeds if the stored object has `write_id`.
+    /// A retry can fail because an earlier attempt has already written the object.
+    /// `may_be_own_retry` identifies the errors that can have this cause. After such an error, the
+    /// call reads the object's metadata and succeeds if the object has `write_id`.
     async fn retry_put<R>(
         &self,
         key: &UfsKey,
@@ -191,8 +192,8 @@ impl ManagedUfs {
     }
 }
 
-/// Returns whether `error` is a failed precondition, which an earlier attempt of the same request
-/// may have caused.
+/// Returns whether `error` is a failed precondition. A retry can get this error because an earlier
+/// attempt of the same request succeeded.
 fn is_precondition_failure(error: &UfsError) -> bool {
     matches!(
         error,

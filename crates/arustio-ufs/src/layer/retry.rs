@@ -27,13 +27,13 @@ const BACKOFF: Backoff = Backoff {
 };
 /// How long reads and listings are retried. Mutations specify their own deadline.
 const READ_DEADLINE: Duration = Duration::from_secs(60);
-/// The initial and maximum size of the retry budget, a token bucket that limits the retries to one
-/// store, in tenths of a retry.
+/// The initial and maximum size of a store's retry budget, a token bucket that limits retries. One
+/// retry costs 10 tokens.
 const MAX_RETRY_BUDGET: i64 = 200;
-/// The retry budget that each logical request earns, in tenths of a retry. Earning 1.5 retries
-/// keeps the average below 3 attempts per request.
+/// The number of tokens that each new request adds to the store's retry budget. One retry costs 10
+/// tokens, so this allows 1.5 retries per request on average.
 const BUDGET_PER_REQUEST: i64 = 15;
-/// Budget consumed by one retry, in tenths of a retry.
+/// The number of tokens that one retry takes from the store's retry budget.
 const BUDGET_PER_RETRY: i64 = 10;
 
 /// The retry budget, jitter source and credentials shared by all requests to one store.
@@ -113,8 +113,9 @@ pub(super) struct RetryState {
     attempts: u32,
     /// Whether an earlier attempt got no response and may still take effect.
     pub(super) in_doubt: bool,
-    /// The number of times the mount's secrets had changed when the request started, for detecting
-    /// newer ones. `None` if there are no secrets or a refresh was already tried.
+    /// The version counter of the mount's secrets when the request started. A different value later
+    /// means that there are new secrets to retry with. `None` if the mount has no secrets, or if
+    /// this request has already tried to refresh them.
     secrets_generation: Option<u64>,
 }
 
@@ -159,9 +160,12 @@ impl RetryState {
         }
     }
 
-    /// Builds the error for the caller by adding the number of attempts, the elapsed time and
-    /// whether an attempt may still take effect. A permanent error is returned unchanged unless an
-    /// attempt may still take effect and the error would not show it.
+    /// Returns the error to report when a request is not retried any further. Normally this wraps
+    /// `error` in `Exhausted`, which adds the number of attempts, the elapsed time and whether an
+    /// attempt could still take effect.
+    ///
+    /// A permanent error is returned unwrapped, unless that would hide that an earlier attempt
+    /// could still take effect.
     pub(super) fn final_error(&self, error: UfsError) -> UfsError {
         let in_doubt = self.in_doubt || error.in_doubt();
         let is_permanent = error.advice() == RetryAdvice::Never;
@@ -177,8 +181,9 @@ impl RetryState {
     }
 }
 
-/// Returns whether `error` may mean that the credentials have expired. This includes permission
-/// errors, because a response without a body, as for `HEAD`, does not distinguish the two.
+/// Returns whether `error` could be caused by expired credentials. Permission errors count too,
+/// because a response without a body, such as one to `HEAD`, looks the same for expired credentials
+/// and for a missing permission.
 fn may_be_credential_error(error: &UfsError) -> bool {
     matches!(
         error.kind(),

@@ -30,8 +30,8 @@ pub(super) const STAGING_ROOT: &str = ".arustio-tmp";
 const MANIFEST_FILE: &str = "for";
 /// The file in a staging directory that holds the object's data.
 const DATA_FILE: &str = "data";
-/// The name of the lock file that makes conditional changes to a local store atomic. Every Arustio
-/// process holds it from a precondition check until the change that depends on it.
+/// The name of the lock file that makes conditional changes to a local store atomic. A process
+/// takes the lock before it checks a precondition, and releases it after making the change.
 const LOCK_FILE: &str = "lock";
 /// Maximum number of bytes read from a manifest file.
 const MAX_MANIFEST_BYTES: usize = 16 << 10;
@@ -109,8 +109,9 @@ impl StagedObject {
         Ok(File::from(created))
     }
 
-    /// Syncs `data`, which must be the open [`DATA_FILE`], and renames it to the object's path.
-    /// Fails if the precondition `mode` does not hold or the deadline has passed.
+    /// Flushes the staged file `data` to disk and renames it to the object's final path. `data`
+    /// must be the open [`DATA_FILE`]. Fails if the precondition `mode` does not hold or the
+    /// deadline has passed.
     pub(super) fn commit(
         &self,
         data: &File,
@@ -187,8 +188,8 @@ pub(super) fn rename_noreplace(
     }
 }
 
-/// A guard for the lock that makes conditional changes to a local store atomic. It is held from a
-/// precondition check until the change that depends on it.
+/// A guard for the lock that makes conditional changes to a local store atomic. A writer takes the
+/// lock before it checks a precondition, and releases it after making the change.
 pub(super) struct CommitLock<'a> {
     _process_lock: MutexGuard<'a, ()>,
     _file_lock: OwnedFd,

@@ -21,13 +21,13 @@ use crate::error::{KeyLocation, Result, UfsError};
 use crate::key::{KeyTarget, classify_key};
 use crate::ufs::{Deleted, EntryKind, ObjectEntry, UfsWriteOptions, WriteMode, Written};
 
-/// The extended attribute that holds an object's write ID, by which a writer that retries
-/// recognizes its own object (W2).
+/// The extended attribute that holds the ID of the write that created a file. A retry compares the
+/// ID to detect that an earlier attempt already succeeded (guarantee W2).
 const WRITE_ID_XATTR: &str = "user.arustio.write-id";
 /// The extended attribute that marks a file's content as the target of a symbolic link.
 const LINK_XATTR: &str = "user.arustio.link";
-/// A file modified within this time may change again without getting a new version, so it is not
-/// cached (U8).
+/// Files that were modified less than this long ago are not cached. File timestamps are coarse, so
+/// a second change within this time might not produce a new version (guarantee U8).
 const RECENT_MODIFICATION_WINDOW: Duration = Duration::from_secs(2);
 /// The minimum path depth at which a directory is opened with one `openat2` call. Shallower
 /// directories are opened level by level, which is cheap and works on every kernel.
@@ -52,8 +52,8 @@ pub(super) struct Tree {
     root_uri: Arc<str>,
     clock: Arc<dyn WallClock>,
     supports_xattrs: bool,
-    /// Makes conditional changes atomic among this process's threads. It is held from a
-    /// precondition check until the rename or unlink that depends on it.
+    /// Makes conditional changes atomic among this process's threads. A thread takes the lock
+    /// before it checks a precondition, and releases it after the rename or unlink.
     pub(super) commit_lock: Mutex<()>,
 }
 
@@ -91,8 +91,8 @@ impl Tree {
         })
     }
 
-    /// Fails with `RootMissing` if the root directory was deleted after it was opened. Its
-    /// descriptor would otherwise list as an empty directory.
+    /// Fails with `RootMissing` if the store's root directory was deleted after it was opened.
+    /// Without this check, the deleted directory would appear to be empty.
     pub(super) fn check_root(&self) -> Result<()> {
         match self.stat(&UfsKey::default(), &self.root)?.st_nlink {
             0 => Err(UfsError::RootMissing {

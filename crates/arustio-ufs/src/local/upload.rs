@@ -24,8 +24,8 @@ use crate::error::{Result, UfsError};
 use crate::ufs::{Payload, Written};
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
-/// The staging file into which an upload's parts are copied in order if they were not written at
-/// their final offsets.
+/// The name of the staging file in which an upload's parts are concatenated. It is needed only if
+/// some parts were not written directly at their final offsets.
 const ASSEMBLED_FILE: &str = "whole";
 
 /// A multipart upload to a local store.
@@ -61,9 +61,9 @@ struct Part {
 }
 
 impl PartLayout {
-    /// Chooses and reserves an offset in the upload's data file for part `number`. The offset in
-    /// the result is `None` if the part does not fit at the position predicted from equal part
-    /// sizes.
+    /// Reserves space for part `number` in the upload's data file. If earlier parts are still
+    /// missing, the offset is predicted by assuming that all parts have the same size. If the part
+    /// does not fit at that offset, the returned `Part` has no offset.
     fn assign_offset(&mut self, number: u32, length: u64) -> Part {
         match self.placed.get(&number) {
             Some(part) if part.length == length => return *part,
@@ -101,8 +101,8 @@ impl PartLayout {
         before.is_none_or(|(_, end)| *end <= offset)
     }
 
-    /// Removes a part that is being resent with a different length, which shifts the correct
-    /// offsets of all later parts.
+    /// Removes the record of part `number` and frees its reserved range. This is called when the
+    /// part is sent again with a different length, which changes where all later parts belong.
     fn remove_part(&mut self, number: u32) {
         if let Some(offset) = self.placed.remove(&number).and_then(|part| part.offset) {
             self.reserved_ranges.remove(&offset);

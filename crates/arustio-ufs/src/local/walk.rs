@@ -66,8 +66,8 @@ struct Walk {
 struct Level {
     /// The key prefix of the directory's entries: empty, or ending in `/`.
     prefix: String,
-    /// The open directory, or `None` if it was closed to save descriptors while the listing is much
-    /// deeper.
+    /// The open directory. It is `None` while the listing is many levels below this directory,
+    /// which limits the number of open descriptors.
     dir: Option<OwnedFd>,
     /// The next batch of entries, in descending order so that `pop` yields the smallest.
     names: Vec<DirEntry>,
@@ -166,8 +166,9 @@ impl Walk {
         Ok(page)
     }
 
-    /// Opens the deepest directory that contains all keys with the listing's prefix, and returns
-    /// the initial stack. Adds that directory's marker to `page` if it is part of the listing.
+    /// Starts the listing in the directory given by the prefix up to its last `/`, and returns the
+    /// initial directory stack. If the listing includes that directory itself, adds an entry for it
+    /// to `page`.
     fn start(&self, tree: &Tree, page: &mut ListPage) -> Result<Vec<Level>> {
         tree.check_root()?;
         let prefix = self.options.prefix.as_str();

@@ -14,7 +14,7 @@ use object_store::client::{HttpError, HttpErrorKind};
 use super::transfer::stall_duration;
 use crate::error::{KeyLocation, UfsError};
 
-/// Maximum number of characters of a store's text that are included in an error message.
+/// Maximum number of characters from a store's response that are quoted in an error message.
 const MAX_MESSAGE_CHARS: usize = 300;
 
 /// An error response from a store: the HTTP status and the details reported with it.
@@ -136,7 +136,8 @@ fn root_cause(error: &dyn Error) -> String {
     sanitize_message(&text)
 }
 
-/// Removes control characters from a store's text and truncates it to [`MAX_MESSAGE_CHARS`].
+/// Prepares text from a store's response for an error message: removes control characters and
+/// truncates it to [`MAX_MESSAGE_CHARS`].
 pub(super) fn sanitize_message(text: &str) -> String {
     let clean: String = text
         .chars()
@@ -338,8 +339,8 @@ impl BucketRoute {
         region.is_some_and(|region| region != self.region)
     }
 
-    /// Returns an error message for a bucket that is in another region or at another endpoint, with
-    /// the mount option that fixes it.
+    /// Returns the error message for a bucket that is in another region or at another endpoint than
+    /// configured. The message names the mount option to change.
     fn wrong_location_message(&self, region: Option<&str>) -> String {
         let Self {
             bucket, endpoint, ..

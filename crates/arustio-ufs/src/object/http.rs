@@ -36,7 +36,7 @@ const TRANSFER_TIMEOUTS: TransferTimeouts = TransferTimeouts {
     response: Duration::from_secs(60),
 };
 /// How long sent data may remain unacknowledged before TCP closes the connection. This limits how
-/// late a request can still reach the store (P5).
+/// late a request can still reach the store (guarantee P5).
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of idle connections pooled per host. It equals the maximum request concurrency.
 const MAX_IDLE_CONNECTIONS_PER_HOST: usize = 256;
@@ -78,9 +78,10 @@ fn client_with_timeouts(
     }))
 }
 
-/// Builds a TLS configuration like the default of `reqwest`, but with `ring`, which compiles in
-/// seconds. It trusts the system's root certificates, or those in `SSL_CERT_FILE` if that is set.
-/// No process-wide crypto provider is installed, because the application may have its own.
+/// Builds a TLS configuration that matches the default of `reqwest`, but uses the `ring` crypto
+/// library because it compiles in seconds. It trusts the certificates in `SSL_CERT_FILE` if that is
+/// set, and otherwise the system's root certificates. It installs no process-wide crypto provider,
+/// because the application might have its own.
 fn tls_config() -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut tls = ClientConfig::builder_with_provider(Arc::clone(&provider))

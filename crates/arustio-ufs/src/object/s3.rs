@@ -46,8 +46,8 @@ use crate::ufs::{
 };
 use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
 
-/// The user metadata header that holds an object's write ID, by which a writer that retries
-/// recognizes its own object (W2).
+/// The user metadata header that holds the ID of the write that created an object. A retry compares
+/// the ID to detect that an earlier attempt already succeeded (guarantee W2).
 pub(super) const WRITE_ID_HEADER: &str = "x-amz-meta-arustio-write-id";
 /// The user metadata header in which s3fs stores a file's `st_mode`, in decimal. Using the same
 /// header lets Arustio and s3fs recognize each other's symbolic links.
@@ -96,8 +96,8 @@ pub struct S3Ufs {
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) client: BucketClient,
-    /// The capabilities when the store was opened, before removing features that it has since
-    /// rejected as unsupported.
+    /// The store's capabilities as known when it was opened. Features that the store later rejects
+    /// as unsupported are not removed from this value.
     base_capabilities: Capabilities,
     pub(super) unsupported: UnsupportedFeatures,
     pub(super) digests: DigestPolicy,
@@ -157,7 +157,7 @@ impl S3Ufs {
     }
 }
 
-/// Returns the capabilities assumed for a store that has not been probed (U7). Amazon S3 is trusted
+/// Returns the capabilities assumed for a store that has not been probed (guarantee U7). Amazon S3 is trusted
 /// to enforce write preconditions; other stores are not.
 fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
     let support = if settings.is_third_party {
@@ -196,12 +196,12 @@ fn no_retries() -> RetryConfig {
     }
 }
 
-/// Configures the credential provider used when no static credentials are set (C2). The flag is
-/// `true` if the environment selects a provider explicitly; otherwise the instance metadata service
-/// is tried as a guess.
+/// Returns a builder for the credential provider to use when no static credentials are set
+/// (guarantee C2). The returned `bool` is `true` if the environment selects a provider. If it is
+/// `false`, the builder falls back to the instance metadata service.
 ///
-/// Only the client's environment is consulted, never the mount's options, because these settings
-/// select the client's identity and cause its local files to be read.
+/// The provider is chosen only from the client's environment, never from the mount's options,
+/// because the choice determines the client's identity and which local files are read.
 fn credential_provider_builder(
     settings: &S3Settings,
     request: &OpenRequest,
@@ -331,9 +331,9 @@ impl Shared {
         })
     }
 
-    /// Checks the write precondition `mode` with a `HEAD`, for a store that may not enforce it.
-    /// Does nothing if `support` indicates that the store enforces it, or if `condition_check` is
-    /// `StoreOnly`.
+    /// Checks the write precondition `mode` on the client side, with a `HEAD` request. Skips the
+    /// check if `support` shows that the store enforces the precondition itself, or if
+    /// `condition_check` is `StoreOnly`.
     pub(super) async fn check_precondition(
         &self,
         key: &UfsKey,
@@ -360,8 +360,8 @@ impl Shared {
         }
     }
 
-    /// Checks the precondition of a single-request write with a `HEAD` if the store may not enforce
-    /// it.
+    /// Checks the precondition of a single-request write with a `HEAD`, unless the store is known
+    /// to enforce the precondition itself.
     pub(super) async fn check_write_precondition(
         &self,
         key: &UfsKey,

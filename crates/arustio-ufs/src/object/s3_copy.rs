@@ -43,8 +43,8 @@ const COPY_PART_BYTES: u64 = 512 << 20;
 const MAX_COPY_OBJECT_BYTES: u64 = 5 << 30;
 /// Maximum number of concurrent `UploadPartCopy` requests per copy.
 const PART_COPY_CONCURRENCY: usize = 4;
-/// Maximum size of an object that is copied by reading and rewriting it, in bytes. Even on a slow
-/// link, this is faster than the two extra round trips of a multipart copy.
+/// Objects up to this many bytes can be copied by downloading and uploading them. Even on a slow
+/// link, that is faster than the two extra round trips of a multipart copy.
 const MAX_REWRITE_BYTES: u64 = 256 << 10;
 /// Deadline for the cleanup request after a failed copy.
 const ABORT_DEADLINE: Duration = Duration::from_secs(5);
@@ -187,7 +187,8 @@ impl CopyJob<'_> {
         self.until.check(self.shared.location(self.target))
     }
 
-    /// Returns the source's headers and tags. `CopyObject` does not need this: it copies tags itself.
+    /// Returns the source object's headers and tags, to be written with the copy. A `CopyObject`
+    /// request does not need them, because the store copies the tags itself.
     async fn headers_with_tags(&self) -> Result<ObjectHeaders> {
         let mut headers = self.source.headers.clone();
         if self.source.has_tags {
@@ -204,8 +205,9 @@ impl CopyJob<'_> {
             .map(drop)
     }
 
-    /// Copies with one `CopyObject` on a store that does not enforce both preconditions. Checks the
-    /// target beforehand and, if necessary, the source afterward.
+    /// Copies the object with one `CopyObject` request and checks the preconditions on the client
+    /// side. The target is checked before the copy. If the store does not enforce the source
+    /// version, the source is checked afterward, and the copy is deleted if that check fails.
     async fn copy_object_with_checks(&self) -> Result<Written> {
         let (shared, mode, condition_check) = (
             self.shared,
@@ -279,8 +281,8 @@ impl CopyJob<'_> {
         map_not_found_to_conflict(context.into_error(fault), mode)
     }
 
-    /// Copies with a multipart upload of server-side copied parts, enforcing the target's
-    /// precondition on completion.
+    /// Copies the object with a multipart upload whose parts the store copies server-side. The
+    /// precondition on the target is checked when the upload is completed.
     async fn multipart_copy(&self) -> Result<Written> {
         let (target, write_id) = (self.target, self.options.write_id);
         let headers = self.headers_with_tags().await?;

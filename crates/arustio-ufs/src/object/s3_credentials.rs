@@ -24,8 +24,8 @@ use crate::secrets::Secrets;
 
 /// How long credentials read from the AWS CLI's files are cached.
 const PROFILE_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
-/// How long temporary credentials are reused after a refresh first fails. Refreshing starts five
-/// minutes before they expire.
+/// How long temporary credentials stay in use after the first failed attempt to refresh them. The
+/// first attempt is made five minutes before the credentials expire.
 const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 /// Minimum delay between calls to a failing credential provider, while the last credentials are
 /// still usable.
@@ -40,8 +40,8 @@ pub(super) struct CredentialChain {
     process: ProcessCredentials,
     /// The provider of temporary credentials, called if neither the mount nor the process has any.
     provider: AwsCredentialProvider,
-    /// Whether the environment selects `provider` explicitly, as opposed to it being a default
-    /// guess.
+    /// `true` if the environment selects `provider` explicitly, and `false` if `provider` is only
+    /// the default fallback.
     provider_is_configured: bool,
     temporary: Mutex<TemporaryCredentials>,
 }
@@ -56,8 +56,9 @@ struct TemporaryCredentials {
 }
 
 impl TemporaryCredentials {
-    /// Returns the last credentials if the provider failed too recently to be called again and they
-    /// may still be valid.
+    /// Returns the cached credentials if the provider failed too recently to be called again.
+    /// Returns `None` if the provider should be called, or if the cached credentials are assumed to
+    /// have expired.
     fn during_backoff(&self, now: Instant) -> Option<Arc<AwsCredential>> {
         let (_, last) = self.outage?;
         let credentials = self.last.as_ref()?;
@@ -65,7 +66,8 @@ impl TemporaryCredentials {
             .then(|| Arc::clone(credentials))
     }
 
-    /// Returns whether the last credentials may still be valid at `now`.
+    /// Returns whether the cached credentials can still be used at `now`. They are assumed to have
+    /// expired once the provider has been failing for `EXPIRY_GRACE_PERIOD`.
     fn may_be_valid(&self, now: Instant) -> bool {
         self.outage
             .is_none_or(|(since, _)| now < since + EXPIRY_GRACE_PERIOD)
@@ -76,8 +78,8 @@ impl TemporaryCredentials {
         self.outage = None;
     }
 
-    /// Records a failed call to the provider. Returns the last credentials if they may still be
-    /// valid.
+    /// Records a failed call to the credential provider. Returns the cached credentials, unless the
+    /// provider has been failing for so long that they are assumed to have expired.
     fn record_failure(&mut self, now: Instant) -> Option<Arc<AwsCredential>> {
         let since = self.outage.map_or(now, |(since, _)| since);
         self.outage = Some((since, now));

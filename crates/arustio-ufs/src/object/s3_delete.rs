@@ -28,8 +28,9 @@ use crate::ufs::{DeleteRequest, Deleted, UfsListOptions, batch_delete_unsupporte
 /// Maximum number of objects per `DeleteObjects` request. MinIO deletes a request's objects
 /// sequentially, and is 20% faster with four concurrent requests than with one.
 const MAX_OBJECTS_PER_REQUEST: usize = 256;
-/// Before a batch delete, the objects' versions are checked by listing their key range. This is the
-/// number of listing pages allowed in addition to those that the batch's own keys would fill.
+/// How many extra listing pages a batch delete can read to check its objects' versions. The check
+/// lists the batch's key range, which can also contain unrelated objects. The limit is the number
+/// of pages needed for the batch's own keys, plus this number.
 const MAX_EXTRA_LIST_PAGES: usize = 2;
 
 pub(super) async fn delete_batch(

@@ -25,7 +25,7 @@ pub(super) struct DigestSet {
     pub(super) md5: bool,
 }
 
-/// Tracks which digests of the request body (SHA-256, MD5) uploads to one store currently require.
+/// Tracks which request body digests (SHA-256, MD5) a store requires for uploads.
 #[derive(Debug)]
 pub(super) struct DigestPolicy(Mutex<DigestSet>);
 
@@ -43,8 +43,9 @@ impl DigestPolicy {
         *self.0.lock()
     }
 
-    /// Enables a digest that is missing from `sent` if `fault` suggests that the store requires it.
-    /// Returns `true` in that case, and the caller should retry the upload.
+    /// Checks whether `fault` suggests that the store rejected an upload for lack of a body digest.
+    /// `sent` lists the digests that the upload had. If one was missing, enables it for later
+    /// uploads and returns `true`, and the caller should retry.
     pub(super) fn record_if_required(&self, sent: DigestSet, fault: &Fault) -> bool {
         let Fault::Rejected(response_error) = fault else {
             return false;

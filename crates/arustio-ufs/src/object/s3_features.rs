@@ -60,7 +60,8 @@ impl Feature {
 pub(super) struct UnsupportedFeatures(AtomicU8);
 
 impl UnsupportedFeatures {
-    /// Returns the set of all write preconditions, for a mount that disables `conditional_put`.
+    /// Returns a set that marks all write preconditions as unsupported. It is used for a mount that
+    /// disables `conditional_put`.
     pub(super) fn write_preconditions() -> Self {
         let features = [
             Feature::Create,
@@ -100,8 +101,9 @@ impl UnsupportedFeatures {
         true
     }
 
-    /// Returns `capabilities` with every unsupported precondition downgraded to at most
-    /// [`Support::Checked`].
+    /// Returns `capabilities`, adjusted for the preconditions that the store does not support. Each
+    /// of those is downgraded from `Atomic` to [`Support::Checked`], which means that the client
+    /// checks it.
     pub(super) fn restrict(&self, mut capabilities: Capabilities) -> Capabilities {
         let downgrade = |support: Support, conditions: &[Feature]| {
             if conditions.iter().any(|feature| self.contains(*feature)) {

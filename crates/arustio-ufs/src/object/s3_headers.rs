@@ -67,10 +67,12 @@ impl ObjectHeaders {
         }
     }
 
-    /// Returns the headers for a write to `key`: those of the version `keep_from` if there is one,
-    /// and otherwise a content type guessed from the extension.
+    /// Returns the headers to write with the object `key`. If `keep_from` is set, they are the
+    /// headers of that version of the object. Otherwise the only header is a content type guessed
+    /// from the file extension.
     ///
-    /// Fails with `Conflict` if the headers are not cached and the version is gone.
+    /// Fails with `Conflict` if the version `keep_from` no longer exists and its headers are not
+    /// cached.
     pub(super) async fn for_write(
         shared: &Shared,
         key: &UfsKey,
@@ -106,7 +108,8 @@ fn guess_content_type(key: &UfsKey) -> Option<HeaderValue> {
     HeaderValue::from_str(guess).ok()
 }
 
-/// Returns the headers of a `HEAD` or `GET` response that a copy keeps.
+/// Extracts the headers that a copy of an object must preserve from the object's `HEAD` or `GET`
+/// response.
 pub(super) fn kept_by_copy(response: &HeaderMap) -> HeaderMap {
     let is_kept = |name: &HeaderName| {
         let name = name.as_str();
@@ -170,8 +173,8 @@ pub(super) async fn add_tags(shared: &Shared, key: &UfsKey, headers: &mut Header
     Ok(())
 }
 
-/// A cache of the headers of objects that this client wrote recently, so that an append can
-/// preserve them with one PUT and no request to fetch them.
+/// A cache of the headers of objects that this client wrote recently. An append rewrites the object
+/// with the same headers, and this cache saves the request to fetch them.
 #[derive(Debug, Default)]
 pub(super) struct HeaderCache(Mutex<HashMap<UfsKey, CacheEntry>>);
 
@@ -210,7 +213,8 @@ impl HeaderCache {
         entries.insert(key.clone(), entry);
     }
 
-    /// Evicts the entry of `key` if a `HEAD` or `GET` response contradicts it.
+    /// Evicts the cached headers of `key` if they differ from the headers in `response`, a `HEAD`
+    /// or `GET` response for that object.
     pub(super) fn validate(&self, key: &UfsKey, response: &HeaderMap) {
         let mut entries = self.0.lock();
         let Some(entry) = entries.get(key) else {

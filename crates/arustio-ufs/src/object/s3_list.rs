@@ -216,8 +216,9 @@ pub(super) fn uploads(
 
 type Marker = (String, String);
 
-/// Returns an upload's age by the store's clock. If the age is unknown, returns `Duration::MAX`, so
-/// the upload is treated as an old one from another client.
+/// Returns the age of a multipart upload: the store's current time `now` minus the upload's start
+/// time `initiated`. If either time is unknown, returns `Duration::MAX`, so the upload is treated
+/// as an old one from another client.
 fn age(now: Option<Timestamp>, initiated: &str) -> Duration {
     match (now, parse_listing_time(initiated)) {
         (Some(now), Ok(started)) => now.since(started),

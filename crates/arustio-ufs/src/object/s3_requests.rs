@@ -101,8 +101,8 @@ impl BucketClient {
         read_body(response.into_body()).await
     }
 
-    /// Returns the `x-amz-copy-source` header value for `key`. It has no leading slash, which some
-    /// stores reject.
+    /// Returns the `x-amz-copy-source` header value for `key`. The value has no leading slash,
+    /// because some stores reject one.
     pub(super) fn copy_source(&self, key: &UfsKey) -> String {
         format!(
             "{}/{}",

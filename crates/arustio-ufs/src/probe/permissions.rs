@@ -105,8 +105,8 @@ pub(super) async fn check_write_permissions(
     })
 }
 
-/// Returns the error if `result` is a permission error. Other errors are ignored here and left to
-/// the requests that need a result.
+/// Returns the error in `result` if it is a permission error, and `None` otherwise. Other failures
+/// are ignored, because this check is only about permissions.
 fn permission_error<T>(result: Result<T>) -> Option<UfsError> {
     let error = result.err()?;
     (error.kind() == ErrorKind::PermissionDenied).then_some(error)

@@ -13,17 +13,18 @@ use crate::ufs::{
     Payload, UfsDeleteOptions, UfsListOptions, UfsWriteOptions, UnderFileSystem, WriteMode,
 };
 
-/// Maximum number of objects per listing that are compared to determine whether two handles refer
-/// to the same store, if no test object can be written.
+/// Maximum number of objects to list through each of two store handles when checking whether both
+/// refer to the same store. Listings are compared only if no test object can be written.
 const MAX_COMPARED_OBJECTS: usize = 1000;
 
 /// Two handles that may refer to the same store, possibly at different prefixes.
 #[derive(Debug)]
 pub struct StorePair {
-    /// The handle whose root is at or under the root of `enclosing`, if both refer to the same
-    /// store.
+    /// The store handle with the deeper root. If both handles refer to the same store, this root is
+    /// at or under the root of `enclosing`.
     pub nested: Arc<dyn UnderFileSystem>,
-    /// The handle whose root would contain that of `nested`.
+    /// The store handle with the shallower root. If both handles refer to the same store, this root
+    /// contains the root of `nested`.
     pub enclosing: Arc<dyn UnderFileSystem>,
     /// The root of `nested` as a key prefix in `enclosing`. It is empty or ends in `/`.
     pub prefix: String,
@@ -37,17 +38,17 @@ pub enum StoreComparison {
     Same,
     /// The handles refer to unrelated stores.
     Different,
-    /// The result cannot be determined, because both listings are empty and no probe object may be
-    /// written.
+    /// It is unknown whether the handles refer to the same store. Both listings are empty, and the
+    /// credentials lack the delete permission that a test object requires.
     Unknown,
 }
 
 impl StorePair {
-    /// Determines whether both handles refer to the same store, by writing a probe object through
-    /// `nested` and checking for it through `enclosing`. Without permission to delete, it compares
-    /// their listings instead.
+    /// Determines whether both handles refer to the same store. Writes a test object through
+    /// `nested` and checks whether it is visible through `enclosing`. If the credentials lack
+    /// permission to delete the test object, compares the listings of the two handles instead.
     ///
-    /// `random` makes the probe's key unique. Fails if a request to `nested` fails.
+    /// `random` makes the test object's key unique. Fails if a request to `nested` fails.
     pub async fn compare_stores(
         &self,
         random: u128,
@@ -82,8 +83,9 @@ impl StorePair {
         UfsKey::new(&format!("{}{key}", self.prefix))
     }
 
-    /// Compares the first objects listed by both handles. A copy has its own modification time, so
-    /// one object with the same key, version and time shows that the stores are the same.
+    /// Determines whether both handles refer to the same store by comparing the start of their
+    /// listings. One object with the same key, version and modification time in both is enough,
+    /// because a copy in another store would have a different modification time.
     async fn compare_listings(&self) -> Result<StoreComparison> {
         let nested_objects = first_objects(&*self.nested, "").await?;
         let Ok(enclosing_objects) = first_objects(&*self.enclosing, &self.prefix).await else {

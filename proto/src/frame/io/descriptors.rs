@@ -18,8 +18,8 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 use tokio::io::{AsyncRead, Interest, ReadBuf};
 use tokio::net::unix::OwnedReadHalf;
 
-/// Maximum number of file descriptors received per `recvmsg` call. The kernel closes any others, so
-/// the messages that they were attached to arrive without one.
+/// Maximum number of file descriptors received per `recvmsg` call. The kernel closes any further
+/// descriptors, and their messages then arrive without a descriptor.
 const MAX_FDS_PER_RECV: usize = 4;
 /// Maximum number of descriptors waiting for their frame to be processed. It exceeds the number of
 /// headers that fit in the read buffer.

@@ -17,8 +17,8 @@ use crate::frame::{HEADER_LEN, Header};
 const READ_BUFFER_SIZE: usize = 16 << 10;
 /// Maximum number of payload bytes read and checksummed at a time.
 const CHECKSUM_SEGMENT_SIZE: usize = 256 << 10;
-/// Number of payload bytes that `payload_within` has its caller reserve at a time, before it reads
-/// them.
+/// The step size, in bytes, in which `payload_within` reads a payload. Before each step, it calls
+/// the caller's `reserve` callback to reserve memory.
 const RESERVATION_SIZE: usize = 1 << 20;
 
 /// The receiving half of a connection that carries frames (the messages of the block data
@@ -82,7 +82,7 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
     }
 
     /// Reads the payload that follows `header`, calling `on_progress` after each read. The caller
-    /// must have accepted the payload's length.
+    /// must first check that the payload length in `header` is acceptable.
     ///
     /// # Errors
     /// Fails with `UnexpectedEof` if the connection closes within the payload, or with any socket

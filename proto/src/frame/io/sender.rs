@@ -194,9 +194,9 @@ impl FrameSender {
 
     /// Disables `sendfile`, so that payloads are always copied into the socket.
     ///
-    /// Use this for peers on the same host. No network device reads the pages there, so `sendfile`
-    /// leaves all the work to the reader instead of sharing it, which halved the throughput in
-    /// measurements.
+    /// Use this for peers on the same host. With `sendfile` over a local connection, the receiver
+    /// does all the copying instead of sharing that work with the sender. This halved the
+    /// throughput in measurements.
     #[must_use]
     pub fn without_sendfile(self) -> Self {
         Self {
@@ -296,8 +296,8 @@ impl FrameSender {
         }
     }
 
-    /// Drops the queued response frames of the read with ID `request`, except for one that has
-    /// started sending.
+    /// Drops the queued response frames of the `Read` with ID `request`. A frame that is already
+    /// partially sent is kept.
     pub fn cancel_read(&self, request: u64) {
         let dropped = self.queue.lock().remove_response(request);
         if !dropped.is_empty() {
@@ -389,8 +389,9 @@ impl Queue {
         }
     }
 
-    /// Performs one write and returns the number of bytes written. The write covers a file-backed
-    /// segment, a frame with a descriptor, or the plain segments before the next of those.
+    /// Writes data from the front of the queue to the socket and returns the number of bytes
+    /// written. A file-backed segment or a frame with an attached descriptor gets a write of its
+    /// own. Consecutive in-memory segments are combined into one vectored write.
     fn write_next(&mut self, half: &WriteHalf) -> io::Result<usize> {
         if let Some(sent) = self.send_file(half) {
             return sent;
@@ -453,9 +454,9 @@ impl Queue {
         }
     }
 
-    /// Removes and returns the queued response frames of the read with ID `request` that have not
-    /// started sending. If one of the read's frames is partially sent, the removed frames'
-    /// semaphore permits move to it.
+    /// Removes and returns the unsent response frames of the `Read` with ID `request`. If a frame
+    /// of that response is partially sent, it stays in the queue and takes over the semaphore
+    /// permits of the removed frames.
     fn remove_response(&mut self, request: u64) -> Vec<Frame> {
         let is_for_request = |frame: &Frame| frame.read_id == Some(request);
         if !self.frames.iter().any(is_for_request) {

@@ -32,8 +32,8 @@ pub(super) enum BaselineKind {
         /// The number of connections.
         streams: usize,
     },
-    /// Round trips of small TCP messages, each counted as `request` bytes: the baseline for small
-    /// reads over sockets.
+    /// The baseline for small reads over sockets. It measures round trips of small TCP messages,
+    /// and converts them to a throughput by counting `request` bytes per round trip.
     Requests {
         /// The number of connections.
         streams: usize,

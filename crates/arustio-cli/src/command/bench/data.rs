@@ -75,9 +75,10 @@ impl ReadPlan {
         }
     }
 
-    /// Splits the run into passes (timed rounds of reads) and returns the bytes to read in each,
-    /// where `None` means the file's `size`. A warm run has one pass; a cold run reads the file at
-    /// most once per pass.
+    /// Splits the benchmark into passes (timed rounds of reads) and returns the number of bytes to
+    /// read in each. `None` means the whole file, which has `size` bytes. With a warm cache there
+    /// is one pass. With a cold cache there are as many as needed so that no pass reads more than
+    /// `size` bytes.
     fn passes(&self, size: u64) -> Vec<Option<u64>> {
         if !self.cold {
             return vec![self.total];
@@ -184,8 +185,8 @@ pub(super) async fn read(connection: &Connection, plan: ReadPlan) -> Result<Meas
     })
 }
 
-/// Returns `true` if at least one node may have the file cached and all such nodes are on this
-/// host.
+/// Returns `true` if all block nodes that may cache the file are on this host. Returns `false` if
+/// there are no such nodes.
 async fn on_this_host(fs: &dyn FileSystem, path: &FsPath) -> bool {
     let (Some(local_host), Ok(found)) = (boot_id(), fs.location(path).await) else {
         return false;

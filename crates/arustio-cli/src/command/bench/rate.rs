@@ -105,8 +105,8 @@ fn start_of(number: u64, rate: u64) -> Duration {
     seconds + Duration::from_secs(number % rate) / u32::try_from(rate).unwrap_or(u32::MAX)
 }
 
-/// Adds a permit to `due` for each request when it is due, until all are released or the semaphore
-/// is closed.
+/// Releases `requests` requests at `rate` per second, by adding one permit to the semaphore `due`
+/// at each request's start time. Returns early if the semaphore is closed.
 fn pace(started: Instant, rate: u64, requests: u64, due: &Semaphore) {
     let mut released = 0;
     while released < requests && !due.is_closed() {

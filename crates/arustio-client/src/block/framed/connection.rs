@@ -385,9 +385,10 @@ impl InFlightRequest {
             && end.is_some_and(|end| end <= self.expected_range.end)
     }
 
-    /// Returns the buffer for the block data that `header` announces: the current buffer if the
-    /// data continues it, or else a new one. Parts that are streamed to a callback each get their
-    /// own buffer, because they are freed soon after delivery.
+    /// Returns the buffer in which to receive the block data that follows `header`. Reuses the
+    /// current buffer if the new data is contiguous with it, and otherwise takes a new one. If
+    /// parts are streamed to a callback, each gets its own buffer, so that it can be freed soon
+    /// after delivery.
     fn receive_buffer(&mut self, header: &Header, buffers: &BufferPool) -> Buffer {
         let length = header.payload_length as usize;
         if let Some((start, buffer)) = self.partial.take() {

@@ -31,8 +31,9 @@ use super::connection::{FrameRequest, FrameResponse, NodeEndpoint};
 use super::{FramedBlocks, time_left};
 use crate::block::{NodeError, NodeWrite};
 
-/// The smallest block that is passed as a descriptor. Creating the file costs as much as the copies
-/// it saves for a 1 MiB block, and more for smaller blocks.
+/// The minimum size of a block that is sent to a node as a memfd's descriptor instead of through
+/// the socket. At 1 MiB, creating the memfd costs as much as it saves in copying, and for smaller
+/// blocks it costs more.
 pub(crate) const MIN_FD_PASSING_BYTES: u64 = 2 << 20;
 /// The name of the memfds, as shown in `/proc`.
 const MEMFD_NAME: &str = "arustio-fill";

@@ -50,8 +50,8 @@ struct State {
     backoff: Option<(Instant, String)>,
 }
 
-/// An open connection and its lane, the number by which sequential streams are assigned to it. Each
-/// connection in a pool has a different lane.
+/// An open connection in the pool, with a number (`lane`) that is unique within the pool. Each
+/// sequential read is mapped to one such number, so that all its requests use the same connection.
 #[derive(Debug)]
 struct PooledConnection {
     lane: u32,

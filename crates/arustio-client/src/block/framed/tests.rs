@@ -418,7 +418,8 @@ async fn wrong_protocol_version_or_node_id_starts_a_backoff() {
     }
 }
 
-/// Runs on a paused clock, which advances whenever all tasks are idle.
+/// Checks that reconnects to an unresponsive node back off exponentially. The test uses Tokio's
+/// paused clock, which advances whenever all tasks are idle.
 #[tokio::test(start_paused = true)]
 async fn unresponsive_node_is_retried_with_exponential_backoff() {
     let (listener, node) = listen().await;

@@ -9,18 +9,20 @@ use tokio::time::Instant;
 
 use super::CachedBlock;
 
-/// How long a block's descriptor is not requested again after the node reported the block as
-/// missing or incomplete.
+/// How long the client waits before it requests a block's file descriptor again, after the node
+/// reported the block as missing or incomplete.
 const MISS_BACKOFF: Duration = Duration::from_secs(1);
-/// How long no descriptors are requested from a node that rejected a request or was unreachable.
+/// How long the client stops requesting file descriptors from a node after that node rejected a
+/// request or was unreachable.
 const NODE_ERROR_BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum number of mapped blocks. By default, Linux allows a process 65,530 mappings.
 const MAX_MAPPED_BLOCKS: usize = 16_384;
-/// The maximum number of blocks, and of nodes, for which a backoff from descriptor requests is
-/// remembered. A full map is cleared, which costs one extra request per entry.
+/// The maximum size of each of the two maps that record which blocks and which nodes recently
+/// failed a descriptor request. A full map is cleared, which costs one extra request per entry.
 const MAX_BACKOFF_ENTRIES: usize = 1024;
 
-/// An LRU cache of shared blocks, which also tracks in-flight descriptor requests and backoffs.
+/// An LRU cache of the blocks that nodes on this host have shared by file descriptor. It also
+/// tracks which descriptor requests are in flight, and which must not be retried yet.
 #[derive(Debug)]
 pub(super) struct FdCache {
     max_files: usize,
@@ -35,7 +37,8 @@ pub(super) struct FdCache {
     node_backoff: HashMap<NodeId, Instant>,
 }
 
-/// Block keys by the tick of their last use, least recently used first.
+/// The cached blocks in LRU order, least recently used first. Each map key is the value of a
+/// counter at the block's last use.
 type LruOrder = BTreeMap<u64, BlockKey>;
 
 #[derive(Debug)]

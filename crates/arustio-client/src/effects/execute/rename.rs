@@ -282,8 +282,8 @@ impl EffectExecutor {
     }
 
     /// Undoes a rename that failed with `cause` by restoring the old path, and always returns an
-    /// error. If no caller is waiting for the result, the rename stays pending instead, because one
-    /// that has returned success is never undone silently.
+    /// error. If no caller is waiting for the result, the rename is left pending instead: it has
+    /// already been reported as successful, so it must not be undone silently.
     async fn undo<T>(&self, params: &RenameParams<'_>, cause: FsError) -> StepResult<T> {
         if !self.origin.awaited {
             let message = format!(

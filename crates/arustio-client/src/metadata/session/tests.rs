@@ -24,7 +24,7 @@ struct Lease {
 }
 
 impl FakeService {
-    /// Creates a service whose clock advances by `rate` seconds for each second of the client's.
+    /// Creates a fake service whose clock runs at `rate` times the speed of the client's clock.
     fn with_clock_rate(rate: f64) -> Arc<Self> {
         Arc::new(Self {
             rate,
@@ -44,7 +44,8 @@ impl FakeService {
         Duration::from_millis(u64::try_from(millis).unwrap())
     }
 
-    /// Returns the time on the service's clock after `elapsed` has passed on the client's.
+    /// Returns the time that the fake service's clock shows after `elapsed` has passed on the
+    /// client's clock.
     fn time_after(&self, elapsed: Duration) -> Duration {
         (self.started.elapsed() + elapsed).mul_f64(self.rate)
     }
@@ -130,8 +131,8 @@ impl Fixture {
 
 const REQUEST_DEADLINE: Duration = Duration::from_secs(20);
 
-/// Creates a fixture whose service clock is as fast as the drift bound allows, which is the worst
-/// case for a lease that expires too early.
+/// Creates a fixture in which the service's clock runs as fast as the clock drift limit allows.
+/// This is the worst case for the client, because the service then expires leases earliest.
 fn fixture(late_request: Duration) -> Fixture {
     Fixture::new(FakeService::with_clock_rate(16.0 / 15.0), late_request)
 }

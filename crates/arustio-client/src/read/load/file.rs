@@ -390,7 +390,8 @@ impl Loader<'_> {
         Ok(targets.is_empty().then_some(key))
     }
 
-    /// Groups blocks into contiguous runs, each of which is fetched with one store request (R6).
+    /// Groups blocks into contiguous runs, each of which is fetched with one store request (see R6
+    /// in `docs/semantics.md`).
     fn group_into_runs(&self, missing_blocks: Vec<MissingBlock>) -> Vec<Vec<MissingBlock>> {
         let read = &self.job.read_path.config;
         let length = self.fetcher.content.length();

@@ -51,7 +51,8 @@ struct RoundResult {
 }
 
 impl RoundResult {
-    /// Records that the object was modified too recently to be cached (U8).
+    /// Records that the object was modified too recently to be cached (see U8 in
+    /// `docs/semantics.md`).
     fn mark_uncacheable(&mut self) {
         let message = "it was modified too recently to be cached, because its version cannot \
                        yet be distinguished from the next one; load it again";
@@ -221,8 +222,8 @@ impl Loader<'_> {
     }
 
     /// Applies a node's response: marks the returned data as loaded, and appends a task for each
-    /// range to fetch from the store. Returns `true` if this load got the right to fetch (the fill
-    /// lease on) the end of the block.
+    /// range that this load must fetch from the store. Returns `true` if the node assigned the end
+    /// of the block to this load to fetch.
     fn accept_response(
         &self,
         block: &mut MissingBlock,
@@ -438,7 +439,8 @@ impl MissingBlock {
     }
 }
 
-/// Returns the end of the task's range that contains `offset`, or `offset` itself if there is none.
+/// Finds the task whose range contains `offset`, and returns the end of that range. Returns
+/// `offset` if there is no such task.
 fn task_end(tasks: &[FillTask], offset: u64) -> u64 {
     let task = tasks.iter().find(|task| task.range.contains(&offset));
     task.map_or(offset, |task| task.range.end)

@@ -74,7 +74,8 @@ impl LocalWalk {
         Self { filter, ..self }
     }
 
-    /// Returns whether the filter excludes an entry that cannot be read, whatever its type is.
+    /// Returns whether the filter excludes the unreadable entry at `path`. Unless the entry is
+    /// known to be a regular file, the filter must exclude it both as a file and as a directory.
     fn is_excluded(&self, path: &Path) -> bool {
         let relative = path.strip_prefix(&self.top).unwrap_or(path);
         let relative = relative.to_string_lossy();

@@ -13,8 +13,8 @@ use crate::error::StoreError;
 use crate::state_machine::StateMachine;
 use crate::store::RaftRole;
 
-/// First sequence number for the tags (IDs that match a log entry to its waiting caller) of
-/// membership changes, chosen so that they never collide with the tags of commands.
+/// First sequence number in the request IDs (tags) of membership changes. It is high enough that
+/// these IDs never collide with the IDs of commands.
 const FIRST_CHANGE_SEQUENCE: u64 = 1 << 63;
 
 /// Callers waiting for a membership change or a leadership transfer.

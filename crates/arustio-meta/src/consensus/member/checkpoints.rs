@@ -15,9 +15,9 @@ use crate::consensus::{ReplySender, StateCheckpoint, fail_all};
 use crate::error::{FatalError, StoreError};
 use crate::state_machine::StateMachine;
 
-/// Number of state checkpoints (hashes of the state at a log index) that a member retains. This is
-/// enough because callers fetch a checkpoint within seconds, and each one takes at least a Raft
-/// round to create.
+/// Number of state checkpoints (hashes of the state at a log index) that a member retains. A small
+/// number is enough: callers fetch a checkpoint within seconds, and creating one takes at least a
+/// Raft round trip.
 const MAX_CHECKPOINTS: usize = 64;
 
 /// A member's recent state checkpoints (hashes of its state at a log index), and the callers
@@ -26,14 +26,15 @@ const MAX_CHECKPOINTS: usize = 64;
 pub(super) struct StateCheckpoints {
     /// The most recently recorded state hashes with their log indexes, oldest first.
     recorded: VecDeque<StateCheckpoint>,
-    /// The applied log index when a state checkpoint (a log entry at which all members hash their
-    /// state) was last proposed or recorded.
+    /// The applied log index at the time of the last state hash check, which is either proposing a
+    /// checkpoint entry or recording the hash at one. The next periodic check is scheduled from
+    /// this index.
     last_requested: LogIndex,
-    /// Callers that want the state hashed at a new checkpoint entry after the given log index. The
-    /// entry has not been proposed yet.
+    /// Callers that have requested a state hash, and whose checkpoint log entry has not been
+    /// proposed yet. Each caller needs a checkpoint after the given log index.
     requested: Vec<(LogIndex, ReplySender<StateCheckpoint>)>,
-    /// Callers that want the state hashed at a new checkpoint entry after the given log index. The
-    /// entry has been proposed.
+    /// Callers that have requested a state hash, and whose checkpoint log entry has been proposed
+    /// but not applied yet. Each caller needs a checkpoint after the given log index.
     proposed: Vec<(LogIndex, ReplySender<StateCheckpoint>)>,
     /// Callers waiting for the state hash that is recorded at exactly the given log index.
     waiting: Vec<(LogIndex, ReplySender<StateCheckpoint>)>,
@@ -70,8 +71,8 @@ impl StateCheckpoints {
         self.respond_to_waiters(checkpoint.index);
     }
 
-    /// Responds to the callers that wait for the state hash recorded at a log index up to
-    /// `applied`.
+    /// Responds to the callers that are waiting for the state hash at a specific log index, if that
+    /// index is at most `applied`.
     fn respond_to_waiters(&mut self, applied: LogIndex) {
         for (index, reply) in mem::take(&mut self.waiting) {
             match self.get(index) {
@@ -158,9 +159,9 @@ impl<S: StateMachine> Member<S> {
         Ok(())
     }
 
-    /// Proposes a state checkpoint, an entry at which all members hash their state to detect
-    /// divergence. Does so only if this member is the leader and either a caller requested one or
-    /// `check_every` entries have been applied since the last.
+    /// Proposes a state checkpoint, a log entry at which all members hash their state to detect
+    /// divergence. Only the leader does this. A checkpoint is due if a caller has requested one, or
+    /// if `check_every` entries have been applied since the last checkpoint.
     pub(super) fn propose_checkpoint_if_due(&mut self) {
         let applied = self.applied.get();
         let since = applied - self.checkpoints.last_requested.get().min(applied);

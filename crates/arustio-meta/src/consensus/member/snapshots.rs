@@ -33,8 +33,9 @@ pub(super) struct Snapshots {
     pub(super) snapshot_requests: Vec<ReplySender<LogPosition>>,
     /// Callers waiting for a private copy of the state, which is never sent to another member.
     pub(super) copy_requests: Vec<ReplySender<StateCopy>>,
-    /// Received snapshots whose message was passed to raft-rs. They are deleted once its resulting
-    /// work has been processed, whether or not they were installed.
+    /// Received snapshots whose Raft message has been passed to raft-rs. Each snapshot is deleted
+    /// after raft-rs's resulting work has been processed, whether or not the snapshot was
+    /// installed.
     pub(super) received: Vec<(LogPosition, SnapshotDir)>,
     /// A received snapshot whose message has not been passed to raft-rs yet. A later one replaces
     /// it.

@@ -9,17 +9,18 @@ use crate::consensus::log::RaftLog;
 use crate::error::FatalError;
 use crate::state_machine::{Applied, ReplicatedTime};
 
-/// Tracks replicated time, the cluster's logical clock with which log entries are stamped. It is
-/// the newest timestamp that this member has seen, advanced by its monotonic clock while it is the
-/// leader.
+/// Tracks the cluster's logical clock, which provides the timestamps of log entries. The clock's
+/// value is the newest timestamp that this member has seen. While the member is the leader, it
+/// advances that value with its own monotonic clock.
 #[derive(Debug)]
 pub(super) struct Timestamps {
     /// The newest timestamp in the log or the state.
     newest: ReplicatedTime,
     /// The timestamp of the last committed entry that was handed to the state machine.
     applied: ReplicatedTime,
-    /// The base for this member's timestamps as leader: its term, and the monotonic clock reading
-    /// and newest timestamp at its first proposal in that term.
+    /// The starting point from which this member computes timestamps as leader. Holds the term, the
+    /// monotonic clock reading and the newest timestamp, all recorded at the member's first
+    /// proposal in that term.
     leader_epoch: Option<(u64, Duration, ReplicatedTime)>,
 }
 

@@ -40,7 +40,8 @@ fn checkpoint_at(world: &mut World, node: usize, index: LogIndex) -> CheckpointR
     checkpoint
 }
 
-/// Makes one member diverge by applying an extra command to it without advancing its position.
+/// Makes one member's state diverge from the others by applying an extra command to it without
+/// advancing its applied log index.
 fn diverge(world: &mut World, node: usize) {
     let mut machine = world.nodes[node].machine.write();
     let command = Append { list: 9, number: 9 };

@@ -43,8 +43,8 @@ impl Disk {
     }
 }
 
-/// How far the test client has got in appending consecutive numbers: all up to `acknowledged` are
-/// committed, and the next batch may be.
+/// The progress of a test client that appends consecutive numbers. All numbers up to `acknowledged`
+/// are committed. The next batch may or may not be committed.
 #[derive(Debug, Default, Clone, Copy)]
 struct ClientProgress {
     acknowledged: u64,

@@ -247,7 +247,8 @@ fn active_members(world: &World, leader: usize) -> usize {
     progress.iter().filter(|member| member.active).count()
 }
 
-/// Ticks only the leader and delivers nothing, which shows its state before any response arrives.
+/// Advances only the leader by one tick and delivers no messages, so that a test can inspect the
+/// leader's state before any response arrives.
 fn tick_leader(world: &mut World, leader: usize) {
     let member = &mut world.nodes[leader].member;
     member.tick();

@@ -22,7 +22,7 @@ pub struct DentryRecord {
     /// Whether the inode is a file or a directory.
     pub kind: FileKind,
     /// Raft log index of the last change to this directory entry. A store listing that started
-    /// earlier must not overwrite the entry (L2).
+    /// earlier must not overwrite the entry (guarantee L2).
     pub changed_at: LogIndex,
 }
 
@@ -90,13 +90,14 @@ pub struct FileRecord {
     pub target: Option<String>,
     /// The file's ID as reported to clients, or `None` if that is the inode number.
     pub id: Option<FileId>,
-    /// Whether the file may be a symbolic link: it is known only from a store listing, which does
-    /// not show that, and is small enough to be one.
+    /// `true` if the file might be a symbolic link that has not been checked yet. This is set for
+    /// small files that are known only from a store listing, because listings do not identify
+    /// links.
     pub maybe_link: bool,
 }
 
 /// How much of a directory's listing has been loaded from the store into the namespace. Listings
-/// are loaded in key order (L1).
+/// are loaded in key order (guarantee L1).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Loaded {
     /// No part of the listing has been loaded.
@@ -108,7 +109,7 @@ pub enum Loaded {
     Complete,
 }
 
-/// A directory marker: the object that represents an empty directory in the store (U2).
+/// A directory marker: the object that represents an empty directory in the store (guarantee U2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Marker {
     /// The version of the object that represents the directory in the store.
@@ -127,9 +128,9 @@ pub struct DirRecord {
     pub children: u64,
     /// How much of the store's listing has been loaded into this directory.
     pub loaded: Loaded,
-    /// Log index before which a store listing is too old to add entries to this directory (L2). It
-    /// is the index at which the directory was created or, in records from earlier releases, of the
-    /// last removal of an entry.
+    /// A store listing that started before this Raft log index must not add entries to this
+    /// directory (guarantee L2). It is the index at which the directory was created. In records from earlier
+    /// releases, it is the index at which an entry was last removed.
     pub listed_since: LogIndex,
     /// The old key prefix under which the objects in this directory are found until their pending
     /// moves in the store complete. Not used yet.
@@ -139,8 +140,8 @@ pub struct DirRecord {
     pub marker: Option<Marker>,
     /// The mount whose mount point is this directory, if any.
     pub mount: Option<MountId>,
-    /// Totals over the directory's immediate children. `None` if the directory was non-empty when a
-    /// release that did not keep totals wrote the record.
+    /// Totals over the directory's immediate children. `None` if an older release, which did not
+    /// keep totals, wrote this record while the directory had children.
     pub child_totals: Option<ChildTotals>,
     /// The entry that names this directory; `None` for the root. It is not cleared when the
     /// directory is deleted as part of a tree, so a reader must check that the entry still exists.
@@ -297,8 +298,9 @@ pub struct FileView<'a> {
     pub target: Option<&'a str>,
     /// The file's ID as reported to clients, or `None` if that is the inode number.
     pub id: Option<FileId>,
-    /// Whether the file may be a symbolic link: it is known only from a store listing, which does
-    /// not show that, and is small enough to be one.
+    /// `true` if the file might be a symbolic link that has not been checked yet. This is set for
+    /// small files that are known only from a store listing, because listings do not identify
+    /// links.
     pub maybe_link: bool,
 }
 

@@ -13,8 +13,8 @@ use super::inode::read_block_size;
 use super::pending_ops::read_path;
 use super::{Reader, Record, RecordError, Writer};
 
-/// Encodes a mount without its credential, which is stored separately. The credential decodes as
-/// [`Credential::Provider`].
+/// Encodes a mount without its credential, which is stored separately. A decoded mount therefore
+/// always has the placeholder [`Credential::Provider`] as its credential.
 impl Record for MountEntry {
     const WHAT: &'static str = "a mount";
 

@@ -14,8 +14,8 @@ pub struct SessionRecord {
     pub ttl: u64,
     /// When the session expires, in milliseconds on the cluster's logical clock.
     pub expires_at: u64,
-    /// Whether the client has closed the session. Other clients still cannot take over its
-    /// unfinished operations until it expires.
+    /// Whether the client has closed the session. Even after the session is closed, other clients
+    /// must wait for it to expire before they take over its unfinished operations.
     pub closed: bool,
     /// The lowest request sequence number whose response the client has not acknowledged. The
     /// stored results of earlier requests have been deleted.

@@ -188,8 +188,9 @@ fn mount() -> MountEntry {
     }
 }
 
-/// Compares `record` with its golden file, which is in the oldest format that can represent it. If
-/// `UPDATE_GOLDEN` is set, rewrites the file first; do that only for an unreleased format.
+/// Checks that `record` matches its golden file, which holds the expected encoding in the oldest
+/// format that can represent the record. If `UPDATE_GOLDEN` is set, rewrites the file first; do
+/// that only for an unreleased format.
 fn golden<R: Record + PartialEq + std::fmt::Debug>(name: &str, record: &R) {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/records");
     let path = dir.join(format!("{name}.v{}.hex", record.version()));

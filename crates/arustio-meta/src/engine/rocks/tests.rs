@@ -186,8 +186,8 @@ fn missing_database_is_not_replaced_with_an_empty_one() {
     assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
 }
 
-/// Reopens the engine repeatedly. Each open flushes the write-ahead log to a new SST file, so every
-/// fourth one starts a compaction.
+/// Checks that opening the engine succeeds while RocksDB is compacting. Each open flushes the
+/// write-ahead log to a new SST file, so every fourth open starts a compaction.
 #[test]
 fn open_does_not_race_with_the_compaction_that_it_starts() {
     let scratch = tempfile::tempdir().unwrap();
@@ -327,8 +327,9 @@ fn record_fixture(dir: &Path) {
     }
 }
 
-/// Releases from before the switch to the distribution's RocksDB wrote SST files that only RocksDB
-/// 8.6 and later can read.
+/// Early Arustio releases wrote SST files that only RocksDB 8.6 and later can read. Checks that
+/// opening the engine rewrites these files in an older format or, if the linked RocksDB is too old,
+/// fails with an error that explains the fix.
 #[test]
 fn sst_files_of_earlier_releases_are_rewritten_or_rejected_with_a_fix() {
     let scratch = tempfile::tempdir().unwrap();

@@ -57,9 +57,9 @@ pub(super) fn begin(
     Ok(pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)?)
 }
 
-/// Continues the large directory move `id` by recording a rename effect (a pending store operation)
-/// for each entry of the next batch. The outcome lists those first, followed by the effect for the
-/// whole tree if more entries remain.
+/// Continues the large directory move `id` by recording a pending object rename for each entry of
+/// the next batch. The outcome lists these renames. If more entries remain, it also lists the
+/// directory move itself, last.
 pub(crate) fn expand(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outcome> {
     let effect = pending_ops::held_effect(txn, ctx, id)?;
     let mut tree_rename = as_tree_rename(&effect)?;
@@ -83,9 +83,9 @@ pub(crate) fn expand(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Out
     Ok(Outcome::Renamed { effects })
 }
 
-/// Records a pending store rename for one entry of a large directory move, before the move reaches
-/// that entry, and returns its ID. Returns `None` if the entry needs no move. No session holds the
-/// rename, so a client that needs it can claim it immediately.
+/// Schedules the object rename for one entry of a large directory move ahead of that entry's batch,
+/// and returns the ID of the pending rename. Returns `None` if the entry needs no move. The rename
+/// is not assigned to a session, so any client can claim it immediately.
 pub(crate) fn move_early(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -175,12 +175,12 @@ fn move_batch(
     Ok(record_effects(txn, ctx, mount_ctx.id(), moves)?)
 }
 
-/// Aborts with `Outcome::Pending` if `rename_effect` moves a real directory (in a `file://` store)
-/// while another client is still moving a file out of it, because the directory would be left
-/// behind.
+/// Aborts with `Outcome::Pending` if `rename_effect` moves a directory of a `file://` store while
+/// another client is still moving a file out of it. The old directory could not be removed, because
+/// it is not empty yet.
 ///
-/// Such a move takes only a moment. An effect that has failed or is older than
-/// [`STUCK_AFTER_MILLIS`] is considered stuck and does not block.
+/// Moving a file takes only a moment. A file move that has failed or is older than
+/// [`STUCK_AFTER_MILLIS`] is considered stuck and is not waited for.
 fn await_dir_emptied(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -222,9 +222,10 @@ fn drop_unmovable(txn: &mut Txn<'_>, ctx: &Context, node: &TreeEntry) -> Read<()
     Ok(())
 }
 
-/// Ends a large directory move after its last batch. Returns the effect (pending store operation)
-/// that moves the marker object which represents the directory itself, if any. If there was nothing
-/// at all to move, returns an effect that writes a marker instead.
+/// Ends a large directory move after its last batch, and returns the remaining store operation, if
+/// any. If the directory has a marker object (which represents it in the store), that operation
+/// moves the marker. If it has no marker and no objects were moved, the operation writes a marker
+/// at the new path.
 fn finish_tree(
     txn: &mut Txn<'_>,
     ctx: &Context,

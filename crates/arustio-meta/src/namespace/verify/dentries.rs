@@ -90,8 +90,9 @@ impl Verifier<'_> {
         }
     }
 
-    /// Checks that the file id stored in `inode`, if it comes from the inode counter, was actually
-    /// issued and is not also an inode number.
+    /// Checks the file id `id` that is stored in `inode`. An id allocated from the inode counter
+    /// must be below the counter's current value, and must not also be in use as an inode number.
+    /// Client-generated ids are not checked.
     fn check_file_id(&mut self, inode: InodeId, id: FileId) -> Read<()> {
         if id.is_minted() {
             return Ok(());

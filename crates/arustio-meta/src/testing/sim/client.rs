@@ -57,9 +57,9 @@ pub(super) struct SharedState {
     /// Set when all clients have finished and no writes or store operations are known to be
     /// unfinished.
     pub(super) all_done: Cell<bool>,
-    /// Maps the content ID that a sync would derive for a written object to the unique number
-    /// (token) of that write. If a write executes just as its writer aborts it, the file appears
-    /// under that derived ID.
+    /// Maps the content ID of each written object to the unique number (token) of its write. The
+    /// content ID is the one derived from the object's key and version. A file has that ID if its
+    /// write reached the store but was aborted, and a later listing discovered the object.
     pub(super) written_contents: RefCell<BTreeMap<ContentId, u128>>,
     /// Writes that were aborted without a final check of the store. If such a write had already
     /// executed, the next sync discovers its object.
@@ -116,8 +116,8 @@ struct ClientState {
     rng: StdRng,
     session: Option<Lease>,
     sequence: u64,
-    /// Committed writes whose intents (records of the write in progress) must remain until a store
-    /// request that got no response has expired.
+    /// Writes that are committed, but whose intents (records of a write in progress) cannot be
+    /// deleted yet, because a store request that got no response could still execute.
     published: Vec<(IntentId, SessionId)>,
     /// Whether the client has finished its workload.
     finished: bool,

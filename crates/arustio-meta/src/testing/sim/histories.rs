@@ -69,8 +69,9 @@ impl Histories {
         self.all.len()
     }
 
-    /// Checks all histories for linearizability, except those that contain a write in `unsound`,
-    /// which did not follow the protocol. Returns the number of undecided histories.
+    /// Checks the recorded histories for linearizability, and returns how many checks reached the
+    /// search limit without a result. Skips histories that contain one of the writes in `unsound`,
+    /// which did not follow the write protocol.
     pub(super) fn check(&self, unsound: &BTreeSet<Token>) -> Checked<usize> {
         let mut undecided = 0;
         let is_unsound_write = |event: &Event<Token>| match event.call {

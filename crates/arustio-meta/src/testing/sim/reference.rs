@@ -85,9 +85,10 @@ impl ReferenceReplica {
         self.records.get(offset)
     }
 
-    /// Adds an entry that a member is applying to the reference replica, which never crashes and
-    /// against which the members are checked. Returns the range of indexes newly applied there, or
-    /// fails if the entry conflicts with a known one.
+    /// Passes a log entry that a member is applying to the reference replica, a copy of the state
+    /// that never crashes and is used to check the members. Returns the range of log indexes that
+    /// the reference replica applied as a result. Fails if a different entry was already seen at
+    /// the same index.
     pub(super) fn observe(&mut self, observed: ObservedEntry) -> Checked<std::ops::Range<u64>> {
         let index = observed.position.index.get();
         let from = self.next_index();

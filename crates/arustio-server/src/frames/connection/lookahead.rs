@@ -49,8 +49,9 @@ impl Lookahead {
         });
     }
 
-    /// Returns whether another request header can be read ahead: the queue is not full, and its
-    /// last item is not a request with an unread payload, an error or end of stream.
+    /// Returns whether another request header can be read ahead. Returns `false` if the queue is
+    /// full, if the last queued request has a payload that is still unread, or if the last read
+    /// ended in an error or end of stream.
     fn can_read_more(&self) -> bool {
         let has_no_payload = |last: &NextRequest| {
             let header = last.as_ref().ok().and_then(Option::as_ref);

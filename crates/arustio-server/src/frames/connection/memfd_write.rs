@@ -103,8 +103,9 @@ async fn seal_and_store(
     }
 }
 
-/// Ends the lease under which a `Fill` request delivers data from the store, which wakes the
-/// readers waiting for that data. Does nothing for other operations.
+/// If `header` is a `Fill` request (a client delivering data that it fetched from the store), ends
+/// the client's lease on that range and wakes the readers waiting for the data. Does nothing for
+/// other requests.
 pub(super) fn end_lease(endpoint: &Endpoint, header: &Header, reason: LeaseEndReason) {
     if header.operation == FrameOperation::Fill {
         endpoint.fills.end(LeaseId(header.epoch), reason);

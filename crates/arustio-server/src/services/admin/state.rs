@@ -144,8 +144,8 @@ fn verify_response(kind: Verify) -> wire::VerifyStateResponse {
     wire::VerifyStateResponse { kind: Some(kind) }
 }
 
-/// Converts a send error to a `Failure`. The caller is unlikely to see it, since the stream is
-/// broken.
+/// Converts an error from writing to a response stream into a `Failure`. The client is unlikely to
+/// receive that failure, because the stream is broken.
 fn map_send_error(result: std::io::Result<()>) -> Result<(), Failure> {
     result.map_err(|error| Failure::new(ErrorKind::Unavailable, error.to_string()))
 }

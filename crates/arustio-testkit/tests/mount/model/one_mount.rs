@@ -36,8 +36,8 @@ use super::{LARGE_BYTES, Run, THREADS, run_workers};
 use crate::isolation::{fill_mapped, isolated};
 use crate::syscalls::{close, truncate};
 
-/// The number of directories. It is small, like the number of entries in each, so that threads
-/// collide often. Directory 0 is the root.
+/// The number of directories in the test, including the root, which has index 0. There are few
+/// directories, with few entries each, so that threads often operate on the same entry.
 const DIRS: usize = 4;
 const ENTRIES_PER_DIR: usize = 4;
 const FILE_LOCKS: u64 = 251;
@@ -45,8 +45,8 @@ const MAX_HANDLES_PER_THREAD: usize = 4;
 const HISTORY_LINES: usize = 60;
 const MODES: [u32; 4] = [0o600, 0o640, 0o644, 0o755];
 
-/// The index of the FUSE mount's value in a `[T; 2]`. The other value belongs to the oracle, the
-/// local directory that the mount is compared with.
+/// The index of the FUSE mount's value in a `[T; 2]` pair. The other value is for the local
+/// reference directory, whose behavior the mount must match.
 const MOUNT: usize = 0;
 const ORACLE: usize = 1;
 
@@ -75,7 +75,8 @@ struct Entry {
     dir: usize,
     name: String,
     lock: Mutex<()>,
-    /// A counter that is odd while a thread may be changing this directory entry.
+    /// A seqlock-style counter. It is odd while a thread is in an operation that can change this
+    /// directory entry.
     version: AtomicU64,
 }
 
@@ -526,7 +527,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Moves a directory. Directories share a few names, so one often takes another's former path.
+    /// Renames a directory. The test picks from only a few names, so a directory often moves to a
+    /// path that another directory had before.
     fn rename_directory(&mut self) -> Checked {
         let dirs = &self.model.dirs;
         let moved = self.rng.random_range(1..DIRS);

@@ -37,8 +37,8 @@ const DIRS: [&str; 3] = ["fixed", "p0", "p1"];
 /// The names between which the test renames its two movable directories.
 const MOVING_NAMES: [&str; 3] = ["p0", "p1", "p2"];
 const LARGE_CELLS: usize = LARGE_BYTES / CELL_BYTES;
-/// The length of a file that is edited in place, in fixed-size cells. Each edit uses its own cell,
-/// and there are enough for one edit per operation.
+/// The length of a file that the test edits in place, in 32-byte cells. Each edit overwrites a
+/// different cell, and there are enough cells for every operation of a test round to be an edit.
 const EDITED_CELLS: usize = OPS_PER_ROUND as usize + 1;
 
 type Checked<T = ()> = Result<T, String>;
@@ -224,8 +224,9 @@ impl<'a> Round<'a> {
         format!("{what} of {label} failed: {error}\n{writes}")
     }
 
-    /// Runs `write` with a new write id and records the result. `rejection` is the errno with which
-    /// this kind of write may lose a race.
+    /// Calls `write` with a new write ID and records the outcome in the history. `rejection` is the
+    /// errno, if any, that this kind of write is allowed to fail with when it conflicts with
+    /// another writer.
     fn record(
         &self,
         (actor, target, change): (Actor, &Target, Change),
@@ -274,7 +275,7 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Writes a temporary file of `cells` fixed-size cells and renames it over `target`.
+    /// Writes a temporary file of `cells` 32-byte units and renames it over `target`.
     fn replace(&self, mount: usize, target: &Target, cells: usize) -> Checked {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
@@ -291,8 +292,9 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Appends to `target` either one record and closes the file, or two records with `fsync`. A
-    /// successful `close` or `fsync` acknowledges the write.
+    /// Appends to `target` in one of two ways, chosen at random: one record followed by `close`, or
+    /// two records that are each followed by `fsync`. A write counts as acknowledged when its
+    /// `close` or `fsync` succeeds.
     fn append(&self, mount: usize, target: &Target, rng: &mut StdRng) -> Checked {
         let lock = self.lock(mount, target);
         let write = (Actor::Mount(mount), target, Change::Append);
@@ -425,8 +427,9 @@ impl<'a> Round<'a> {
         self.history.lock().reads.push(read);
     }
 
-    /// Records the final state of a test round by reading all of its objects from the bucket, and
-    /// every written file that has no object.
+    /// Reads all objects of this test round directly from the bucket, and adds the reads to the
+    /// history as the final state. A file that was written but has no object is recorded as
+    /// missing.
     fn read_final_state(&self) -> Checked {
         let keys = self.run.cluster.keys(&format!("{}/", self.name));
         let paths = keys.iter().map(|key| key.rsplit_once('/').unwrap());

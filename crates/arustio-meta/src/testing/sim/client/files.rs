@@ -24,8 +24,9 @@ use crate::testing::sim::store::{Object, Operation, Reply, Request};
 pub(in crate::testing::sim) const MOUNT: &str = "/data";
 /// Names of the files that external writers also modify.
 pub(in crate::testing::sim) const SHARED_NAMES: [&str; 2] = ["shared-a", "shared-b"];
-/// Factor applied to the remaining lifetime of a store request that got no response, before it is
-/// reported to the leader, whose clock may run faster than the client's.
+/// Safety factor for the remaining lifetime of a store request that got no response. The client
+/// multiplies the lifetime by it before reporting it to the leader, because the leader's clock may
+/// run faster than the client's.
 const CLOCK_DRIFT_FACTOR: f64 = 1.4;
 /// Maximum number of attempts for a command that is blocked by an unfinished write or store
 /// operation, or that first needs a sync with the store.
@@ -174,8 +175,9 @@ impl Client {
     }
 
     /// Proposes a command until it succeeds or is rejected, and returns the outcome and the session
-    /// used. Between attempts, syncs the paths that the command requires and passes the proofs of
-    /// that to `command`, and completes or waits for unfinished operations that block it.
+    /// used. If an attempt requires a path to be refreshed from the store, refreshes it and passes
+    /// the resulting proof to `command` for the next attempt. If an unfinished operation blocks an
+    /// attempt, completes that operation or waits for it.
     async fn propose_until_unblocked(
         &self,
         command: impl Fn(Vec<Proof>) -> Command,
@@ -375,8 +377,8 @@ impl Client {
         }
     }
 
-    /// Deletes the intents (records of a write in progress) that committed writes left behind
-    /// because a store request got no response.
+    /// Deletes the intents (records of a write in progress) of committed writes. These intents were
+    /// kept after the commit because a store request had received no response.
     async fn clear_published_intents(&self) {
         let leftover = std::mem::take(&mut self.state.borrow_mut().published);
         for (intent, session) in leftover {
@@ -463,7 +465,9 @@ impl Client {
 
     // ---- sync ----
 
-    /// Returns the current log index, at which a sync starts, and the inode and mount of `dir`.
+    /// Returns what is needed to start refreshing `dir` from the store: the current log index, and
+    /// the directory's inode and mount. Returns `None` if the directory cannot be listed or is not
+    /// in a mount.
     async fn sync_start(
         &self,
         dir: &FsPath,

@@ -12,8 +12,8 @@ use crate::testing::sim::store::{Operation, Reply};
 /// Maximum number of attempts at a pending store operation before it is left for another client to
 /// take over.
 const MAX_STORE_ATTEMPTS: u32 = 6;
-/// Maximum number of attempts to complete a write or store operation that must wait for a request
-/// with no response to expire.
+/// Maximum number of attempts to mark a write or store operation as complete. An attempt fails
+/// while a store request that got no response could still execute.
 const MAX_COMPLETION_ATTEMPTS: u32 = 40;
 
 /// An effect (a pending store operation) and the session that executes it.

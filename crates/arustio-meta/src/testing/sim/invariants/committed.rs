@@ -41,8 +41,9 @@ impl Committed {
         Ok(())
     }
 
-    /// Checks leader completeness: a new leader has every entry committed in earlier terms. A stale
-    /// leader, whose votes for an old term arrived late, need not have entries committed since.
+    /// Checks Raft's leader completeness property: a new leader has every entry committed in
+    /// earlier terms. Entries committed in later terms are not required, because delayed votes can
+    /// elect a leader for a term that is already over.
     fn check_leader_completeness(
         &mut self,
         id: NodeId,

@@ -66,8 +66,8 @@ impl SeenVersions {
         self.0.insert(version.identity.clone());
     }
 
-    /// Checks that a request that changed an object from `before` to `after` did not destroy an
-    /// external object that the namespace had never seen.
+    /// Checks that a store request did not overwrite or delete an external writer's object before
+    /// the namespace had seen it. `before` and `after` are the object before and after the request.
     pub(in crate::testing::sim) fn check(
         &self,
         before: Option<&crate::testing::sim::store::Object>,

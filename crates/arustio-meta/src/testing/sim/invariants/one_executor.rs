@@ -9,8 +9,8 @@ use arustio_types::meta::intent::Intent;
 use super::{Checked, InvariantViolation};
 use crate::testing::sim::store::{Operation, Request};
 
-/// Checks that a request that the store is executing now belongs to a write or store operation that
-/// is still pending, and was sent by the session that holds it.
+/// Checks a request at the moment the store executes it. The write or store operation that it
+/// belongs to must still be pending, and must be held by the session that sent the request.
 pub(in crate::testing::sim) fn check(
     request: &Request,
     intents: &[Intent],

@@ -313,8 +313,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Records the content ID (the ID of a file version's bytes) that a sync would derive for the
-    /// object that `request` wrote.
+    /// Records the content ID (the ID of a file version's bytes) of the object that `request`
+    /// wrote. This is the ID that the file gets if a store listing discovers the object.
     fn record_content_id(&self, request: &Request) {
         let (Operation::Put { bytes, .. }, Some(object)) =
             (&request.operation, self.store.head(&request.key))
@@ -350,8 +350,8 @@ impl World<'_> {
         self.store.write_externally(&key, bytes);
     }
 
-    /// Records the object versions that `command` reports to the namespace, if it is a merge, which
-    /// applies a store listing.
+    /// If `command` applies a store listing to the namespace, records the object versions in that
+    /// listing as seen.
     pub(super) fn record_merged_versions(&mut self, command: &Command) {
         let Command::Merge(merge) = command else {
             return;

@@ -207,9 +207,9 @@ impl World<'_> {
         ))
     }
 
-    /// Returns `true` if any replica has applied the removal of member `id`. The member may have
-    /// been notified by a peer that is ahead of it, and an entry that it applies itself is observed
-    /// before it stops. Member IDs are never reused, so one replica's evidence is enough.
+    /// Returns `true` if any replica has applied the log entry that removes member `id`. All
+    /// replicas are checked, because a member can learn of its removal from a peer before applying
+    /// that entry itself. Member IDs are never reused, so one replica is enough.
     fn was_removed(&self, id: NodeId) -> bool {
         let observations = self.env.observations.lock();
         let memberships = observations

@@ -16,13 +16,13 @@ pub(super) enum Actor {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// Replaces the file with one record that identifies the write, padded to this many fixed-size
-    /// cells.
+    /// Replaces the whole file with this many 32-byte cells. The first cell holds the write's ID,
+    /// and the rest are padding.
     Overwrite(usize),
     /// Appends one record, which identifies the write, to the file.
     Append,
-    /// Overwrites the fixed-size cell at this index with a record that identifies the write. No
-    /// other edit uses that cell.
+    /// Overwrites the file's 32-byte cell at this index with the write's ID. No other edit uses the
+    /// same cell.
     Edit(usize),
 }
 
@@ -32,7 +32,8 @@ pub(super) enum Outcome {
     Acknowledged,
     /// The write failed with `ESTALE` or `EBUSY`, and must never take effect.
     Rejected,
-    /// The write failed with `EIO` during a store fault, and may take effect once, at any time.
+    /// The write failed with `EIO` during a store fault, so its outcome is unknown. It is allowed
+    /// to take effect at any time, but at most once.
     InDoubt,
 }
 
@@ -57,17 +58,17 @@ impl Write {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cell {
     Record(u64),
-    /// A cell of filler bytes that belongs to the overwrite with this write id.
+    /// A 32-byte unit of filler data. The value is the ID of the overwrite that produced it.
     Padding(u64),
     Garbage,
 }
 
-/// A file's content as run-length encoded cells: fixed-size units that each name the write that
-/// produced them.
+/// A file's content as a run-length encoded sequence of 32-byte cells. Each cell holds the ID of
+/// the write that produced it.
 pub(super) type Content = Vec<(Cell, usize)>;
 
-/// Returns the bytes of write `id` as `cells` fixed-size cells: one record that names the write,
-/// followed by padding.
+/// Returns the data for the write with ID `id`, as `cells` units of 32 bytes. The first unit is a
+/// record that holds the ID, and the rest are padding.
 pub(super) fn encode(id: u64, cells: usize) -> Vec<u8> {
     let padding = format!("padding {id:023}\n").repeat(cells - 1);
     format!("record  {id:023}\n{padding}").into_bytes()
@@ -98,11 +99,11 @@ pub(super) struct Read {
     pub(super) file: String,
     pub(super) actor: Actor,
     pub(super) time: Range<u64>,
-    /// The content of each file that the read covered: none if the file was missing, several for an
-    /// append-only file and its rotated (renamed) parts.
+    /// The contents that the read returned, one element per file. Empty if the file was missing.
+    /// Has several elements if the read covered an append-only log and its rotated files.
     pub(super) parts: Vec<Content>,
-    /// Whether the read covered all parts of the file. `false` if appended records may be in
-    /// rotated (renamed) parts that were not read.
+    /// `true` if the read covered the file's entire data. `false` if the file is a log and some
+    /// appended records could be in rotated files that were not read.
     pub(super) complete: bool,
 }
 
@@ -110,8 +111,8 @@ pub(super) struct Read {
 pub(super) struct History {
     pub(super) writes: Vec<Write>,
     pub(super) reads: Vec<Read>,
-    /// Whether the mounts cache metadata (`names.ttl`), in which case each is only required to see
-    /// its own writes.
+    /// `true` if the mounts cache metadata because `names.ttl` is set. A mount is then required to
+    /// see only its own writes, and not those of the other mount.
     pub(super) names_ttl: bool,
 }
 
@@ -174,7 +175,8 @@ impl History {
         Ok(())
     }
 
-    /// Returns `true` if `read` must reflect `write` or a later overwrite.
+    /// Returns `true` if the consistency rules require `read` to see the data of `write`, or the
+    /// data of a later overwrite.
     fn must_see(&self, read: &Read, write: &Write) -> bool {
         let visible = match (read.actor, write.actor) {
             (Actor::Bucket, _) => true,
@@ -199,8 +201,11 @@ impl History {
     }
 }
 
-/// Checks that every fixed-size cell of `content` is at the position where the write that it names
-/// put it, and returns those writes in file order.
+/// Checks that the file data in `content` is consistent with the recorded writes, and returns the
+/// writes that it contains, in file order.
+///
+/// The data consists of 32-byte cells, each tagged with a write ID. Fails if a cell is corrupt,
+/// duplicated, missing, at the wrong offset, or from a rejected write.
 fn check_content<'a>(
     content: &Content,
     read: &Read,
@@ -294,8 +299,8 @@ mod tests {
         }
     }
 
-    /// Returns the bytes of a file that the write with id `base` overwrote with `cells` fixed-size
-    /// cells, followed by one record for each write id in `records`.
+    /// Returns sample file data. It starts with `cells` 32-byte units from the overwrite with ID
+    /// `base`, followed by one appended record for each write ID in `records`.
     fn file(base: u64, cells: usize, records: &[u64]) -> Vec<u8> {
         let records = records.iter().flat_map(|id| encode(*id, 1));
         encode(base, cells).into_iter().chain(records).collect()
