@@ -58,6 +58,14 @@ pub(crate) fn checked_endpoint(endpoint: &str) -> Result<String, ConfigError> {
     let Ok(uri) = with_scheme.parse::<http::Uri>() else {
         return reject("it is not a URL such as http://minio:9000");
     };
+    // Requests use this stricter parser, which also normalizes numeric hosts such as `0xa9fea9fe`.
+    let url = match reqwest::Url::parse(&with_scheme) {
+        Ok(url) => url,
+        Err(_) if endpoint.contains(',') => {
+            return reject("it contains a comma; repeat -o for each option");
+        }
+        Err(error) => return reject(&format!("it is not a valid URL: {error}")),
+    };
     if !matches!(uri.scheme_str(), Some("http" | "https")) {
         return reject("it must begin with http:// or https://");
     }
@@ -65,7 +73,7 @@ pub(crate) fn checked_endpoint(endpoint: &str) -> Result<String, ConfigError> {
         Some(authority) if authority.as_str().contains('@') => {
             reject("the URL must not contain credentials; pass them as options")
         }
-        Some(authority) if is_link_local(authority.host()) => {
+        Some(_) if url.host_str().is_some_and(is_link_local) => {
             reject("link-local addresses are not allowed")
         }
         Some(_) if uri.path() == "/" && uri.query().is_none() => {

@@ -116,6 +116,9 @@ fn describe_connect_error(error: &HttpError) -> String {
         next = current.source();
     }
     let cause = root_cause(error);
+    if cause.contains("InvalidContentType") {
+        return "does not use TLS; start the endpoint with http://".to_owned();
+    }
     if cause.contains("dns") || cause.contains("lookup") {
         return format!("could not be resolved: {cause}");
     }

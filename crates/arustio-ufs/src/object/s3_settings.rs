@@ -349,6 +349,15 @@ mod tests {
         let error = |options: &[(&str, &str)]| settings(options, &[]).unwrap_err().to_string();
         assert!(error(&[("endpoint", "http://h:1/bucket")]).contains("host and port only"));
         assert!(error(&[("endpoint", "ftp://h")]).contains("http://"));
+        for (endpoint, expected) in [
+            ("http://h:90000", "invalid port"),
+            ("http://999.0.0.1", "not a valid URL"),
+            ("http://h:9000,region=x", "repeat -o"),
+            ("http://0xa9fea9fe", "link-local"),
+        ] {
+            let message = error(&[("endpoint", endpoint)]);
+            assert!(message.contains(expected), "{message}");
+        }
         assert!(
             error(&[("access_key_id", "x")])
                 .contains("set both access_key_id and secret_access_key")
