@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use arustio_client::{ByteSize, ClientConfig, FsError};
 use arustio_types::ErrorKind;
+use arustio_types::redact::redact_url;
 
 use crate::args::Global;
 
@@ -54,10 +55,13 @@ pub(crate) fn format_effective(global: &Global) -> Result<String, FsError> {
     let ufs = &mut config.ufs;
     let endpoints = ufs.endpoint_map.iter();
     ufs.endpoint_map = endpoints
-        .map(|(from, to)| (redact(from), redact(to)))
+        .map(|(from, to)| (redact_url(from), redact_url(to)))
         .collect();
     for value in ufs.environment.values_mut().flat_map(BTreeMap::values_mut) {
-        *value = redact(value);
+        *value = redact_url(value);
+    }
+    for address in &mut config.addresses {
+        *address = redact_url(address);
     }
     config.validate()?;
     let failed = |message: String| FsError::new(ErrorKind::Internal, message);
@@ -68,20 +72,6 @@ pub(crate) fn format_effective(global: &Global) -> Result<String, FsError> {
     let file = find(global).map_or("none".to_owned(), |path| path.display().to_string());
     let settings = toml::to_string(&config).map_err(|error| failed(error.to_string()))?;
     Ok(format!("# Configuration file: {file}\n{settings}"))
-}
-
-/// Replaces the user information and the query of a URL. Returns other text unchanged.
-fn redact(text: &str) -> String {
-    let Some((scheme, rest)) = text.split_once("://") else {
-        return text.to_owned();
-    };
-    let (rest, query) = rest
-        .split_once('?')
-        .map_or((rest, ""), |(rest, _)| (rest, "?REDACTED"));
-    let (user, rest) = rest
-        .rsplit_once('@')
-        .map_or(("", rest), |(_, rest)| ("REDACTED@", rest));
-    format!("{scheme}://{user}{rest}{query}")
 }
 
 /// Returns the configuration file from `--config`, or else the user's or the system's file,
@@ -122,11 +112,14 @@ fn read(path: &Path) -> Result<ClientConfig, FsError> {
 /// Returns the TOML parser's error message, with a suggestion if an unknown key resembles a known
 /// one.
 fn explain(error: &toml::de::Error) -> String {
-    let mut text = error.to_string().trim_end().to_owned();
-    if error.message().starts_with("unknown field") {
-        // Omit the quoted line: the value of an unknown key, such as `token`, may be a secret.
-        let lines: Vec<_> = text.lines().filter(|line| !line.contains(" |")).collect();
-        text = lines.join("\n");
+    // Omit the quoted line and any quoted string value, which may be a secret.
+    let text = error.to_string();
+    let lines: Vec<_> = text.lines().filter(|line| !line.contains(" |")).collect();
+    let mut text = lines.join("\n").trim_end().to_owned();
+    if let Some((before, rest)) = text.split_once("invalid type: string \"")
+        && let Some((_, expected)) = rest.rsplit_once("\", expected")
+    {
+        text = format!("{before}invalid type: string, expected{expected}");
     }
     let mut quoted = error.message().split('`').skip(1).step_by(2);
     let unknown = quoted
@@ -206,6 +199,24 @@ mod tests {
                 "AWS_SECRET_ACCESS_KEY",
             ),
             ("token = 'hush'", "unknown field `token`"),
+            ("token = hush", "line 1"),
+            (
+                "ufs.environment.AWS_SECRET_ACCESS_KEY = 'hush'",
+                "invalid type",
+            ),
+            (
+                "ufs.endpoint_map.'http://a' = 'u:hush@b:9000'",
+                "REDACTED@b:9000",
+            ),
+            (
+                "ufs.endpoint_map.'http://a' = 'http://u:hush?x@b'",
+                "http://REDACTED",
+            ),
+            (
+                "ufs.environment.'s3://k:hush@b'.AWS_PROFILE = 'x'",
+                "s3://REDACTED@b",
+            ),
+            ("addresses = ['u:hush@h:7411']", "REDACTED@h:7411"),
         ] {
             let text = printed(file, &[]).unwrap_or_else(|error| error.to_string());
             assert!(text.contains(expected) && !text.contains("hush"), "{text}");

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_types::ByteSize;
+use arustio_types::redact::redact_url;
 use arustio_ufs::uri::{Scheme, UfsUri};
 use serde::{Deserialize, Serialize};
 
@@ -265,13 +266,15 @@ impl UfsConfig {
 
     fn check(&self) -> Result<()> {
         for (store, variables) in &self.environment {
-            check_environment(store, variables)
-                .map_err(|reason| invalid(format!("ufs.environment.{store:?}: {reason}")))?;
+            check_environment(store, variables).map_err(|reason| {
+                invalid(format!("ufs.environment.{:?}: {reason}", redact_url(store)))
+            })?;
         }
         let mut urls = self.endpoint_map.iter().flat_map(|(from, to)| [from, to]);
         let Some(invalid_url) = urls.find(|url| !is_http_url(url)) else {
             return Ok(());
         };
+        let invalid_url = redact_url(invalid_url);
         Err(invalid(format!(
             "ufs.endpoint_map: {invalid_url:?} is not a valid endpoint; expected \
              http://HOST:PORT or https://HOST"

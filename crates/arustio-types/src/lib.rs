@@ -19,6 +19,7 @@ pub mod id;
 pub mod meta;
 pub mod path;
 pub mod placement;
+pub mod redact;
 pub mod time;
 pub mod unit;
 

@@ -89,7 +89,11 @@ impl OpenRequest {
     ) -> Result<Self, ConfigError> {
         if spec.uri.len() > MAX_URI_BYTES {
             return Err(ConfigError::InvalidUri {
-                uri: spec.uri.chars().take(64).chain("...".chars()).collect(),
+                uri: arustio_types::redact::redact_url(&spec.uri)
+                    .chars()
+                    .take(64)
+                    .chain("...".chars())
+                    .collect(),
                 reason: "it is longer than 4096 bytes",
             });
         }

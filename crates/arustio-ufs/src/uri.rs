@@ -96,12 +96,14 @@ impl UfsUri {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let reject = |reason| {
             Err(ConfigError::InvalidUri {
-                uri: without_credentials(text),
+                uri: arustio_types::redact::redact_url(text),
                 reason,
             })
         };
         let Some((scheme, rest)) = text.split_once("://") else {
-            return reject("it has no scheme; use a form such as s3://bucket/prefix");
+            return reject(
+                "it has no scheme; use a form such as s3://bucket/prefix or file:///directory",
+            );
         };
         let scheme = Scheme::parse(scheme)?;
         if rest.chars().any(char::is_control) {
@@ -191,14 +193,6 @@ impl fmt::Display for UfsUri {
     }
 }
 
-/// Returns a URI for an error message, without anything that may be credentials.
-fn without_credentials(uri: &str) -> String {
-    match uri.rsplit_once('@') {
-        Some((_, rest)) => format!("***@{rest}"),
-        None => uri.to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -247,6 +241,7 @@ mod tests {
             "s3://key:hunter2@b/p",
             "s3://key:hunter2/x@b",
             "key:hunter2@b",
+            "s3://b?secret_access_key=hunter2",
         ] {
             assert!(!canonical(uri).contains("hunter2"), "{}", canonical(uri));
         }
