@@ -193,16 +193,15 @@ fn init_logging(cli: &Cli) {
     };
     let env_filter = std::env::var("ARUSTIO_LOG").ok();
     let filter = env_filter.and_then(|text| text.parse::<Targets>().ok());
+    let filter = filter.unwrap_or_else(|| {
+        // Applications on a mount receive only an errno, so the log must carry the error message.
+        let filter = Targets::new().with_default(default_level);
+        filter.with_target("arustio_fuse", default_level.max(LevelFilter::WARN))
+    });
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(use_color)
-        .with_filter(filter.unwrap_or_else(|| {
-            // Applications on a mount receive only an errno, so the log must carry the error
-            // message.
-            let lines = Targets::new().with_default(default_level);
-            lines
-                .with_target("arustio_fuse", default_level.max(LevelFilter::WARN))
-                .with_target("arustio_cli::command::fuse", LevelFilter::INFO)
-        }));
+        // No filter hides a mount's notices, which say where unpublished data is (M5).
+        .with_filter(filter.with_target("arustio_cli::command::fuse", LevelFilter::INFO));
     tracing_subscriber::registry().with(lines).init();
 }

@@ -294,6 +294,8 @@ async fn m5_next_mount_reports_files_that_a_killed_mount_did_not_publish() {
 
     let mut command = env.command();
     command.env("XDG_CACHE_HOME", env.path("cache"));
+    // No log filter may hide the notice.
+    command.env("ARUSTIO_LOG", "error");
     command.args(["fuse", "mount", "--foreground", dir, "/data"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut next = command.spawn().unwrap();
