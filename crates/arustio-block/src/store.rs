@@ -72,7 +72,8 @@ pub trait BlockStore: Send + Sync + fmt::Debug {
     /// read.
     async fn contains(&self, key: BlockKey) -> Result<Option<Presence>, BlockError>;
 
-    /// Removes the selected blocks from the cache. Ranges that were already shared stay readable.
+    /// Removes the selected blocks from the cache. Data that a reader already holds, as a buffer
+    /// or a file descriptor, stays readable.
     async fn remove(&self, selector: BlockSelector) -> Result<Removed, BlockError>;
 
     /// Applies an eviction hint to a cached block. A hint affects only the eviction order.

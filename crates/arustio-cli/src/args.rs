@@ -639,8 +639,8 @@ pub struct MirrorArgs {
     pub delete: bool,
     /// With --delete, delete even if the source or a mount in it is empty
     ///
-    /// A directory whose file system is not mounted counts as an ordinary empty directory, so
-    /// exclude mount points from backups.
+    /// An unmounted disk looks like an ordinary empty directory, and --delete removes its copy even
+    /// without --force. Use --exclude for such mount points.
     #[arg(short, long)]
     pub force: bool,
     /// Print what would be copied and removed, without changing anything
@@ -752,9 +752,9 @@ pub enum ReportCommand {
     /// share of reads served from the cache, store requests and pending operations.
     #[command(after_help = examples(&["arustio admin report summary"]))]
     Summary,
-    /// Show cache capacity, usage and hit rate by node and tier
+    /// Show cache capacity, usage and hit ratio by node and tier
     ///
-    /// The hit rate is the share of reads since the node started that found all requested bytes in
+    /// The hit ratio is the share of reads since the node started that found all requested bytes in
     /// the cache.
     #[command(after_help = examples(&["arustio admin report capacity --json"]))]
     Capacity,

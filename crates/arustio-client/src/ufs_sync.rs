@@ -163,10 +163,11 @@ impl UfsSync {
             .await
     }
 
-    /// Checks that the store still has the version in `status`, regardless of `sync.interval`. Call
-    /// it before the entry is replaced, moved or deleted. Unlike [`refresh`](Self::refresh), it
-    /// skips the namespace update if the only new information is that the file is not a symbolic
-    /// link.
+    /// Checks whether the store still has the version in `status`, regardless of `sync.interval`, and
+    /// updates the namespace if it does not. Call this before the entry is replaced, moved or deleted.
+    ///
+    /// [`refresh`](Self::refresh) also records whether a small file is a symbolic link. This method
+    /// saves that metadata write.
     pub(crate) async fn check_version(&self, status: &FileStatus) -> Result<SyncOutcome> {
         let status = FileStatus {
             maybe_link: false,

@@ -13,7 +13,7 @@ use arustio_fuse::{
     is_mounted, publish_delayed_appends, unmount,
 };
 use arustio_types::unit::parse_duration;
-use arustio_types::{ByteSize, ErrorKind};
+use arustio_types::{ByteSize, ErrorKind, FsPath};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -22,7 +22,6 @@ use crate::args::help::{FUSE_OPTIONS, IGNORED_OPTIONS, MKDIR_OPTION};
 use crate::args::{FuseCommand, FuseMountArgs, Global};
 use crate::connect::Connection;
 use crate::output::Output;
-use crate::path_args;
 
 /// How long shutdown waits for applications to close their files after unmounting.
 const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -105,7 +104,15 @@ fn status(dir: &Path, out: &mut Output) -> Result<(), FsError> {
 
 async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> {
     let mut config = MountConfig::new(PathBuf::new());
-    config.path = path_args::fs_path(&args.path)?;
+    config.path = FsPath::from_bytes(args.path.as_encoded_bytes()).map_err(|error| {
+        let error = FsError::from(error);
+        let message = format!(
+            "{}; the arguments are a local directory and then a path in the namespace. To use a \
+             bucket, first mount it with `arustio fs mount PATH URI`",
+            error.message()
+        );
+        FsError::new(error.kind(), message)
+    })?;
     config.read_only = args.read_only;
     config.uid = args.uid.unwrap_or(config.uid);
     config.gid = args.gid.unwrap_or(config.gid);

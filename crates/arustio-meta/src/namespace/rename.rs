@@ -156,7 +156,7 @@ fn existing_target(
         return Err(reject(ErrorKind::NotADirectory, message).into());
     }
     if !request.replace {
-        let message = "a file with this name already exists; choose another name, or overwrite \
+        let message = "the destination already exists; choose another name, or overwrite \
                        it (--force)";
         return Err(reject(ErrorKind::AlreadyExists, message).into());
     }

@@ -95,7 +95,7 @@ impl Bootstrap<'_> {
             initial_members,
             ..
         } = &owner.bootstrap;
-        tracing::info!(%cluster, member = %owner.member, founders = initial_members.len(), "this server is now a member of a cluster");
+        tracing::info!(%cluster, member = %owner.member, initial_members = initial_members.len(), "this server is now a member of a cluster");
         self.introduction.set_bootstrap_record(&owner.bootstrap);
         if let Some(members) = joined {
             self.bind(owner.identity(), &members).await?;
@@ -119,7 +119,7 @@ impl Bootstrap<'_> {
             .last_logged
             .is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL);
         if changed || log_due {
-            tracing::info!("waiting: {reason}");
+            tracing::info!("waiting for {reason}");
             self.last_logged = Some(Instant::now());
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -147,7 +147,7 @@ impl Bootstrap<'_> {
                          {failure})"
             );
             if self.deferred.set_waiting_for(&reason) {
-                tracing::info!("waiting: {reason}");
+                tracing::info!("waiting for {reason}");
             }
             index += 1;
             if let Some(leader) = failure.leader.filter(|leader| *leader != address) {

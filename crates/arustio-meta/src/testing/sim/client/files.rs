@@ -90,8 +90,8 @@ impl Client {
         self.clear_published_intents().await;
     }
 
-    /// Runs one random call on the files that external writers also modify. The call is not
-    /// recorded in a history; only the store invariants apply.
+    /// Runs one random call on the files that external writers also modify. Those changes
+    /// make the results unpredictable, so the call is not checked for linearizability.
     async fn use_shared(&self) {
         let call = match self.draw(0..4) {
             0 => Call::Write(0, self.shared.next_id()),
