@@ -111,7 +111,7 @@ async fn unresolvable_member(fixture: &Fixture, project: &Project) -> Result<()>
 async fn wait_until_ready(client: &Client) -> Result<Duration> {
     eventually("three block nodes are serving", READY_TIMEOUT, async || {
         let nodes = client.arustio(&["admin", "node", "list"]).await?;
-        Ok(nodes.code == 0 && nodes.stdout.matches("serving").count() == 3)
+        Ok(nodes.code == 0 && nodes.stdout.matches("serves").count() == 3)
     })
     .await
 }

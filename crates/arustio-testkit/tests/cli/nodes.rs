@@ -27,7 +27,7 @@ async fn node_can_be_listed_drained_reweighted_and_removed_by_id() {
     env.s3.backdoor().put(BUCKET, "f", content.clone());
     let table = node_table(&env).await;
     let row = table.lines().nth(1).unwrap();
-    for text in ["1 ", &env.address, "serving", "100"] {
+    for text in ["1 ", &env.address, "serves", "100"] {
         assert!(row.contains(text), "{text} in {table}");
     }
     env.run(&["fs", "cat", "/data/f"]).await;

@@ -127,8 +127,7 @@ fn table(nodes: &BlockNodes) -> Vec<String> {
         rows.push([
             node.id().to_string(),
             printable(&node.entry.node.address),
-            // The JSON value stays `serves`, because scripts depend on it.
-            node.state().replace("serves", "serving"),
+            node.state().to_owned(),
             node.entry.node.weight.to_string(),
             ago(node.since_heartbeat),
             known(sum(node, |tier| tier.capacity)),
@@ -270,7 +269,7 @@ mod tests {
             table(&nodes()),
             [
                 "ID  ADDRESS     STATE     WEIGHT  HEARTBEAT  CAPACITY  USED",
-                "1   node1:7411  serving   100     1s ago     2 GiB     512 MiB",
+                "1   node1:7411  serves    100     1s ago     2 GiB     512 MiB",
                 "2   node2:7411  draining  100     now        2 GiB     512 MiB",
                 "3   node3:7411  removed   100     90s ago    2 GiB     512 MiB",
                 "4   node4:7411  down      100     -          -         -",
