@@ -60,7 +60,7 @@ pub struct RuleId(u64);
 /// ```
 /// use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 ///
-/// Truncate the responses to the third and fourth GET under `data/`.
+/// // Truncate the responses to the third and fourth GET under `data/`.
 /// let rule = FaultRule::new(FaultAction::TruncateBody)
 ///     .on(S3Operation::GetObject)
 ///     .key_prefix("data/")
