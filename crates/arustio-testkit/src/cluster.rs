@@ -249,6 +249,13 @@ impl LocalCluster {
             if !node.is_running() {
                 bail!("{name} exited before becoming ready:\n{}", tail(&node.log));
             }
+            // Bootstrap needs all members, so this node would wait for one that lost its port.
+            for other in self.plan.nodes.iter().filter(|other| !other.is_running()) {
+                let error = anyhow::anyhow!("another node exited:\n{}", tail(&other.log));
+                if is_port_conflict(&error) {
+                    return Err(error);
+                }
+            }
             if Instant::now() >= deadline {
                 let timeout_secs = START_TIMEOUT.as_secs();
                 bail!(
