@@ -36,7 +36,7 @@ pub(crate) fn record(txn: &mut Txn<'_>, ctx: &Context, dir: InodeId, name: &str)
 }
 
 /// Checks a store listing of one directory against the tombstones of removed entries, so that a
-/// stale listing does not bring them back.
+/// stale listing does not restore them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Removals {
     dir: InodeId,

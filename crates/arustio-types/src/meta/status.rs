@@ -101,7 +101,7 @@ pub struct FileStatus {
     pub target: Option<String>,
     /// `true` if it is not yet known whether the file is a symbolic link. This applies to a file of
     /// 1 to 4095 bytes that has been seen only in a store listing, because listings do not report
-    /// links. One HEAD request determines the answer permanently.
+    /// links. One HEAD request resolves this permanently.
     pub maybe_link: bool,
     /// The POSIX permission bits.
     pub mode: u32,

@@ -248,8 +248,11 @@ impl EffectExecutor {
             return self.record_copy(version).await;
         }
         // A waiting caller receives only one error, so every lost file is recorded.
-        let (effect, report) = (self.effect, true);
-        self.record(Command::DropRename { effect, report }).await?;
+        let drop_rename = Command::DropRename {
+            effect: self.effect,
+            report: true,
+        };
+        self.record(drop_rename).await?;
         if params.is_marker() {
             // A marker carries no data, and the directory's entries are moved separately.
             return Ok(None);
