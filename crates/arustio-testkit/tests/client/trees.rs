@@ -265,14 +265,35 @@ async fn l4_paused_listing_serves_listed_entries_and_blocks_no_other_lookups() {
         assert!(fs.exists(entry.path.as_str()).await);
     }
     assert_eq!(heads(), 0);
-    // A lookup that timed out waiting for the sync lock would list the directory concurrently.
     for file in 380..400 {
         assert!(fs.exists(&format!("/data/{file}")).await);
     }
-    let lists = cluster
-        .s3
-        .stats()
-        .snapshot()
-        .requests(S3Operation::ListObjectsV2);
-    assert!(lists - heads() < 16, "{lists}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn l4_lookups_neither_wait_for_a_stalled_listing_nor_repeat_it() {
+    let (cluster, fs) = with_pages_of(10).await;
+    for file in 0..400 {
+        cluster.put(&format!("{file:03}"), "x");
+    }
+    // A listing that waits for the store keeps its sync lock. One that waits for its consumer would
+    // yield the lock after a second, and a lookup could then rightly list the directory.
+    let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::ListObjectsV2);
+    let hang = cluster.fault(hang.times(1));
+    let mut listing = fs.list(&p("/data"), ListOptions::default());
+    let lookups = async {
+        cluster.wait_for_fault(hang).await;
+        cluster.s3.stats().reset();
+        for file in 380..400 {
+            assert!(fs.exists(&format!("/data/{file}")).await);
+        }
+    };
+    tokio::select! {
+        entry = listing.try_next() => panic!("the lookups outlasted the stall: {entry:?}"),
+        () = lookups => {}
+    }
+    // Each lookup of a single entry sends one request of each kind.
+    let stats = cluster.s3.stats().snapshot();
+    assert_eq!(stats.requests(S3Operation::HeadObject), 20);
+    assert_eq!(stats.requests(S3Operation::ListObjectsV2), 20);
 }
