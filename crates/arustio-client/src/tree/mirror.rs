@@ -44,7 +44,8 @@ pub struct MirrorOptions {
     /// Deletes target entries that do not exist in the source.
     pub delete: bool,
     /// Lets `delete` proceed even if the source, or a mount in it, has no files (see T2 in
-    /// `docs/semantics.md`).
+    /// `docs/semantics.md`), and lets the mirror proceed if an overlap through an overlay cannot be
+    /// ruled out (T7).
     pub force: bool,
     /// Reports what would be copied and deleted without changing anything.
     pub dry_run: bool,
@@ -453,7 +454,7 @@ impl TreeRunner<'_> {
         if mounts.chain([from.clone()]).any(overlaps) {
             return Err(copy_into_itself_error(from, to));
         }
-        let overlap = OverlapCheck::new(stores.clone(), to.clone())?;
+        let overlap = OverlapCheck::new(stores.clone(), to.clone(), options.force)?;
         overlap.reject(from, |path| options.filter.prunes(path))?;
         for side in [from, to] {
             if let TreePath::Namespace(path) = side {

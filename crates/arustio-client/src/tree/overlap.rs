@@ -4,6 +4,10 @@
 //! Each side is expanded to every location under which its data is known, and the locations are
 //! compared. When in doubt, the sides overlap: a FUSE mount is assumed to belong to this cluster, and a
 //! mount that another one hides still counts.
+//!
+//! The mount table lists an overlay's layers as they were spelled when it was mounted. They may be
+//! relative, or may have been renamed since. They can therefore prove an overlap but never rule one out,
+//! and a mirror that an overlay could affect must be forced.
 
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -23,6 +27,16 @@ struct Location {
     path: PathBuf,
     /// The name of this location in an error message.
     label: String,
+    /// The overlay that this location is on, unless that overlay is the root file system.
+    overlay: Option<Overlay>,
+}
+
+/// An overlay mount that a side of the mirror uses.
+#[derive(Debug)]
+struct Overlay {
+    mount_point: PathBuf,
+    /// Whether the side is inside the overlay, rather than above its mount point.
+    contains_side: bool,
 }
 
 impl Location {
@@ -41,15 +55,18 @@ pub(super) struct OverlapCheck {
     table: OnceLock<Vec<SystemMount>>,
     target: TreePath,
     target_locations: Vec<Location>,
+    /// Whether to accept an overlap that is possible but not proven.
+    force: bool,
 }
 
 impl OverlapCheck {
-    pub(super) fn new(stores: StoreLocator, target: TreePath) -> Result<Self> {
+    pub(super) fn new(stores: StoreLocator, target: TreePath, force: bool) -> Result<Self> {
         let mut check = Self {
             stores,
             table: OnceLock::new(),
             target,
             target_locations: Vec::new(),
+            force,
         };
         check.target_locations = check.locations(&check.target, false, |_| false)?;
         Ok(check)
@@ -58,9 +75,10 @@ impl OverlapCheck {
     /// Fails if `source` shares any data with the target. Local mounts below `source` are ignored if
     /// `is_pruned` returns `true` for their relative path.
     pub(super) fn reject(&self, source: &TreePath, is_pruned: impl Fn(&str) -> bool) -> Result<()> {
-        for location in self.locations(source, true, is_pruned)? {
+        let locations = self.locations(source, true, is_pruned)?;
+        for location in &locations {
             let mut targets = self.target_locations.iter();
-            if let Some(target) = targets.find(|target| target.overlaps(&location)) {
+            if let Some(target) = targets.find(|target| target.overlaps(location)) {
                 let message = format!(
                     "it overlaps the target {} through a mount or a link: the source includes {} and \
                      the target includes {}; choose a target outside the source",
@@ -69,7 +87,50 @@ impl OverlapCheck {
                 return Err(copy_error(ErrorKind::InvalidArgument, source, message));
             }
         }
-        Ok(())
+        let overlay = self
+            .unverified_overlay(&locations, &self.target_locations)
+            .or_else(|| self.unverified_overlay(&self.target_locations, &locations));
+        match overlay {
+            Some(overlay) if !self.force => {
+                let message = format!(
+                    "it may overlap the target {} through the overlay at {}, whose layers cannot be \
+                     located reliably; use --force if the two share no files",
+                    self.target,
+                    overlay.mount_point.display()
+                );
+                Err(copy_error(ErrorKind::InvalidArgument, source, message))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns an overlay among `locations` that could have a layer among `others`.
+    fn unverified_overlay<'a>(
+        &self,
+        locations: &'a [Location],
+        others: &[Location],
+    ) -> Option<&'a Overlay> {
+        // A layer can be in the namespace if the host has a FUSE mount of it.
+        let mut table = self.table.get()?.iter();
+        let could_be_layer = others.iter().any(|other| other.store.is_empty())
+            || table.any(|mount| mount.namespace_path().is_some());
+        let is_inside = |location: &Location| {
+            location
+                .overlay
+                .as_ref()
+                .is_some_and(|overlay| overlay.contains_side)
+        };
+        // Two sides inside the same overlay have already been compared by their paths.
+        let is_shared = |location: &Location| {
+            is_inside(location)
+                && others
+                    .iter()
+                    .any(|other| other.store == location.store && is_inside(other))
+        };
+        locations
+            .iter()
+            .filter(|location| could_be_layer && !is_shared(location))
+            .find_map(|location| location.overlay.as_ref())
     }
 
     fn table(&self, place: &TreePath) -> Result<&[SystemMount]> {
@@ -104,6 +165,7 @@ impl OverlapCheck {
                 store,
                 path: path.clone(),
                 label: place.to_string(),
+                overlay: None,
             });
             if !is_local {
                 continue;
@@ -112,7 +174,13 @@ impl OverlapCheck {
                 let below = mount.path.strip_prefix(&path).ok().and_then(Path::to_str);
                 enter_mounts && below.is_some_and(|below| place != *top || !is_pruned(below))
             };
-            for mount in self.table(top)? {
+            let table = self.table(top)?;
+            let is_root = |device: &str| {
+                table
+                    .iter()
+                    .any(|mount| mount.device == device && mount.path == Path::new("/"))
+            };
+            for mount in table {
                 let relative = match path.strip_prefix(&mount.path) {
                     Ok(relative) => relative,
                     Err(_) if is_entered(mount) => Path::new(""),
@@ -129,10 +197,16 @@ impl OverlapCheck {
                     queue.push_back((TreePath::Local(join(layer, &inner)), false, chain + 1));
                 }
                 let store = format!("device {}", mount.device);
+                let overlay =
+                    (mount.fs_type == "overlay" && !is_root(&mount.device)).then(|| Overlay {
+                        mount_point: mount.path.clone(),
+                        contains_side: path.starts_with(&mount.path),
+                    });
                 all_locations.push(Location {
                     label: format!("{} on {store}", inner.display()),
                     store,
                     path: inner,
+                    overlay,
                 });
             }
         }

@@ -513,6 +513,25 @@ fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
         assert_rejected(&local("disk/merged/d/sub"), &local("disk/lower/d"));
         assert_rejected(&local("disk/merged/d/sub"), &local("disk/upper/d"));
         mirror(&local("disk/merged/d"), &local("disk/merged/e")).ok();
+
+        // The mount table still shows the old path, which now names an unrelated directory.
+        fs::rename(disk.0.join("lower"), disk.0.join("renamed")).unwrap();
+        fs::create_dir(disk.0.join("lower")).unwrap();
+        for (from, to) in [
+            ("disk/merged/d/sub", "disk/renamed/d"),
+            ("disk/renamed/d/sub", "disk/merged/d"),
+        ] {
+            let done = mirror(&local(from), &local(to));
+            assert!(
+                done.code != 0 && done.stderr.contains("--force"),
+                "{done:?}"
+            );
+        }
+        assert!(disk.0.join("renamed/d/sub/f").exists());
+        assert!(disk.0.join("merged/d/sub/f").exists());
+        let (from, to) = (local("disk/merged/d"), local("disk/copy"));
+        cluster.cli(&["fs", "mirror", "--delete", "--force", &from, &to]);
+        assert!(disk.0.join("copy/sub/f").exists());
     });
 }
 
