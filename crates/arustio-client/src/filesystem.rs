@@ -166,7 +166,13 @@ impl FileSystem for ArustioFileSystem {
             namespace.effects.store_retry().run(rename).await
         };
         let moved = self.write.tasks.run_to_completion(task).await;
-        moved.map_err(|error| error.at(from).during("move"))
+        moved.map_err(|error| {
+            let error = error.at(from);
+            let subject = error.path().and_then(|path| FsPath::new(path).ok());
+            let is_destination =
+                subject.is_some_and(|path| to.starts_with(&path) && !from.starts_with(&path));
+            error.during(if is_destination { "move to" } else { "move" })
+        })
     }
 
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary> {

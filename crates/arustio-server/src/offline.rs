@@ -178,8 +178,8 @@ fn verify(data: &Path) -> Result<ExitCode, ServerError> {
     let metadata = OfflineMetadata::open(data)?;
     let report = inspect::verify(&*metadata.state)?;
     let counts = format!(
-        "{} inodes, {} directory entries, {} mounts, {} intents, {} effects, {} sessions, {} \
-         block nodes",
+        "inodes: {}, directory entries: {}, mounts: {}, intents: {}, effects: {}, sessions: {}, \
+         block nodes: {}",
         report.inodes,
         report.names,
         report.mounts,

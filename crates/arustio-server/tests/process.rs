@@ -194,7 +194,7 @@ fn n9_an_offline_backup_can_only_be_restored_into_an_empty_data_dir() {
     assert_eq!(code, Some(0), "{text}");
     let (code, text) = code_and_output(&output(old.path(), &["metadata", "verify"]));
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.starts_with("consistent: 1 inodes"), "{text}");
+    assert!(text.starts_with("consistent: inodes: 1,"), "{text}");
     let dumped = output(old.path(), &["metadata", "dump", "--family", "nodes,meta"]);
     let (code, text) = code_and_output(&dumped);
     assert_eq!(code, Some(0), "{text}");

@@ -21,17 +21,6 @@ pub enum Support {
     Atomic,
 }
 
-impl Support {
-    /// Returns the lowercase name of this support level, such as `atomic`.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::No => "no",
-            Self::Checked => "checked",
-            Self::Atomic => "atomic",
-        }
-    }
-}
-
 /// How reliably a store's version identifiers (such as ETags) distinguish versions of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IdentityKind {
@@ -113,13 +102,13 @@ impl Capabilities {
 
     fn conditions(&self) -> [(&'static str, Support); 7] {
         [
-            ("create-only", self.create_only),
-            ("replace-if", self.replace_if),
-            ("complete-if", self.complete_if),
-            ("read-if", self.read_if),
-            ("copy-source-if", self.copy_source_if),
-            ("copy-target-if", self.copy_target_if),
-            ("delete-if", self.delete_if),
+            ("create", self.create_only),
+            ("replace", self.replace_if),
+            ("multipart upload", self.complete_if),
+            ("read", self.read_if),
+            ("copy (source)", self.copy_source_if),
+            ("copy (target)", self.copy_target_if),
+            ("delete", self.delete_if),
         ]
     }
 
@@ -223,17 +212,30 @@ impl Capabilities {
 /// Formats the capability summary printed by `arustio fs list -v` and `mount --check`.
 impl fmt::Display for Capabilities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let origin = if self.measured { "measured" } else { "assumed" };
-        write!(f, "{origin}: ")?;
-        for (name, support) in self.conditions() {
-            write!(f, "{name} {}, ", support.as_str())?;
-        }
-        let rename = if self.atomic_rename {
-            "atomic"
+        f.write_str(if self.measured {
+            "measured"
         } else {
-            "by copy and delete"
-        };
-        write!(f, "rename {rename}")?;
+            "assumed, not measured"
+        })?;
+        for (support, text) in [
+            (Support::Atomic, "the store enforces conditions on"),
+            (Support::Checked, "Arustio checks conditions just before"),
+            (Support::No, "conditions are not supported on"),
+        ] {
+            let operations: Vec<&str> = self
+                .conditions()
+                .into_iter()
+                .filter_map(|(name, level)| (level == support).then_some(name))
+                .collect();
+            if !operations.is_empty() {
+                write!(f, "; {text} {}", operations.join(", "))?;
+            }
+        }
+        f.write_str(if self.atomic_rename {
+            "; renames are atomic in the store"
+        } else {
+            "; renames copy and delete objects"
+        })?;
         for caveat in self.caveats() {
             write!(f, "; {caveat}")?;
         }
@@ -261,7 +263,10 @@ mod tests {
         let mut caps = Capabilities::full();
         assert!(caps.caveats().is_empty());
         caps.delete_if = Support::Checked;
-        assert!(caps.to_string().contains("delete-if checked"));
+        assert!(
+            caps.to_string()
+                .contains("checks conditions just before delete;")
+        );
         assert!(
             caps.to_string()
                 .contains("deleted until the request completes or expires")

@@ -135,7 +135,7 @@ pub enum UfsError {
         instead: &'static str,
     },
     /// The credentials are missing, or the store does not accept them.
-    #[error("{at}: authentication failed{}; check the credentials and their source", Detail(.detail))]
+    #[error("{at}: authentication failed{}; check the credentials", Detail(.detail))]
     Unauthenticated {
         /// The target of the failed request.
         at: KeyLocation,

@@ -190,7 +190,9 @@ async fn serve(
         );
     }
     let passthrough = match mount.passthrough_disabled() {
-        None if is_passthrough_limited => "passthrough for read-only stores".to_owned(),
+        None if is_passthrough_limited => {
+            "kernel passthrough is used only for read-only stores".to_owned()
+        }
         None => "passthrough enabled".to_owned(),
         Some(why) => format!("no passthrough: {why}"),
     };
@@ -315,7 +317,7 @@ fn mount_point(
         kind => reject(kind, &error.to_string()),
     })?;
     if entries.next().is_some() {
-        let message = "the directory is not empty, and mounting would hide its contents";
+        let message = "the directory is not empty, and mounting would hide its contents; choose an empty directory";
         return Err(reject(Io::DirectoryNotEmpty, message));
     }
     Ok((dir.clone(), MountPoint::Directory(dir)))

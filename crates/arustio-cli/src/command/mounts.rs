@@ -222,28 +222,25 @@ pub(crate) async fn list(
         out.line(&summary(entry))?;
         if verbose {
             details(out, entry)?;
-            out.line(&format!(
-                "    root directory last listed: {}",
-                root_last_listed(fs, entry).await
-            ))?;
+            if let Some(age) = root_last_listed(fs, entry).await {
+                out.line(&format!("    root directory last listed: {age} ago"))?;
+            }
         }
     }
     Ok(0)
 }
 
 /// Formats how long ago the mount's root directory was last listed in the object store, without
-/// triggering a new listing. This time is not replicated between metadata servers, and accessing
+/// triggering a new listing, or returns `None` if the responding server does not know. This time is not replicated between metadata servers, and accessing
 /// paths under the root does not update it.
-async fn root_last_listed(fs: &dyn FileSystem, entry: &MountEntry) -> String {
+async fn root_last_listed(fs: &dyn FileSystem, entry: &MountEntry) -> Option<String> {
     let allow_stale = StatOptions {
         stale_ok: true,
         ..StatOptions::default()
     };
     let status = fs.stat(&entry.spec.path, allow_stale).await;
-    match status.ok().and_then(|status| status.checked_at) {
-        Some(at) => format!("{} ago", age(SystemClock.now().since(at))),
-        None => "unknown (files and subdirectories are synced separately)".to_owned(),
-    }
+    let listed_at = status.ok()?.checked_at?;
+    Some(age(SystemClock.now().since(listed_at)))
 }
 
 fn details(out: &mut Output, entry: &MountEntry) -> Result<(), FsError> {

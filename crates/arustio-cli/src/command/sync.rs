@@ -24,12 +24,20 @@ pub(crate) async fn sync(
     if report {
         fs.stat(&path, StatOptions::default()).await?;
         let mut findings = fs.sync_report(&path);
+        let mut is_empty = true;
         while let Some(finding) = findings.try_next().await? {
+            is_empty = false;
             if out.is_json() {
                 out.object(&json!({"key": finding.key, "reason": finding.reason}))?;
             } else {
                 out.line(&format!("{}\t{}", printable(&finding.key), finding.reason))?;
             }
+        }
+        if is_empty && !out.is_json() {
+            eprintln!(
+                "every object key under {} is a valid path",
+                printable(path.as_str())
+            );
         }
         return Ok(0);
     }

@@ -158,7 +158,7 @@ impl FailedAttempt {
         }
         if failure.message.contains(NOT_GRPC_MARKER) {
             let message = "this is not the gRPC port of an arustio-server; the server prints that \
-                         address in its first line of output (`ready: grpc ...`)";
+                         address when it starts (`ready: grpc ...`)";
             return ServerError::NoResponse(message.to_owned());
         }
         if !failure.from_service {

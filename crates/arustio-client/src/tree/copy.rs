@@ -95,7 +95,9 @@ impl TreeRunner<'_> {
         let sources = sources.into_iter().map(TreePath::Namespace).collect();
         let as_move = |error: FsError| error.as_part_of("move");
         let planned = self.plan(sources, target, true).await;
-        let planned = planned.map_err(as_move)?.map_err(as_move);
+        let planned = planned
+            .map_err(|error| error.as_part_of("move to"))?
+            .map_err(as_move);
         let leftover_keys = Mutex::new(TreeSummary::default());
         let options = &options;
         let rename = |item: PlannedCopy| {

@@ -192,7 +192,8 @@ fn find_mount(txn: &Txn<'_>, path: &FsPath) -> Step<MountEntry> {
     let mounts = txn.mounts()?;
     let found = mounts.into_iter().find(|mount| mount.spec.path == *path);
     found.ok_or_else(|| {
-        let message = "it is not a mount point; run arustio fs list to see the mounts";
+        let message = "it is not a mount point; run arustio fs list to see the mounts, or \
+                       arustio fuse unmount for a local FUSE mount";
         reject(ErrorKind::NotFound, path, message)
     })
 }

@@ -322,10 +322,7 @@ async fn c1_secret_never_appears_in_output() {
 async fn mount_list_shows_capabilities_and_the_time_of_the_last_sync() {
     let env = TestEnv::mounted().await;
     let listed = env.run(&["fs", "list", "-v"]).await.ok();
-    assert!(
-        listed.contains("root directory last listed: unknown"),
-        "{listed}"
-    );
+    assert!(!listed.contains("last listed"), "{listed}");
     env.run(&["fs", "ls", "/data"]).await.ok();
     for command in [&["fs", "list", "-v"], &["fs", "mount", "-v"]] {
         let listed = env.run(command).await.ok();

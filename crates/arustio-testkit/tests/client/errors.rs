@@ -73,12 +73,12 @@ async fn e1_every_rejection_names_the_operation_the_path_and_the_reason() {
         fs.mv("/data/f", "/data/d/g").await,
         ErrorKind::AlreadyExists,
     );
-    assert_message(&moved, "move", "/data/d/g");
+    assert_message(&moved, "move to", "/data/d/g");
     let inside = assert_fails(
         fs.mv("/data/d", "/data/d/e").await,
         ErrorKind::InvalidArgument,
     );
-    assert_message(&inside, "move", inside.path().unwrap());
+    assert_message(&inside, "move", "/data/d");
     let created = fs.mkdir(&p("/data/f"), MkdirOptions::default()).await;
     assert_message(
         &assert_fails(created, ErrorKind::AlreadyExists),
@@ -170,7 +170,7 @@ async fn e1_store_rejection_is_reported_for_the_requested_path() {
         "/data/d",
     );
     let moved = assert_fails(fs.mv("/data/f", "/data/g").await, denied);
-    assert_message(&moved, "move", "/data/g");
+    assert_message(&moved, "move to", "/data/g");
     let created = fs.mkdir(&p("/data/new"), MkdirOptions::default()).await;
     assert_message(
         &assert_fails(created, denied),

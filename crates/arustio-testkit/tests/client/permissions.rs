@@ -81,11 +81,18 @@ async fn u7_mount_names_the_missing_permission_and_leaves_nothing_behind() {
         ),
         (
             "s3:DeleteObject",
-            Ok(&["assumed: create-only checked", "lack s3:DeleteObject"][..]),
+            Ok(&[
+                "assumed, not measured; ",
+                "checks conditions just before create",
+                "lack s3:DeleteObject",
+            ][..]),
         ),
         (
             "s3:ListBucketMultipartUploads",
-            Ok(&["measured: ", "lack s3:ListBucketMultipartUploads"][..]),
+            Ok(&[
+                "measured; the store enforces",
+                "lack s3:ListBucketMultipartUploads",
+            ][..]),
         ),
     ];
     let cluster = TestCluster::start().await;

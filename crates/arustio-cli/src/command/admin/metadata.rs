@@ -231,8 +231,8 @@ fn print_report(out: &mut Output, label: &str, report: &StateReport) -> Result<(
     };
     out.line(&format!("{label}: {verdict} at log index {}", report.index))?;
     out.line(&format!(
-        "  {} records: {} files, {} directories, {} directory entries, {} mounts, {} intents, \
-         {} effects, {} sessions, {} block nodes",
+        "  records, including indexes: {}; files: {}, directories: {}, directory entries: {}, \
+         mounts: {}, intents: {}, effects: {}, sessions: {}, block nodes: {}",
         report.records,
         report.files,
         report.directories,

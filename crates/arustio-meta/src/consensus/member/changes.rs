@@ -1,5 +1,6 @@
 //! Tracks membership changes and leadership transfers until they complete.
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
@@ -90,10 +91,9 @@ impl<S: StateMachine> Member<S> {
     /// Notifies the transport of a new membership, and responds to the waiting callers unless it is
     /// a joint configuration.
     pub(super) fn members_changed(&mut self, members: &Arc<Membership>) {
-        tracing::info!(
-            voters = ?members.voters,
-            outgoing = ?members.outgoing,
-            learners = ?members.learners,
+        let numbers =
+            |ids: &BTreeSet<NodeId>| -> Vec<u64> { ids.iter().map(|id| id.get()).collect() };
+        tracing::info!( voters = ?numbers(&members.voters), outgoing = ?numbers(&members.outgoing), learners = ?numbers(&members.learners),
             "the Raft group's membership changed"
         );
         self.transport.members(members);
