@@ -50,7 +50,7 @@ fn create_temp_dir() -> std::io::Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix("arustio-bench-").tempdir()
 }
 
-/// Returns the directory of this program, which also contains `arustio-s3`.
+/// Returns the directory of this program, which also contains `fake-s3`.
 ///
 /// The S3 server is not taken from `--bin-dir`, so that different builds of Arustio are measured
 /// against the same store.

@@ -1,4 +1,4 @@
-//! `cargo xtask chaos`: builds and starts the example `chaos` of `arustio-testkit`.
+//! `cargo xtask chaos`: builds and starts the example `chaos` of `arustio-devtools`.
 //!
 //! It tests the development binaries, which the tests have already built and which have assertions on.
 

@@ -238,8 +238,7 @@ fn has_default_optional_deps(package: &Package) -> bool {
 }
 
 fn is_library(package: &Package) -> bool {
-    let is_dev_only =
-        ["arustio-testkit", "arustio-benches", "arustio-examples"].contains(&package.name.as_str());
+    let is_dev_only = package.publish.as_ref().is_some_and(Vec::is_empty);
     !is_dev_only && !workspace::targets(package, TargetKind::Lib).is_empty()
 }
 
@@ -320,7 +319,7 @@ fn demo() -> Result<Step> {
     } else {
         Step::skip(
             "demo",
-            "the package arustio-testkit has no binary arustio-demo yet",
+            "the package arustio-devtools has no binary arustio-demo yet",
         )
     })
 }

@@ -1,7 +1,7 @@
 //! `cargo xtask e2e`: runs the end-to-end test, including an application built outside the
 //! workspace.
 //!
-//! The test itself is `arustio-e2e` in `arustio-testkit`. This module does the part that needs
+//! The test itself is `arustio-e2e` in `arustio-devtools`. This module does the part that needs
 //! cargo: it copies `examples/outside`, which is not a workspace member, to a separate directory
 //! and builds it as a user of the library would. That build uses none of the workspace's lints,
 //! profiles or features, but it uses the lock file, so that nothing has to be downloaded.
@@ -18,7 +18,7 @@ use crate::setup;
 use crate::shell::Cmd;
 use crate::workspace;
 
-const E2E: (&str, &str) = ("arustio-testkit", "arustio-e2e");
+const E2E: (&str, &str) = ("arustio-devtools", "arustio-e2e");
 /// The name of the example package that is built outside the workspace.
 const EXTERNAL_PACKAGE: &str = "outside";
 const CLIENT_PATH_PLACEHOLDER: &str = "@ARUSTIO_CLIENT@";

@@ -4,7 +4,7 @@
 //! long builds, running the CI checks in order, and checking the source tree against
 //! `docs/style.md` and `layers.toml`.
 //!
-//! Programs that need a network protocol belong in `arustio-testkit` or `arustio-benches`. xtask
+//! Programs that need a network protocol belong in `arustio-devtools` or `arustio-benches`. xtask
 //! only builds and starts them, so that it compiles in seconds. It depends on no other workspace
 //! package, so it works even when they do not compile.
 

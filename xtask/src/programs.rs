@@ -1,8 +1,7 @@
 //! Subcommands that build a demo, test or benchmark binary and then replace this process with it.
 //!
-//! `arustio-demo`, `arustio-cluster` and `arustio-containers` are implemented in `arustio-testkit`,
-//! and `arustio-bench-rows` in `arustio-benches`. They receive the location of the Arustio binaries
-//! in `--bin-dir`, and their other flags are forwarded unchanged.
+//! The constants below specify the package of each binary. The binaries receive the location of
+//! `arustio` and `arustio-server` in `--bin-dir`, and their other flags are forwarded unchanged.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -21,12 +20,12 @@ use crate::{install, setup, suite, workspace};
 pub(crate) const PROGRAMS: [&str; 2] = ["arustio", "arustio-server"];
 /// The S3 server binary, which the demo, test and benchmark programs start in addition to
 /// [`PROGRAMS`].
-const S3_SERVER: &str = "arustio-s3";
+const S3_SERVER: &str = "fake-s3";
 
-const DEMO: (&str, &str) = ("arustio-testkit", "arustio-demo");
-const CLUSTER: (&str, &str) = ("arustio-testkit", "arustio-cluster");
-const CONTAINERS: (&str, &str) = ("arustio-testkit", "arustio-containers");
-const MOUNT_SUITE: (&str, &str) = ("arustio-testkit", "arustio-mount-suite");
+const DEMO: (&str, &str) = ("arustio-devtools", "arustio-demo");
+const CLUSTER: (&str, &str) = ("arustio-integration-tests", "arustio-cluster");
+const CONTAINERS: (&str, &str) = ("arustio-devtools", "arustio-containers");
+const MOUNT_SUITE: (&str, &str) = ("arustio-devtools", "arustio-mount-suite");
 const BENCH: (&str, &str) = ("arustio-benches", "arustio-bench-rows");
 
 /// Build the servers and the CLI, and run a demo on real data.

@@ -1,18 +1,15 @@
-//! Test infrastructure for Arustio: code that the tests, the demo and the benchmarks need, and that
-//! must not be part of a released binary.
+//! Fixtures for the tests, the demo and the benchmarks. No released binary depends on this crate.
 //!
-//! Each module is a separate tool. Only tests, benchmarks and development binaries depend on this
-//! crate.
+//! - [`test_cluster`] runs servers, clients and a store in the test's own process.
+//! - [`cluster`] runs a cluster of real `arustio-server` processes.
+//! - [`processes`] starts single servers, stores and CLI commands.
+//! - [`scratch`] creates temporary directories for long runs.
 
 #![forbid(unsafe_code)]
 
 pub mod cluster;
-pub mod containers;
-pub mod demo;
-pub mod direct_s3;
-pub mod e2e;
-pub mod mount_suite;
 pub mod processes;
-pub mod s3;
 pub mod scratch;
 pub mod test_cluster;
+
+pub use arustio_fake_s3::{self as s3, direct_s3};

@@ -245,7 +245,7 @@ async fn start_builtin(
     bucket: &str,
     link: StoreLink,
 ) -> Result<(Process, BuiltinS3Endpoints)> {
-    let mut command = host.command(&bin_dir.join("arustio-s3"));
+    let mut command = host.command(&bin_dir.join("fake-s3"));
     let any_port = SocketAddr::new(host.address, 0).to_string();
     command.args(["--listen", &any_port, "--bucket", bucket]);
     command.args(["--stats-listen", &any_port]);
@@ -254,10 +254,10 @@ async fn start_builtin(
         command.args(["--connection-bandwidth", &rate.to_string()]);
     }
     command.args(["--access-key", ACCESS_KEY, "--secret-key", SECRET_KEY]);
-    let mut process = Process::spawn("arustio-s3", &mut command)?;
+    let mut process = Process::spawn("fake-s3", &mut command)?;
     let line = process.first_line().await?;
-    let ready: Value = serde_json::from_str(&line)
-        .context("cannot parse the first line of arustio-s3's output")?;
+    let ready: Value =
+        serde_json::from_str(&line).context("cannot parse the first line of fake-s3's output")?;
     let address = |name| ready[name].as_str().map(str::to_owned).context(name);
     let endpoints = BuiltinS3Endpoints {
         endpoint: address("endpoint")?,
@@ -360,7 +360,7 @@ async fn install_conda_package(package: &str, prefix: &Path) -> bool {
     command.status().await.is_ok_and(|status| status.success())
 }
 
-pub(crate) fn user_cache() -> Result<PathBuf> {
+pub fn user_cache() -> Result<PathBuf> {
     if let Some(dir) = std::env::var_os("XDG_CACHE_HOME") {
         return Ok(dir.into());
     }

@@ -10,9 +10,12 @@ const INHERITED: [&str; 4] = ["version", "edition", "license", "rust-version"];
 
 /// The workspace members that may have their own lint table, because they print, read the clock and
 /// start threads, which the workspace's lints forbid.
-const OWN_LINTS: [&str; 5] = [
+const OWN_LINTS: [&str; 8] = [
     "benches/Cargo.toml",
     "crates/arustio-cli/Cargo.toml",
+    "crates/arustio-devtools/Cargo.toml",
+    "crates/arustio-fake-s3/Cargo.toml",
+    "crates/arustio-integration-tests/Cargo.toml",
     "crates/arustio-testkit/Cargo.toml",
     "examples/Cargo.toml",
     "xtask/Cargo.toml",

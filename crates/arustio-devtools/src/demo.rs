@@ -1,0 +1,286 @@
+//! The demo: Arustio's main use case, with real processes and real data.
+//!
+//! [`run`] starts an S3 server and `arustio-server`, and mounts a bucket and a local directory. It
+//! then uses the CLI to write and list files and to read them with a cold and a warm cache, and
+//! verifies their checksums. Each step is one row of the table printed at the end. The first step
+//! that fails ends the run with an error.
+
+pub(crate) mod data;
+mod table;
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail, ensure};
+use arustio_testkit::processes::{self, ACCESS_KEY, ArustioCommand, Process, S3Choice, SECRET_KEY};
+use object_store::ObjectStoreExt;
+use object_store::path::Path as ObjectPath;
+use serde_json::Value;
+use table::{Row, Table};
+
+/// Options for the demo.
+#[derive(Debug, Clone)]
+pub struct DemoOptions {
+    /// The directory that contains `arustio`, `arustio-server` and `fake-s3`.
+    pub bin_dir: PathBuf,
+    /// Whether to use a 64 MiB file and 300 small files instead of 1 GiB and 3,000.
+    pub small: bool,
+    /// The S3 server to use.
+    pub s3: S3Choice,
+    /// Whether to leave the servers running after a successful run.
+    pub keep: bool,
+}
+
+const BUCKET: &str = "demo-bucket";
+
+/// The demo's running servers, CLI and temporary directory.
+struct Fixture {
+    dir: tempfile::TempDir,
+    cli: ArustioCommand,
+    endpoint: String,
+    s3: Process,
+    server: Process,
+}
+
+/// Runs the demo and prints a table of results.
+///
+/// Cancel safe: dropping the future kills the processes that it started and deletes its temporary
+/// directory.
+pub async fn run(options: DemoOptions) -> Result<()> {
+    let fixture = Fixture::start(&options).await?;
+    let mut table = Table::default();
+    let result = run_steps(&fixture, &options, &mut table).await;
+    println!("{table}");
+    if options.keep && result.is_ok() {
+        return fixture.leave_running();
+    }
+    fixture.stop().await?;
+    result
+}
+
+impl Fixture {
+    async fn start(options: &DemoOptions) -> Result<Self> {
+        let dir = tempfile::Builder::new()
+            .prefix("arustio-demo-")
+            .tempdir()
+            .context("cannot create a temporary directory")?;
+        let s3_data = dir.path().join("s3");
+        let (s3, endpoint) =
+            processes::start_s3(options.s3, &options.bin_dir, &s3_data, BUCKET).await?;
+        let (server, address) =
+            processes::start_server(&options.bin_dir, &dir.path().join("server")).await?;
+        eprintln!(
+            "started an S3 server at {endpoint} and an Arustio server (metadata and \
+                   cache) at {address}"
+        );
+        let cli = ArustioCommand::new(&options.bin_dir, &address, dir.path());
+        Ok(Self {
+            dir,
+            cli,
+            endpoint,
+            s3,
+            server,
+        })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn leave_running(self) -> Result<()> {
+        let Self {
+            dir,
+            cli,
+            endpoint,
+            s3,
+            server,
+        } = self;
+        let pids = [s3.detach(), server.detach()];
+        println!("The servers are still running. To connect:");
+        println!("  export ARUSTIO_SERVER={}", cli.server());
+        println!("  {} fs list", cli.program().display());
+        println!("The S3 endpoint is {endpoint} (access key {ACCESS_KEY}, bucket {BUCKET}).");
+        println!("To stop the servers and delete their data:");
+        println!(
+            "  kill {} {} && rm -r {}",
+            pids[0],
+            pids[1],
+            dir.keep().display()
+        );
+        Ok(())
+    }
+
+    async fn stop(self) -> Result<()> {
+        self.server
+            .stop()
+            .await
+            .context("arustio-server did not stop cleanly")?;
+        self.s3.stop().await.context("the S3 server did not stop")?;
+        self.dir
+            .close()
+            .context("cannot remove the temporary directory")
+    }
+}
+
+/// Generates the test data and runs the demo's steps in order.
+async fn run_steps(fixture: &Fixture, options: &DemoOptions, table: &mut Table) -> Result<()> {
+    let (big_bytes, files) = if options.small {
+        (64 << 20, 300)
+    } else {
+        (1 << 30, 3_000)
+    };
+    eprintln!(
+        "generating test data: one large file ({}) and {files} small files",
+        format_bytes(big_bytes)
+    );
+    let big = fixture.path("big.bin");
+    let tree = fixture.path("tree");
+    let big_checksum = data::write_big(&big, big_bytes, 42)?;
+    let tree_checksum = data::write_tree(&tree, files, 43)?;
+
+    mount(fixture, table).await?;
+    write(fixture, table, &big, &tree).await?;
+    read_external_object(fixture, table).await?;
+    read(fixture, table, &big_checksum, &tree_checksum).await?;
+    copy_to_local_mount(fixture, table, &tree_checksum).await?;
+    rename_and_remove(fixture, table).await
+}
+
+async fn mount(fixture: &Fixture, table: &mut Table) -> Result<()> {
+    let endpoint = format!("endpoint={}", fixture.endpoint);
+    let uri = format!("s3a://{BUCKET}");
+    let access = format!("access_key_id={ACCESS_KEY}");
+    let secret = format!("secret_access_key={SECRET_KEY}");
+    let options = ["-o", &access, "-o", &secret, "-o", &endpoint];
+    let command = [&["fs", "mount"], &options[..], &["/data", &uri]].concat();
+    step(fixture, table, "mount S3 bucket at /data", &command).await?;
+    let local = fixture.path("local-ufs");
+    std::fs::create_dir_all(&local)?;
+    let uri = format!("file://{}", local.display());
+    let command = ["fs", "mount", "/local", &uri];
+    step(fixture, table, "mount local directory at /local", &command).await?;
+    // Write to the bucket without caching, so that the first read is a cache miss.
+    let command = ["fs", "set-conf", "/data", "write.type=THROUGH"];
+    fixture.cli.run(&command).await.map(drop)
+}
+
+async fn write(fixture: &Fixture, table: &mut Table, big: &Path, tree: &Path) -> Result<()> {
+    let (big, tree) = (path_str(big), path_str(tree));
+    let command = ["fs", "copy-from-local", big, "/data/big.bin"];
+    step(fixture, table, "write large file to S3", &command).await?;
+    let command = ["fs", "copy-from-local", "-r", tree, "/data/tree"];
+    step(fixture, table, "write small files to S3", &command).await?;
+    step(
+        fixture,
+        table,
+        "list all files",
+        &["fs", "ls", "-R", "/data"],
+    )
+    .await
+}
+
+/// Writes an object directly to the bucket, and checks that Arustio can read it after a sync.
+async fn read_external_object(fixture: &Fixture, table: &mut Table) -> Result<()> {
+    let store = processes::bucket(&fixture.endpoint, BUCKET)?;
+    let key = ObjectPath::from("from-outside/hello.txt");
+    let content = b"written to the bucket by another client\n".to_vec();
+    store.put(&key, content.clone().into()).await?;
+    // A cached listing can be up to a minute old, so refresh it explicitly.
+    let command = ["fs", "sync", "/data"];
+    step(fixture, table, "refresh metadata from S3", &command).await?;
+    let started = Instant::now();
+    let output = fixture
+        .cli
+        .output(&["fs", "cat", "/data/from-outside/hello.txt"])
+        .await?;
+    ensure!(
+        output == content,
+        "the object that was written directly to S3 has different \
+                               contents when read through Arustio"
+    );
+    let row = Row::timed("read file added directly to S3", started.elapsed());
+    table.add(row.bytes(content.len() as u64));
+    Ok(())
+}
+
+async fn read(
+    fixture: &Fixture,
+    table: &mut Table,
+    big_checksum: &str,
+    tree_checksum: &str,
+) -> Result<()> {
+    for (label, tree_label, round) in [
+        (
+            "read large file (cold cache)",
+            "read small files (cold cache)",
+            "cold",
+        ),
+        (
+            "read large file (warm cache)",
+            "read small files (warm cache)",
+            "warm",
+        ),
+    ] {
+        let target = fixture.path(&format!("big-{round}.bin"));
+        let command = ["fs", "copy-to-local", "/data/big.bin", path_str(&target)];
+        step(fixture, table, label, &command).await?;
+        verify_checksum(&data::file_checksum(&target)?, big_checksum, label)?;
+        std::fs::remove_file(&target)?;
+        let target = fixture.path(&format!("tree-{round}"));
+        let command = ["fs", "copy-to-local", "-r", "/data/tree", path_str(&target)];
+        step(fixture, table, tree_label, &command).await?;
+        verify_checksum(&data::tree_checksum(&target)?, tree_checksum, tree_label)?;
+        std::fs::remove_dir_all(&target)?;
+    }
+    Ok(())
+}
+
+async fn copy_to_local_mount(
+    fixture: &Fixture,
+    table: &mut Table,
+    tree_checksum: &str,
+) -> Result<()> {
+    let command = ["fs", "cp", "-r", "/data/tree", "/local/tree"];
+    step(fixture, table, "copy small files, S3 to /local", &command).await?;
+    let checksum = data::tree_checksum(&fixture.path("local-ufs").join("tree"))?;
+    verify_checksum(&checksum, tree_checksum, "small files copied to /local")
+}
+
+async fn rename_and_remove(fixture: &Fixture, table: &mut Table) -> Result<()> {
+    let command = ["fs", "mv", "/data/big.bin", "/data/moved.bin"];
+    step(fixture, table, "rename large file", &command).await?;
+    let command = ["fs", "rm", "-r", "/data/tree"];
+    step(fixture, table, "delete small files", &command).await?;
+    let listing = fixture.cli.output(&["fs", "ls", "-R", "/data"]).await?;
+    let listing = String::from_utf8_lossy(&listing).into_owned();
+    ensure!(
+        listing.contains("moved.bin") && !listing.contains("tree"),
+        "unexpected listing after the rename and delete:\n{listing}"
+    );
+    Ok(())
+}
+
+/// Runs one CLI command and adds a row with its duration to the table.
+async fn step(fixture: &Fixture, table: &mut Table, label: &str, command: &[&str]) -> Result<()> {
+    let started = Instant::now();
+    let result = fixture.cli.run(command).await;
+    let elapsed = started.elapsed();
+    let summary = result.with_context(|| format!("step {label:?} failed"))?;
+    table.add(Row::timed(label, elapsed).summary(summary.as_ref().unwrap_or(&Value::Null)));
+    Ok(())
+}
+
+fn verify_checksum(actual: &str, expected: &str, what: &str) -> Result<()> {
+    if actual != expected {
+        bail!("{what}: checksum is {actual}, expected {expected}");
+    }
+    Ok(())
+}
+
+fn path_str(path: &Path) -> &str {
+    path.to_str().unwrap_or("<not UTF-8>")
+}
+
+fn format_bytes(bytes: u64) -> String {
+    arustio_types::ByteSize(bytes).human()
+}

@@ -1,0 +1,144 @@
+//! Handlers for server-side copies: `CopyObject` and `UploadPartCopy`.
+
+use std::sync::Arc;
+
+use s3s::dto::*;
+use s3s::{S3Request, S3Result, s3_error};
+
+use super::multipart::check_part_number;
+use super::{Store, check_version, exchange};
+use crate::clock_and_ids::now;
+use crate::condition::Conditions;
+use crate::store::{Object as Stored, ObjectAttributes};
+use crate::upload::Part as StoredPart;
+
+pub(super) async fn copy(
+    store: &Store,
+    request: S3Request<CopyObjectInput>,
+) -> S3Result<CopyObjectOutput> {
+    let exchange = exchange(&request)?;
+    let behavior = store.profile().behavior();
+    behavior.check_source(&request.headers)?;
+    // The `s3s` input type has no destination preconditions, so read them from the headers.
+    let destination = Conditions::from_headers(&request.headers)?;
+    let destination = behavior.copy_target.effective(destination)?;
+    let input = request.input;
+    let source_conditions = behavior.copy_source.effective(Conditions {
+        if_match: input.copy_source_if_match,
+        if_none_match: input.copy_source_if_none_match,
+    })?;
+    let source = find_source(store, &input.copy_source, &source_conditions)?;
+    let replaces = input
+        .metadata_directive
+        .is_some_and(|directive| directive.as_str() == MetadataDirective::REPLACE);
+    let attributes = if replaces {
+        ObjectAttributes {
+            content_type: input.content_type,
+            content_encoding: input.content_encoding,
+            content_disposition: input.content_disposition,
+            content_language: input.content_language,
+            cache_control: input.cache_control,
+            metadata: input.metadata.unwrap_or_default(),
+            // The default tagging directive is `COPY`.
+            tags: source.attributes.tags.clone(),
+        }
+    } else {
+        source.attributes.clone()
+    };
+    // A copy is a single-part object even if its source was multipart, so its ETag is the plain
+    // MD5.
+    let md5 = source.blob.md5().await;
+    let object = Arc::new(Stored::new(source.blob.clone(), md5, attributes));
+    let (etag, modified) = (object.etag.clone(), object.modified);
+    exchange.before_apply().await?;
+    store.write(&input.bucket, |bucket| {
+        bucket.put(input.key, object, &destination)
+    })?;
+    Ok(CopyObjectOutput {
+        copy_object_result: Some(CopyObjectResult {
+            e_tag: Some(ETag::Strong(etag)),
+            last_modified: Some(modified.into()),
+            ..Default::default()
+        }),
+        ..Default::default()
+    })
+}
+
+fn find_source(
+    store: &Store,
+    source: &CopySource,
+    conditions: &Conditions,
+) -> S3Result<Arc<Stored>> {
+    let CopySource::Bucket {
+        bucket,
+        key,
+        version_id,
+    } = source
+    else {
+        return Err(s3_error!(
+            NotImplemented,
+            "the copy source must be a bucket and a key"
+        ));
+    };
+    check_version(version_id.as_deref())?;
+    let object = store.object(bucket, key)?;
+    conditions.check_source(&object)?;
+    Ok(object)
+}
+
+pub(super) async fn part(
+    store: &Store,
+    request: S3Request<UploadPartCopyInput>,
+) -> S3Result<UploadPartCopyOutput> {
+    let exchange = exchange(&request)?;
+    let behavior = store.profile().behavior();
+    if !behavior.copies_parts {
+        return Err(s3_error!(NotImplemented, "UploadPartCopy is not supported"));
+    }
+    behavior.check_source(&request.headers)?;
+    let input = request.input;
+    check_part_number(input.part_number)?;
+    let conditions = behavior.part_source.effective(Conditions {
+        if_match: input.copy_source_if_match,
+        if_none_match: input.copy_source_if_none_match,
+    })?;
+    let source = find_source(store, &input.copy_source, &conditions)?;
+    let range = source_range(input.copy_source_range.as_deref(), source.blob.len())?;
+    let blob = source.blob.slice(range);
+    let md5 = blob.md5().await;
+    let part = StoredPart::new(blob, md5);
+    let etag = part.etag();
+    exchange.before_apply().await?;
+    store.write(&input.bucket, |bucket| {
+        let upload = bucket.uploads.get_mut(&input.key, &input.upload_id)?;
+        upload.parts.insert(input.part_number, part);
+        Ok(())
+    })?;
+    Ok(UploadPartCopyOutput {
+        copy_part_result: Some(CopyPartResult {
+            e_tag: Some(ETag::Strong(etag)),
+            last_modified: Some(now().into()),
+            ..Default::default()
+        }),
+        ..Default::default()
+    })
+}
+
+/// Parses `x-amz-copy-source-range`. Unlike the range of a read, it needs both bounds and must be
+/// within the object. `None` selects the whole object.
+fn source_range(range: Option<&str>, len: u64) -> S3Result<std::ops::Range<u64>> {
+    let Some(range) = range else {
+        return Ok(0..len);
+    };
+    match Range::parse(range) {
+        Ok(Range::Int {
+            first,
+            last: Some(last),
+        }) if last < len => Ok(first..last + 1),
+        Ok(Range::Int { last: Some(_), .. }) => Err(s3_error!(InvalidRange)),
+        Ok(_) | Err(_) => Err(s3_error!(
+            InvalidArgument,
+            "x-amz-copy-source-range must be bytes=first-last"
+        )),
+    }
+}
