@@ -1,8 +1,8 @@
 //! The frame protocol, which carries block data between clients and block nodes.
 //!
 //! The format is specified in `docs/frames.md`. Every frame starts with a [`Header`], and [`body`]
-//! encodes the structured payloads. With the `frames` feature, the `io` module sends and receives
-//! frames for both clients and nodes.
+//! encodes the structured payloads. The `arustio-frames` crate sends and receives frames for both
+//! clients and nodes.
 //!
 //! Receivers can rely on two properties. [`Header::decode`] bounds the payload length before
 //! anything is allocated. The header also has its own checksum, so a flipped bit cannot attribute
@@ -10,8 +10,6 @@
 
 pub mod body;
 mod header;
-#[cfg(feature = "frames")]
-pub mod io;
 #[cfg(test)]
 mod tests;
 

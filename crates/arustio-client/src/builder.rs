@@ -8,7 +8,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use arustio_proto::frame::io::BufferPool;
+use arustio_frames::BufferPool;
 use arustio_types::meta::command::Principal;
 use arustio_types::{SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, UfsRegistry};

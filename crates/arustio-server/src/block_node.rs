@@ -8,9 +8,9 @@ use arustio_block::{
     BlockStore, Disks, FillCoordinator, MachineResources, MemoryTier, TieredStore,
 };
 use arustio_client::block::local::boot_id;
+use arustio_frames::BufferPool;
 use arustio_meta::MetadataStore as _;
 use arustio_meta::error::StoreError;
-use arustio_proto::frame::io::BufferPool;
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::meta::Outcome;
 use arustio_types::{ByteSize, NodeId, SystemClock};

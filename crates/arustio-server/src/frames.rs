@@ -32,7 +32,7 @@ use std::sync::atomic::AtomicU64;
 
 use arustio_block::{BlockStore, FillCoordinator};
 use arustio_client::net;
-use arustio_proto::frame::io::{BufferPool, FdReader, ReceivedFds, WriteHalf};
+use arustio_frames::{BufferPool, FdReader, ReceivedFds, WriteHalf};
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_types::{ClusterId, Incarnation};
 use tokio::net::{TcpListener, TcpStream, UnixStream};

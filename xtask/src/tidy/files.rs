@@ -11,9 +11,10 @@ const MAX_TYPES_CRATE_LINES: usize = 3000;
 
 /// The library packages, whose public traits are interfaces between components. The other packages
 /// only combine them.
-const LIBRARIES: [&str; 7] = [
+const LIBRARIES: [&str; 8] = [
     "crates/arustio-types/",
     "proto/",
+    "crates/arustio-frames/",
     "crates/arustio-ufs/",
     "crates/arustio-meta/",
     "crates/arustio-block/",

@@ -10,10 +10,11 @@ use super::Finding;
 use crate::source::{Line, Source};
 
 /// The crates whose modules must not form dependency cycles.
-const LIBRARIES: [&str; 8] = [
+const LIBRARIES: [&str; 9] = [
     "arustio-block",
     "arustio-cli",
     "arustio-client",
+    "arustio-frames",
     "arustio-fuse",
     "arustio-meta",
     "arustio-server",

@@ -26,7 +26,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_proto::frame::io::BufferPool;
+use arustio_frames::BufferPool;
 use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_EXTENTS, Status, body};
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, ErrorKind, EvictionHint};

@@ -26,7 +26,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_proto::frame::io::{Buffer, BufferPool};
+use arustio_frames::{Buffer, BufferPool};
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, EvictionHint};
 use async_trait::async_trait;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::block::{BlockClient as _, BlockRead};
+use arustio_frames::{BufferPool, FrameReceiver, FrameSender, WriteHalf};
 use arustio_proto::frame::body::{self, Hello};
-use arustio_proto::frame::io::{BufferPool, FrameReceiver, FrameSender, WriteHalf};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status};
 use arustio_server::config::Passing;
 use arustio_testkit::test_cluster::TestServer;

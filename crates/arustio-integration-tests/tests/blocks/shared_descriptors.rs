@@ -9,7 +9,7 @@ use arustio_client::block::{
     BlockClient as _, BlockRead, BlockSelector, LocalBlocks, SharedBlockFile,
 };
 use arustio_client::config::LocalConfig;
-use arustio_proto::frame::io::BufferPool;
+use arustio_frames::BufferPool;
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_server::config::Passing;
 use arustio_testkit::test_cluster::TestServer;

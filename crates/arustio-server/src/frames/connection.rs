@@ -15,11 +15,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arustio_block::{FillHolder, LeaseEndReason, SealedMemfd};
+use arustio_frames::{FrameReceiver, FrameSender, ReceivedFds, ReceivedPayload, WriteHalf};
 use arustio_proto::failure::Failure;
 use arustio_proto::frame::body::{self, Hello};
-use arustio_proto::frame::io::{
-    FrameReceiver, FrameSender, ReceivedFds, ReceivedPayload, WriteHalf,
-};
 use arustio_proto::frame::{Flags, FrameError, FrameOperation, HEADER_LEN, Header, Status};
 use arustio_types::{ClusterId, ErrorKind};
 use bytes::Bytes;
@@ -614,6 +612,6 @@ async fn store_payload(
     }
 }
 
-fn disconnected(broken: arustio_proto::frame::io::SenderClosed) -> ProtocolError {
+fn disconnected(broken: arustio_frames::SenderClosed) -> ProtocolError {
     ProtocolError::Disconnected(io::Error::new(io::ErrorKind::BrokenPipe, broken))
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_block::{BlockWrite, Parts, SealedMemfd, SharedRange, WriteOutcome};
+use arustio_frames::{FrameSender, PayloadSegment, ReceivedPayload, SenderClosed};
 use arustio_proto::failure::Failure;
-use arustio_proto::frame::io::{FrameSender, PayloadSegment, ReceivedPayload, SenderClosed};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status, body};
 use arustio_types::{BlockExtent, BlockKey, BlockSelector, Checksum, ErrorKind, EvictionHint};
 use bytes::Bytes;

@@ -8,7 +8,7 @@
 //! A single lock is held while a response is queued, so that no response can race past a `Cancel`.
 //! The sender's lock is acquired inside it.
 
-use arustio_proto::frame::io::FrameSender;
+use arustio_frames::FrameSender;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 

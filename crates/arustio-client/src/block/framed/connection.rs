@@ -19,10 +19,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_proto::frame::body::{self, Hello, Versions};
-use arustio_proto::frame::io::{
+use arustio_frames::{
     Buffer, BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf,
 };
+use arustio_proto::frame::body::{self, Hello, Versions};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status};
 use arustio_types::NodeId;
 use bytes::Bytes;

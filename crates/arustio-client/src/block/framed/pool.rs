@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_proto::frame::io::BufferPool;
+use arustio_frames::BufferPool;
 use arustio_types::{Backoff, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;

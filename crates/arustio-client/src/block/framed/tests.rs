@@ -3,8 +3,8 @@
 
 use std::net::SocketAddr;
 
+use arustio_frames::FrameReceiver;
 use arustio_proto::frame::body::{Hello, Versions};
-use arustio_proto::frame::io::FrameReceiver;
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::{BlockKey, BlockSize, ContentId, NodeId};
 use tokio::io::{AsyncRead, AsyncWriteExt as _};

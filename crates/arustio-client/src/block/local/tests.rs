@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::PathBuf;
 
+use arustio_frames::{FrameReceiver, FrameSender, WriteHalf};
 use arustio_proto::frame::body::{self, Hello};
-use arustio_proto::frame::io::{FrameReceiver, FrameSender, WriteHalf};
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::{BlockSize, ByteSize, Checksum, ContentId, NodeId};

@@ -3,11 +3,9 @@
 use std::io::{Read as _, Seek as _};
 use std::os::unix::fs::MetadataExt as _;
 
+use arustio_frames::{BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf};
 use arustio_proto::frame::FrameOperation;
 use arustio_proto::frame::body::Hello;
-use arustio_proto::frame::io::{
-    BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf,
-};
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::{BlockKey, BlockSize, ContentId, MountId, NodeId};
 use bytes::Bytes;

@@ -6,12 +6,12 @@
 
 use std::io;
 
+use arustio_proto::frame::{HEADER_LEN, Header};
 use arustio_types::Checksum;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, BufReader};
 
 use super::{Buffer, BufferPool};
-use crate::frame::{HEADER_LEN, Header};
 
 /// Size of the read buffer, which lets headers and small payloads share one system call.
 const READ_BUFFER_SIZE: usize = 16 << 10;
@@ -194,10 +194,10 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
 mod tests {
     use std::time::Duration;
 
+    use arustio_proto::frame::FrameOperation;
     use tokio::io::AsyncWriteExt as _;
 
     use super::*;
-    use crate::frame::FrameOperation;
 
     #[tokio::test(start_paused = true)]
     async fn reading_a_fragmented_header_is_cancel_safe() {

@@ -1,8 +1,12 @@
-//! Socket I/O for frames, shared by clients and block nodes.
+//! Socket I/O for Arustio's frame protocol, shared by clients and block nodes.
+//!
+//! [`arustio_proto::frame`] defines the format of a frame. This crate sends and receives frames
+//! over TCP and UNIX sockets.
 //!
 //! - [`FrameReceiver`] and [`FrameSender`] are the two halves of a connection.
 //! - [`FdReader`] also receives the file descriptors passed over a UNIX socket.
 //! - [`BufferPool`] provides reusable receive buffers for payloads.
+#![forbid(unsafe_code)]
 
 mod buffers;
 mod descriptors;

@@ -17,6 +17,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_proto::frame::{FrameOperation, Header};
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -24,8 +25,6 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, Shutdown
 use tokio::io::Interest;
 use tokio::net::{tcp, unix};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
-
-use crate::frame::{FrameOperation, Header};
 /// Maximum number of buffers in one vectored write.
 const MAX_IO_SLICES: usize = 16;
 /// Minimum size for using `sendfile`. For smaller payloads, a copy is cheaper than the extra system
@@ -496,16 +495,16 @@ fn is_sendfile_unsupported(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
     use std::sync::Arc;
 
+    use arustio_proto::frame::{HEADER_LEN, Status};
     use rustix::fs::{MemfdFlags, memfd_create};
-    use std::io::Write as _;
     use tokio::io::{AsyncRead, AsyncReadExt as _};
     use tokio::net::{TcpListener, TcpStream, UnixStream};
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::frame::{HEADER_LEN, Status};
 
     const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
