@@ -29,10 +29,10 @@ use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use crate::bootstrap::BootstrapRecord;
+use crate::auth::random::random;
+use crate::auth::seal::Sealer;
 use crate::error::ServerError;
-use crate::random::random;
-use crate::seal::Sealer;
+use crate::metadata::bootstrap::BootstrapRecord;
 
 /// Version of the data directory's layout.
 const FORMAT_VERSION: u32 = 1;

@@ -162,7 +162,7 @@ pub enum ServerError {
     /// The server can never be a member of its cluster with its current settings and data
     /// directory.
     #[error("this server cannot join its cluster: {0}")]
-    JoinError(#[from] crate::bootstrap::JoinError),
+    JoinError(#[from] crate::metadata::bootstrap::JoinError),
     /// The cluster permanently rejected this block node.
     #[error("the cluster rejected this block node: {reason}")]
     Rejected {

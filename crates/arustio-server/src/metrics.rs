@@ -28,8 +28,8 @@ use tokio::sync::watch;
 use self::clients::ClientMetrics;
 use self::traffic::BlockTraffic;
 pub(crate) use self::traffic::{FrameTransport, OpenConnection, TrafficMetrics};
-use crate::blocks::SharedBytes;
-use crate::liveness::{Liveness, NodeStates};
+use crate::block::resources::SharedBytes;
+use crate::metadata::liveness::{Liveness, NodeStates};
 
 /// The labels of a metric, as name and value pairs.
 type Labels<const N: usize> = [(&'static str, &'static str); N];

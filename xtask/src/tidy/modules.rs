@@ -1,8 +1,9 @@
 //! Lint rules for module structure: no dependency cycles and no duplicate public type names.
 //!
 //! Without cycles, each module of a library can be read and tested with only its dependencies. The
-//! check covers the top-level modules and their `crate::module` references outside of tests. Unique
-//! type names ensure that a search finds exactly one type.
+//! check covers the top-level modules and their `crate::module` references outside of tests. A
+//! top-level module that only declares other modules is a group, and each of its members is checked
+//! as a module of its own. Unique type names ensure that a search finds exactly one type.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,27 +34,35 @@ pub(super) fn no_cycles(sources: &[Source]) -> Vec<Finding> {
 
 fn find_cycles(library: &str, sources: &[Source]) -> Vec<Finding> {
     let dir = format!("crates/{library}/src/");
-    let mut uses: Vec<(&str, &str, &Source, usize)> = Vec::new();
+    let groups: BTreeSet<&str> = sources
+        .iter()
+        .filter(|source| is_group(source))
+        .filter_map(|source| source.path.strip_prefix(&dir)?.strip_suffix(".rs"))
+        .collect();
+    let mut uses: Vec<(String, String, &Source, usize)> = Vec::new();
     for source in sources.iter().filter(|source| source.is_rust()) {
         let Some(path) = source.path.strip_prefix(&dir) else {
             continue;
         };
-        let module = path.split(['/', '.']).next().unwrap_or(path);
-        if ROOTS.contains(&module) || path.ends_with("tests.rs") || path.contains("/tests/") {
+        let module = module_name(path.split(['/', '.']), &groups);
+        if ROOTS.contains(&module.as_str())
+            || path.ends_with("tests.rs")
+            || path.contains("/tests/")
+        {
             continue;
         }
         let code = source.code_lines();
         for line in code.take_while(|line| !line.text.contains("#[cfg(test)]")) {
-            let referenced = referenced_modules(line).filter(|referenced| *referenced != module);
-            uses.extend(referenced.map(|referenced| (module, referenced, source, line.number)));
+            let referenced = referenced_modules(line, &groups).filter(|other| *other != module);
+            uses.extend(referenced.map(|other| (module.clone(), other, source, line.number)));
         }
     }
     // Repeatedly remove references that cannot be part of a cycle: those from a module that nothing
     // refers to, and those to a module that refers to nothing.
     loop {
-        let referenced: BTreeSet<&str> =
-            uses.iter().map(|(_, referenced, ..)| *referenced).collect();
-        let referrers: BTreeSet<&str> = uses.iter().map(|(module, ..)| *module).collect();
+        let referenced: BTreeSet<String> =
+            uses.iter().map(|(_, other, ..)| other.clone()).collect();
+        let referrers: BTreeSet<String> = uses.iter().map(|(module, ..)| module.clone()).collect();
         let before = uses.len();
         uses.retain(|(module, other, ..)| referenced.contains(module) && referrers.contains(other));
         if uses.len() == before {
@@ -65,7 +74,7 @@ fn find_cycles(library: &str, sources: &[Source]) -> Vec<Finding> {
         .rev()
         .map(|(module, referenced, source, line)| ((module, referenced), (source, line)))
         .collect();
-    let finding = |((module, referenced), (source, line)): ((&str, &str), (&Source, usize))| {
+    let finding = |((module, referenced), (source, line)): ((String, String), (&Source, usize))| {
         let message =
             format!("`{module}` depends on `{referenced}`, which creates a dependency cycle");
         Finding::new(source, line, message)
@@ -106,14 +115,28 @@ fn public_type(text: &str) -> Option<&str> {
     name.filter(|_| ["struct", "enum", "trait", "union"].contains(&kind))
 }
 
-/// Returns the top-level modules that a line refers to, such as `error` for `use
-/// crate::error::Result;`.
-fn referenced_modules<'a>(line: Line<'a>) -> impl Iterator<Item = &'a str> {
-    let rest = line.text.split("crate::").skip(1);
-    let word = |rest: &'a str| {
-        rest.split(|c: char| !(c.is_alphanumeric() || c == '_'))
+/// Returns whether a file contains nothing but module declarations.
+fn is_group(source: &Source) -> bool {
+    let mut lines = source.code_lines();
+    lines.all(|line| line.text.contains("mod ") && line.text.ends_with(';'))
+}
+
+/// Returns the first segment of a module path, or its first two segments if the first is a group.
+fn module_name<'a>(mut segments: impl Iterator<Item = &'a str>, groups: &BTreeSet<&str>) -> String {
+    let first = segments.next().unwrap_or_default();
+    match segments.next() {
+        Some(member) if groups.contains(first) => format!("{first}::{member}"),
+        _ => first.to_owned(),
+    }
+}
+
+/// Returns the modules that a line refers to, such as `error` for `use crate::error::Result;`.
+fn referenced_modules(line: Line<'_>, groups: &BTreeSet<&str>) -> impl Iterator<Item = String> {
+    let paths = line.text.split("crate::").skip(1).filter_map(|rest| {
+        rest.split(|c: char| !(c.is_alphanumeric() || "_:".contains(c)))
             .next()
-    };
-    rest.filter_map(word)
-        .filter(|word| word.starts_with(|c: char| c.is_lowercase()))
+    });
+    paths
+        .filter(|path| path.starts_with(char::is_lowercase))
+        .map(|path| module_name(path.split("::"), groups))
 }

@@ -228,6 +228,28 @@ fn module_dependency_cycles_are_reported() {
 }
 
 #[test]
+fn members_of_a_module_group_are_checked_separately() {
+    let files = [
+        (
+            "crates/arustio-server/src/g.rs",
+            "//! Group.\npub mod a;\npub mod b;\npub mod c;",
+        ),
+        ("crates/arustio-server/src/g/a.rs", "use crate::g::b::B;"),
+        (
+            "crates/arustio-server/src/g/b/deep.rs",
+            "use crate::g::a::A;",
+        ),
+        ("crates/arustio-server/src/g/c.rs", "use crate::d::D;"),
+        ("crates/arustio-server/src/d.rs", "use crate::g::a::A;"),
+    ];
+    let expected = [
+        ("crates/arustio-server/src/g/a.rs", 1),
+        ("crates/arustio-server/src/g/b/deep.rs", 1),
+    ];
+    check(modules::no_cycles, &files, &expected);
+}
+
+#[test]
 fn duplicate_public_type_names_are_reported() {
     let files = [
         (

@@ -1,0 +1,234 @@
+//! Encrypts ("seals") mount credentials with AES-256-GCM under the cluster key (C1).
+//!
+//! A sealed credential has the layout `format (1) | key fingerprint (4) | nonce (12) | ciphertext
+//! and tag`. The mount's path is authenticated as associated data, so a sealed credential cannot be
+//! used for another mount. Without the key file, the log, the state or a backup reveals only the
+//! credential's length.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use arustio_types::meta::credential::{Credential, SecretOptions};
+use arustio_types::meta::mount::MountSpec;
+use arustio_types::{Classify, ErrorKind, FsPath};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::digest::{SHA256, digest};
+use ring::rand::{SecureRandom as _, SystemRandom};
+
+use crate::auth::member_auth::MemberKey;
+
+const FORMAT: u8 = 1;
+const FINGERPRINT_LEN: usize = 4;
+const HEADER_LEN: usize = 1 + FINGERPRINT_LEN + NONCE_LEN;
+
+/// Encrypts (seals) and decrypts (unseals) mount credentials with the cluster key.
+pub struct Sealer {
+    key: LessSafeKey,
+    member_key: MemberKey,
+    fingerprint: [u8; FINGERPRINT_LEN],
+}
+
+impl fmt::Debug for Sealer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Sealer").finish_non_exhaustive()
+    }
+}
+
+/// An error from encrypting (sealing) or decrypting (unsealing) a mount's credential.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SealError {
+    /// The credential was encrypted by a newer release, in an unsupported format.
+    #[error(
+        "the credential of {path} has format {found}, but this release only supports \
+             formats up to {FORMAT}"
+    )]
+    NewerFormat {
+        /// Path of the mount.
+        path: FsPath,
+        /// The credential's format version.
+        found: u8,
+    },
+    /// The credential was encrypted with a different cluster key or is corrupt.
+    #[error(
+        "the credential of {path} was encrypted with a different cluster key; copy cluster.key \
+         from another metadata server, or set the credential again with arustio fs \
+         update-mount"
+    )]
+    OtherKey {
+        /// Path of the mount.
+        path: FsPath,
+    },
+    /// The mount had a credential, but the cluster was restored from a backup, which omits
+    /// credentials.
+    #[error(
+        "the credential of {path} is missing because this cluster was restored from a backup, \
+         which omits credentials; set it again with arustio fs update-mount {path} -o KEY=VALUE \
+         (use KEY=@FILE to read a secret from a file)"
+    )]
+    Missing {
+        /// Path of the mount.
+        path: FsPath,
+    },
+    /// Serializing or encrypting the credential failed.
+    #[error("cannot encrypt the credential of {path}")]
+    Failed {
+        /// Path of the mount.
+        path: FsPath,
+    },
+}
+
+impl Classify for SealError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::NewerFormat { .. } => ErrorKind::Unsupported,
+            Self::OtherKey { .. } | Self::Missing { .. } => ErrorKind::Unauthenticated,
+            Self::Failed { .. } => ErrorKind::Internal,
+        }
+    }
+}
+
+impl Sealer {
+    /// Creates a sealer from the raw cluster key. Returns `None` unless `key` is exactly 32 bytes
+    /// long.
+    pub fn new(key: &[u8]) -> Option<Self> {
+        let hash = digest(&SHA256, &[b"arustio key fingerprint 1\0", key].concat());
+        let fingerprint = *hash.as_ref().first_chunk()?;
+        let member_key = MemberKey::new(key);
+        let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).ok()?);
+        Some(Self {
+            key,
+            member_key,
+            fingerprint,
+        })
+    }
+
+    /// Returns a short hash that identifies the cluster key without revealing it.
+    pub fn fingerprint(&self) -> [u8; FINGERPRINT_LEN] {
+        self.fingerprint
+    }
+
+    /// Returns the key, derived from the cluster key, with which members authenticate each other.
+    pub(crate) fn member_key(&self) -> MemberKey {
+        self.member_key.clone()
+    }
+
+    /// Replaces a plaintext credential in `spec` with an encrypted one, so that the mount can be
+    /// written to the Raft log. An empty credential becomes `Credential::Provider`. Fails if
+    /// encryption fails.
+    pub fn seal_mount(&self, mut spec: MountSpec) -> Result<MountSpec, SealError> {
+        if let Credential::Clear(secrets) = &spec.credential {
+            spec.credential = if secrets.is_empty() {
+                Credential::Provider
+            } else {
+                Credential::Sealed(self.seal(&spec.path, secrets)?)
+            };
+        }
+        Ok(spec)
+    }
+
+    /// Encrypts `secrets` for the mount at `path`. Returns [`SealError::Failed`] if that fails.
+    pub fn seal(&self, path: &FsPath, secrets: &SecretOptions) -> Result<Vec<u8>, SealError> {
+        let failed = || SealError::Failed { path: path.clone() };
+        let mut text = serde_json::to_vec(secrets.reveal()).map_err(|_| failed())?;
+        // A random nonce is safe, because there are far too few credentials for a collision.
+        let mut nonce = [0; NONCE_LEN];
+        SystemRandom::new().fill(&mut nonce).map_err(|_| failed())?;
+        let unique_nonce = Nonce::assume_unique_for_key(nonce);
+        self.key
+            .seal_in_place_append_tag(unique_nonce, aad(path), &mut text)
+            .map_err(|_| failed())?;
+        let mut sealed = vec![FORMAT];
+        sealed.extend_from_slice(&self.fingerprint);
+        sealed.extend_from_slice(&nonce);
+        sealed.extend_from_slice(&text);
+        Ok(sealed)
+    }
+
+    /// Decrypts the sealed secrets of the mount at `path`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `sealed` is empty (after a restore), is corrupt, has an unknown format, or was
+    /// sealed with another key or for another mount.
+    pub fn unseal(&self, path: &FsPath, sealed: &[u8]) -> Result<SecretOptions, SealError> {
+        let other_key = || SealError::OtherKey { path: path.clone() };
+        let missing = || SealError::Missing { path: path.clone() };
+        let found = sealed.first().copied().ok_or_else(missing)?;
+        if found != FORMAT {
+            let path = path.clone();
+            return Err(SealError::NewerFormat { path, found });
+        }
+        let (header, text) = sealed.split_at_checked(HEADER_LEN).ok_or_else(other_key)?;
+        let nonce: [u8; NONCE_LEN] = *header.last_chunk().ok_or_else(other_key)?;
+        let mut text = text.to_vec();
+        let opened = self
+            .key
+            .open_in_place(Nonce::assume_unique_for_key(nonce), aad(path), &mut text)
+            .map_err(|_| other_key())?;
+        let values: BTreeMap<String, String> =
+            serde_json::from_slice(opened).map_err(|_| other_key())?;
+        Ok(SecretOptions::new(values))
+    }
+}
+
+fn aad(path: &FsPath) -> Aad<Vec<u8>> {
+    Aad::from([b"arustio credential 1\0", path.as_str().as_bytes()].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn secrets() -> SecretOptions {
+        SecretOptions::new([("secret_access_key".to_owned(), "hunter2".to_owned())].into())
+    }
+
+    fn path(text: &str) -> FsPath {
+        FsPath::new(text).unwrap()
+    }
+
+    #[test]
+    fn a_credential_can_only_be_unsealed_for_its_own_mount() {
+        let sealer = Sealer::new(&[7; 32]).unwrap();
+        let sealed = sealer.seal(&path("/data"), &secrets()).unwrap();
+        assert!(!sealed.windows(7).any(|part| part == b"hunter2"));
+        assert_eq!(sealer.unseal(&path("/data"), &sealed).unwrap(), secrets());
+        assert!(sealer.unseal(&path("/other"), &sealed).is_err());
+        assert_ne!(sealer.seal(&path("/data"), &secrets()).unwrap(), sealed);
+    }
+
+    /// A format 1 credential, in hexadecimal, that was sealed with the previous crypto library.
+    const FORMAT_1: [&str; 2] = [
+        "01e15f575d296a14554878268dec4de35749d5e3e0852ab79a8dcd04898a3b1d",
+        "f289e908a80149c591fd7fd13b299b2e4060d93b5afb676c0021d9406f791536",
+    ];
+
+    #[test]
+    fn a_credential_sealed_by_an_older_release_can_be_unsealed() {
+        let sealed = hex::decode(FORMAT_1.concat()).unwrap();
+        let sealer = Sealer::new(&[7; 32]).unwrap();
+        assert_eq!(sealer.unseal(&path("/data"), &sealed).unwrap(), secrets());
+    }
+
+    #[test]
+    fn a_wrong_key_or_a_truncated_credential_is_rejected() {
+        let sealer = Sealer::new(&[7; 32]).unwrap();
+        let sealed = sealer.seal(&path("/data"), &secrets()).unwrap();
+        let other = Sealer::new(&[8; 32]).unwrap();
+        let error = other.unseal(&path("/data"), &sealed).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unauthenticated);
+        for length in 0..sealed.len() {
+            assert!(sealer.unseal(&path("/data"), &sealed[..length]).is_err());
+        }
+        assert!(Sealer::new(&[7; 31]).is_none());
+    }
+
+    #[test]
+    fn c1_a_credential_lost_in_a_restore_must_be_set_again() {
+        let sealer = Sealer::new(&[7; 32]).unwrap();
+        let error = sealer.unseal(&path("/data"), &[]).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unauthenticated);
+        let text = error.to_string();
+        assert!(text.contains("arustio fs update-mount /data"), "{text}");
+    }
+}

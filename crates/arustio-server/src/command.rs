@@ -1,0 +1,6 @@
+//! The subcommands of the `arustio-server` binary, and the process-wide setup that they share.
+
+pub(crate) mod health;
+pub(crate) mod offline;
+pub mod run;
+pub mod telemetry;

@@ -1,0 +1,222 @@
+//! Implements `arustio-server metadata ...`, which works on the metadata of a stopped server.
+//!
+//! The commands lock the data directory, so no server can start while they run. Results go to
+//! stdout. A backup is written under a temporary name, synced and then renamed.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Write as _};
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use arustio_meta::MemberIdentity;
+use arustio_meta::backup::{self, BackupError, BackupSummary, Restored};
+use arustio_meta::consensus::committed;
+use arustio_meta::engine::{EngineKind, Family, KvEngine};
+use arustio_meta::inspect::{self, VerifyReport};
+use arustio_types::{ByteSize, ClusterId, Incarnation, NodeId, SystemClock, WallClock as _};
+
+use crate::auth::random::random;
+use crate::command::run::print_stdout;
+use crate::config::args::MetadataCommand;
+use crate::data_dir::{DataDir, RestoreDir, write_atomically};
+use crate::error::ServerError;
+
+/// Runs a `metadata` subcommand on the data directory `data` and returns the exit code.
+pub(crate) fn run(verb: &MetadataCommand, data: &Path) -> Result<ExitCode, ServerError> {
+    match verb {
+        MetadataCommand::Backup { file } => back_up(data, file),
+        MetadataCommand::Restore { file } => restore(data, file),
+        MetadataCommand::Verify => verify(data),
+        MetadataCommand::Dump { family } => dump(data, family),
+    }
+}
+
+/// The metadata engines of a stopped server, with the lock on its data directory.
+struct OfflineMetadata {
+    log: Arc<dyn KvEngine>,
+    state: Arc<dyn KvEngine>,
+    _data: DataDir,
+}
+
+impl OfflineMetadata {
+    fn open(path: &Path) -> Result<Self, ServerError> {
+        if !path.join("meta").join("state").is_dir() {
+            let reason = "this directory contains no metadata; pass the data directory of a \
+                          metadata server with --data-dir";
+            return Err(ServerError::data_file(path, reason));
+        }
+        let data = DataDir::open(path)?;
+        Ok(Self {
+            log: open_engine(EngineKind::Log, &data.log())?,
+            state: open_engine(EngineKind::State, &data.state())?,
+            _data: data,
+        })
+    }
+
+    /// Returns whether every log entry that this server knows to be committed has been applied to
+    /// the state.
+    fn is_fully_applied(&self) -> Result<bool, ServerError> {
+        let commit = committed(&*self.log)?;
+        Ok(inspect::applied(&*self.state)?.position.index >= commit)
+    }
+}
+
+#[cfg(feature = "rocksdb")]
+fn open_engine(kind: EngineKind, path: &Path) -> Result<Arc<dyn KvEngine>, ServerError> {
+    use arustio_meta::engine::{RocksConfig, RocksEngine};
+    let config = RocksConfig::default_for(kind);
+    Ok(Arc::new(RocksEngine::open(kind, path, config)?))
+}
+
+#[cfg(not(feature = "rocksdb"))]
+fn open_engine(_: EngineKind, path: &Path) -> Result<Arc<dyn KvEngine>, ServerError> {
+    let reason = "this build only stores metadata in memory; use a build with the rocksdb feature";
+    Err(ServerError::data_file(path, reason))
+}
+
+fn backup_error(path: &Path) -> impl FnOnce(BackupError) -> ServerError {
+    let path = path.to_owned();
+    move |source| ServerError::Backup { path, source }
+}
+
+fn back_up(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
+    if file.exists() {
+        let exists = io::Error::from(io::ErrorKind::AlreadyExists);
+        return Err(ServerError::io("overwrite", file)(exists));
+    }
+    let metadata = OfflineMetadata::open(data)?;
+    if !metadata.is_fully_applied()? {
+        let reason = "some committed entries have not been applied yet; start the server, stop \
+                      it, and then run the backup again";
+        return Err(ServerError::data_file(data, reason));
+    }
+    let summary = write_file(&*metadata.state, file)?;
+    print_stdout(&format!("{}\n", format_summary(&summary, file)))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn write_file(state: &dyn KvEngine, file: &Path) -> Result<BackupSummary, ServerError> {
+    write_atomically(file, 0o666, |out| {
+        backup::write(state, out, SystemClock.now()).map_err(backup_error(file))
+    })
+}
+
+fn format_summary(summary: &BackupSummary, file: &Path) -> String {
+    let header = &summary.header;
+    format!(
+        "{}: cluster {} at entry {}, {} records, {}",
+        file.display(),
+        header.cluster,
+        header.applied.position.index,
+        summary.records,
+        ByteSize(summary.bytes).human()
+    )
+}
+
+fn restore(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
+    let open = || File::open(file).map_err(ServerError::io("open", file));
+    // Validate the entire backup before creating anything.
+    let mut reader = BufReader::new(open()?);
+    backup::check(&mut reader).map_err(backup_error(file))?;
+    let dir = RestoreDir::open(data)?;
+    let path = dir.path().to_owned();
+    let identity = MemberIdentity {
+        cluster: ClusterId::default(),
+        incarnation: Incarnation::new(u64::from_le_bytes(random()?)),
+        member: NodeId::new(1),
+    };
+    let restored = {
+        let log = open_engine(EngineKind::Log, &dir.engine("log"))?;
+        let state = open_engine(EngineKind::State, &dir.engine("state"))?;
+        let mut from = BufReader::new(open()?);
+        backup::restore(&mut from, &*log, &*state, identity).map_err(backup_error(file))?
+    };
+    let cluster = restored.summary.header.cluster;
+    dir.finish(cluster, identity.incarnation, identity.member)?;
+    print_stdout(&format_restore_report(&restored, file, &path))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn format_restore_report(restored: &Restored, file: &Path, data: &Path) -> String {
+    let mut text = format!(
+        "restored {}\ninto {}, as member 1 of a new incarnation of the cluster\nstart it with: \
+         arustio-server --data-dir {}\n",
+        format_summary(&restored.summary, file),
+        data.display(),
+        data.display()
+    );
+    for path in &restored.without_credential {
+        text.push_str(&format!(
+            "backups do not include credentials; set them again with: arustio fs update-mount \
+             {path} -o KEY=VALUE\n"
+        ));
+    }
+    if !restored.verified.is_consistent() {
+        text.push_str(
+            "the restored metadata has inconsistencies, which already existed when \
+                       the backup was taken:\n",
+        );
+        text.push_str(&format_problems(&restored.verified));
+    }
+    text
+}
+
+fn format_problems(report: &VerifyReport) -> String {
+    let mut text: String = report
+        .problems
+        .iter()
+        .map(|item| format!("{item}\n"))
+        .collect();
+    if report.more_problems > 0 {
+        text.push_str(&format!("and {} more\n", report.more_problems));
+    }
+    text
+}
+
+fn verify(data: &Path) -> Result<ExitCode, ServerError> {
+    let metadata = OfflineMetadata::open(data)?;
+    let report = inspect::verify(&*metadata.state)?;
+    let counts = format!(
+        "inodes: {}, directory entries: {}, mounts: {}, intents: {}, effects: {}, sessions: {}, \
+         block nodes: {}",
+        report.inodes,
+        report.names,
+        report.mounts,
+        report.intents,
+        report.effects,
+        report.sessions,
+        report.nodes
+    );
+    if report.is_consistent() {
+        print_stdout(&format!("consistent: {counts}\n"))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    print_stdout(&format!(
+        "{}inconsistent: {counts}\n",
+        format_problems(&report)
+    ))?;
+    Ok(ExitCode::from(1))
+}
+
+fn dump(data: &Path, names: &[String]) -> Result<ExitCode, ServerError> {
+    let all = EngineKind::State.families();
+    let mut families = Vec::new();
+    for name in names {
+        let family = Family::from_name(name).filter(|family| all.contains(family));
+        families.push(family.ok_or_else(|| ServerError::Setting {
+            setting: "--family".to_owned(),
+            reason: format!(
+                "unknown family {name:?}; expected one of {}",
+                all.iter().map(|item| item.name()).collect::<Vec<_>>().join(", ")
+            ),
+        })?);
+    }
+    let families = if families.is_empty() { all } else { &families };
+    let metadata = OfflineMetadata::open(data)?;
+    let mut out = BufWriter::new(io::stdout().lock());
+    inspect::dump(&*metadata.state, families, &mut out)?;
+    let flushed = out.flush();
+    flushed.map_err(ServerError::io("write to", Path::new("standard output")))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,157 @@
+//! The entry point of the binary: loads the settings, starts the server, prints its addresses and
+//! waits for shutdown.
+//!
+//! Results (`--print-config`, the `ready:` line) go to stdout, and everything else goes to stderr.
+//! The first signal starts a graceful shutdown, and a second one exits immediately. A fatal error
+//! in the metadata node makes the process exit with code 1.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use arustio_types::Classify as _;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::command::{health, offline, telemetry};
+use crate::config::args::{Args, ServerCommand};
+use crate::config::{self, CheckedServer};
+use crate::data_dir::create_key_file;
+use crate::error::ServerError;
+use crate::lifecycle::server::Server;
+use crate::metadata::engines::Engine;
+
+/// How long to wait at exit for runtime threads that are still running abandoned tasks.
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Exit code when a second signal interrupts the graceful shutdown.
+const EXIT_INTERRUPTED: u8 = 130;
+
+/// Runs `arustio-server` with the given arguments and returns its exit code. Errors are printed to
+/// stderr.
+pub fn main(args: &Args) -> ExitCode {
+    match start(args) {
+        Ok(code) => code,
+        Err(error) => {
+            let kind = error.kind();
+            // If stderr is closed, the error cannot be reported anywhere.
+            let _ = writeln!(io::stderr(), "error[{kind}]: {error}");
+            ExitCode::from(kind.exit_code())
+        }
+    }
+}
+
+fn start(args: &Args) -> Result<ExitCode, ServerError> {
+    if let Some(path) = &args.make_key {
+        create_key_file(path)?;
+        print_stdout(&format!(
+            "created the cluster key {}; copy it to every metadata server and keep it secret\n",
+            path.display()
+        ))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let env = environment();
+    let loaded = config::load(args, &env)?;
+    if args.print_config {
+        print_stdout(&config::print(&loaded)?)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(ServerCommand::Health { ready }) = &args.command {
+        return health::run(loaded.config.health_address()?, *ready);
+    }
+    telemetry::install(&loaded.config.log, env.get("ARUSTIO_LOG"))?;
+    for warning in &loaded.warnings {
+        tracing::warn!("{warning}");
+    }
+    let checked = loaded.config.validate()?;
+    if let Some(ServerCommand::Metadata { verb }) = &args.command {
+        return offline::run(verb, &checked.data_dir);
+    }
+    raise_open_file_limit();
+    let runtime = Runtime::new();
+    let runtime = runtime.map_err(ServerError::start("start the runtime threads"))?;
+    let code = runtime.block_on(serve(checked));
+    // Any remaining task is either finished or safe to retry. But tasks hold the engines, and
+    // RocksDB aborts if it is used while the process exits, so drop the tasks first.
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+    code
+}
+
+/// Raises the soft limit on open files to the hard limit, because each block in memory uses a file
+/// descriptor.
+fn raise_open_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit {
+        current: limit.maximum,
+        ..limit
+    };
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
+        tracing::info!("failed to raise the open file limit: {error}");
+    }
+}
+
+async fn serve(checked: CheckedServer) -> Result<ExitCode, ServerError> {
+    let mut signals = Signals::new()?;
+    let mut server = tokio::select! {
+        server = Server::open(checked, Engine::default()) => server?,
+        () = signals.next() => return Ok(ExitCode::SUCCESS),
+    };
+    // Handle signals even while the server is still waiting for its peers.
+    let result = tokio::select! {
+        result = run_until_failure(&mut server) => result,
+        () = signals.next() => Ok(ExitCode::SUCCESS),
+    };
+    tracing::info!("stopping");
+    tokio::select! {
+        () = server.stop() => {
+            tracing::info!("stopped");
+            result
+        }
+        () = signals.next() => Ok(ExitCode::from(EXIT_INTERRUPTED)),
+    }
+}
+
+/// Waits until the server is ready, prints the `ready:` line, and then waits for a fatal error.
+async fn run_until_failure(server: &mut Server) -> Result<ExitCode, ServerError> {
+    server.ready().await?;
+    print_stdout(&format!("{}\n", server.ready_line()))?;
+    let error = server.failed().await;
+    tracing::error!("{error}; shutting down because this error is fatal");
+    Ok(ExitCode::from(1))
+}
+
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    fn new() -> Result<Self, ServerError> {
+        let listen = |kind| signal(kind).map_err(ServerError::start("listen for signals"));
+        Ok(Self {
+            terminate: listen(SignalKind::terminate())?,
+            interrupt: listen(SignalKind::interrupt())?,
+        })
+    }
+
+    async fn next(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+        }
+    }
+}
+
+fn environment() -> BTreeMap<String, String> {
+    let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+        Some((name.into_string().ok()?, value.into_string().ok()?))
+    };
+    std::env::vars_os().filter_map(text).collect()
+}
+
+pub(crate) fn print_stdout(text: &str) -> Result<(), ServerError> {
+    let mut out = io::stdout().lock();
+    let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+    written.map_err(ServerError::start("write to stdout"))
+}

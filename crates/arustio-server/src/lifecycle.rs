@@ -1,0 +1,6 @@
+//! Startup and shutdown: builds a server from its settings, and owns its background tasks.
+
+pub(crate) mod compose;
+pub(crate) mod deferred;
+pub(crate) mod server;
+pub(crate) mod tasks;

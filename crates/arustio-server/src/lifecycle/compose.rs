@@ -1,0 +1,302 @@
+//! Builds a running server from its settings. This is the only module that chooses implementations.
+//!
+//! Startup locks the data directory, binds the ports and starts serving. The metadata node then
+//! bootstraps or joins its cluster in the background; until it is done, clients get an error that
+//! explains what the server is waiting for. The server is ready once the Raft group has a leader
+//! and block node registration and the background jobs have started. See [`Server`] for shutdown.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::net::TcpListener;
+
+use crate::auth::token::Token;
+use crate::block::frames::{self, Listeners};
+use crate::block::node as block_node;
+use crate::block::registration::{self, Registrar};
+use crate::config::{CheckedServer, Role};
+use crate::data_dir::DataDir;
+use crate::error::ServerError;
+use crate::lifecycle::server::{MetadataPart, Server};
+use crate::lifecycle::tasks::{Tasks, blocking};
+use crate::metadata::engines::Engine;
+use crate::metadata::garbage_collection;
+use crate::metadata::node::start::MetadataNodeStarter;
+use crate::metadata::node::{is_leader, metadata_servers, wait_for_leader};
+use crate::metadata::recovery;
+use crate::metrics::Metrics;
+use crate::net::http::{self, HttpState, Readiness};
+use crate::net::listen::{Addresses, listen, local_address, ready_line};
+use crate::net::services::admin::StateScanner;
+use crate::net::services::forward::Forwarder;
+use crate::net::services::{self, Services, admin, metadata, node, raft};
+
+impl Server {
+    /// Starts a server and waits until it accepts requests.
+    ///
+    /// This includes waiting for other servers where necessary: to bootstrap the cluster, to be
+    /// added as a member, or to elect a leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`open`](Self::open) or [`ready`](Self::ready) fails.
+    pub async fn start(checked: CheckedServer, engine: Engine) -> Result<Self, ServerError> {
+        let mut server = Self::open(checked, engine).await?;
+        match server.ready().await {
+            Ok(()) => Ok(server),
+            Err(error) => {
+                server.stop().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Starts a server without waiting for it to become ready.
+    ///
+    /// On return the server is listening. Until it is ready, it responds to clients with an error
+    /// that explains what it is waiting for.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the data directory is unusable or locked, a port cannot be bound, or the cluster
+    /// key, access token or block cache cannot be set up.
+    pub async fn open(checked: CheckedServer, engine: Engine) -> Result<Self, ServerError> {
+        let dir = checked.data_dir.clone();
+        let data = Arc::new(blocking(move || DataDir::open(&dir)).await?);
+        let grpc = listen(checked.grpc, "gRPC", "--listen").await?;
+        let http = listen(checked.http, "HTTP", "--http-listen").await?;
+        let frames = block_node::listen(&checked, &data).await?;
+        let addresses = Addresses {
+            grpc: local_address(&grpc)?,
+            frames: frames
+                .as_ref()
+                .map(|listeners| local_address(&listeners.tcp))
+                .transpose()?,
+            http: local_address(&http)?,
+        };
+        let protected_addresses: Vec<SocketAddr> = [addresses.grpc]
+            .into_iter()
+            .chain(addresses.frames)
+            .collect();
+        let token = if checked.settings.server.insecure {
+            None
+        } else {
+            Some(Arc::new(Token::write(&protected_addresses)?))
+        };
+        let endpoints = block_node::data_endpoints(&checked, addresses, frames.as_ref());
+        let advertised = checked.advertised(addresses.grpc);
+        let metrics = Metrics::new();
+        let settings = checked.settings.clone();
+        let servers = checked.cluster.metadata.clone();
+        let starter = if settings.has(Role::Metadata) {
+            let (data, metrics) = (Arc::clone(&data), metrics.clone());
+            let address = advertised.clone();
+            let prepare =
+                move || MetadataNodeStarter::prepare(&checked, data, address, engine, metrics);
+            Some(blocking(prepare).await?)
+        } else {
+            None
+        };
+        let blocks = if settings.has(Role::Block) {
+            Some(block_node::open(&settings, &data, &metrics, endpoints).await?)
+        } else {
+            None
+        };
+        let metadata = starter.as_ref().map(|starter| MetadataPart {
+            deferred: Arc::clone(&starter.deferred),
+            introduction: Arc::clone(&starter.introduction),
+            failure: starter.failure.subscribe(),
+        });
+        let readiness = Readiness {
+            metadata: metadata.as_ref().map(|part| Arc::clone(&part.deferred)),
+            ..Readiness::default()
+        };
+        let server = Self {
+            ready_line: ready_line(
+                addresses,
+                data.path(),
+                blocks.as_ref().map(|part| [part.memory, part.disk]),
+                settings.server.insecure,
+            ),
+            addresses,
+            settings,
+            advertised,
+            servers,
+            readiness: Arc::new(readiness),
+            metrics,
+            token,
+            startup: Tasks::default(),
+            jobs: Tasks::default(),
+            registration: Tasks::default(),
+            serving: Tasks::default(),
+            http: Tasks::default(),
+            metadata,
+            blocks,
+            data,
+        };
+        server.serve(grpc, http, frames);
+        if let Some(starter) = starter {
+            let stop = server.startup.stop_token();
+            server.startup.spawn("metadata", starter.run(stop));
+        }
+        Ok(server)
+    }
+
+    /// Waits until the server accepts requests. Cancel safe: if the future is dropped, call this
+    /// again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the metadata node fails or cannot join its cluster, or if the block node cannot be
+    /// registered with it.
+    pub async fn ready(&mut self) -> Result<(), ServerError> {
+        if let Some(metadata) = &self.metadata {
+            tokio::select! {
+                () = wait_for_leader(&metadata.deferred) => {}
+                error = self.failed() => return Err(error),
+            }
+        }
+        self.start_registration().await?;
+        self.start_background_jobs()?;
+        self.readiness.serving.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    fn serve(&self, grpc: TcpListener, http: TcpListener, frames: Option<Listeners>) {
+        let services = self.services();
+        let stop = self.serving.stop_token();
+        let config = self.settings.grpc.clone();
+        let token = self.token.clone();
+        self.serving
+            .spawn("grpc", services::serve(grpc, config, services, token, stop));
+        if let Some((frames, blocks)) = frames.zip(self.blocks.as_ref()) {
+            let deferred = self
+                .metadata
+                .as_ref()
+                .map(|part| Arc::clone(&part.deferred));
+            let config = self.settings.frames.clone();
+            let endpoint =
+                Arc::new(blocks.endpoint(deferred, self.token.clone(), config, &self.metrics));
+            let stop = self.serving.stop_token();
+            self.serving
+                .spawn("frames", frames::serve(frames, endpoint, stop));
+        }
+        if let Some(token) = &self.token {
+            let task = Arc::clone(token).maintain_files(self.serving.stop_token());
+            self.serving.spawn("token", task);
+        }
+        let http_state = HttpState {
+            metrics: self.metrics.clone(),
+            readiness: Arc::clone(&self.readiness),
+        };
+        self.http.spawn(
+            "http",
+            http::serve(http, http_state, self.http.stop_token()),
+        );
+    }
+
+    fn services(&self) -> Option<Services> {
+        let part = self.metadata.as_ref()?;
+        let settings = &self.settings.metadata;
+        let (deferred, metrics) = (&part.deferred, &self.metrics);
+        let forwarder = Arc::new(Forwarder::new(
+            Arc::clone(deferred),
+            self.token.is_some(),
+            metrics.clone(),
+            self.serving.stop_token(),
+        ));
+        Some(Services {
+            metadata: metadata::MetadataHandler {
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                metrics: metrics.clone(),
+                stop: self.serving.stop_token(),
+            },
+            node: node::NodeHandler {
+                metadata_node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                heartbeat_interval: settings.nodes.heartbeat,
+                metrics: metrics.clone(),
+            },
+            admin: admin::AdminHandler {
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                metrics: metrics.clone(),
+                scanner: StateScanner::new(settings.raft.snapshot_rate, self.serving.clone()),
+            },
+            raft: raft::RaftHandler {
+                handshake: Arc::clone(&part.introduction),
+                node: Arc::clone(deferred),
+                snapshot_receiver: Arc::default(),
+                metrics: metrics.clone(),
+                stop: self.serving.stop_token(),
+            },
+        })
+    }
+
+    /// Starts the task that registers this process's block node and sends its heartbeats.
+    ///
+    /// If this process is the Raft leader, the node is first registered with a single local
+    /// command, so it is in the cluster view on return.
+    async fn start_registration(&self) -> Result<(), ServerError> {
+        let Some(blocks) = &self.blocks else {
+            return Ok(());
+        };
+        let deferred = self
+            .metadata
+            .as_ref()
+            .map(|part| Arc::clone(&part.deferred));
+        let metadata_node = deferred.as_ref().and_then(|deferred| deferred.get());
+        if let Some(metadata_node) = metadata_node.filter(|metadata_node| is_leader(metadata_node))
+        {
+            let node = block_node::register(metadata_node, blocks, &self.advertised).await?;
+            *blocks.identity.node.lock() = node;
+            metadata_node.liveness.set_local_node(node);
+        }
+        let (servers, own_address) = (self.servers.clone(), self.addresses.grpc.to_string());
+        let registrar = Registrar {
+            identity: blocks.identity.clone(),
+            address: self.advertised.clone(),
+            data: blocks.endpoints.clone(),
+            servers: Box::new(move || {
+                match deferred.as_ref().and_then(|deferred| deferred.get()) {
+                    Some(metadata_node) => metadata_servers(metadata_node, &own_address),
+                    None => servers.clone(),
+                }
+            }),
+            heartbeat: self.settings.metadata.nodes.heartbeat,
+            store: Arc::clone(&blocks.store),
+            rejection: blocks.rejection.clone(),
+        };
+        let stop = self.registration.stop_token();
+        self.registration
+            .spawn("announce", registration::run_heartbeats(registrar, stop));
+        Ok(())
+    }
+
+    fn start_background_jobs(&self) -> Result<(), ServerError> {
+        let Some(metadata) = &self.metadata else {
+            return Ok(());
+        };
+        if !self.settings.recovery.enabled {
+            return Ok(());
+        }
+        let deferred = Arc::clone(&metadata.deferred);
+        let job = recovery::recover(
+            self.addresses.grpc.to_string(),
+            self.settings.recovery.parsed_stores()?,
+            self.settings.recovery.interval,
+            move || deferred.get().is_some_and(is_leader),
+            self.jobs.stop_token(),
+        );
+        self.jobs.spawn("recovery", job);
+        let (deferred, interval) = (
+            Arc::clone(&metadata.deferred),
+            self.settings.recovery.interval,
+        );
+        let job = garbage_collection::collect(deferred, interval, self.jobs.stop_token());
+        self.jobs.spawn("garbage", job);
+        Ok(())
+    }
+}

@@ -1,0 +1,10 @@
+//! The metadata server: its Raft member, how it joins a cluster, and its background jobs.
+
+pub(crate) mod bootstrap;
+pub(crate) mod engines;
+pub(crate) mod garbage_collection;
+pub(crate) mod handshake;
+pub(crate) mod liveness;
+pub(crate) mod node;
+pub(crate) mod raft_transport;
+pub(crate) mod recovery;

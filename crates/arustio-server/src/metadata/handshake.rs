@@ -1,0 +1,486 @@
+//! The handshake between metadata servers, and conversions for its messages.
+//!
+//! A server responds to handshakes as soon as it starts. It reports its member ID, the instance ID
+//! of its data directory and the fingerprint of its cluster key. Once they are available, it also
+//! reports the cluster's bootstrap record and the Raft membership.
+
+use std::time::Duration;
+
+use arustio_client::net::{self, Channel};
+use arustio_meta::MemberIdentity;
+use arustio_meta::consensus::{MemberInfo, Membership};
+use arustio_meta::namespace::limits::Limits;
+use arustio_meta::store::StoreStatus;
+use arustio_proto::common::v1::Bits128;
+use arustio_proto::failure::Failure;
+use arustio_proto::raft::v1 as wire;
+use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
+use arustio_types::{ClusterId, ErrorKind, Incarnation, NodeId};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use tonic::transport::Endpoint;
+
+use crate::auth::member_auth::{Challenge, MemberKey, Side};
+use crate::auth::random::random;
+use crate::metadata::bootstrap::{BootstrapRecord, LocalMember, Members, PeerHello};
+
+/// The version of the server-to-server protocol. Version 2 added challenge-response authentication
+/// with the cluster key.
+pub(crate) const PROTOCOL_VERSION: u32 = 2;
+/// The ID of the Raft group. There is only one.
+pub(crate) const RAFT_GROUP_ID: u64 = 0;
+/// Timeout for connecting to another server. A connection plus a handshake gets twice this time.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Sanity limit on the length of the member lists in a `Hello` response.
+const MAX_MEMBERS: usize = 4096;
+
+/// Performs both sides of the handshake between metadata servers, using this server's identity, the
+/// cluster key and the bootstrap record (the cluster's identity and initial members).
+#[derive(Debug)]
+pub(crate) struct PeerHandshake {
+    pub(crate) me: LocalMember,
+    key: MemberKey,
+    bootstrap: Mutex<Option<BootstrapRecord>>,
+}
+
+impl PeerHandshake {
+    pub(crate) fn new(me: LocalMember, key: MemberKey) -> Self {
+        Self {
+            me,
+            key,
+            bootstrap: Mutex::default(),
+        }
+    }
+
+    /// Includes `bootstrap` (the cluster's identity and initial members) in all later `Hello`
+    /// responses. The record must already be durable.
+    pub(crate) fn set_bootstrap_record(&self, bootstrap: &BootstrapRecord) {
+        *self.bootstrap.lock() = Some(bootstrap.clone());
+    }
+
+    /// Builds the `Hello` response. It includes an HMAC over the caller's challenge and this
+    /// connection's `challenge`, which proves that this server has the cluster key. `known` is the
+    /// Raft status and membership, once available.
+    pub(crate) fn hello_response(
+        &self,
+        known: Option<(StoreStatus, &Membership)>,
+        caller_challenge: &[u8],
+        challenge: &Challenge,
+    ) -> wire::HelloResponse {
+        let proof = self.key.prove(Side::Responder, caller_challenge, challenge);
+        let listed = if self.me.listed.is_empty() {
+            vec![self.me.member.get()]
+        } else {
+            self.me.listed.keys().map(|number| number.get()).collect()
+        };
+        wire::HelloResponse {
+            protocol: PROTOCOL_VERSION,
+            software: concat!("arustio-server ", env!("CARGO_PKG_VERSION")).to_owned(),
+            member: self.me.member.get(),
+            instance: Some(self.me.instance.into()),
+            key: self.me.key.to_vec().into(),
+            listed,
+            bootstrap: self.bootstrap.lock().as_ref().map(encode_bootstrap_record),
+            members: known.map(|(status, members)| encode_members(status, members)),
+            challenge: challenge.to_vec().into(),
+            proof: proof.into(),
+        }
+    }
+
+    /// Returns whether the HMAC that the caller computed over `challenge` is valid, which shows
+    /// that the caller has the cluster key.
+    pub(crate) fn verify_proof(&self, request: &wire::ProveRequest, challenge: &Challenge) -> bool {
+        let key = &self.key;
+        key.check(Side::Caller, &request.challenge, challenge, &request.proof)
+    }
+
+    /// Connects to another metadata server and authenticates both sides with the cluster key. Fails
+    /// if the server is unreachable or has a different key.
+    pub(crate) async fn connect(&self, address: &str) -> Result<Channel, Failure> {
+        with_timeout(CONNECT_TIMEOUT * 2, async {
+            let channel = connect(address).await?;
+            let (response, own_challenge) = self.exchange_hello(&channel).await?;
+            // If the fingerprints match, `exchange_hello` has already verified the proof and the
+            // challenge.
+            let peer_challenge = response.challenge.as_ref().try_into().ok();
+            let Some(peer_challenge) = peer_challenge.filter(|_| response.key == self.me.key[..])
+            else {
+                return Err(self.key_mismatch(response.member));
+            };
+            let request = wire::ProveRequest {
+                proof: self
+                    .key
+                    .prove(Side::Caller, &own_challenge, peer_challenge)
+                    .into(),
+                challenge: own_challenge.to_vec().into(),
+            };
+            let mut client = RaftServiceClient::new(channel.clone());
+            client.prove(request).await?;
+            Ok(channel)
+        })
+        .await
+    }
+
+    fn key_mismatch(&self, member: u64) -> Failure {
+        let message = format!(
+            "member {member} has a different cluster key than this server (member {}): copy the \
+             file (cluster.key in the data directory, or cluster.key_file) from one member to \
+             all others",
+            self.me.member
+        );
+        Failure::new(ErrorKind::Unauthenticated, message)
+    }
+
+    /// Sends a `Hello` request with a random challenge, and returns the response and that
+    /// challenge. Fails if the peer claims to have the same cluster key as this server but cannot
+    /// prove it.
+    async fn exchange_hello(
+        &self,
+        channel: &Channel,
+    ) -> Result<(wire::HelloResponse, Challenge), Failure> {
+        let own_challenge: Challenge = random()?;
+        let request = wire::HelloRequest {
+            protocol: PROTOCOL_VERSION,
+            member: self.me.member.get(),
+            key: self.me.key.to_vec().into(),
+            challenge: own_challenge.to_vec().into(),
+        };
+        let mut client = RaftServiceClient::new(channel.clone());
+        let response = client.hello(request).await?.into_inner();
+        // A different key is reported by the caller, which explains which file to copy.
+        if response.key == self.me.key[..] {
+            self.verify_response(&response, &own_challenge)?;
+        }
+        Ok((response, own_challenge))
+    }
+
+    fn verify_response(
+        &self,
+        response: &wire::HelloResponse,
+        own_challenge: &Challenge,
+    ) -> Result<(), Failure> {
+        if response.protocol < PROTOCOL_VERSION {
+            let software: String = response.software.chars().take(64).collect();
+            let message = format!(
+                "the peer runs {software:?}, which cannot prove the cluster key: stop all \
+                 metadata servers, install the same release on all of them, and start them"
+            );
+            return Err(Failure::new(ErrorKind::Unavailable, message));
+        }
+        let challenge = response.challenge.as_ref().try_into().ok();
+        let proven = challenge.is_some_and(|challenge| {
+            let key = &self.key;
+            key.check(Side::Responder, own_challenge, challenge, &response.proof)
+        });
+        if !proven {
+            let message = "the peer failed to prove the cluster key, so it is not a member of \
+                           this cluster";
+            return Err(Failure::new(ErrorKind::Unauthenticated, message));
+        }
+        Ok(())
+    }
+
+    /// Queries the identity and cluster state of the server at `address`.
+    pub(crate) async fn hello(&self, address: &str) -> Result<PeerHello, String> {
+        let call = with_timeout(CONNECT_TIMEOUT * 2, async {
+            let channel = connect(address).await?;
+            self.exchange_hello(&channel).await
+        });
+        match call.await {
+            Ok((response, _)) => decode_hello(response),
+            Err(failure) => Err(failure.message),
+        }
+    }
+
+    /// Requests that the server at `address` record in the Raft membership that this member ID
+    /// belongs to this server's data directory and address.
+    pub(crate) async fn bind(
+        &self,
+        address: &str,
+        identity: MemberIdentity,
+    ) -> Result<(), Failure> {
+        let call = async {
+            let channel = self.connect(address).await?;
+            let request = wire::BindRequest {
+                from: Some(encode_peer(identity)),
+                instance: Some(self.me.instance.into()),
+                address: self.me.address.clone(),
+                level: Limits::NEWEST.get(),
+            };
+            RaftServiceClient::new(channel).bind(request).await?;
+            Ok(())
+        };
+        with_timeout(Duration::from_secs(10), call).await
+    }
+}
+
+/// Runs an exchange with another server, and fails with `Timeout` after `limit`.
+async fn with_timeout<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let timed_out = |_| {
+        let message = format!("no response within {} s", limit.as_secs());
+        Failure::new(ErrorKind::Timeout, message)
+    };
+    timeout(limit, work).await.map_err(timed_out)?
+}
+
+/// Opens an unauthenticated connection to another server, waiting until it is established.
+pub(crate) async fn connect(address: &str) -> Result<Channel, Failure> {
+    let endpoint = endpoint(address)?;
+    let connected = timeout(CONNECT_TIMEOUT, net::connect_channel(&endpoint)).await;
+    let unreachable = |reason: &str| Failure::new(ErrorKind::Unavailable, reason);
+    match connected {
+        Ok(Ok(channel)) => Ok(channel),
+        Ok(Err(error)) => Err(unreachable(&root_cause(&error))),
+        Err(_) => Err(unreachable("connection timed out after 2 s")),
+    }
+}
+
+/// Returns the connection settings for another server, or `InvalidArgument` for a malformed address.
+pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Failure> {
+    let invalid_address = |error: tonic::transport::Error| {
+        let message = format!("{address:?} is not a valid address: {error}");
+        Failure::new(ErrorKind::InvalidArgument, message)
+    };
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(invalid_address)?;
+    // Keepalives detect a partitioned peer within seconds.
+    Ok(endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(Duration::from_secs(2))
+        .keep_alive_timeout(Duration::from_secs(3))
+        .keep_alive_while_idle(true))
+}
+
+/// Returns the message of the innermost error, which is the most specific: "connection refused"
+/// rather than "transport error".
+fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    cause.to_string()
+}
+
+pub(crate) fn encode_peer(identity: MemberIdentity) -> wire::Peer {
+    wire::Peer {
+        cluster: Some(identity.cluster.get().into()),
+        incarnation: identity.incarnation.get(),
+        group: RAFT_GROUP_ID,
+        member: identity.member.get(),
+    }
+}
+
+/// Validates and returns the sender's identity. The sender must be a member other than `own`, with
+/// the same cluster ID, Raft group and incarnation (an ID that changes with each restore from a
+/// backup).
+pub(crate) fn check_peer(
+    peer: Option<wire::Peer>,
+    own: MemberIdentity,
+) -> Result<MemberIdentity, Failure> {
+    let invalid = |message| Failure::new(ErrorKind::InvalidArgument, message);
+    let peer =
+        peer.ok_or_else(|| invalid("the request does not identify its sender".to_owned()))?;
+    let group = peer.group;
+    let identity = MemberIdentity {
+        cluster: ClusterId::new(bits(peer.cluster)),
+        incarnation: Incarnation::new(peer.incarnation),
+        member: NodeId::new(peer.member),
+    };
+    if (identity.cluster, identity.incarnation) != (own.cluster, own.incarnation) {
+        let message = format!(
+            "this server belongs to cluster {} (incarnation {}), but the sender belongs to \
+             cluster {} (incarnation {}): correct the configured addresses of one of them",
+            own.cluster, own.incarnation, identity.cluster, identity.incarnation
+        );
+        return Err(Failure::new(ErrorKind::Stale, message));
+    }
+    if group != RAFT_GROUP_ID || identity.member.get() == 0 || identity.member == own.member {
+        return Err(invalid(format!(
+            "member {} of group {group} is not a valid sender; check whether two servers have \
+             the same member ID",
+            identity.member
+        )));
+    }
+    Ok(identity)
+}
+
+fn encode_bootstrap_record(bootstrap: &BootstrapRecord) -> wire::Bootstrap {
+    let initial_member = |(member, info): (&NodeId, &MemberInfo)| wire::InitialMember {
+        member: member.get(),
+        address: info.address.clone(),
+        instance: Some(info.instance.into()),
+    };
+    wire::Bootstrap {
+        cluster: Some(bootstrap.cluster.get().into()),
+        incarnation: bootstrap.incarnation.get(),
+        initial_members: bootstrap
+            .initial_members
+            .iter()
+            .map(initial_member)
+            .collect(),
+    }
+}
+
+fn encode_members(status: StoreStatus, members: &Membership) -> wire::Members {
+    let member = |(number, info): (&NodeId, &MemberInfo)| wire::Member {
+        member: number.get(),
+        address: info.address.clone(),
+        instance: (info.instance != 0).then(|| info.instance.into()),
+        voter: members.is_voter(*number),
+    };
+    wire::Members {
+        position: status.applied.get(),
+        members: members.members.iter().map(member).collect(),
+        removed: members.removed.iter().map(|number| number.get()).collect(),
+        leader: status.leader.map_or(0, NodeId::get),
+    }
+}
+
+fn bits(bits: Option<Bits128>) -> u128 {
+    bits.map_or(0, u128::from)
+}
+
+fn decode_hello(response: wire::HelloResponse) -> Result<PeerHello, String> {
+    let info = |member, address, instance| {
+        let instance = bits(instance);
+        (NodeId::new(member), MemberInfo { address, instance })
+    };
+    let counts = [
+        response.listed.len(),
+        response
+            .bootstrap
+            .as_ref()
+            .map_or(0, |wire_value| wire_value.initial_members.len()),
+        response
+            .members
+            .as_ref()
+            .map_or(0, |wire_value| wire_value.members.len()),
+    ];
+    if counts.iter().any(|count| *count > MAX_MEMBERS) {
+        return Err("the Hello response lists too many members".to_owned());
+    }
+    let bootstrap = response.bootstrap.map(|wire_value| BootstrapRecord {
+        cluster: ClusterId::new(bits(wire_value.cluster)),
+        incarnation: Incarnation::new(wire_value.incarnation),
+        initial_members: wire_value
+            .initial_members
+            .into_iter()
+            .map(|entry| info(entry.member, entry.address, entry.instance))
+            .collect(),
+    });
+    let members = response.members.map(|wire_value| Members {
+        position: wire_value.position,
+        members: wire_value
+            .members
+            .into_iter()
+            .map(|entry| info(entry.member, entry.address, entry.instance))
+            .collect(),
+        removed: wire_value.removed.into_iter().map(NodeId::new).collect(),
+        leader: Some(NodeId::new(wire_value.leader)).filter(|leader| leader.get() != 0),
+    });
+    Ok(PeerHello {
+        member: NodeId::new(response.member),
+        instance: bits(response.instance),
+        key: response.key.to_vec(),
+        listed: response.listed.into_iter().map(NodeId::new).collect(),
+        bootstrap,
+        members,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn local_member(member: u64) -> LocalMember {
+        let (member, address) = (NodeId::new(member), format!("host{member}:1"));
+        LocalMember {
+            member,
+            instance: 22,
+            address: address.clone(),
+            key: [1; 4],
+            listed: [(member, address)].into(),
+        }
+    }
+
+    #[test]
+    fn hello_response_round_trips() {
+        let info = MemberInfo {
+            address: "host2:1".to_owned(),
+            instance: 22,
+        };
+        let bootstrap = BootstrapRecord {
+            cluster: ClusterId::new(3),
+            incarnation: Incarnation::new(4),
+            initial_members: [(NodeId::new(2), info.clone())].into(),
+        };
+        let handshake = PeerHandshake::new(local_member(2), MemberKey::new(&[1; 32]));
+        let respond = |known| handshake.hello_response(known, &[], &[2; 32]);
+        let empty = decode_hello(respond(None)).unwrap();
+        assert_eq!((empty.member, empty.instance), (NodeId::new(2), 22));
+        assert!(empty.bootstrap.is_none() && empty.members.is_none());
+        handshake.set_bootstrap_record(&bootstrap);
+        let mut members = Membership::with_voters([(NodeId::new(2), info)]);
+        members.removed.insert(NodeId::new(9));
+        let status = StoreStatus {
+            leader: Some(NodeId::new(2)),
+            ..StoreStatus::default()
+        };
+        let decoded = decode_hello(respond(Some((status, &members)))).unwrap();
+        assert_eq!(decoded.bootstrap, Some(bootstrap));
+        let known = decoded.members.unwrap();
+        assert_eq!(known.members, members.members);
+        assert_eq!(known.removed, members.removed);
+        assert_eq!(known.leader, Some(NodeId::new(2)));
+    }
+
+    #[test]
+    fn invalid_proof_and_older_release_produce_different_errors() {
+        let handshake = PeerHandshake::new(local_member(1), MemberKey::new(&[1; 32]));
+        let own_challenge = [3; 32];
+        let valid = handshake.hello_response(None, &own_challenge, &[2; 32]);
+        handshake.verify_response(&valid, &own_challenge).unwrap();
+        let replayed = handshake.verify_response(&valid, &[4; 32]).unwrap_err();
+        assert_eq!(replayed.kind, ErrorKind::Unauthenticated);
+        let older = wire::HelloResponse {
+            protocol: 1,
+            software: "arustio-server 0.1.0".to_owned(),
+            ..wire::HelloResponse::default()
+        };
+        let error = handshake
+            .verify_response(&older, &own_challenge)
+            .unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Unavailable);
+        assert!(
+            error.message.contains("install the same release on all"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn peer_from_another_cluster_or_with_our_member_id_is_rejected() {
+        let own = MemberIdentity {
+            cluster: ClusterId::new(1),
+            incarnation: Incarnation::new(1),
+            member: NodeId::new(1),
+        };
+        let other = MemberIdentity {
+            member: NodeId::new(2),
+            ..own
+        };
+        assert_eq!(check_peer(Some(encode_peer(other)), own).unwrap(), other);
+        let foreign = MemberIdentity {
+            cluster: ClusterId::new(9),
+            ..other
+        };
+        let error_kind = |peer| check_peer(peer, own).unwrap_err().kind;
+        assert_eq!(error_kind(Some(encode_peer(foreign))), ErrorKind::Stale);
+        assert_eq!(
+            error_kind(Some(encode_peer(own))),
+            ErrorKind::InvalidArgument
+        );
+        assert_eq!(error_kind(None), ErrorKind::InvalidArgument);
+    }
+}

@@ -1,0 +1,204 @@
+//! The connection to one Raft peer: its send queue, its message stream and its last error.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_proto::failure::Failure;
+use arustio_proto::raft::v1 as wire;
+use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
+use arustio_types::NodeId;
+use futures::stream::{self, Stream};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::Inner;
+use super::queue::Queue;
+use crate::metadata::handshake::encode_peer;
+
+/// A stream that stays open this long is considered healthy, which resets the backoff.
+const HEALTHY_STREAM_AGE: Duration = Duration::from_secs(1);
+/// Delay before reconnecting to a peer that reported this member as removed.
+const REMOVED_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The outgoing connection to one Raft peer.
+#[derive(Debug)]
+pub(super) struct Link {
+    to: NodeId,
+    pub(super) queue: Queue,
+    pub(super) stop: CancellationToken,
+    addresses: watch::Sender<Vec<String>>,
+    /// The address last tried and the error that it produced. `None` while the peer is reachable.
+    last_error: Mutex<Option<(String, String)>>,
+}
+
+/// The reason why a message stream ended.
+enum StreamEnd {
+    /// The peer's address has changed.
+    AddressChanged,
+    /// The peer reported that this member was removed from the group.
+    Removed,
+    Broken(String),
+}
+
+impl Link {
+    pub(super) fn new(to: NodeId, addresses: Vec<String>) -> Self {
+        Self {
+            to,
+            queue: Queue::default(),
+            stop: CancellationToken::new(),
+            addresses: watch::Sender::new(addresses),
+            last_error: Mutex::default(),
+        }
+    }
+
+    /// Replaces the peer's candidate addresses.
+    pub(super) fn set_addresses(&self, addresses: Vec<String>) {
+        self.addresses.send_if_modified(|current| {
+            let changed = *current != addresses;
+            *current = addresses;
+            changed
+        });
+    }
+
+    /// Returns the peer's ID, address and last error as text, or `None` if it is reachable.
+    pub(super) fn describe_error(&self) -> Option<String> {
+        let error = self.last_error.lock();
+        let (address, reason) = error.as_ref()?;
+        Some(format!("member {} at {address} ({reason})", self.to))
+    }
+
+    /// Sets or clears the last error, given as address and message. Returns `true` if it changed.
+    fn set_error(&self, error: Option<(String, String)>) -> bool {
+        let mut current = self.last_error.lock();
+        let changed = *current != error;
+        *current = error;
+        changed
+    }
+}
+
+/// Sends the link's queued messages, reconnecting with backoff, until the transport stops or the
+/// link is closed.
+pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>) {
+    let work = async {
+        let mut failures = 0;
+        loop {
+            link.queue.wait_for_message().await;
+            let started = Instant::now();
+            let address = link.address(failures);
+            let end = run_stream(&inner, &link, &address).await;
+            if started.elapsed() >= HEALTHY_STREAM_AGE {
+                failures = 0;
+            }
+            match end {
+                StreamEnd::AddressChanged => {}
+                StreamEnd::Removed => {
+                    if let Some(member) = inner.member().await {
+                        member.report_removed();
+                    }
+                    tokio::time::sleep(REMOVED_RETRY_DELAY).await;
+                }
+                StreamEnd::Broken(reason) => {
+                    handle_stream_error(&inner, &link, address, reason).await;
+                    tokio::time::sleep(inner.backoff_delay(failures)).await;
+                    failures += 1;
+                }
+            }
+        }
+    };
+    let stop = inner.stopping();
+    tokio::select! {
+        () = work => {}
+        () = stop.cancelled() => {}
+        () = link.stop.cancelled() => {}
+    }
+}
+
+async fn handle_stream_error(inner: &Inner, link: &Link, address: String, reason: String) {
+    let member = link.to;
+    if link.set_error(Some((address.clone(), reason.clone()))) {
+        tracing::warn!(%member, address, "cannot reach another metadata server: {reason}");
+    }
+    link.queue.clear();
+    if let Some(local_member) = inner.member().await {
+        local_member.report_unreachable(member);
+    }
+}
+
+impl Link {
+    /// Returns the address to try after `failures` consecutive failures, in round-robin order.
+    pub(super) fn address(&self, failures: u32) -> String {
+        let addresses = self.addresses.borrow();
+        let index = usize::try_from(failures).unwrap_or(0) % addresses.len().max(1);
+        addresses.get(index).cloned().unwrap_or_default()
+    }
+}
+
+/// Connects to `address` and streams queued messages until the stream ends.
+async fn run_stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> StreamEnd {
+    let mut addresses = link.addresses.subscribe();
+    addresses.mark_unchanged();
+    let channel = match inner.handshake.connect(address).await {
+        Ok(channel) => channel,
+        Err(failure) => return StreamEnd::Broken(failure.message),
+    };
+    let first = wire::MessagesRequest {
+        from: Some(encode_peer(inner.identity)),
+        to: link.to.get(),
+        messages: Vec::new(),
+        address: inner.handshake.me.address.clone(),
+    };
+    let mut client = RaftServiceClient::new(channel);
+    let streamed = client.messages(requests(Arc::clone(inner), Arc::clone(link), first));
+    tokio::pin!(streamed);
+    let healthy_timer = tokio::time::sleep(HEALTHY_STREAM_AGE);
+    tokio::pin!(healthy_timer);
+    let mut is_new = true;
+    loop {
+        tokio::select! {
+            result = &mut streamed => return match result {
+                Ok(response) if response.get_ref().removed => StreamEnd::Removed,
+                Ok(_) => StreamEnd::Broken("the peer closed the stream".to_owned()),
+                Err(status) => StreamEnd::Broken(Failure::from(status).message),
+            },
+            changed = addresses.changed() => if changed.is_err() || link.address(0) != address {
+                return StreamEnd::AddressChanged;
+            },
+            // The stream has not been rejected so far, so the peer is accepting messages.
+            () = &mut healthy_timer, if is_new => {
+                is_new = false;
+                if link.set_error(None) {
+                    tracing::info!(member = %link.to, address, "another metadata server is reachable again");
+                }
+            }
+        }
+    }
+}
+
+/// Returns an endless request stream: `first`, followed by batches from the link's queue.
+fn requests(
+    inner: Arc<Inner>,
+    link: Arc<Link>,
+    first: wire::MessagesRequest,
+) -> impl Stream<Item = wire::MessagesRequest> + Send + 'static {
+    stream::unfold(Some(first), move |first| {
+        let (inner, link) = (Arc::clone(&inner), Arc::clone(&link));
+        async move {
+            if let Some(first) = first {
+                return Some((first, None));
+            }
+            let messages = link.queue.next_batch().await;
+            if link.queue.take_dropped_flag()
+                && let Some(local_member) = inner.member().await
+            {
+                local_member.report_unreachable(link.to);
+            }
+            let batch = wire::MessagesRequest {
+                messages,
+                ..wire::MessagesRequest::default()
+            };
+            Some((batch, None))
+        }
+    })
+}

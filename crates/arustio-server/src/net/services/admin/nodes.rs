@@ -1,0 +1,86 @@
+//! Admin requests for block nodes. The leader serves them, because node records are replicated but
+//! heartbeats are its soft state.
+
+use std::collections::{HashMap, HashSet};
+
+use arustio_meta::MetadataStore as _;
+use arustio_proto::admin::v1 as wire;
+use arustio_proto::convert;
+use arustio_proto::failure::Failure;
+use arustio_proto::meta::v1 as meta;
+use arustio_types::cluster::NodeEntry;
+use arustio_types::meta::{Consistency, Outcome, Query, QueryResponse};
+use arustio_types::{ErrorKind, NodeId};
+use tokio::time::Instant;
+
+use super::{AdminHandler, request_timeout};
+use crate::block::registration::context;
+use crate::error::failure;
+use crate::metadata::liveness::LastHeartbeat;
+use crate::metadata::node::MetadataNode;
+use crate::net::services::{map_store_result, node, require_leader, required};
+
+impl AdminHandler {
+    pub(super) async fn node_list(&self) -> Result<wire::ListNodesResponse, Failure> {
+        let MetadataNode {
+            store, liveness, ..
+        } = self.node.get_or_unavailable()?;
+        let term = require_leader(store)?.term;
+        let latest = store.query(Query::Nodes, Consistency::Linearizable.into());
+        let QueryResponse::Nodes(entries) = map_store_result(store, latest.await)? else {
+            let message = "unexpected response type for the block node query";
+            return Err(Failure::new(ErrorKind::Internal, message));
+        };
+        let view = liveness.live_view(term, node::registered_view(store).await?);
+        let live: HashSet<NodeId> = view.nodes.iter().map(|node| node.id).collect();
+        let heartbeats = liveness.last_heartbeats(term);
+        let states = entries
+            .iter()
+            .map(|entry| node_state(entry, &live, &heartbeats));
+        Ok(wire::ListNodesResponse {
+            nodes: states.collect(),
+            epoch: view.epoch,
+        })
+    }
+
+    pub(super) async fn apply_node_change(
+        &self,
+        request: wire::ChangeNodeRequest,
+    ) -> Result<wire::ChangeNodeResponse, Failure> {
+        let change = required(request.change, "the change")?;
+        let command = convert::decode_node_change(change).map_err(failure)?;
+        let store = &self.node.get_or_unavailable()?.store;
+        let deadline = request_timeout(request.deadline_millis);
+        let proposed = store.propose(context(deadline), command).await;
+        match map_store_result(store, proposed)?.outcome {
+            // The change is committed, even if listing fails because this server is no longer the
+            // leader.
+            Outcome::Done => Ok(wire::ChangeNodeResponse {
+                nodes: self.node_list().await.ok(),
+            }),
+            Outcome::Rejected(rejection) => Err(Failure::new(rejection.kind, rejection.message)),
+            other => {
+                let message = format!("unexpected outcome of a block node change: {other:?}");
+                Err(Failure::new(ErrorKind::Internal, message))
+            }
+        }
+    }
+}
+
+fn node_state(
+    entry: &NodeEntry,
+    live: &HashSet<NodeId>,
+    heartbeats: &HashMap<NodeId, LastHeartbeat>,
+) -> wire::NodeState {
+    let id = entry.node.id;
+    let heartbeat = heartbeats.get(&id);
+    wire::NodeState {
+        entry: Some(meta::NodeEntry::from(entry)),
+        alive: live.contains(&id),
+        heartbeat_age: heartbeat
+            .map(|heartbeat| Instant::now().duration_since(heartbeat.received_at).into()),
+        tiers: heartbeat
+            .map(|heartbeat| heartbeat.tiers.clone())
+            .unwrap_or_default(),
+    }
+}

@@ -1,0 +1,515 @@
+//! The metadata gRPC service.
+//!
+//! In addition to calling the metadata store, it does three things:
+//! - It encrypts a mount's plaintext credential before proposing the command, and decrypts it for
+//!   clients that open the mount (C1).
+//! - It grants sync locks (L4) and adds the age of the cached metadata to responses (R3).
+//! - It filters the cluster view down to live block nodes.
+//!
+//! Sync locks, ages and heartbeats are soft state of the leader: a follower forwards every
+//! request to the leader, except for `Hello` and reads that accept stale data.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_client::net::Channel;
+use arustio_meta::MetadataStore;
+use arustio_meta::consensus::MonotonicClock;
+use arustio_meta::state_machine::StateMachine as _;
+use arustio_meta::store::{RaftRole, ReadOptions};
+use arustio_meta::sync_table::SyncTime;
+use arustio_proto::convert;
+use arustio_proto::failure::Failure;
+use arustio_proto::meta::v1 as wire;
+use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use arustio_proto::meta::v1::metadata_service_server::MetadataService;
+use arustio_types::client_usage::ClientUsage;
+use arustio_types::meta::credential::{Credential, SecretOptions};
+use arustio_types::meta::mount::{MountEntry, MountSpec};
+use arustio_types::meta::query::Page;
+use arustio_types::meta::sync::{MAX_SYNCED_SUBDIRS, SyncLockResult};
+use arustio_types::meta::{
+    Command, Consistency, FileKind, FileStatus, Query, QueryResponse, RequestContext,
+};
+use arustio_types::{ErrorKind, InodeId, SystemClock, WallClock};
+use arustio_ufs::registry::{Environment, OpenRequest};
+use async_trait::async_trait;
+use futures::future::join_all;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+use super::forward::{Destination, Forwarder};
+use super::node::check_no_conflict;
+use super::{
+    MESSAGE_OVERHEAD, decode_required, handle_request, map_store_result, require_leader,
+    unless_stopped,
+};
+use crate::error::failure;
+use crate::lifecycle::deferred::Deferred;
+use crate::metadata::node::MetadataNode;
+use crate::metrics::Metrics;
+
+/// Upper limit on the timeout of a metadata request.
+const MAX_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The implementation of the metadata gRPC service.
+#[derive(Debug, Clone)]
+pub(crate) struct MetadataHandler {
+    pub(crate) node: Arc<Deferred<MetadataNode>>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) metrics: Metrics,
+    /// Cancelled on shutdown, which fails requests that are waiting for other members.
+    pub(crate) stop: CancellationToken,
+}
+
+#[async_trait]
+impl MetadataService for MetadataHandler {
+    async fn hello(
+        &self,
+        _: Request<wire::HelloRequest>,
+    ) -> Result<Response<wire::HelloResponse>, Status> {
+        let work = async { Ok(self.node.get_or_unavailable()?.hello()) };
+        handle_request(&self.metrics, "hello", work).await
+    }
+
+    async fn propose(
+        &self,
+        request: Request<wire::ProposeRequest>,
+    ) -> Result<Response<wire::ProposeResponse>, Status> {
+        let send = |channel, request| async move { client(channel).propose(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let request = request.into_inner();
+        let work = async {
+            let node = self.node.get_or_unavailable()?;
+            unless_stopped(&self.stop, &node.store, node.propose_all(request)).await
+        };
+        handle_request(&self.metrics, "propose", work).await
+    }
+
+    async fn query(
+        &self,
+        request: Request<wire::QueryRequest>,
+    ) -> Result<Response<wire::QueryResponse>, Status> {
+        let destination = query_destination(request.get_ref());
+        let send = |channel, request| async move { client(channel).query(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
+        let request = request.into_inner();
+        let work = async {
+            let node = self.node.get_or_unavailable()?;
+            unless_stopped(&self.stop, &node.store, node.query(request)).await
+        };
+        handle_request(&self.metrics, "query", work).await
+    }
+
+    async fn begin_sync(
+        &self,
+        request: Request<wire::BeginSyncRequest>,
+    ) -> Result<Response<wire::BeginSyncResponse>, Status> {
+        let send = |channel, request| async move { client(channel).begin_sync(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let request = request.into_inner();
+        let work = async { self.node.get_or_unavailable()?.begin_sync(request).await };
+        handle_request(&self.metrics, "begin_sync", work).await
+    }
+
+    async fn end_sync(
+        &self,
+        request: Request<wire::EndSyncRequest>,
+    ) -> Result<Response<wire::EndSyncResponse>, Status> {
+        let send = |channel, request| async move { client(channel).end_sync(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let request = request.into_inner();
+        let work = async {
+            // A sync lock granted by an earlier leader has lapsed, and its ticket matches no lock
+            // here.
+            let syncs = &self.node.get_or_unavailable()?.syncs;
+            let below = request.below.into_iter().take(MAX_SYNCED_SUBDIRS);
+            let below: Vec<InodeId> = below.map(InodeId::new).collect();
+            syncs.record_synced_subdirs(request.ticket, &below);
+            syncs.finish(request.ticket, request.completed);
+            Ok(wire::EndSyncResponse {})
+        };
+        handle_request(&self.metrics, "end_sync", work).await
+    }
+
+    async fn tell_used(
+        &self,
+        request: Request<wire::TellUsedRequest>,
+    ) -> Result<Response<wire::TellUsedResponse>, Status> {
+        let send = |channel, request| async move { client(channel).tell_used(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let work = async {
+            // Only the leader accepts usage reports, so that the totals are in one place.
+            require_leader(&self.node.get_or_unavailable()?.store)?;
+            let usage: ClientUsage =
+                decode_required(request.into_inner().used, "the usage report")?;
+            self.metrics.clients().record(&usage);
+            Ok(wire::TellUsedResponse {})
+        };
+        handle_request(&self.metrics, "tell_used", work).await
+    }
+}
+
+/// Request handlers, available once the metadata node has started.
+impl MetadataNode {
+    fn hello(&self) -> wire::HelloResponse {
+        let identity = self.store.identity();
+        let status = self.store.status();
+        let members = self.store.membership();
+        let leader = status.leader.and_then(|leader| members.address(leader));
+        wire::HelloResponse {
+            software: concat!("arustio-server ", env!("CARGO_PKG_VERSION")).to_owned(),
+            command_format: convert::COMMAND_FORMAT,
+            cluster: Some(identity.cluster.get().into()),
+            incarnation: identity.incarnation.get(),
+            applied: status.applied.get(),
+            is_leader: status.role == RaftRole::Leader,
+            leader: leader.unwrap_or_default().to_owned(),
+            forwards: true,
+        }
+    }
+
+    /// Proposes all commands in a batched request concurrently, so that they can share one Raft log
+    /// write.
+    async fn propose_all(
+        &self,
+        mut request: wire::ProposeRequest,
+    ) -> Result<wire::ProposeResponse, Failure> {
+        let more = std::mem::take(&mut request.more);
+        check_batch_size(more.len())?;
+        let first = self.propose(request);
+        if more.is_empty() {
+            return first.await;
+        }
+        let more = join_all(more.into_iter().map(|other| self.propose(other)));
+        let (first, more) = tokio::join!(first, more);
+        let more = more.into_iter().map(isolate_rejection);
+        Ok(wire::ProposeResponse {
+            more: more.map_while(Result::ok).collect(),
+            ..isolate_rejection(first)?
+        })
+    }
+
+    async fn propose(
+        &self,
+        request: wire::ProposeRequest,
+    ) -> Result<wire::ProposeResponse, Failure> {
+        let mut context: RequestContext =
+            decode_required(request.context, "the request's context")?;
+        context.deadline = cap_timeout(context.deadline);
+        let command = convert::decode_command_with_secrets(&request.command).map_err(failure)?;
+        let command = self.prepare_command(command)?;
+        if let Command::RegisterNode {
+            instance, address, ..
+        } = &command
+        {
+            check_no_conflict(&self.store, &self.liveness, *instance, address).await?;
+        }
+        let proposed = self.store.propose(context, command).await;
+        let proposed = map_store_result(&self.store, proposed)?;
+        Ok(wire::ProposeResponse {
+            outcome: convert::encode_outcome(&proposed.outcome).into(),
+            position: proposed.position.index.get(),
+            more: Vec::new(),
+            rejected: false,
+        })
+    }
+
+    /// Validates the mount in a `Mount` or `UpdateMount` command and encrypts its credential, so
+    /// that neither an invalid mount nor a plaintext secret reaches the Raft log. Returns other
+    /// commands unchanged.
+    fn prepare_command(&self, command: Command) -> Result<Command, Failure> {
+        let seal = |spec| {
+            check_mount(&spec)?;
+            self.sealer.seal_mount(spec).map_err(failure)
+        };
+        Ok(match command {
+            Command::Mount(spec) => Command::Mount(seal(spec)?),
+            Command::UpdateMount(spec) => Command::UpdateMount(seal(spec)?),
+            other => other,
+        })
+    }
+
+    async fn query(&self, request: wire::QueryRequest) -> Result<wire::QueryResponse, Failure> {
+        let consistency: Consistency = match request.consistency {
+            Some(consistency) => decode_required(Some(consistency), "consistency")?,
+            None => Consistency::default(),
+        };
+        let packed_format = supported_packed_format(request.query.as_ref());
+        let query: Query = decode_required(request.query, "the query")?;
+        let more = decode_batched_queries(request.more)?;
+        let options = ReadOptions {
+            consistency,
+            deadline: cap_timeout(match request.deadline_millis {
+                0 => ReadOptions::DEADLINE,
+                millis => Duration::from_millis(millis),
+            }),
+        };
+        let response = match &self.run_query(query, options).await? {
+            QueryResponse::Page(page) if packed_format < convert::packed_format(page) => {
+                wire::QueryResult {
+                    kind: Some(wire::query_result::Kind::Page(convert::plain_page(page))),
+                }
+            }
+            other => other.into(),
+        };
+        Ok(wire::QueryResponse {
+            result: Some(response),
+            more: self.run_batched_queries(more, options).await?,
+        })
+    }
+
+    /// Runs the additional queries of a batch after the first one has completed.
+    ///
+    /// Stale reads suffice: the first query has already established the requested consistency, and
+    /// the state never moves backward.
+    async fn run_batched_queries(
+        &self,
+        queries: Vec<Query>,
+        options: ReadOptions,
+    ) -> Result<Vec<wire::QueryResult>, Failure> {
+        let mut responses = Vec::with_capacity(queries.len());
+        let options = ReadOptions {
+            consistency: Consistency::Stale,
+            ..options
+        };
+        for query in queries {
+            responses.push((&self.run_query(query, options).await?).into());
+        }
+        Ok(responses)
+    }
+
+    /// Runs a query and completes the response with data that the replicated state does not hold:
+    /// decrypted secrets, the time since the last sync with the object store, and which block nodes
+    /// are alive.
+    async fn run_query(
+        &self,
+        query: Query,
+        options: ReadOptions,
+    ) -> Result<QueryResponse, Failure> {
+        let result = self.store.query(query, options).await;
+        Ok(match map_store_result(&self.store, result)? {
+            QueryResponse::OpenedMount { entry, .. } => self.open_mount(entry)?,
+            QueryResponse::Mounts(entries) => {
+                QueryResponse::Mounts(self.redact_credentials(entries)?)
+            }
+            QueryResponse::Status(status) => QueryResponse::Status(self.with_sync_age(status)),
+            QueryResponse::Page(page) => QueryResponse::Page(self.page_with_sync_times(page)),
+            QueryResponse::ClusterView(view) => {
+                // Only the leader receives heartbeats.
+                let term = require_leader(&self.store)?.term;
+                QueryResponse::ClusterView(self.liveness.live_view(term, view))
+            }
+            other => other,
+        })
+    }
+
+    fn open_mount(&self, entry: MountEntry) -> Result<QueryResponse, Failure> {
+        let secrets = match self.credential(&entry)? {
+            Credential::Sealed(sealed) => {
+                let unsealed = self.sealer.unseal(&entry.spec.path, &sealed);
+                unsealed.map_err(|error| Failure::of(&error).on(&entry.spec.path))?
+            }
+            Credential::Provider | Credential::Clear(_) => Default::default(),
+        };
+        Ok(QueryResponse::OpenedMount { entry, secrets })
+    }
+
+    /// Replaces each mount's credential with a marker that only reveals whether one is set.
+    fn redact_credentials(&self, mut entries: Vec<MountEntry>) -> Result<Vec<MountEntry>, Failure> {
+        for entry in &mut entries {
+            entry.spec.credential = match self.credential(entry)? {
+                Credential::Sealed(_) => Credential::Sealed(Vec::new()),
+                Credential::Provider | Credential::Clear(_) => Credential::Provider,
+            };
+        }
+        Ok(entries)
+    }
+
+    fn credential(&self, entry: &MountEntry) -> Result<Credential, Failure> {
+        let result = self
+            .store
+            .with_state(|state| state.sealed_credential(entry.id));
+        result.map_err(failure)
+    }
+
+    /// Adds to `status` the time at which the entry's metadata was last synced with the object
+    /// store. For a directory, also adds the time at which its listing was last synced.
+    fn with_sync_age(&self, mut status: FileStatus) -> FileStatus {
+        if status.mount.is_none() {
+            return status;
+        }
+        if status.is_dir() {
+            status.checked_at = self.syncs.checked_at(status.inode, None);
+        }
+        if let (Some(freshness), Some(name)) = (&mut status.freshness, status.path.name()) {
+            let last_sync = freshness
+                .dir
+                .and_then(|dir| self.syncs.last_sync_and_age(dir, name, self.now()));
+            freshness.age = last_sync.map(|(_, age)| age);
+            status.checked_at = status.checked_at.or(last_sync.map(|(at, _)| at));
+        }
+        status
+    }
+
+    fn now(&self) -> SyncTime {
+        SyncTime {
+            elapsed: self.monotonic.now(),
+            wall: SystemClock.now(),
+        }
+    }
+
+    fn page_with_sync_times(&self, mut page: Page) -> Page {
+        let dir: InodeId = page.dir.inode;
+        page.dir.checked_at = self.syncs.checked_at(dir, None);
+        let dir_checked_at = page.dir.checked_at;
+        if !self.syncs.has_child_entries(dir) && !page.entries.has_directories() {
+            page.entries.set_checked(|_| dir_checked_at);
+            return page;
+        }
+        page.entries.set_checked(|entry| {
+            let own_checked_at = (entry.kind == FileKind::Directory)
+                .then(|| self.syncs.checked_at(entry.inode, None));
+            let by_name = || self.syncs.checked_at(dir, Some(entry.name));
+            own_checked_at.flatten().or_else(by_name)
+        });
+        page
+    }
+
+    async fn begin_sync(
+        &self,
+        request: wire::BeginSyncRequest,
+    ) -> Result<wire::BeginSyncResponse, Failure> {
+        let request = decode_required(request.request, "the sync request")?;
+        require_leader(&self.store)?;
+        // Read the index from the state, because the published status can lag behind command
+        // responses. A client that has just created a directory would otherwise sync it with an
+        // index from before its creation.
+        let applied = self
+            .store
+            .with_state(|state| state.applied().position.index);
+        let lock_result: SyncLockResult = self.syncs.acquire(&request, applied, self.now());
+        Ok(wire::BeginSyncResponse {
+            turn: Some((&lock_result).into()),
+        })
+    }
+}
+
+/// Returns a client that accepts the largest response of this service.
+fn client(channel: Channel) -> MetadataServiceClient<Channel> {
+    MetadataServiceClient::new(channel)
+        .max_decoding_message_size(convert::MAX_OUTCOME_BYTES + MESSAGE_OVERHEAD)
+}
+
+/// Returns the server that executes a query. Any server can serve a stale read, but only the leader
+/// knows which block nodes are alive and when the metadata was last synced.
+fn query_destination(request: &wire::QueryRequest) -> Destination {
+    let kind = request.query.as_ref().and_then(|query| query.kind.as_ref());
+    let is_view = matches!(kind, Some(wire::query::Kind::ClusterView(_)));
+    match request.consistency.map(Consistency::try_from) {
+        Some(Ok(Consistency::Stale)) if !is_view => Destination::Local,
+        _ => Destination::Leader,
+    }
+}
+
+/// Checks that a mount's URI, options and credential are valid and safe for clients to open.
+/// Rejects credentials that are already encrypted.
+fn check_mount(spec: &MountSpec) -> Result<(), Failure> {
+    let none = SecretOptions::default();
+    let secrets = match &spec.credential {
+        Credential::Clear(secrets) => secrets,
+        Credential::Provider => &none,
+        Credential::Sealed(_) => {
+            let message = "credentials must be sent in plaintext; the server encrypts them";
+            return Err(Failure::new(ErrorKind::InvalidArgument, message).on(&spec.path));
+        }
+    };
+    let parsed = OpenRequest::from_mount(spec, secrets, &Environment::default(), |_| None);
+    let failed = |error| Failure::of(&error).on(&spec.path);
+    parsed.map(drop).map_err(failed)
+}
+
+/// Returns the newest version of the compact encoding for directory listings that the client
+/// supports. Returns 0 for older clients, which do not support that encoding.
+fn supported_packed_format(query: Option<&wire::Query>) -> u32 {
+    match query.and_then(|query| query.kind.as_ref()) {
+        Some(wire::query::Kind::List(list)) => list.packed,
+        _ => 0,
+    }
+}
+
+/// Decodes the additional queries of a batch. Only `Stat` queries are allowed, because their
+/// responses are small.
+fn decode_batched_queries(more: Vec<wire::Query>) -> Result<Vec<Query>, Failure> {
+    check_batch_size(more.len())?;
+    more.into_iter()
+        .map(|query| match decode_required(Some(query), "a query")? {
+            stat @ Query::Stat { .. } => Ok(stat),
+            _ => Err(Failure::new(
+                ErrorKind::InvalidArgument,
+                "only stat queries can be batched",
+            )),
+        })
+        .collect()
+}
+
+/// Converts a permanent error into a response marked as rejected, so that it does not fail the
+/// other commands in the batch. Retryable and in-doubt errors are returned unchanged.
+fn isolate_rejection(
+    proposed: Result<wire::ProposeResponse, Failure>,
+) -> Result<wire::ProposeResponse, Failure> {
+    match proposed {
+        Err(failure)
+            if !failure.undecided
+                && !matches!(failure.kind, ErrorKind::Unavailable | ErrorKind::Timeout) =>
+        {
+            Ok(wire::ProposeResponse {
+                rejected: true,
+                ..wire::ProposeResponse::default()
+            })
+        }
+        proposed => proposed,
+    }
+}
+
+/// Fails if a batch with `more` items after the first exceeds the batch size limit.
+fn check_batch_size(more: usize) -> Result<(), Failure> {
+    if more < convert::MAX_REQUESTS_PER_BATCH {
+        return Ok(());
+    }
+    let message = format!(
+        "a batch of {} requests is too large; send smaller batches",
+        more + 1
+    );
+    Err(Failure::new(ErrorKind::InvalidArgument, message))
+}
+
+fn cap_timeout(deadline: Duration) -> Duration {
+    deadline.min(MAX_TIMEOUT)
+}
