@@ -360,6 +360,7 @@ async fn install_conda_package(package: &str, prefix: &Path) -> bool {
     command.status().await.is_ok_and(|status| status.success())
 }
 
+/// Returns the current user's cache directory: `$XDG_CACHE_HOME`, or else `$HOME/.cache`.
 pub fn user_cache() -> Result<PathBuf> {
     if let Some(dir) = std::env::var_os("XDG_CACHE_HOME") {
         return Ok(dir.into());
