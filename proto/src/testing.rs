@@ -107,12 +107,7 @@ fn source() -> impl Strategy<Value = Source> {
 }
 
 fn write_type() -> impl Strategy<Value = WriteType> {
-    prop_oneof![
-        Just(WriteType::Through),
-        Just(WriteType::CacheThrough),
-        Just(WriteType::AsyncThrough),
-        Just(WriteType::MustCache),
-    ]
+    prop_oneof![Just(WriteType::Through), Just(WriteType::CacheThrough),]
 }
 
 fn pending_op() -> impl Strategy<Value = PendingOp> {
@@ -178,7 +173,7 @@ fn capabilities() -> impl Strategy<Value = MountCapabilities> {
 pub fn mount_spec() -> impl Strategy<Value = MountSpec> {
     (
         (path(), TEXT, texts(), sealed_credential()),
-        (any::<bool>(), any::<bool>(), capabilities(), of(TEXT)),
+        (any::<bool>(), capabilities(), of(TEXT)),
     )
         .prop_map(|((path, uri, options, credential), rest)| MountSpec {
             path,
@@ -186,9 +181,8 @@ pub fn mount_spec() -> impl Strategy<Value = MountSpec> {
             options,
             credential,
             readonly: rest.0,
-            shared: rest.1,
-            capabilities: rest.2,
-            bound_to: rest.3,
+            capabilities: rest.1,
+            bound_to: rest.2,
         })
 }
 

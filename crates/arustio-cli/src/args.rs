@@ -459,9 +459,6 @@ pub struct MountArgs {
     /// Reject all changes under the mount point
     #[arg(long = "read-only", alias = "readonly")]
     pub readonly: bool,
-    /// Record the mount as shared. This has no effect yet: every client can use every mount
-    #[arg(long)]
-    pub shared: bool,
     /// Test access to the store and print its capabilities, without mounting it
     #[arg(long)]
     pub check: bool,

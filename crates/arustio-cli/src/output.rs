@@ -219,7 +219,6 @@ pub(crate) fn mount_json(entry: &MountEntry) -> Value {
         "path": entry.spec.path.as_str(),
         "uri": entry.spec.uri,
         "readonly": entry.spec.readonly,
-        "shared": entry.spec.shared,
         "capabilities": entry.spec.capabilities.line,
     })
 }

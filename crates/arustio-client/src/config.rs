@@ -141,8 +141,6 @@ pub struct ReadConfig {
     /// The maximum number of concurrent store requests of one large uncached read. At least 1.
     /// Default: 8.
     pub parallel: usize,
-    /// The maximum read-ahead of one open file. Default: 64 MiB.
-    pub prefetch_max: ByteSize,
     /// The total buffer memory that all readers of the client share. Must be at least
     /// `whole_object` and at least `part`. Default: 128 MiB.
     pub buffer: ByteSize,
@@ -358,7 +356,6 @@ impl Default for ReadConfig {
             whole_object: ByteSize::mib(16),
             part: ByteSize::mib(8),
             parallel: 8,
-            prefetch_max: ByteSize::mib(64),
             buffer: ByteSize::mib(128),
             fill_buffer: ByteSize::mib(32),
             fill_linger: Duration::from_secs(5),

@@ -128,7 +128,6 @@ fn mount(text: &str) -> Command {
         options: [].into(),
         credential: Credential::Clear(SecretOptions::new(secrets.into())),
         readonly: true,
-        shared: false,
         capabilities: MountCapabilities::default(),
         bound_to: None,
     })

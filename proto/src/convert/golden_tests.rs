@@ -164,7 +164,6 @@ fn spec() -> MountSpec {
         options: [("endpoint".to_owned(), "http://localhost:9000".to_owned())].into(),
         credential: Credential::Sealed(vec![1, 2, 3]),
         readonly: false,
-        shared: true,
         capabilities: MountCapabilities {
             create_only: true,
             strong_identity: true,
@@ -422,7 +421,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
             Command::SetConf {
                 path: path("/data"),
                 set: PathConf {
-                    write_type: Some(WriteType::MustCache),
+                    write_type: Some(WriteType::CacheThrough),
                     sync_interval: Some(SyncInterval::Never),
                     ..PathConf::default()
                 },

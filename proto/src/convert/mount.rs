@@ -26,7 +26,6 @@ impl From<&MountSpec> for wire::MountSpec {
             options: spec.options.clone(),
             credential: Some((&spec.credential).into()),
             readonly: spec.readonly,
-            shared: spec.shared,
             capabilities: Some((&spec.capabilities).into()),
             bound_to: spec.bound_to.clone(),
         }
@@ -42,7 +41,6 @@ impl TryFrom<wire::MountSpec> for MountSpec {
             options: options(spec.options, "mount.options")?,
             credential: message(spec.credential, "mount.credential")?,
             readonly: spec.readonly,
-            shared: spec.shared,
             capabilities: message(spec.capabilities, "mount.capabilities")?,
             bound_to: optional_text(spec.bound_to, "mount.bound_to")?,
         })
@@ -225,8 +223,6 @@ pub(super) fn write_type_code(write_type: WriteType) -> i32 {
     let code = match write_type {
         WriteType::Through => wire::WriteType::Through,
         WriteType::CacheThrough => wire::WriteType::CacheThrough,
-        WriteType::AsyncThrough => wire::WriteType::AsyncThrough,
-        WriteType::MustCache => wire::WriteType::MustCache,
     };
     code.into()
 }

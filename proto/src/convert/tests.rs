@@ -123,7 +123,6 @@ fn mount_with(credential: Credential) -> Command {
         options: BTreeMap::new(),
         credential,
         readonly: false,
-        shared: false,
         capabilities: MountCapabilities::default(),
         bound_to: None,
     })

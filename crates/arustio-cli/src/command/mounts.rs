@@ -92,7 +92,6 @@ pub(crate) async fn mount(
         uri,
         options: options(&args.options)?,
         readonly: args.readonly,
-        shared: args.shared,
     };
     if args.check {
         return check(fs, out, request).await;
@@ -160,7 +159,6 @@ pub(crate) async fn update(
             uri: args.uri.unwrap_or_else(|| current.spec.uri.clone()),
             options: merged,
             readonly: args.readonly.unwrap_or(current.spec.readonly),
-            shared: current.spec.shared,
         })
         .await?;
     if out.is_json() {
@@ -192,15 +190,11 @@ pub(crate) async fn unmount(
 }
 
 fn summary(entry: &MountEntry) -> String {
-    let mut flags = vec![if entry.spec.readonly { "ro" } else { "rw" }];
-    if entry.spec.shared {
-        flags.push("shared");
-    }
     format!(
         "{} on {} ({})",
         entry.spec.uri,
         printable(entry.spec.path.as_str()),
-        flags.join(", ")
+        if entry.spec.readonly { "ro" } else { "rw" }
     )
 }
 

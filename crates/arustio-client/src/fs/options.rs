@@ -233,19 +233,16 @@ pub struct MountRequest {
     pub options: BTreeMap<String, String>,
     /// Whether the mount rejects all changes.
     pub readonly: bool,
-    /// Whether the mount is marked as usable by users other than the one who created it.
-    pub shared: bool,
 }
 
 impl MountRequest {
-    /// Creates a request for a writable, non-shared mount with no options.
+    /// Creates a request for a writable mount with no options.
     pub fn new(path: FsPath, uri: impl Into<String>) -> Self {
         Self {
             path,
             uri: uri.into(),
             options: BTreeMap::new(),
             readonly: false,
-            shared: false,
         }
     }
 
@@ -265,7 +262,6 @@ impl std::fmt::Debug for MountRequest {
             .field("uri", &self.uri)
             .field("options", &self.options.keys().collect::<Vec<_>>())
             .field("readonly", &self.readonly)
-            .field("shared", &self.shared)
             .finish()
     }
 }

@@ -172,7 +172,6 @@ impl NamespaceOps {
                 Credential::Clear(secret.clone())
             },
             readonly: request.readonly,
-            shared: request.shared,
             capabilities: MountCapabilities::default(),
             bound_to,
         }

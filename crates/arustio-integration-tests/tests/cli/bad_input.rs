@@ -378,5 +378,5 @@ async fn usage_errors_exit_with_2_and_help_exits_with_0() {
         .fails("InvalidArgument", 2, &["block.size"]);
     env.run(&["fs", "set-conf", "/", "write.type=ASYNC_THROUGH"])
         .await
-        .fails("Unsupported", 9, &["write.type=CACHE_THROUGH"]);
+        .fails("InvalidArgument", 2, &["THROUGH or CACHE_THROUGH"]);
 }

@@ -5,7 +5,6 @@ use arustio_client::{
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{SECRET, TestCluster, p};
-use arustio_types::meta::mount::WriteType;
 
 use crate::clients::{FileSystemExt as _, SHORT_SESSION_TTL, assert_fails};
 
@@ -99,16 +98,6 @@ async fn e1_every_rejection_names_the_operation_the_path_and_the_reason() {
         &assert_fails(created, ErrorKind::Unsupported),
         "create",
         "/outside",
-    );
-    let options = CreateOptions {
-        write_type: Some(WriteType::MustCache),
-        ..CreateOptions::default()
-    };
-    let created = fs.create(&p("/data/m"), options).await;
-    assert_message(
-        &assert_fails(created, ErrorKind::Unsupported),
-        "create",
-        "/data/m",
     );
     let mount_point_error = assert_fails(fs.rm_r("/data").await, ErrorKind::Unsupported);
     assert_message(&mount_point_error, "remove", "/data");

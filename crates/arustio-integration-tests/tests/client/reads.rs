@@ -43,7 +43,6 @@ async fn r1_stream_fails_with_stale_when_its_object_is_replaced() {
         .client_with(|config| {
             config.read.whole_object = ByteSize::mib(1);
             config.read.part = ByteSize::mib(1);
-            config.read.prefetch_max = ByteSize::mib(1);
             config.read.parallel = 1;
             config.read.cache = false;
         })

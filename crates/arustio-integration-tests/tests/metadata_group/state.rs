@@ -385,7 +385,6 @@ async fn dump_shows_the_latest_records_and_no_secrets() {
         options: [].into(),
         credential: Credential::Clear(SecretOptions::new(secrets.into())),
         readonly: true,
-        shared: false,
         bound_to: None,
         capabilities: MountCapabilities::default(),
     });

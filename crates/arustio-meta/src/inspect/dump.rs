@@ -250,7 +250,6 @@ fn mount(entry: &MountEntry) -> Value {
         "uri": entry.spec.uri,
         "options": entry.spec.options,
         "readonly": entry.spec.readonly,
-        "shared": entry.spec.shared,
         "bound_to": entry.spec.bound_to,
         "capabilities": entry.spec.capabilities.line,
     })

@@ -50,7 +50,6 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> S
     };
     let conf = settings::effective(txn, &request.path)?;
     let write_type = request.write_type.unwrap_or(conf.effective_write_type());
-    settings::check_write_type(write_type, &request.path)?;
     let block_size = request.block_size.unwrap_or(conf.effective_block_size());
     let intent = Intent {
         id: IntentId::new(txn.next_id(|next| &mut next.intent)?),

@@ -73,8 +73,7 @@ fn already_mounted(existing: &MountEntry, spec: &MountSpec) -> Step<Outcome> {
     let current = &existing.spec;
     let same = current.uri == spec.uri
         && current.options == spec.options
-        && current.readonly == spec.readonly
-        && current.shared == spec.shared;
+        && current.readonly == spec.readonly;
     if same {
         return Ok(Outcome::Mounted {
             entry: existing.clone(),

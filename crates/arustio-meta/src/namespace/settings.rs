@@ -6,7 +6,6 @@
 use arustio_types::ErrorKind;
 use arustio_types::FsPath;
 use arustio_types::meta::command::{Outcome, Rejection};
-use arustio_types::meta::mount::WriteType;
 use arustio_types::meta::setting::{Origin, PathConf, SettingError};
 
 use super::limits::Limits;
@@ -62,23 +61,6 @@ fn child_prefix(path: &FsPath) -> String {
     }
 }
 
-/// Rejects a write type (the setting that selects where written data goes) that this release does
-/// not support. The check also runs when the setting is changed, so that a user cannot store a
-/// value that would make every later write fail.
-pub(crate) fn check_write_type(write_type: WriteType, path: &FsPath) -> Result<(), Rejection> {
-    match write_type {
-        WriteType::Through | WriteType::CacheThrough => Ok(()),
-        WriteType::AsyncThrough | WriteType::MustCache => Err(Rejection::on(
-            ErrorKind::Unsupported,
-            path,
-            format!(
-                "write type {write_type} is not available yet; use THROUGH or CACHE_THROUGH \
-                 (arustio fs set-conf PATH write.type=CACHE_THROUGH)"
-            ),
-        )),
-    }
-}
-
 /// Applies `set` to the settings of `path`, then removes the keys in `unset`.
 pub(crate) fn change(
     txn: &mut Txn<'_>,
@@ -87,9 +69,6 @@ pub(crate) fn change(
     unset: &[String],
     limits: &Limits,
 ) -> Step<Outcome> {
-    if let Some(write_type) = set.write_type {
-        check_write_type(write_type, path)?;
-    }
     let mut conf = set.inherit_from(&own(txn, path)?);
     conf.names_ttl = conf.names_ttl.filter(|_| limits.supports_names_ttl);
     for key in unset {

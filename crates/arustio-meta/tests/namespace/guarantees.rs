@@ -201,7 +201,6 @@ fn c1_a_plaintext_credential_never_reaches_the_log() {
         options: Default::default(),
         credential: Credential::Clear(SecretOptions::new(secrets.into())),
         readonly: false,
-        shared: false,
         capabilities: MountCapabilities::default(),
         bound_to: None,
     });

@@ -611,7 +611,6 @@ fn mount_spec(args: &ScriptLine<'_>) -> MountSpec {
             None => Credential::Provider,
         },
         readonly: args.flag("ro"),
-        shared: true,
         capabilities: MountCapabilities::default(),
         bound_to: args.value("bound").map(str::to_owned),
     }

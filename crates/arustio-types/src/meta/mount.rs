@@ -8,7 +8,7 @@ use crate::id::{InodeId, MountId};
 use crate::meta::credential::Credential;
 use crate::path::FsPath;
 
-/// Where written data goes: to the store, to the cache, or to both. This is the `write.type`
+/// Where written data goes: to the store only, or to the cache as well. This is the `write.type`
 /// setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum WriteType {
@@ -17,28 +17,17 @@ pub enum WriteType {
     /// Writes to the store, and also to the block nodes on a best-effort basis.
     #[default]
     CacheThrough,
-    /// Writes durably to the block nodes, and persists the data to the store later.
-    AsyncThrough,
-    /// Writes to the block nodes only.
-    MustCache,
 }
 
 impl WriteType {
     /// All write types.
-    pub const ALL: [Self; 4] = [
-        Self::Through,
-        Self::CacheThrough,
-        Self::AsyncThrough,
-        Self::MustCache,
-    ];
+    pub const ALL: [Self; 2] = [Self::Through, Self::CacheThrough];
 
     /// Returns the name that is used in settings, such as `CACHE_THROUGH`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Through => "THROUGH",
             Self::CacheThrough => "CACHE_THROUGH",
-            Self::AsyncThrough => "ASYNC_THROUGH",
-            Self::MustCache => "MUST_CACHE",
         }
     }
 }
@@ -62,7 +51,7 @@ impl FromStr for WriteType {
 
 /// The error returned when a string is not the name of a [`WriteType`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected THROUGH, CACHE_THROUGH, ASYNC_THROUGH or MUST_CACHE")]
+#[error("expected THROUGH or CACHE_THROUGH")]
 pub struct UnknownWriteType;
 
 /// The definition of a mount: its path, its store and how to access that store.
@@ -78,8 +67,6 @@ pub struct MountSpec {
     pub credential: Credential,
     /// Whether all changes under the mount are rejected.
     pub readonly: bool,
-    /// Whether the mount is marked as usable by users other than its creator.
-    pub shared: bool,
     /// The conditional requests and other features that the store supports (guarantee U7).
     pub capabilities: MountCapabilities,
     /// The host that a `file://` store is on, or the process that a `mem://` store is in (guarantee U8).

@@ -38,7 +38,7 @@ impl fmt::Display for SyncInterval {
 /// The settings of one path. A field that is `None` is inherited from the parent directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PathConf {
-    /// `write.type`: whether written data goes to the store, the cache, or both.
+    /// `write.type`: whether written data goes to the store only, or to the cache as well.
     pub write_type: Option<WriteType>,
     /// `sync.interval`: how long cached metadata is trusted before it is checked against the store
     /// again.
@@ -95,10 +95,7 @@ impl PathConf {
         match Self::canonical(key) {
             Some("write.type") => {
                 let parsed = value.parse();
-                self.write_type =
-                    Some(parsed.map_err(|_| {
-                        reject("THROUGH, CACHE_THROUGH, ASYNC_THROUGH or MUST_CACHE")
-                    })?);
+                self.write_type = Some(parsed.map_err(|_| reject("THROUGH or CACHE_THROUGH"))?);
             }
             Some("sync.interval") => {
                 let parsed = parse_interval(value);
@@ -175,7 +172,7 @@ impl PathConf {
         }
     }
 
-    /// Returns the `write.type` setting (whether writes go to the store, the cache or both), or the
+    /// Returns the `write.type` setting (whether writes go to the cache as well as the store), or the
     /// default if it is not set.
     pub fn effective_write_type(&self) -> WriteType {
         self.write_type.unwrap_or_default()

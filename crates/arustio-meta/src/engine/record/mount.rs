@@ -30,7 +30,6 @@ impl Record for MountEntry {
             to.text(value);
         }
         to.flag(self.spec.readonly);
-        to.flag(self.spec.shared);
         write_capabilities(&self.spec.capabilities, to);
         to.option(self.spec.bound_to.as_ref(), |to, bound| to.text(bound));
     }
@@ -46,7 +45,6 @@ impl Record for MountEntry {
                 options: read_options(from)?,
                 credential: Credential::Provider,
                 readonly: from.flag()?,
-                shared: from.flag()?,
                 capabilities: read_capabilities(from)?,
                 bound_to: from.option(|from| from.text("a host").map(str::to_owned))?,
             },
@@ -120,8 +118,6 @@ impl Record for PathConf {
             to.byte(match write_type {
                 WriteType::Through => 1,
                 WriteType::CacheThrough => 2,
-                WriteType::AsyncThrough => 3,
-                WriteType::MustCache => 4,
             });
         });
         to.option(self.sync_interval.as_ref(), |to, interval| match interval {
@@ -172,8 +168,6 @@ fn read_write_type(from: &mut Reader<'_>) -> Result<WriteType, RecordError> {
     Ok(match from.byte()? {
         1 => WriteType::Through,
         2 => WriteType::CacheThrough,
-        3 => WriteType::AsyncThrough,
-        4 => WriteType::MustCache,
         _ => return Err(RecordError::Range("a write type")),
     })
 }

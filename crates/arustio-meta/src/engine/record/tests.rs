@@ -175,7 +175,6 @@ fn mount() -> MountEntry {
             options: BTreeMap::from([("endpoint".to_owned(), "http://127.0.0.1:9000".to_owned())]),
             credential: Credential::Provider,
             readonly: true,
-            shared: false,
             capabilities: MountCapabilities {
                 create_only: true,
                 delete_if: true,

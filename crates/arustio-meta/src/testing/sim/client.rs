@@ -220,7 +220,6 @@ impl Client {
             options: BTreeMap::new(),
             credential: Credential::Provider,
             readonly: false,
-            shared: true,
             capabilities: MountCapabilities::default(),
             bound_to: None,
         };
