@@ -8,8 +8,7 @@ use anyhow::Result;
 use clap::Args;
 
 use crate::programs::{self, Profile};
-use crate::progress::{self, Targets};
-use crate::rocksdb::RocksDb;
+use crate::progress;
 use crate::shell::{Cmd, Exit};
 use crate::{setup, suite, workspace};
 
@@ -49,7 +48,7 @@ impl Chaos {
         setup::install_chaos_tools()?;
         let build = suite::programs();
         eprintln!("$ {build}");
-        progress::build(build, Targets::AllPrograms, RocksDb::System, &env)?;
+        progress::build(build, &env)?;
         let built = programs::output_dir(&workspace::members()?, Profile::Dev);
         let mut command = Cmd::new(built.join("examples").join("chaos"))
             .arg("--bin-dir")

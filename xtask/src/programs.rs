@@ -11,7 +11,7 @@ use cargo_metadata::TargetKind;
 use clap::{Args, ValueEnum};
 
 use crate::catalog::BenchmarkNames;
-use crate::progress::{self, Targets};
+use crate::progress;
 use crate::rocksdb::RocksDb;
 use crate::shell::Cmd;
 use crate::{install, setup, suite, workspace};
@@ -387,7 +387,7 @@ pub(crate) fn build_and_exec(
             let env = setup::ensure_build_tools()?;
             let build = suite::programs();
             eprintln!("$ {build}");
-            progress::build(build, Targets::AllPrograms, RocksDb::System, &env)?;
+            progress::build(build, &env)?;
             output_dir(&metadata, profile)
         }
         Profile::Release => build_optimized(&[PROGRAMS, [S3_SERVER, program.1]].concat())?,
@@ -411,7 +411,7 @@ pub(crate) fn build_optimized(programs: &[&str]) -> Result<PathBuf> {
         .arg(workspace::root()?.join("xtask/optimized.toml"))
         .args(programs.iter().flat_map(|program| ["--bin", program]));
     eprintln!("$ {build}");
-    progress::build(build, Targets::Programs(programs), RocksDb::System, &env)?;
+    progress::build(build, &env)?;
     let to = output_dir(&metadata, Profile::Release);
     copy_binaries(programs, &output_dir(&metadata, Profile::Dev), &to)?;
     Ok(to)
@@ -434,7 +434,7 @@ pub(crate) fn build_release(helpers: &[&str], rocksdb: RocksDb) -> Result<PathBu
             .arg(workspace::root()?.join("xtask/installed.toml")),
     };
     eprintln!("$ {build}");
-    progress::build(build, Targets::Released(&PROGRAMS), rocksdb, &env)?;
+    progress::build(build, &env)?;
     copy_binaries(&PROGRAMS, &target.join("release"), &to)?;
     Ok(to)
 }

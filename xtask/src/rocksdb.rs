@@ -28,14 +28,6 @@ pub(crate) enum RocksDb {
     Bundled,
 }
 
-impl RocksDb {
-    /// Returns whether a build with this option compiles RocksDB from source. `Bundled` always
-    /// does. `System` does too if this checkout is not configured to link a precompiled library.
-    pub(crate) fn is_compiled(self) -> bool {
-        self == Self::Bundled || !is_system()
-    }
-}
-
 /// A RocksDB version as `(major, minor)`.
 type Version = (u32, u32);
 
@@ -98,14 +90,6 @@ pub(crate) fn configure(requested: Option<RocksDb>) -> Result<()> {
             }
         }
     }
-}
-
-/// Returns whether builds in this checkout link a precompiled RocksDB.
-fn is_system() -> bool {
-    let chosen = config_path()
-        .and_then(|file| fs::read_to_string(file).context("RocksDB is not configured"));
-    chosen.is_ok_and(|text| text.contains("ROCKSDB_LIB_DIR"))
-        || std::env::var_os("ROCKSDB_LIB_DIR").is_some()
 }
 
 /// Describes the selected RocksDB for the output of `cargo xtask setup`.

@@ -7,7 +7,7 @@ use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -103,12 +103,6 @@ impl Cmd {
             return Ok(());
         }
         bail!("`{self}` failed ({status})")
-    }
-
-    /// Starts the command with its standard output piped to this process.
-    pub(crate) fn spawn_piped(&self) -> Result<Child> {
-        let child = self.command().stdout(Stdio::piped()).spawn();
-        child.with_context(|| format!("cannot start `{self}`"))
     }
 
     /// Runs the command and returns its standard output. Standard error is inherited.

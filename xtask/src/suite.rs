@@ -7,8 +7,7 @@ use std::time::Instant;
 use anyhow::Result;
 use clap::Args;
 
-use crate::progress::{self, Targets};
-use crate::rocksdb::RocksDb;
+use crate::progress;
 use crate::setup::{self, BuildEnv};
 use crate::shell::{Cmd, human_time};
 
@@ -43,9 +42,8 @@ pub(crate) fn regenerate_reference() -> Result<()> {
 #[derive(Debug)]
 pub(crate) struct Phase {
     cmd: Cmd,
-    /// The targets to build with progress reporting, or `None` if the phase needs no separate
-    /// build.
-    builds: Option<Targets<'static>>,
+    /// Whether the phase has a separate build step.
+    builds: bool,
     runs_tests: bool,
 }
 
@@ -56,16 +54,16 @@ impl Phase {
     }
 
     pub(crate) fn build(&self, env: &BuildEnv) -> Result<()> {
-        let Some(targets) = self.builds else {
+        if !self.builds {
             return Ok(());
-        };
+        }
         let build = if self.runs_tests {
             self.cmd.clone().arg("--no-run")
         } else {
             self.cmd.clone()
         };
         eprintln!("$ {build}");
-        progress::build(build, targets, RocksDb::System, env)
+        progress::build(build, env)
     }
 
     pub(crate) fn test(&self, filter: Option<&str>, env: &BuildEnv) -> Result<()> {
@@ -86,12 +84,12 @@ pub(crate) fn phases() -> [Phase; 2] {
     [
         Phase {
             cmd: programs(),
-            builds: Some(Targets::AllPrograms),
+            builds: true,
             runs_tests: false,
         },
         Phase {
             cmd: Cmd::cargo("test --workspace --tests").quiet_env(&threads()),
-            builds: Some(Targets::Tests),
+            builds: true,
             runs_tests: true,
         },
     ]
@@ -121,7 +119,7 @@ pub(crate) fn programs() -> Cmd {
 pub(crate) fn doc_tests() -> Phase {
     Phase {
         cmd: Cmd::cargo("test --workspace --doc"),
-        builds: None,
+        builds: false,
         runs_tests: true,
     }
 }

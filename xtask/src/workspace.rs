@@ -5,8 +5,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use cargo_metadata::{CargoOpt, Metadata, MetadataCommand, Package, Target, TargetKind};
 
-use crate::shell::Cmd;
-
 /// Returns the workspace root, regardless of the directory that `cargo xtask` was started in.
 pub(crate) fn root() -> Result<PathBuf> {
     let manifest = std::env::var_os("CARGO_MANIFEST_DIR")
@@ -29,17 +27,6 @@ pub(crate) fn members() -> Result<Metadata> {
 pub(crate) fn resolved() -> Result<Metadata> {
     let mut command = MetadataCommand::new();
     command.current_dir(root()?).features(CargoOpt::AllFeatures);
-    command.exec().context("cargo cannot resolve the workspace")
-}
-
-/// Returns the metadata with dependencies resolved for the host platform and the default features.
-pub(crate) fn resolved_for_host() -> Result<Metadata> {
-    let version = Cmd::cargo("-vV").read()?;
-    let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-    let host = host.context("`cargo -vV` did not report the host platform")?;
-    let mut command = MetadataCommand::new();
-    let filter = ["--filter-platform".to_owned(), host.to_owned()];
-    command.current_dir(root()?).other_options(filter);
     command.exec().context("cargo cannot resolve the workspace")
 }
 
