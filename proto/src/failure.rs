@@ -7,6 +7,7 @@
 
 use std::fmt;
 
+use arustio_types::error::root_cause;
 use arustio_types::{Classify, ErrorKind, FsPath, NodeId};
 use bytes::Bytes;
 use prost::Message;
@@ -192,16 +193,12 @@ fn transport_kind(code: Code) -> ErrorKind {
     }
 }
 
-/// Returns the message of the innermost error, which is the most specific: "connection refused"
-/// rather than "transport error".
+/// Returns the most specific description of a transport failure.
 fn transport_message(status: &Status) -> String {
-    let mut cause = std::error::Error::source(status);
-    let mut root_cause = None;
-    while let Some(error) = cause {
-        root_cause = Some(error.to_string());
-        cause = error.source();
+    match std::error::Error::source(status) {
+        Some(source) => root_cause(source).to_string(),
+        None => status.message().to_owned(),
     }
-    root_cause.unwrap_or_else(|| status.message().to_owned())
 }
 
 #[cfg(test)]

@@ -145,6 +145,15 @@ impl Classify for crate::path::InvalidPath {
     }
 }
 
+/// Returns the innermost error in the source chain of `error`, which is the most specific:
+/// "connection refused" rather than "transport error". Returns `error` if it has no source.
+pub fn root_cause(mut error: &dyn std::error::Error) -> &dyn std::error::Error {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

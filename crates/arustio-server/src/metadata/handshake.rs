@@ -15,6 +15,7 @@ use arustio_proto::common::v1::Bits128;
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1 as wire;
 use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
+use arustio_types::error::root_cause;
 use arustio_types::{ClusterId, ErrorKind, Incarnation, NodeId};
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -233,7 +234,7 @@ pub(crate) async fn connect(address: &str) -> Result<Channel, Failure> {
     let unreachable = |reason: &str| Failure::new(ErrorKind::Unavailable, reason);
     match connected {
         Ok(Ok(channel)) => Ok(channel),
-        Ok(Err(error)) => Err(unreachable(&root_cause(&error))),
+        Ok(Err(error)) => Err(unreachable(&root_cause(&error).to_string())),
         Err(_) => Err(unreachable("connection timed out after 2 s")),
     }
 }
@@ -251,16 +252,6 @@ pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Failure> {
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(3))
         .keep_alive_while_idle(true))
-}
-
-/// Returns the message of the innermost error, which is the most specific: "connection refused"
-/// rather than "transport error".
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
 }
 
 pub(crate) fn encode_peer(identity: MemberIdentity) -> wire::Peer {

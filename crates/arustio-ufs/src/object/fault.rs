@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::error::root_cause;
 use object_store::client::{HttpError, HttpErrorKind};
 
 use super::transfer::stall_duration;
@@ -93,8 +94,8 @@ impl Fault {
     fn from_http_error(error: &HttpError) -> Self {
         match error.kind() {
             HttpErrorKind::Connect => Self::Unreachable(describe_connect_error(error)),
-            HttpErrorKind::Decode => Self::InvalidResponse(root_cause(error)),
-            _ => Self::Interrupted(root_cause(error)),
+            HttpErrorKind::Decode => Self::InvalidResponse(describe_cause(error)),
+            _ => Self::Interrupted(describe_cause(error)),
         }
     }
 }
@@ -115,7 +116,7 @@ fn describe_connect_error(error: &HttpError) -> String {
         }
         next = current.source();
     }
-    let cause = root_cause(error);
+    let cause = describe_cause(error);
     if cause.contains("InvalidContentType") {
         return "does not use TLS; start the endpoint with http://".to_owned();
     }
@@ -128,15 +129,9 @@ fn describe_connect_error(error: &HttpError) -> String {
     format!("cannot be reached: {cause}")
 }
 
-/// Returns the message of the innermost error in the source chain, which is the most specific one.
-fn root_cause(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(current) = next {
-        text = current.to_string();
-        next = current.source();
-    }
-    sanitize_message(&text)
+/// Returns the sanitized message of the root cause of `error`.
+fn describe_cause(error: &dyn Error) -> String {
+    sanitize_message(&root_cause(error).to_string())
 }
 
 /// Prepares text from a store's response for an error message: removes control characters and
