@@ -2,12 +2,17 @@
 //!
 //! Values that are formatted with [`std::fmt::Display`] parse back exactly. Configuration files and
 //! flags use these forms instead of bare numbers.
+//!
+//! `parse-size` and `humantime` do the parsing. Formatting is done here, because a printed value must
+//! be exact and a single word, so that it can be pasted into `key=value`.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
 /// A number of bytes that is parsed and formatted with a unit, such as `4MiB`.
+///
+/// `1MiB` and `1M` are 1,048,576 bytes, and `1MB` is 1,000,000 bytes. Units are case-insensitive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ByteSize(pub u64);
 
@@ -18,12 +23,10 @@ const UNITS: [(&str, u64); 5] = [
     ("KiB", 1 << 10),
     ("B", 1),
 ];
-const DECIMAL: [(&str, u64); 4] = [
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("KB", 1_000),
-];
+
+/// The maximum length of a duration's text. `humantime` 2.4 panics if the parts of a duration add up
+/// to exactly 2^64 seconds, which takes a longer text.
+const MAX_DURATION_TEXT_BYTES: usize = 20;
 
 impl ByteSize {
     /// Creates a size of `n` kibibytes.
@@ -75,63 +78,37 @@ impl FromStr for ByteSize {
     type Err = InvalidUnit;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let trimmed = text.trim();
-        let split = trimmed
-            .find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(trimmed.len());
-        let (digits, unit) = trimmed.split_at(split);
-        let unit = unit.trim();
-        let reject = || InvalidUnit {
-            text: text.to_owned(),
-            expected: "a size such as 64MiB, 10GiB or 4096",
-        };
-        let number: u64 = digits.parse().map_err(|_| reject())?;
-        let factor = if unit.is_empty() {
-            1
+        // The unit system applies only to units without an `i`.
+        let parser = if trimmed.ends_with(['b', 'B']) {
+            parse_size::Config::new().with_decimal()
         } else {
-            size_factor(unit).ok_or_else(reject)?
+            parse_size::Config::new().with_binary()
         };
-        number.checked_mul(factor).map(ByteSize).ok_or_else(reject)
+        parser
+            .parse_size(trimmed)
+            .map(Self)
+            .map_err(|_| InvalidUnit {
+                text: text.to_owned(),
+                expected: "a size such as 64MiB, 10GiB or 4096",
+            })
     }
 }
 
-fn size_factor(unit: &str) -> Option<u64> {
-    let short = format!("{unit}iB");
-    UNITS
-        .iter()
-        .chain(DECIMAL.iter())
-        .find(|(name, _)| name.eq_ignore_ascii_case(unit) || name.eq_ignore_ascii_case(&short))
-        .map(|(_, factor)| *factor)
-}
-
-/// Parses a duration such as `10s`, `1m`, `250ms`, `2h`, `1d` or `0`.
+/// Parses a duration such as `10s`, `1m`, `250ms`, `1h30m`, `1d` or `0`.
 ///
 /// # Errors
-/// Fails on overflow, or if the text is not a whole number with a known unit. Only `0` may omit the
-/// unit.
+/// Fails if the text is not a whole number of milliseconds below 584 years. Only `0` may omit the
+/// unit. The unit `M` is rejected, because it could mean minutes or months.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidUnit> {
-    let trimmed = text.trim();
-    let split = trimmed
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(trimmed.len());
-    let (digits, unit) = trimmed.split_at(split);
-    let reject = || InvalidUnit {
-        text: text.to_owned(),
-        expected: "a duration such as 10s, 1m, 250ms or 2h",
-    };
-    let number: u64 = digits.parse().map_err(|_| reject())?;
-    let millis = match unit.trim() {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" | "min" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        "" if number == 0 => 1,
-        _ => return Err(reject()),
-    };
-    number
-        .checked_mul(millis)
-        .map(Duration::from_millis)
-        .ok_or_else(reject)
+    Some(text.trim())
+        .filter(|text| text.len() <= MAX_DURATION_TEXT_BYTES && !text.contains('M'))
+        .and_then(|text| humantime::parse_duration(text).ok())
+        // Other values could not be stored in milliseconds, or formatted and parsed back.
+        .filter(|value| u64::try_from(value.as_nanos()).is_ok_and(|nanos| nanos % 1_000_000 == 0))
+        .ok_or_else(|| InvalidUnit {
+            text: text.to_owned(),
+            expected: "a duration such as 10s, 1m, 250ms or 2h",
+        })
 }
 
 /// Formats a duration in the largest unit that divides it evenly, such as `90s` or `2m`.
@@ -214,17 +191,60 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn parses_all_forms_of_sizes_and_durations() {
-        assert_eq!("64MiB".parse(), Ok(ByteSize::mib(64)));
-        assert_eq!("1G".parse(), Ok(ByteSize::gib(1)));
-        assert_eq!("10 kb".parse(), Ok(ByteSize(10_000)));
-        assert_eq!("77".parse(), Ok(ByteSize(77)));
-        assert!("".parse::<ByteSize>().is_err());
-        assert!("5 lightyears".parse::<ByteSize>().is_err());
-        assert!("99999999999TiB".parse::<ByteSize>().is_err());
-        assert_eq!(parse_duration("0"), Ok(Duration::ZERO));
-        assert_eq!(parse_duration("1m"), Ok(Duration::from_secs(60)));
-        assert!(parse_duration("5").is_err());
+    fn size_units_are_binary_unless_they_end_in_a_plain_b() {
+        for (text, bytes) in [
+            ("77", 77),
+            ("77B", 77),
+            ("1M", 1 << 20),
+            ("1m", 1 << 20),
+            ("1MiB", 1 << 20),
+            ("1mib", 1 << 20),
+            ("1MB", 1_000_000),
+            (" 10 kb ", 10_000),
+            ("1G", 1 << 30),
+            ("1.5 GiB", 3 << 29),
+            ("18446744073709551615", u64::MAX),
+        ] {
+            assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
+        }
+    }
+
+    #[test]
+    fn malformed_and_overflowing_sizes_are_rejected() {
+        let overflowing = ["99999999999TiB", "16777216T", "18446744073709551616"];
+        for text in ["", "MiB", "-1", "5 lightyears"].iter().chain(&overflowing) {
+            let error = text.parse::<ByteSize>().expect_err(text).to_string();
+            assert!(error.contains("such as 64MiB"), "{error}");
+        }
+    }
+
+    #[test]
+    fn durations_are_parsed_in_every_unit() {
+        for (text, millis) in [
+            ("0", 0),
+            ("250ms", 250),
+            ("1.5s", 1_500),
+            (" 10 s ", 10_000),
+            ("1m", 60_000),
+            ("1min", 60_000),
+            ("1h30m", 5_400_000),
+            ("1d", 86_400_000),
+        ] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)));
+        }
+    }
+
+    #[test]
+    fn ambiguous_inexact_and_overflowing_durations_are_rejected() {
+        let overflowing = [
+            "585y",
+            "9999999999999999999d",
+            "18446744073709551615s1000ms",
+        ];
+        for text in ["", "5", "-1s", "1M", "500us"].iter().chain(&overflowing) {
+            let error = parse_duration(text).expect_err(text).to_string();
+            assert!(error.contains("such as 10s"), "{error}");
+        }
     }
 
     proptest! {
