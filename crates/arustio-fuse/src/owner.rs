@@ -3,14 +3,14 @@
 //! The namespace stores names, because ids differ between hosts. A file with no owner, or with an owner
 //! that this host does not know, belongs to the mount's default owner (`--uid` and `--gid`).
 
-use std::collections::HashMap;
-use std::hash::Hash;
+use std::num::NonZeroUsize;
 
+use lru::LruCache;
 use nix::unistd::{Gid, Group, Uid, User};
 use parking_lot::Mutex;
 
 /// The size limit of each cache, so that the contents of the namespace cannot exhaust memory.
-const MAX_CACHED_NAMES: usize = 10_000;
+const MAX_CACHED_NAMES: NonZeroUsize = NonZeroUsize::new(10_000).unwrap();
 
 /// Maps owner and group names to local IDs for one mount, with a default owner and cached lookups.
 #[derive(Debug)]
@@ -21,21 +21,20 @@ pub(crate) struct Owners {
     groups: NameCache,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct NameCache {
-    ids: Mutex<HashMap<String, Option<u32>>>,
-    names: Mutex<HashMap<u32, String>>,
+    ids: Mutex<LruCache<String, Option<u32>>>,
+    names: Mutex<LruCache<u32, String>>,
 }
 
 impl Owners {
     /// Creates a mapping with this default owner and group.
     pub(crate) fn new(uid: u32, gid: u32) -> Self {
-        let (users, groups) = (NameCache::default(), NameCache::default());
         Self {
             uid,
             gid,
-            users,
-            groups,
+            users: NameCache::new(),
+            groups: NameCache::new(),
         }
     }
 
@@ -84,6 +83,13 @@ impl Owners {
 }
 
 impl NameCache {
+    fn new() -> Self {
+        Self {
+            ids: Mutex::new(LruCache::sparse(MAX_CACHED_NAMES)),
+            names: Mutex::new(LruCache::sparse(MAX_CACHED_NAMES)),
+        }
+    }
+
     fn id(&self, name: &str, resolve: impl Fn(&str) -> Option<u32>) -> Option<u32> {
         if name.is_empty() {
             return None;
@@ -92,7 +98,7 @@ impl NameCache {
             return *id;
         }
         let id = resolve(name).or_else(|| name.parse().ok());
-        insert_bounded(&self.ids, name.to_owned(), id);
+        self.ids.lock().put(name.to_owned(), id);
         id
     }
 
@@ -101,17 +107,9 @@ impl NameCache {
             return name.clone();
         }
         let name = resolve(id).unwrap_or_else(|| id.to_string());
-        insert_bounded(&self.names, id, name.clone());
+        self.names.lock().put(id, name.clone());
         name
     }
-}
-
-fn insert_bounded<K: Eq + Hash, V>(map: &Mutex<HashMap<K, V>>, key: K, value: V) {
-    let mut map = map.lock();
-    if map.len() >= MAX_CACHED_NAMES {
-        map.clear();
-    }
-    map.insert(key, value);
 }
 
 #[cfg(test)]

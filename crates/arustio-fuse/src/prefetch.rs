@@ -7,6 +7,7 @@
 
 use std::collections::HashMap;
 use std::future::ready;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use arustio_client::{FileSystem, FsError, ListOptions, OpenOptions};
 use arustio_types::meta::FileStatus;
 use arustio_types::{FileId, FsPath};
 use futures::StreamExt as _;
+use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
@@ -39,7 +41,7 @@ const MAX_UNREAD_BYTES: usize = 512 << 20;
 /// bounds the number of files.
 const MIN_FILE_WEIGHT: u32 = 32 << 10;
 const MAX_CONCURRENT_FETCHES: usize = 64;
-const MAX_DIRECTORIES: usize = 1_024;
+const MAX_DIRECTORIES: NonZeroUsize = NonZeroUsize::new(1_024).unwrap();
 /// Prefetching stops when the application has read nothing for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// All state is reset when no prefetched file has been read for this long.
@@ -57,7 +59,7 @@ pub(crate) struct Prefetcher {
 #[derive(Debug)]
 struct State {
     /// The prefetch state of each directory, by its inode number.
-    directories: HashMap<u64, Directory>,
+    directories: LruCache<u64, Directory>,
     unread: HashMap<FileId, Unread>,
     last_hit: Instant,
 }
@@ -82,7 +84,7 @@ impl Prefetcher {
     pub(crate) fn new() -> Self {
         Self {
             state: Mutex::new(State {
-                directories: HashMap::new(),
+                directories: LruCache::sparse(MAX_DIRECTORIES),
                 unread: HashMap::new(),
                 last_hit: Instant::now(),
             }),
@@ -113,12 +115,7 @@ impl Prefetcher {
             state.directories.clear();
         }
         let directories = &mut state.directories;
-        if !directories.contains_key(&directory) && directories.len() >= MAX_DIRECTORIES {
-            directories.clear();
-        }
-        let directory = directories
-            .entry(directory)
-            .or_insert(Directory::Observed(0));
+        let directory = directories.get_or_insert_mut(directory, || Directory::Observed(0));
         match directory {
             // There is no block node, or none with free space.
             Directory::Prefetching(credits) if prefetched && missed => credits.close(),

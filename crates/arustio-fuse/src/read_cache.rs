@@ -9,7 +9,6 @@
 //! The key is the file id. All versions with one id share their common prefix, so an entry is valid up
 //! to its size for every one of them.
 
-use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,6 +17,7 @@ use std::time::SystemTime;
 
 use arustio_types::FileId;
 use bytes::Bytes;
+use lru::LruCache;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -35,12 +35,10 @@ pub(crate) struct ReadCache {
     index: Mutex<Index>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Index {
-    entries: HashMap<FileId, Entry>,
+    entries: LruCache<FileId, Entry>,
     bytes: u64,
-    /// A logical clock for the LRU order.
-    clock: u64,
 }
 
 #[derive(Debug)]
@@ -49,7 +47,6 @@ struct Entry {
     size: u64,
     /// The file's mtime after this mount's last write.
     modified: Option<SystemTime>,
-    last_used: u64,
     open: Weak<File>,
     /// Whether the kernel was given the file to read directly (FUSE passthrough). A memory mapping
     /// of it can outlive every handle, so its bytes must never change.
@@ -69,22 +66,22 @@ impl ReadCache {
         Self {
             dir,
             has_fixed_size,
-            index: Mutex::default(),
+            index: Mutex::new(Index {
+                entries: LruCache::unbounded(),
+                bytes: 0,
+            }),
         }
     }
 
     /// Opens the cached copy of the file version with this `id` and `size`, if there is one.
     pub(crate) fn open(&self, id: FileId, size: u64) -> Option<CachedFile> {
         let mut index = self.index.lock();
-        index.clock += 1;
-        let now = index.clock;
-        let entry = index.entries.get_mut(&id).filter(|e| e.size == size)?;
-        entry.last_used = now;
-
+        let entry = index.entries.peek_mut(&id).filter(|e| e.size == size)?;
         let Some(file) = entry.open() else {
             index.remove(id);
             return None;
         };
+        index.entries.promote(&id);
         Some(CachedFile { id, size, file })
     }
 
@@ -108,7 +105,7 @@ impl ReadCache {
         let mut index = self.index.lock();
         let own_references =
             usize::from(own.is_some_and(|own| own.id == id && index.entry_of(own).is_some()));
-        let entry = index.entries.get(&id).filter(|entry| entry.size == size)?;
+        let entry = index.entries.peek(&id).filter(|entry| entry.size == size)?;
         if entry.may_be_mapped || entry.open.strong_count() > own_references {
             return None;
         }
@@ -120,7 +117,7 @@ impl ReadCache {
     /// Deletes the copy of a file unless it is open.
     pub(crate) fn evict(&self, id: FileId) {
         let mut index = self.index.lock();
-        let is_closed = index.entries.get(&id).is_some_and(Entry::is_closed);
+        let is_closed = index.entries.peek(&id).is_some_and(Entry::is_closed);
         let removed = is_closed.then(|| index.remove(id));
         // Deleting a large file takes a while.
         drop(index);
@@ -131,17 +128,15 @@ impl ReadCache {
     pub(crate) fn insert(&self, disk: DiskFile, cached: &CachedFile) {
         let mut index = self.index.lock();
         let replaced = index.remove(cached.id);
-        index.clock += 1;
         index.bytes += cached.size;
         let entry = Entry {
             disk,
             size: cached.size,
             modified: modified(&cached.file),
-            last_used: index.clock,
             open: Arc::downgrade(&cached.file),
             may_be_mapped: false,
         };
-        index.entries.insert(cached.id, entry);
+        index.entries.put(cached.id, entry);
         drop(index);
         drop(replaced);
         let capacity = self.capacity();
@@ -185,8 +180,7 @@ impl ReadCache {
     /// Evicts the least recently used file that is not open. Returns `false` if there is none.
     pub(crate) fn evict_oldest(&self) -> bool {
         let mut index = self.index.lock();
-        let closed = index.entries.iter().filter(|(_, entry)| entry.is_closed());
-        let oldest = closed.min_by_key(|(_, entry)| entry.last_used);
+        let oldest = index.entries.iter().rfind(|(_, entry)| entry.is_closed());
         let removed = oldest.map(|(id, _)| *id).and_then(|id| index.remove(id));
         drop(index);
         removed.is_some()
@@ -224,12 +218,12 @@ impl Index {
     /// Returns the index entry of the open file `cached`, or `None` if another copy has replaced
     /// it.
     fn entry_of(&mut self, cached: &CachedFile) -> Option<&mut Entry> {
-        let entry = self.entries.get_mut(&cached.id)?;
+        let entry = self.entries.peek_mut(&cached.id)?;
         (entry.open.as_ptr() == Arc::as_ptr(&cached.file)).then_some(entry)
     }
 
     fn remove(&mut self, id: FileId) -> Option<Entry> {
-        let entry = self.entries.remove(&id)?;
+        let entry = self.entries.pop(&id)?;
         self.bytes -= entry.size;
         Some(entry)
     }

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::{InodeId, LogIndex, Timestamp};
+use lru::LruCache;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -75,9 +76,8 @@ struct Inner {
     /// and its entries are adjacent.
     entries: BTreeMap<SyncTarget, Entry>,
     /// The tracked directories and entries ordered by last use, for LRU eviction.
-    lru: BTreeMap<u64, SyncTarget>,
+    lru: LruCache<SyncTarget, ()>,
     tickets: HashMap<u64, SyncTarget>,
-    use_counter: u64,
     rng: StdRng,
 }
 
@@ -85,7 +85,6 @@ struct Inner {
 struct Entry {
     last_sync: Option<SyncTime>,
     lock: Option<SyncLock>,
-    last_used: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -107,9 +106,8 @@ impl SyncTable {
             limits,
             inner: Mutex::new(Inner {
                 entries: BTreeMap::new(),
-                lru: BTreeMap::new(),
+                lru: LruCache::unbounded(),
                 tickets: HashMap::new(),
-                use_counter: 0,
                 rng: StdRng::seed_from_u64(seed),
             }),
         }
@@ -286,12 +284,8 @@ impl Inner {
     }
 
     fn touch(&mut self, target: &SyncTarget) {
-        self.use_counter += 1;
-        let last_used = self.use_counter;
-        if let Some(entry) = self.entries.get_mut(target) {
-            self.lru.remove(&entry.last_used);
-            entry.last_used = last_used;
-            self.lru.insert(last_used, target.clone());
+        if self.entries.contains_key(target) {
+            self.lru.put(target.clone(), ());
         }
     }
 
@@ -340,7 +334,7 @@ impl Inner {
 
     fn evict(&mut self, limit: usize) {
         while self.entries.len() > limit.max(1) {
-            let Some((_, oldest)) = self.lru.pop_first() else {
+            let Some((oldest, ())) = self.lru.pop_lru() else {
                 return;
             };
             self.remove(&oldest);
@@ -349,7 +343,7 @@ impl Inner {
 
     fn remove(&mut self, target: &SyncTarget) {
         if let Some(entry) = self.entries.remove(target) {
-            self.lru.remove(&entry.last_used);
+            self.lru.pop(target);
             if let Some(lock) = entry.lock {
                 self.tickets.remove(&lock.ticket);
             }

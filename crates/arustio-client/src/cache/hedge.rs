@@ -9,10 +9,11 @@
 //! counts are halved periodically so that old samples decay. A canceled request is recorded with
 //! the time that it was waited for.
 
-use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use arustio_types::NodeId;
+use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -36,8 +37,8 @@ const MAX_HEDGE_DELAY: Duration = Duration::from_secs(1);
 const MIN_SAMPLES: u32 = 32;
 /// When a histogram holds this many samples, all its counts are halved.
 const DECAY_THRESHOLD: u32 = 2048;
-/// The maximum number of nodes with a latency histogram. At this limit, all histograms are dropped.
-const MAX_TRACKED_NODES: usize = 10_000;
+/// The maximum number of nodes with a latency histogram.
+const MAX_TRACKED_NODES: NonZeroUsize = NonZeroUsize::new(10_000).unwrap();
 
 /// The number of histogram buckets: four per power of two, from 64 microseconds to 4 seconds.
 const BUCKETS: usize = 4 * 16;
@@ -72,9 +73,9 @@ pub(crate) struct Hedges {
     inner: Mutex<Inner>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Inner {
-    nodes: HashMap<NodeId, Histogram>,
+    nodes: LruCache<NodeId, Histogram>,
     credits: u32,
     stats: HedgeStats,
 }
@@ -84,7 +85,11 @@ impl Hedges {
     pub(crate) fn new(enabled: bool) -> Self {
         Self {
             enabled,
-            inner: Mutex::default(),
+            inner: Mutex::new(Inner {
+                nodes: LruCache::sparse(MAX_TRACKED_NODES),
+                credits: 0,
+                stats: HedgeStats::default(),
+            }),
         }
     }
 
@@ -176,10 +181,10 @@ impl Hedges {
     fn record_latency(&self, node: NodeId, started: Instant) {
         let latency = started.elapsed();
         let mut inner = self.inner.lock();
-        if inner.nodes.len() >= MAX_TRACKED_NODES && !inner.nodes.contains_key(&node) {
-            inner.nodes.clear();
-        }
-        inner.nodes.entry(node).or_default().add(latency);
+        inner
+            .nodes
+            .get_or_insert_mut(node, Histogram::default)
+            .add(latency);
     }
 }
 

@@ -4,8 +4,8 @@
 //! about the object at a key. Losing an entry costs an extra request, and never causes a wrong
 //! result.
 
-use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,11 +13,12 @@ use std::time::Duration;
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::setting::SyncInterval;
 use arustio_types::{FsPath, MountId};
+use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The maximum number of entries in each map. A map that is full is cleared.
-const MAX_ENTRIES: usize = 8_192;
+/// The maximum number of entries in each map. The least recently used is evicted.
+const MAX_ENTRIES: NonZeroUsize = NonZeroUsize::new(8_192).unwrap();
 /// How long a path's cached settings are trusted.
 const SETTINGS_TTL: Duration = Duration::from_secs(1);
 /// The maximum pause between two file creations while this client counts as populating a new
@@ -33,18 +34,18 @@ const PROBES_BEFORE_LISTING: usize = 8;
 const THRESHOLD_GROWTH_FACTOR: usize = 4;
 
 /// An in-memory cache of recent syncs and of each path's `sync.interval`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct FreshnessCache {
-    keys: Mutex<HashMap<(MountId, String), Instant>>,
-    intervals: Mutex<HashMap<FsPath, (Instant, SyncInterval)>>,
+    keys: Mutex<LruCache<(MountId, String), Instant>>,
+    intervals: Mutex<LruCache<FsPath, (Instant, SyncInterval)>>,
     /// The number of individual probes in each directory, by its key prefix.
-    probe_counts: Mutex<HashMap<(MountId, String), ProbeCount>>,
+    probe_counts: Mutex<LruCache<(MountId, String), ProbeCount>>,
     /// The store listings in progress, by mount and key prefix. Each value holds the listing's
     /// start time and its position: all entries that sort before that name have been applied to the
     /// namespace.
-    partial_listings: Mutex<HashMap<(MountId, String), (Instant, String)>>,
+    partial_listings: Mutex<LruCache<(MountId, String), (Instant, String)>>,
     /// Recent responses from the namespace that a path does not exist.
-    missing: Mutex<HashMap<FsPath, (Instant, Absent)>>,
+    missing: Mutex<LruCache<FsPath, (Instant, Absent)>>,
     /// The number of syncs recorded so far.
     generation: AtomicU64,
     key_locks: StripedLocks,
@@ -71,6 +72,20 @@ struct ProbeCount {
     threshold: usize,
 }
 
+impl Default for FreshnessCache {
+    fn default() -> Self {
+        Self {
+            keys: Mutex::new(LruCache::sparse(MAX_ENTRIES)),
+            intervals: Mutex::new(LruCache::sparse(MAX_ENTRIES)),
+            probe_counts: Mutex::new(LruCache::sparse(MAX_ENTRIES)),
+            partial_listings: Mutex::new(LruCache::sparse(MAX_ENTRIES)),
+            missing: Mutex::new(LruCache::sparse(MAX_ENTRIES)),
+            generation: AtomicU64::new(0),
+            key_locks: StripedLocks::default(),
+        }
+    }
+}
+
 impl FreshnessCache {
     /// Returns a counter that increases before any new sync becomes visible to
     /// [`synced_within`](Self::synced_within).
@@ -82,15 +97,15 @@ impl FreshnessCache {
     /// directory.
     pub(crate) fn synced_within(&self, mount: MountId, key: &str, max_age: Duration) -> bool {
         let now = Instant::now();
-        let keys = self.keys.lock();
-        let fresh = |key: &str| {
+        let mut keys = self.keys.lock();
+        let mut fresh = |key: &str| {
             let synced_at = keys.get(&(mount, key.to_owned()));
             synced_at.is_some_and(|at| now.duration_since(*at) < max_age)
         };
         let bare = key.strip_suffix('/').unwrap_or(key);
         let dir_prefix = bare.rfind('/').map_or("", |slash| &bare[..=slash]);
         let in_partial_listing = || {
-            let partial_listings = self.partial_listings.lock();
+            let mut partial_listings = self.partial_listings.lock();
             let progress = partial_listings.get(&(mount, dir_prefix.to_owned()));
             progress.is_some_and(|(at, below)| {
                 now.duration_since(*at) < max_age && bare[dir_prefix.len()..] < **below
@@ -103,8 +118,8 @@ impl FreshnessCache {
     /// found missing in the namespace. The sync must be at most `max_age` old. It must have listed
     /// the key's directory, or found nothing under the key or under one of its ancestors.
     pub(crate) fn is_free(&self, mount: MountId, key: &str, max_age: Duration) -> bool {
-        let keys = self.keys.lock();
-        let fresh = |text: String| {
+        let mut keys = self.keys.lock();
+        let mut fresh = |text: String| {
             let synced_at = keys.get(&(mount, text));
             synced_at.is_some_and(|at| at.elapsed() < max_age)
         };
@@ -125,8 +140,8 @@ impl FreshnessCache {
     /// stops creating files, lookups check the store again, because the application may be polling
     /// for another client's files.
     pub(crate) fn is_being_filled(&self, mount: MountId, prefix: &str, max_age: Duration) -> bool {
-        let keys = self.keys.lock();
-        let within = |text, max_age| {
+        let mut keys = self.keys.lock();
+        let mut within = |text, max_age| {
             keys.get(&(mount, text))
                 .is_some_and(|at| at.elapsed() < max_age)
         };
@@ -138,28 +153,30 @@ impl FreshnessCache {
     /// Records that this client is creating a file at `key`.
     pub(crate) fn record_created(&self, mount: MountId, key: &str) {
         let prefix = key.rfind('/').map_or("", |slash| &key[..=slash]);
-        insert(&self.keys, (mount, created_in_key(prefix)), Instant::now());
+        self.keys
+            .lock()
+            .put((mount, created_in_key(prefix)), Instant::now());
     }
 
     /// Records that a sync that began at `started` found nothing under `prefix`, which ends in `/`.
     pub(crate) fn record_empty_prefix(&self, mount: MountId, prefix: &str, started: Instant) {
-        insert(&self.keys, (mount, empty_prefix_key(prefix)), started);
+        self.keys
+            .lock()
+            .put((mount, empty_prefix_key(prefix)), started);
     }
 
     /// Caches the namespace's response that `path` does not exist. Applications often stat a file
     /// just before creating it.
     pub(crate) fn record_missing(&self, path: &FsPath, absent: &Absent) {
-        insert(
-            &self.missing,
-            path.clone(),
-            (Instant::now(), absent.clone()),
-        );
+        self.missing
+            .lock()
+            .put(path.clone(), (Instant::now(), absent.clone()));
     }
 
     /// Removes and returns the cached response that `path` does not exist, unless the settings in
     /// it have expired.
     pub(crate) fn take_missing(&self, path: &FsPath) -> Option<Absent> {
-        let (at, absent) = self.missing.lock().remove(path)?;
+        let (at, absent) = self.missing.lock().pop(path)?;
         (at.elapsed() < SETTINGS_TTL).then_some(absent)
     }
 
@@ -174,7 +191,7 @@ impl FreshnessCache {
     /// Records that `key` was checked by a sync that began at `started`.
     pub(crate) fn record_key(&self, mount: MountId, key: &str, started: Instant) {
         self.generation.fetch_add(1, Ordering::SeqCst);
-        insert(&self.keys, (mount, key.to_owned()), started);
+        self.keys.lock().put((mount, key.to_owned()), started);
     }
 
     /// Counts an upcoming probe of an entry in the directory `prefix`. If there have been enough
@@ -188,17 +205,12 @@ impl FreshnessCache {
     ) -> Option<usize> {
         let now = Instant::now();
         let mut all = self.probe_counts.lock();
-        if all.len() >= MAX_ENTRIES {
-            all.clear();
-        }
-        let probes = all
-            .entry((mount, prefix.to_owned()))
-            .or_insert_with(|| ProbeCount {
-                listing_lock: Arc::default(),
-                since: now,
-                count: 0,
-                threshold: PROBES_BEFORE_LISTING,
-            });
+        let probes = all.get_or_insert_mut((mount, prefix.to_owned()), || ProbeCount {
+            listing_lock: Arc::default(),
+            since: now,
+            count: 0,
+            threshold: PROBES_BEFORE_LISTING,
+        });
         if now.duration_since(probes.since) > max_age {
             (probes.since, probes.count) = (now, 0);
         }
@@ -213,7 +225,7 @@ impl FreshnessCache {
     /// Returns the lock to hold while deciding whether to list the directory `prefix` instead of
     /// probing an entry, and while listing it.
     pub(crate) fn listing_lock(&self, mount: MountId, prefix: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let all = self.probe_counts.lock();
+        let mut all = self.probe_counts.lock();
         let probes = all.get(&(mount, prefix.to_owned()));
         probes
             .map(|probes| Arc::clone(&probes.listing_lock))
@@ -231,38 +243,38 @@ impl FreshnessCache {
         started: Instant,
     ) {
         self.generation.fetch_add(1, Ordering::SeqCst);
-        insert(
-            &self.partial_listings,
-            (mount, prefix.to_owned()),
-            (started, name.to_owned()),
-        );
+        self.partial_listings
+            .lock()
+            .put((mount, prefix.to_owned()), (started, name.to_owned()));
     }
 
     /// Records that the directory `prefix` was listed completely. The prefix is empty or ends in
     /// `/`.
     pub(crate) fn record_listing(&self, mount: MountId, prefix: &str, started: Instant) {
         self.generation.fetch_add(1, Ordering::SeqCst);
-        self.probe_counts.lock().remove(&(mount, prefix.to_owned()));
-        insert(&self.keys, (mount, listing_key(prefix)), started);
+        self.probe_counts.lock().pop(&(mount, prefix.to_owned()));
+        self.keys.lock().put((mount, listing_key(prefix)), started);
     }
 
     /// Returns whether the directory `prefix` was listed completely within `max_age`.
     pub(crate) fn listed_within(&self, mount: MountId, prefix: &str, max_age: Duration) -> bool {
-        let keys = self.keys.lock();
+        let mut keys = self.keys.lock();
         let synced_at = keys.get(&(mount, listing_key(prefix)));
         synced_at.is_some_and(|at| at.elapsed() < max_age)
     }
 
     /// Returns the cached `sync.interval` of `path`, unless it has expired.
     pub(crate) fn interval(&self, path: &FsPath) -> Option<SyncInterval> {
-        let intervals = self.intervals.lock();
+        let mut intervals = self.intervals.lock();
         let (at, interval) = intervals.get(path)?;
         (at.elapsed() < SETTINGS_TTL).then_some(*interval)
     }
 
     /// Caches the `sync.interval` of `path`.
     pub(crate) fn record_interval(&self, path: &FsPath, interval: SyncInterval) {
-        insert(&self.intervals, path.clone(), (Instant::now(), interval));
+        self.intervals
+            .lock()
+            .put(path.clone(), (Instant::now(), interval));
     }
 
     /// Clears the cache. Called after a change of settings or mounts.
@@ -289,14 +301,6 @@ fn empty_prefix_key(prefix: &str) -> String {
 /// Returns the cache key that records the creation of a file in the directory `prefix`.
 fn created_in_key(prefix: &str) -> String {
     format!("{prefix}\0\0\0")
-}
-
-fn insert<K: Hash + Eq, V>(map: &Mutex<HashMap<K, V>>, key: K, value: V) {
-    let mut map = map.lock();
-    if map.len() >= MAX_ENTRIES {
-        map.clear();
-    }
-    map.insert(key, value);
 }
 
 #[cfg(test)]
@@ -389,6 +393,18 @@ mod tests {
         assert!(!cache.listed_within(mount, "", max_age));
         cache.clear();
         assert!(!cache.synced_within(mount, "x", max_age));
+    }
+
+    #[test]
+    fn a_full_cache_keeps_the_listing_that_is_in_use() {
+        let (cache, mount) = (FreshnessCache::default(), MountId::new(1));
+        cache.record_listing(mount, "d/", Instant::now());
+        for number in 0..2 * MAX_ENTRIES.get() {
+            cache.record_key(mount, &number.to_string(), Instant::now());
+            assert!(cache.synced_within(mount, "d/f", Duration::MAX));
+        }
+        assert_eq!(cache.keys.lock().len(), MAX_ENTRIES.get());
+        assert!(!cache.synced_within(mount, "0", Duration::MAX));
     }
 
     #[test]

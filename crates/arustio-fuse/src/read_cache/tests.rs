@@ -93,7 +93,15 @@ fn a_file_that_another_process_modified_is_dropped() {
     let (_base, cache) = cache(100);
     let id = FileId::new(2);
     add(&cache, 2, "ab").unwrap();
-    let path = cache.index.lock().entries[&id].disk.path.clone();
+    let path = cache
+        .index
+        .lock()
+        .entries
+        .peek(&id)
+        .unwrap()
+        .disk
+        .path
+        .clone();
     let other = OpenOptions::new().write(true).open(path).unwrap();
     write_at(&other, 0, b"x").unwrap();
     // The clock need not have advanced since the file was added.

@@ -7,12 +7,13 @@
 //! support nor tagging permissions. If tags exist and cannot be read, the write fails: lifecycle and
 //! access rules depend on tags, so they are never dropped knowingly.
 
-use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use arustio_types::{ObjectVersion, UfsKey};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use lru::LruCache;
 use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
 use tokio::time::Instant;
@@ -42,7 +43,7 @@ const TAG_COUNT_HEADER: &str = "x-amz-tagging-count";
 
 /// Maximum number of objects in the header cache. With [`MAX_ENTRY_BYTES`], this bounds the cache
 /// at about 8 MiB per bucket.
-const MAX_CACHED_OBJECTS: usize = 1024;
+const MAX_CACHED_OBJECTS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 /// Maximum size of one object's cached headers, in bytes. S3 limits the headers of a PUT to this
 /// size.
 const MAX_ENTRY_BYTES: usize = 8 << 10;
@@ -175,14 +176,19 @@ pub(super) async fn add_tags(shared: &Shared, key: &UfsKey, headers: &mut Header
 
 /// A cache of the headers of objects that this client wrote recently. An append rewrites the object
 /// with the same headers, and this cache saves the request to fetch them.
-#[derive(Debug, Default)]
-pub(super) struct HeaderCache(Mutex<HashMap<UfsKey, CacheEntry>>);
+#[derive(Debug)]
+pub(super) struct HeaderCache(Mutex<LruCache<UfsKey, CacheEntry>>);
+
+impl Default for HeaderCache {
+    fn default() -> Self {
+        Self(Mutex::new(LruCache::sparse(MAX_CACHED_OBJECTS)))
+    }
+}
 
 #[derive(Debug)]
 struct CacheEntry {
     version: ObjectVersion,
     headers: ObjectHeaders,
-    written_at: Instant,
 }
 
 impl HeaderCache {
@@ -190,17 +196,11 @@ impl HeaderCache {
     /// if the cache is full.
     pub(super) fn insert(&self, key: &UfsKey, version: &ObjectVersion, headers: &ObjectHeaders) {
         let mut entries = self.0.lock();
-        entries.remove(key);
+        entries.pop(key);
         let sizes = headers.headers.iter();
         let sizes = sizes.map(|(name, value)| name.as_str().len() + value.len());
         if sizes.sum::<usize>() > MAX_ENTRY_BYTES {
             return;
-        }
-        if entries.len() >= MAX_CACHED_OBJECTS {
-            // Evicting half at a time keeps the cost per write constant.
-            let mut times: Vec<_> = entries.values().map(|entry| entry.written_at).collect();
-            let median = *times.select_nth_unstable(entries.len() / 2).1;
-            entries.retain(|_, entry| entry.written_at > median);
         }
         let entry = CacheEntry {
             version: version.clone(),
@@ -208,16 +208,15 @@ impl HeaderCache {
                 headers: detached(&kept_by_edit_with_tags(&headers.headers)),
                 known_since: headers.known_since,
             },
-            written_at: Instant::now(),
         };
-        entries.insert(key.clone(), entry);
+        entries.put(key.clone(), entry);
     }
 
     /// Evicts the cached headers of `key` if they differ from the headers in `response`, a `HEAD`
     /// or `GET` response for that object.
     pub(super) fn validate(&self, key: &UfsKey, response: &HeaderMap) {
         let mut entries = self.0.lock();
-        let Some(entry) = entries.get(key) else {
+        let Some(entry) = entries.peek(key) else {
             return;
         };
         let mut cached = entry.headers.headers.clone();
@@ -230,13 +229,13 @@ impl HeaderCache {
             stored.remove(CONTENT_TYPE);
         }
         if cached != stored || cached_tags != tag_count(response) {
-            entries.remove(key);
+            entries.pop(key);
         }
     }
 
     fn get(&self, key: &UfsKey, version: &ObjectVersion) -> Option<ObjectHeaders> {
         let entries = self.0.lock();
-        let entry = entries.get(key)?;
+        let entry = entries.peek(key)?;
         let is_fresh = entry.headers.known_since.elapsed() < MAX_CACHE_AGE;
         (is_fresh && entry.version == *version).then(|| entry.headers.clone())
     }
@@ -313,11 +312,11 @@ mod tests {
         let (cache, version) = (HeaderCache::default(), ObjectVersion::new("1"));
         let (log, none) = (UfsKey::new("log"), ObjectHeaders::new(HeaderMap::new()));
         cache.insert(&log, &version, &none);
-        for number in 0..3 * MAX_CACHED_OBJECTS {
+        for number in 0..3 * MAX_CACHED_OBJECTS.get() {
             tokio::time::advance(Duration::from_millis(1)).await;
             cache.insert(&UfsKey::new(&number.to_string()), &version, &none);
             cache.insert(&log, &version, &cache.get(&log, &version).unwrap());
-            assert!(cache.0.lock().len() <= MAX_CACHED_OBJECTS);
+            assert!(cache.0.lock().len() <= MAX_CACHED_OBJECTS.get());
         }
     }
 }

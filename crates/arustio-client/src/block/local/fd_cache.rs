@@ -1,10 +1,12 @@
 //! An LRU cache of shared block descriptors and mappings, with backoff after misses and errors. It
 //! does no I/O, and callers pass in the current time.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::HashSet;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use arustio_types::{BlockKey, NodeId};
+use lru::LruCache;
 use tokio::time::Instant;
 
 use super::CachedBlock;
@@ -15,11 +17,12 @@ const MISS_BACKOFF: Duration = Duration::from_secs(1);
 /// How long the client stops requesting file descriptors from a node after that node rejected a
 /// request or was unreachable.
 const NODE_ERROR_BACKOFF: Duration = Duration::from_secs(1);
-/// The maximum number of mapped blocks. By default, Linux allows a process 65,530 mappings.
-const MAX_MAPPED_BLOCKS: usize = 16_384;
+/// The maximum number of blocks, most of which are usually mapped. By default, Linux allows a
+/// process 65,530 mappings.
+const MAX_BLOCKS: usize = 16_384;
 /// The maximum size of each of the two maps that record which blocks and which nodes recently
-/// failed a descriptor request. A full map is cleared, which costs one extra request per entry.
-const MAX_BACKOFF_ENTRIES: usize = 1024;
+/// failed a descriptor request. An evicted entry costs one extra request.
+const MAX_BACKOFF_ENTRIES: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// An LRU cache of the blocks that nodes on this host have shared by file descriptor. It also
 /// tracks which descriptor requests are in flight, and which must not be retried yet.
@@ -27,35 +30,14 @@ const MAX_BACKOFF_ENTRIES: usize = 1024;
 pub(super) struct FdCache {
     max_files: usize,
     max_bytes: u64,
-    blocks: HashMap<BlockKey, CacheEntry>,
-    files: LruOrder,
-    mapped: LruOrder,
+    /// The blocks and their sizes in bytes. [`Self::insert`] enforces the limits.
+    blocks: LruCache<BlockKey, (CachedBlock, u64)>,
+    /// The keys of the blocks that hold a descriptor.
+    files: LruCache<BlockKey, ()>,
     bytes: u64,
-    tick: u64,
     in_flight: HashSet<BlockKey>,
-    miss_backoff: HashMap<BlockKey, Instant>,
-    node_backoff: HashMap<NodeId, Instant>,
-}
-
-/// The cached blocks in LRU order, least recently used first. Each map key is the value of a
-/// counter at the block's last use.
-type LruOrder = BTreeMap<u64, BlockKey>;
-
-#[derive(Debug)]
-struct CacheEntry {
-    block: CachedBlock,
-    bytes: u64,
-    last_used: u64,
-}
-
-impl CachedBlock {
-    /// Returns `files` if this block is an open file, or `mapped` if it is a mapping.
-    fn select_by_kind<'a, T>(&self, files: &'a mut T, mapped: &'a mut T) -> &'a mut T {
-        match self {
-            Self::File(_) => files,
-            Self::Mapped(_) => mapped,
-        }
-    }
+    miss_backoff: LruCache<BlockKey, Instant>,
+    node_backoff: LruCache<NodeId, Instant>,
 }
 
 /// The result of looking up a block in the descriptor cache.
@@ -77,14 +59,12 @@ impl FdCache {
         Self {
             max_files,
             max_bytes,
-            blocks: HashMap::new(),
-            files: LruOrder::new(),
-            mapped: LruOrder::new(),
+            blocks: LruCache::unbounded(),
+            files: LruCache::unbounded(),
             bytes: 0,
-            tick: 0,
             in_flight: HashSet::new(),
-            miss_backoff: HashMap::new(),
-            node_backoff: HashMap::new(),
+            miss_backoff: LruCache::sparse(MAX_BACKOFF_ENTRIES),
+            node_backoff: LruCache::sparse(MAX_BACKOFF_ENTRIES),
         }
     }
 
@@ -101,12 +81,13 @@ impl FdCache {
         may_request: bool,
         now: Instant,
     ) -> Lookup {
-        if let Some(block) = self.touch(key) {
-            return Lookup::Hit(block);
+        if let Some((block, _)) = self.blocks.get(&key) {
+            self.files.promote(&key);
+            return Lookup::Hit(block.clone());
         }
         let in_backoff =
             |backoff: Option<&Instant>| backoff.is_some_and(|in_backoff| now < *in_backoff);
-        if in_backoff(self.miss_backoff.get(&key)) || in_backoff(self.node_backoff.get(&node)) {
+        if in_backoff(self.miss_backoff.peek(&key)) || in_backoff(self.node_backoff.peek(&node)) {
             return Lookup::Skip;
         }
         if may_request && self.in_flight.insert(key) {
@@ -118,25 +99,12 @@ impl FdCache {
 
     /// Returns whether the block is cached, without marking it as used.
     pub(super) fn contains(&self, key: &BlockKey) -> bool {
-        self.blocks.contains_key(key)
+        self.blocks.contains(key)
     }
 
     /// Records that the descriptor request for `key` is no longer in flight.
     pub(super) fn finish_request(&mut self, key: BlockKey) {
         self.in_flight.remove(&key);
-    }
-
-    /// Returns the block, if it is cached, and marks it as most recently used.
-    fn touch(&mut self, key: BlockKey) -> Option<CachedBlock> {
-        let entry = self.blocks.get_mut(&key)?;
-        self.tick += 1;
-        let order = entry
-            .block
-            .select_by_kind(&mut self.files, &mut self.mapped);
-        order.remove(&entry.last_used);
-        order.insert(self.tick, key);
-        entry.last_used = self.tick;
-        Some(entry.block.clone())
     }
 
     /// Inserts a block and returns the evicted blocks, which the caller must drop outside any lock.
@@ -152,19 +120,11 @@ impl FdCache {
             return vec![block];
         }
         let mut evicted: Vec<CachedBlock> = self.remove(&key).into_iter().collect();
-        self.tick += 1;
-        let last_used = self.tick;
-        let order = block.select_by_kind(&mut self.files, &mut self.mapped);
-        order.insert(last_used, key);
+        if matches!(block, CachedBlock::File(_)) {
+            self.files.put(key, ());
+        }
         self.bytes += bytes;
-        self.blocks.insert(
-            key,
-            CacheEntry {
-                block,
-                bytes,
-                last_used,
-            },
-        );
+        self.blocks.put(key, (block, bytes));
         while let Some(oldest) = self.next_victim() {
             evicted.extend(self.remove(&oldest));
         }
@@ -173,27 +133,20 @@ impl FdCache {
 
     /// Returns the next block to evict, or `None` if the cache is within all its limits.
     fn next_victim(&self) -> Option<BlockKey> {
-        let (file, mapped) = (self.files.iter().next(), self.mapped.iter().next());
-        let oldest = if self.files.len() > self.max_files {
-            file
-        } else if self.mapped.len() > MAX_MAPPED_BLOCKS {
-            mapped
-        } else if self.bytes > self.max_bytes {
-            file.into_iter().chain(mapped).min()
+        if self.files.len() > self.max_files {
+            self.files.peek_lru().map(|(key, ())| *key)
+        } else if self.blocks.len() > MAX_BLOCKS || self.bytes > self.max_bytes {
+            self.blocks.peek_lru().map(|(key, _)| *key)
         } else {
             None
-        };
-        oldest.map(|(_, key)| *key)
+        }
     }
 
     fn remove(&mut self, key: &BlockKey) -> Option<CachedBlock> {
-        let entry = self.blocks.remove(key)?;
-        let order = entry
-            .block
-            .select_by_kind(&mut self.files, &mut self.mapped);
-        order.remove(&entry.last_used);
-        self.bytes -= entry.bytes;
-        Some(entry.block)
+        let (block, bytes) = self.blocks.pop(key)?;
+        self.files.pop(key);
+        self.bytes -= bytes;
+        Some(block)
     }
 
     /// Removes the blocks that match `selected` and returns them for the caller to drop.
@@ -202,35 +155,25 @@ impl FdCache {
         &mut self,
         selected: impl Fn(&BlockKey) -> bool,
     ) -> Vec<CachedBlock> {
-        let keys: Vec<BlockKey> = self
-            .blocks
-            .keys()
-            .filter(|k| selected(k))
-            .copied()
-            .collect();
+        let keys = self.blocks.iter().map(|(key, _)| *key);
+        let keys: Vec<BlockKey> = keys.filter(selected).collect();
         keys.iter().filter_map(|key| self.remove(key)).collect()
     }
 
     /// Records that the node does not have the complete block, so that the block's descriptor is
     /// not requested again for a while.
     pub(super) fn record_miss(&mut self, key: BlockKey, now: Instant) {
-        if self.miss_backoff.len() >= MAX_BACKOFF_ENTRIES {
-            self.miss_backoff.clear();
-        }
-        self.miss_backoff.insert(key, now + MISS_BACKOFF);
+        self.miss_backoff.put(key, now + MISS_BACKOFF);
     }
 
     /// Allows the block's descriptor to be requested again after a miss, because data was written
     /// to the block and it may be complete now.
     pub(super) fn clear_miss(&mut self, key: BlockKey) {
-        self.miss_backoff.remove(&key);
+        self.miss_backoff.pop(&key);
     }
 
     /// Records a failed descriptor request, which starts a backoff for that node.
     pub(super) fn record_node_error(&mut self, node: NodeId, now: Instant) {
-        if self.node_backoff.len() >= MAX_BACKOFF_ENTRIES {
-            self.node_backoff.clear();
-        }
-        self.node_backoff.insert(node, now + NODE_ERROR_BACKOFF);
+        self.node_backoff.put(node, now + NODE_ERROR_BACKOFF);
     }
 }
