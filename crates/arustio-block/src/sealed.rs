@@ -16,12 +16,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use memmap2::Mmap;
 use rustix::fs::{SealFlags, fcntl_add_seals, fcntl_get_seals, fstatfs};
 use rustix::io::Errno;
 
 mod map;
-
-use map::Mapping;
 
 /// The `statfs` file system type of tmpfs, which backs memfds.
 const TMPFS_MAGIC: i64 = 0x0102_1994;
@@ -40,7 +39,7 @@ pub struct SealedMemfd(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     file: Arc<File>,
-    mapping: Mapping,
+    mapping: Mmap,
     /// Whether the file has exactly the pages that its length requires, with none preallocated
     /// beyond it.
     exact_size: bool,
@@ -117,7 +116,7 @@ impl SealedMemfd {
     fn mapped(file: &File, length: u64, exact_size: bool, populate: bool) -> io::Result<Self> {
         // Reopen the file read-only, so that the descriptor passed to clients cannot write.
         let file = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        let mapping = Mapping::map_sealed(&file, length, populate)?;
+        let mapping = map::map_sealed(&file, length, populate)?;
         Ok(Self(Arc::new(Inner {
             file: Arc::new(file),
             mapping,
@@ -149,7 +148,7 @@ impl SealedMemfd {
 
 impl AsRef<[u8]> for SealedMemfd {
     fn as_ref(&self) -> &[u8] {
-        self.0.mapping.bytes()
+        &self.0.mapping
     }
 }
 

@@ -5,9 +5,9 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_types::MountId;
+use memmap2::MmapRaw;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 
-use super::map::WritableMapping;
 use super::*;
 use crate::chunk::CHUNK;
 use crate::memory::MemoryTier;
@@ -49,7 +49,7 @@ fn a_passed_memfd_cannot_be_modified_after_sealing() {
     let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     assert!(fallocate(&client_file, punch, 0, LENGTH).is_err());
     assert!(fallocate(&client_file, FallocateFlags::KEEP_SIZE, LENGTH, LENGTH).is_err());
-    assert!(WritableMapping::new(&client_file, LENGTH).is_err());
+    assert!(MmapRaw::map_raw(&client_file).is_err());
     assert!(
         sealed.file().set_len(1).is_err(),
         "the reopened file should be read-only"
@@ -64,7 +64,7 @@ fn a_passed_memfd_cannot_be_modified_after_sealing() {
 #[test]
 fn a_memfd_with_a_writable_mapping_is_rejected() {
     let client_file = filled();
-    let mapping = WritableMapping::new(&client_file, LENGTH).unwrap();
+    let mapping = MmapRaw::map_raw(&client_file).unwrap();
     let error = SealedMemfd::from_untrusted(&client_file, LENGTH).unwrap_err();
     assert!(matches!(error, MemfdSealError::Writable), "{error}");
     drop(mapping);

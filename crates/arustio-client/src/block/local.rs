@@ -31,6 +31,7 @@ use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, EvictionHint};
 use async_trait::async_trait;
 use bytes::Bytes;
+use memmap2::Mmap;
 use parking_lot::Mutex;
 use rustix::io::ReadWriteFlags;
 use tokio::task::JoinSet;
@@ -43,7 +44,6 @@ use super::{
 };
 use crate::config::LocalConfig;
 use fd_cache::{FdCache, Lookup};
-use map::Mapping;
 
 /// The maximum number of in-flight requests that fetch a block's file descriptor before a
 /// sequential reader needs it.
@@ -266,7 +266,7 @@ impl Drop for FdRequestGuard {
 
 impl CachedBlock {
     fn from_shared_file(shared_file: SharedBlockFile) -> Self {
-        match Mapping::map_if_sealed(&shared_file) {
+        match map::map_if_sealed(&shared_file) {
             // Close the descriptor: the mapping does not need it, and descriptors are scarce.
             Some(mapping) => Self::Mapped(Bytes::from_owner(MappedBlock {
                 mapping,
@@ -304,13 +304,13 @@ impl CachedBlock {
 /// Owns a block's mapping, and releases the block at the node when the last `Bytes` that refers to
 /// it is dropped.
 struct MappedBlock {
-    mapping: Mapping,
+    mapping: Mmap,
     _release_guard: Box<dyn Send + Sync>,
 }
 
 impl AsRef<[u8]> for MappedBlock {
     fn as_ref(&self) -> &[u8] {
-        self.mapping.bytes()
+        &self.mapping
     }
 }
 
