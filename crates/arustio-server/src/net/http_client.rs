@@ -1,16 +1,14 @@
-//! A minimal HTTP client that sends one `GET` request to a local or test server.
+//! Sends one `GET` request to a local or test server.
 //!
-//! It is used by `arustio-server health` and by tools that read server metrics. It does not support
-//! redirects, TLS or keep-alive connections.
+//! It is used by `arustio-server health` and by tools that read server metrics. It ignores
+//! redirects and proxy settings.
 
 use std::io;
+use std::sync::Arc;
 
+use arustio_types::error::root_cause;
 use axum::body::{Body, to_bytes};
-use axum::http::Request;
-use axum::http::header::{CONNECTION, HOST};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
+use rustls::{ClientConfig, RootCertStore};
 
 /// Maximum size of a response body, in bytes. This is larger than any response of the endpoints we
 /// query; a longer body is an error.
@@ -34,28 +32,27 @@ pub struct HttpTextResponse {
 /// Fails if the connection cannot be established, the peer does not use HTTP, or the body is larger
 /// than 1 MiB or not valid UTF-8.
 pub async fn http_get(address: &str, path: &str) -> io::Result<HttpTextResponse> {
-    let stream = TcpStream::connect(address).await?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(io::Error::other)?;
-    let request = Request::get(path)
-        .header(HOST, address)
-        .header(CONNECTION, "close")
-        .body(Body::empty())
-        .map_err(io::Error::other)?;
-    let exchange = async move {
-        let response = sender.send_request(request).await;
-        let (head, body) = response.map_err(io::Error::other)?.into_parts();
-        let bytes = to_bytes(Body::new(body), MAX_BODY_BYTES).await;
-        let text = String::from_utf8(bytes.map_err(io::Error::other)?.into());
-        Ok(HttpTextResponse {
-            status: head.status.as_u16(),
-            text: text.map_err(io::Error::other)?,
-        })
-    };
-    // The connection's result can be ignored, because a connection error also fails the exchange.
-    let (result, _) = futures::join!(exchange, connection);
-    result
+    let result = get(&format!("http://{address}{path}")).await;
+    result.map_err(|error| io::Error::other(root_cause(&*error).to_string()))
+}
+
+async fn get(url: &str) -> Result<HttpTextResponse, axum::BoxError> {
+    // reqwest needs a TLS configuration even for plain HTTP, and the process has no default one.
+    let tls =
+        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
+    let client = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .build()?;
+    let response = client.get(url).send().await?;
+    let status = response.status().as_u16();
+    let body = to_bytes(Body::from_stream(response.bytes_stream()), MAX_BODY_BYTES).await?;
+    let text = String::from_utf8(body.into())?;
+    Ok(HttpTextResponse { status, text })
 }
 
 #[cfg(test)]
