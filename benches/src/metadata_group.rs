@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use arustio_client::ClientConfig;
 use arustio_client::admin::Admin;
-use arustio_client::entropy::Entropy;
+use arustio_client::internal::entropy::Entropy;
 use arustio_testkit::cluster::{ClusterShape, LocalCluster};
 use arustio_testkit::processes::ArustioCommand;
 use tokio::time::{Instant, sleep};
@@ -64,10 +64,7 @@ impl MetadataGroup {
 
     /// Returns a client configuration that lists all three servers.
     pub(crate) fn config(&self) -> ClientConfig {
-        ClientConfig {
-            addresses: self.cluster.plan().metadata(),
-            ..ClientConfig::default()
-        }
+        ClientConfig::new().addresses(self.cluster.plan().metadata())
     }
 
     /// Waits until the group has a leader and returns that node's name.

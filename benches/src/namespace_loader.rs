@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use arustio_client::ClientConfig;
-use arustio_client::entropy::Entropy;
-use arustio_client::metadata::{ClusterIdentity, MetadataClient, RemoteMetadata};
+use arustio_client::internal::entropy::Entropy;
+use arustio_client::internal::metadata::{ClusterIdentity, MetadataClient, RemoteMetadata};
 use arustio_proto::convert;
 use arustio_proto::meta::v1 as wire;
 use arustio_types::meta::command::{AttributeChange, Principal};
@@ -52,10 +52,7 @@ pub(crate) struct NamespaceLoader {
 impl NamespaceLoader {
     /// Connects to the metadata server at `address`.
     pub(crate) async fn connect(address: &str) -> Result<Self> {
-        let config = ClientConfig {
-            addresses: vec![address.to_owned()],
-            ..ClientConfig::default()
-        };
+        let config = ClientConfig::new().addresses(vec![address.to_owned()]);
         let entropy = Arc::new(Entropy::from_os());
         let metadata = RemoteMetadata::new(&config, Principal::default(), entropy)?;
         let identity = metadata.identity().await?;

@@ -7,7 +7,7 @@
 #![forbid(unsafe_code)]
 
 use anyhow::Result;
-use arustio_client::ArustioFileSystem;
+use arustio_client::Client;
 use arustio_server::config::ServerConfig;
 use arustio_server::{Engine, Server};
 use tempfile::TempDir;
@@ -42,7 +42,7 @@ impl ExampleEnv {
     }
 
     /// Connects a new client to the server.
-    pub async fn connect(&self) -> Result<ArustioFileSystem> {
+    pub async fn connect(&self) -> Result<Client> {
         Ok(arustio_client::connect(&self.address).await?)
     }
 

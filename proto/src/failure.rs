@@ -148,6 +148,7 @@ impl From<Status> for Failure {
 }
 
 /// Returns the gRPC status code for an error kind.
+#[warn(clippy::wildcard_enum_match_arm)]
 pub fn code(kind: ErrorKind) -> Code {
     match kind {
         ErrorKind::NotFound => Code::NotFound,
@@ -170,6 +171,8 @@ pub fn code(kind: ErrorKind) -> Code {
         ErrorKind::Corrupt => Code::DataLoss,
         ErrorKind::Unknown => Code::Unknown,
         ErrorKind::Internal => Code::Internal,
+        ErrorKind::Closed => Code::FailedPrecondition,
+        _ => Code::Unknown,
     }
 }
 

@@ -12,9 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use arustio_client::{
-    ArustioFileSystem, Builder, FileSystem as _, FsPath, ListOptions, MkdirOptions,
-};
+use arustio_client::{Builder, Client, FileSystem as _, FsPath, ListOptions, MkdirOptions};
 use arustio_testkit::cluster::LocalCluster;
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
@@ -41,7 +39,7 @@ const FAILOVER_SECONDS: (f64, f64) = (3.0, 1.5);
 
 /// The state that all writers share.
 struct WriterState {
-    fs: ArustioFileSystem,
+    fs: Client,
     root: FsPath,
     stopping: AtomicBool,
     /// The time at which the most recently started successful write was sent.
@@ -51,7 +49,7 @@ struct WriterState {
 /// Kills the leader repeatedly and reports the longest failover time.
 pub(crate) async fn measure(bin_dir: &Path) -> Result<Vec<ReportLine>> {
     let mut group = MetadataGroup::start(bin_dir).await?;
-    let fs = Builder::new().config(group.config()).connect().await?;
+    let fs = Builder::isolated().config(group.config()).connect().await?;
     let root = FsPath::new("/load")?;
     fs.mkdir(&root, MkdirOptions::default()).await?;
     let load = WriterState {

@@ -84,16 +84,14 @@ pub(crate) async fn fs(
             from,
             to,
         } => {
-            let options = RenameOptions {
-                replace: force,
-                parents: true,
-                objects: if wait {
+            let options = RenameOptions::new()
+                .replace(force)
+                .parents(true)
+                .objects(if wait {
                     ObjectsMove::BeforeReturn
                 } else {
                     ObjectsMove::ByServer
-                },
-                ..RenameOptions::default()
-            };
+                });
             copy::mv(fs, global, &from, &to, options).await
         }
         FsCommand::Rm {
@@ -102,11 +100,9 @@ pub(crate) async fn fs(
             arustio_only,
             paths,
         } => {
-            let options = DeleteOptions {
-                recursive,
-                arustio_only,
-                ..DeleteOptions::default()
-            };
+            let options = DeleteOptions::new()
+                .recursive(recursive)
+                .arustio_only(arustio_only);
             entries::rm(fs, &paths, options, force).await
         }
         FsCommand::Du {

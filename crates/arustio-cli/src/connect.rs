@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use arustio_client::{ArustioFileSystem, Builder, ClientConfig, FileSystem, FsError};
+use arustio_client::{Builder, Client, ClientConfig, FsError};
 use arustio_types::meta::command::Principal;
 
 use crate::args::Global;
@@ -10,7 +10,7 @@ use crate::args::Global;
 /// The file system client of one CLI invocation, with its settings.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    fs: ArustioFileSystem,
+    fs: Client,
     config: ClientConfig,
     verbose: bool,
 }
@@ -27,12 +27,12 @@ impl Connection {
     }
 
     /// Returns the file system client.
-    pub(crate) fn fs(&self) -> &dyn FileSystem {
+    pub(crate) fn fs(&self) -> &Client {
         &self.fs
     }
 
     /// Returns an owned handle to the client, for a component that cannot borrow this connection.
-    pub(crate) fn client(&self) -> ArustioFileSystem {
+    pub(crate) fn client(&self) -> Client {
         self.fs.clone()
     }
 
@@ -45,7 +45,7 @@ impl Connection {
     pub(crate) async fn connect_with(
         &self,
         change: impl FnOnce(&mut ClientConfig),
-    ) -> Result<ArustioFileSystem, FsError> {
+    ) -> Result<Client, FsError> {
         let mut config = self.config.clone();
         change(&mut config);
         connect(config, true).await
@@ -62,11 +62,8 @@ impl Connection {
     }
 }
 
-async fn connect(config: ClientConfig, quiet: bool) -> Result<ArustioFileSystem, FsError> {
-    let mut builder = Builder::new()
-        .from_env()
-        .config(config)
-        .principal(principal());
+async fn connect(config: ClientConfig, quiet: bool) -> Result<Client, FsError> {
+    let mut builder = Builder::new().config(config).principal(principal());
     if !quiet {
         builder = builder.notice(Arc::new(|line| eprintln!("{line}")));
     }

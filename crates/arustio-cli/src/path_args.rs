@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use arustio_client::tree::pattern;
 use arustio_client::tree::place::TreePath;
-use arustio_client::{FileSystem, FsError};
+use arustio_client::{Client, FsError};
 use arustio_types::FsPath;
 
 /// The prefix that marks a path argument as local instead of in the namespace.
@@ -31,7 +31,7 @@ pub(crate) fn fs_path(arg: &OsStr) -> Result<FsPath, FsError> {
 }
 
 /// Expands the wildcards in an argument and returns the matching namespace paths.
-pub(crate) async fn fs_paths(fs: &dyn FileSystem, arg: &OsStr) -> Result<Vec<FsPath>, FsError> {
+pub(crate) async fn fs_paths(fs: &Client, arg: &OsStr) -> Result<Vec<FsPath>, FsError> {
     let needs_expansion = |text: &&str| text.contains(['*', '?']) || text.ends_with('/');
     match arg.to_str().filter(needs_expansion) {
         Some(text) => pattern::expand(fs, text).await,

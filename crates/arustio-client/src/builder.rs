@@ -19,6 +19,7 @@ use crate::block::framed::fd_passing;
 use crate::block::local::boot_id;
 use crate::block::{BlockClient, FramedBlocks, LocalBlocks};
 use crate::cache::BlockCache;
+use crate::client::Client;
 use crate::commands::CommandRunner;
 use crate::config::{ClientConfig, Verify};
 use crate::effects::abandoned::{MAX_BACKGROUND_CLEANUPS, sweep_orphans};
@@ -26,7 +27,6 @@ use crate::effects::pending::recover_abandoned_work;
 use crate::effects::{EffectRunner, InFlightEffects, WaitNotifier};
 use crate::entropy::Entropy;
 use crate::error::Result;
-use crate::filesystem::ArustioFileSystem;
 use crate::metadata::epoch::ViewEpochHint;
 use crate::metadata::session::{SessionConfig, Sessions};
 use crate::metadata::{ClusterIdentity, MetadataClient, RemoteMetadata};
@@ -43,22 +43,20 @@ use crate::write::commit_group::CommitGroup;
 
 /// Connects to the metadata service at `host:port` and returns a client with default settings.
 ///
-/// Separate several servers of one cluster with commas: `a:7411,b:7411,c:7411`. The client uses the
-/// process environment, as described in [`Builder::from_env`].
+/// Separate several servers of one cluster with commas: `a:7411,b:7411,c:7411`. This is short for
+/// [`Builder::new`] with [`addresses`](Builder::addresses).
 ///
 /// # Errors
 /// Returns `Unavailable` within a few seconds if no server responds.
-pub async fn connect(address: &str) -> Result<ArustioFileSystem> {
-    Builder::new()
-        .from_env()
-        .addresses(address.split(','))
-        .connect()
-        .await
+pub async fn connect(address: &str) -> Result<Client> {
+    Builder::new().addresses(address.split(',')).connect().await
 }
 
-/// A builder for [`ArustioFileSystem`], for callers that need non-default settings or components.
+/// A builder for [`Client`], for callers that need non-default settings or components.
 pub struct Builder {
     config: ClientConfig,
+    /// Overrides `config.addresses`.
+    addresses: Option<Vec<String>>,
     principal: Principal,
     notice: WaitNotifier,
     metadata: Option<Arc<dyn MetadataClient>>,
@@ -73,11 +71,31 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Creates a builder with default settings and components. It ignores the process environment
-    /// unless [`from_env`](Self::from_env) is called.
+    /// Creates a builder with default settings, for a client that behaves like one from [`connect`].
+    ///
+    /// The client finds credentials for stores through the process's environment variables, such as
+    /// `AWS_PROFILE`, and reads blocks of a node on this host through shared file descriptors. Use
+    /// [`isolated`](Self::isolated) to opt out of both.
     pub fn new() -> Self {
+        let to_utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        };
+        Self {
+            environment: Environment::from_vars(std::env::vars_os().filter_map(to_utf8)),
+            system_id: boot_id(),
+            ..Self::isolated()
+        }
+    }
+
+    /// Creates a builder for a client that takes no store credentials or endpoints from the
+    /// process's environment variables, and reads all blocks through sockets.
+    ///
+    /// This suits tests. To restrict which stores the process's credentials are used for, see
+    /// [`allow_own_credentials_for`](Self::allow_own_credentials_for).
+    pub fn isolated() -> Self {
         Self {
             config: ClientConfig::default(),
+            addresses: None,
             principal: Principal::default(),
             notice: Arc::new(|line| tracing::info!("{line}")),
             metadata: None,
@@ -90,8 +108,8 @@ impl Builder {
         }
     }
 
-    /// Replaces all settings, including any addresses that were set with
-    /// [`addresses`](Self::addresses).
+    /// Replaces the settings. Addresses that are set with [`addresses`](Self::addresses), before or
+    /// after this call, take precedence over those in `config`.
     #[must_use]
     pub fn config(mut self, config: ClientConfig) -> Self {
         self.config = config;
@@ -104,7 +122,7 @@ impl Builder {
     /// A subset is enough, because the client discovers the leader and its address.
     #[must_use]
     pub fn addresses<A: Into<String>>(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
-        self.config.addresses = addresses.into_iter().map(Into::into).collect();
+        self.addresses = Some(addresses.into_iter().map(Into::into).collect());
         self
     }
 
@@ -125,6 +143,7 @@ impl Builder {
     }
 
     /// Replaces the metadata client. The default uses gRPC to the configured addresses.
+    #[doc(hidden)]
     #[must_use]
     pub fn metadata(mut self, metadata: Arc<dyn MetadataClient>) -> Self {
         self.metadata = Some(metadata);
@@ -133,6 +152,7 @@ impl Builder {
 
     /// Replaces the client for block nodes (cache servers). The default uses Arustio's binary block
     /// protocol and, for nodes on this host, shared file descriptors.
+    #[doc(hidden)]
     #[must_use]
     pub fn blocks(mut self, blocks: Arc<dyn BlockClient>) -> Self {
         self.blocks = Some(blocks);
@@ -141,6 +161,7 @@ impl Builder {
 
     /// Sets the store backends that the client can open. The default is every backend in this
     /// build.
+    #[doc(hidden)]
     #[must_use]
     pub fn registry(mut self, registry: Arc<UfsRegistry>) -> Self {
         self.registry = Some(registry);
@@ -148,7 +169,7 @@ impl Builder {
     }
 
     /// Sets the environment variables that the stores' credential provider chains read. The default
-    /// is an empty environment.
+    /// is the process's environment, or an empty one after [`isolated`](Self::isolated).
     #[must_use]
     pub fn environment(mut self, environment: Environment) -> Self {
         self.environment = environment;
@@ -174,28 +195,17 @@ impl Builder {
         self
     }
 
-    /// Configures the client from the current process and host, as most applications need.
-    ///
-    /// Credential provider chains read the process's environment variables, and blocks of a node on
-    /// this host are read through shared file descriptors instead of a socket.
-    #[must_use]
-    pub fn from_env(mut self) -> Self {
-        let to_utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        };
-        let variables = std::env::vars_os().filter_map(to_utf8);
-        self.system_id = boot_id();
-        self.environment(Environment::from_vars(variables))
-    }
-
     /// Connects to the metadata service and returns the client.
     ///
     /// # Errors
     /// Returns `InvalidArgument` if the settings fail [`ClientConfig::validate`], and `Unavailable`
     /// within a few seconds if no metadata server responds.
-    pub async fn connect(self) -> Result<ArustioFileSystem> {
-        self.config.validate()?;
-        let config = self.config;
+    pub async fn connect(self) -> Result<Client> {
+        let mut config = self.config;
+        if let Some(addresses) = self.addresses {
+            config.addresses = addresses;
+        }
+        config.validate()?;
         let entropy = Arc::new(Entropy::from_os());
         let mut epoch = Arc::default();
         let metadata = match self.metadata {
@@ -311,7 +321,7 @@ impl Builder {
             tasks,
             config,
         };
-        Ok(ArustioFileSystem {
+        Ok(Client {
             namespace,
             read: Arc::new(read),
             write: Arc::new(write),
@@ -355,6 +365,7 @@ impl fmt::Debug for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder")
             .field("config", &self.config)
+            .field("addresses", &self.addresses)
             .finish_non_exhaustive()
     }
 }

@@ -15,6 +15,7 @@ use arustio_ufs::uri::{Scheme, UfsUri};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{FsError, Result};
+use crate::setters::setters;
 
 /// The upper bound for the `late_request` setting, which is how long a store may still execute a
 /// request after the client has disconnected. S3 rejects signed requests that are older than this,
@@ -24,6 +25,7 @@ const MAX_LATE_REQUEST: Duration = Duration::from_secs(15 * 60);
 /// The settings of a client. [`validate`](Self::validate) checks their constraints.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct ClientConfig {
     /// The addresses (`host:port`) of the cluster's metadata servers. A subset is enough, because
     /// running servers point the client to the others. Default: `127.0.0.1:7411`.
@@ -76,6 +78,23 @@ pub struct ClientConfig {
     pub ufs: UfsConfig,
 }
 
+setters!(ClientConfig {
+    addresses: Vec<String>,
+    token_file: impl Into<Option<PathBuf>>,
+    connect_timeout: Duration,
+    request_timeout: Duration,
+    session_ttl: Duration,
+    late_request: Duration,
+    pending_wait: Duration,
+    busy_timeout: impl Into<Option<Duration>>,
+    store_timeout: impl Into<Option<Duration>>,
+    local: LocalConfig,
+    read: ReadConfig,
+    write: WriteConfig,
+    sync: SyncConfig,
+    ufs: UfsConfig,
+});
+
 /// Serializes an optional duration in the same format as a required one, such as `10s`.
 mod optional_duration {
     use std::time::Duration;
@@ -101,6 +120,7 @@ mod optional_duration {
 /// of its blocks, so that their data does not go through a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct LocalConfig {
     /// Whether to request file descriptors from a block node on this host. Default: `true`.
     pub enabled: bool,
@@ -114,9 +134,16 @@ pub struct LocalConfig {
     pub bytes: ByteSize,
 }
 
+setters!(LocalConfig {
+    enabled: bool,
+    descriptors: usize,
+    bytes: ByteSize,
+});
+
 /// Selects which cached data the client verifies against its checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum Verify {
     /// Verifies data that was received over a socket. A node on this host verifies a block itself
     /// before it shares the descriptor. This is the default.
@@ -129,6 +156,7 @@ pub enum Verify {
 /// Settings for reads and for the client's use of the block cache.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct ReadConfig {
     /// The size and alignment of the range that a small random read fetches from the store on a
     /// cache miss (see R6 in `docs/semantics.md`). Must be a power of two. Default: 256 KiB.
@@ -176,6 +204,7 @@ pub struct ReadConfig {
 /// Settings for writes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct WriteConfig {
     /// The largest file that is uploaded with a single `PUT`, and the part size for multipart
     /// uploads of larger files. At least 5 MiB. Default: 8 MiB.
@@ -193,6 +222,7 @@ pub struct WriteConfig {
 /// Settings for syncs, which refresh the namespace's metadata from a store.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct SyncConfig {
     /// The maximum number of times that one operation checks the same path in the store. The
     /// metadata service requests such a check when its metadata is too old to accept or reject the
@@ -210,6 +240,7 @@ pub struct SyncConfig {
 /// Per-client overrides of the endpoints and credentials that are used to access stores.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct UfsConfig {
     /// Maps a mount's endpoint URL to the URL that this client uses instead. Default: empty.
     ///

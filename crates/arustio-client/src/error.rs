@@ -247,6 +247,7 @@ impl From<InvalidPath> for FsError {
 impl From<FsError> for std::io::Error {
     fn from(error: FsError) -> Self {
         use std::io::ErrorKind as Io;
+        #[warn(clippy::wildcard_enum_match_arm)]
         let kind = match error.kind() {
             ErrorKind::NotFound => Io::NotFound,
             ErrorKind::AlreadyExists => Io::AlreadyExists,
@@ -261,10 +262,12 @@ impl From<FsError> for std::io::Error {
             ErrorKind::Timeout => Io::TimedOut,
             ErrorKind::Stale | ErrorKind::Moved => Io::StaleNetworkFileHandle,
             ErrorKind::Corrupt => Io::InvalidData,
+            ErrorKind::Closed => Io::NotConnected,
             ErrorKind::Conflict
             | ErrorKind::Unavailable
             | ErrorKind::Unknown
             | ErrorKind::Internal => Io::Other,
+            _ => Io::Other,
         };
         std::io::Error::new(kind, error)
     }

@@ -8,6 +8,7 @@
 //! written to a [`FileWriter`] is not visible until it is committed (W1). Labels such as (R1) refer
 //! to the guarantees in `docs/semantics.md`.
 
+mod control;
 mod location;
 mod options;
 
@@ -16,14 +17,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_types::meta::command::AttributeChange;
-use arustio_types::meta::mount::MountEntry;
-use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{ContentId, FsPath, InodeId, ObjectVersion};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 
+pub use control::{CacheControl, MountControl, RecoveryControl};
 pub use location::{FileLocation, NodeShare};
 pub use options::{
     CreateOptions, DeleteOptions, DeleteSummary, FreeSummary, LeaseHolder, ListOptions, LoadEvent,
@@ -71,7 +71,7 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// Returns `NotFound` if the path does not exist, and `IsADirectory` if it is a directory.
-    async fn open(&self, path: &FsPath, options: OpenOptions) -> Result<Box<dyn FileReader>>;
+    async fn open_with(&self, path: &FsPath, options: OpenOptions) -> Result<Box<dyn FileReader>>;
 
     /// Opens a file for writing. The file appears atomically when [`FileWriter::commit`] is called.
     ///
@@ -79,34 +79,23 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Returns `AlreadyExists` if the file exists and [`CreateOptions::overwrite`] is not set, and
     /// `ReadOnly` in a read-only mount. A conflict with another writer may be detected only at the
     /// commit.
-    async fn create(&self, path: &FsPath, options: CreateOptions) -> Result<Box<dyn FileWriter>>;
+    async fn create_with(
+        &self,
+        path: &FsPath,
+        options: CreateOptions,
+    ) -> Result<Box<dyn FileWriter>>;
 
     /// Creates a symbolic link at `path` and returns its status.
     ///
     /// `target` is stored verbatim as [`FileStatus::target`] and need not exist. In all other
     /// respects a link behaves like a small file, so this fails in the same cases as
-    /// [`create`](Self::create).
-    async fn symlink(
+    /// [`create_with`](Self::create_with).
+    async fn symlink_with(
         &self,
         target: &str,
         path: &FsPath,
         options: CreateOptions,
     ) -> Result<FileStatus>;
-
-    /// Returns the target of a symbolic link.
-    ///
-    /// # Errors
-    /// Returns `NotFound` if the path does not exist, and
-    /// [`ErrorKind::InvalidArgument`](arustio_types::ErrorKind) if it is not a symbolic link.
-    async fn read_link(&self, path: &FsPath) -> Result<String>;
-
-    /// Always fails, because stores cannot truncate or extend a file in place (see W6 in
-    /// `docs/semantics.md`). Rewrite the file with [`CreateOptions::overwrite`] instead.
-    ///
-    /// # Errors
-    /// Returns [`ErrorKind::Unsupported`](arustio_types::ErrorKind::Unsupported) for an existing
-    /// file, `IsADirectory` for a directory, and `NotFound` if the path does not exist.
-    async fn truncate(&self, path: &FsPath, length: u64) -> Result<()>;
 
     /// Returns the status of the file, directory or symbolic link at `path`.
     ///
@@ -128,6 +117,10 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// first error, such as `NotFound` for a path that does not exist.
     fn list(&self, path: &FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>>;
 
+    /// Returns the number of files and directories at and below `path`, and the total size of the
+    /// files.
+    async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage>;
+
     /// Creates a directory, along with its marker object in the store, and returns its status.
     ///
     /// # Errors
@@ -144,7 +137,7 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Returns `NotFound` if `from` does not exist, and `AlreadyExists` if `to` is a file and
     /// [`RenameOptions::replace`] is not set. Renaming a mount point or across mounts is rejected
     /// (guarantee N7).
-    async fn rename(
+    async fn rename_with(
         &self,
         from: &FsPath,
         to: &FsPath,
@@ -181,136 +174,9 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         expected: AttributeChange,
         guards: Vec<Guard>,
     ) -> Result<FileStatus>;
-
-    /// Mounts a store at a path of the namespace, after testing access to it and probing its
-    /// capabilities.
-    ///
-    /// Mounting the same URI with the same options again succeeds and sets
-    /// [`MountOutcome::already_mounted`].
-    ///
-    /// # Errors
-    /// Fails if the URI or an option is invalid or the store cannot be accessed. Returns `Conflict`
-    /// if the store overlaps that of another mount and both are writable (see N7 in
-    /// `docs/semantics.md`).
-    async fn mount(&self, request: MountRequest) -> Result<MountOutcome>;
-
-    /// Replaces the options and credentials of an existing mount, after testing access to the store
-    /// with them. Secrets that `request` omits keep their values.
-    async fn update_mount(&self, request: MountRequest) -> Result<MountOutcome>;
-
-    /// Runs the store checks of [`mount`](Self::mount) and returns their results, without mounting
-    /// anything.
-    async fn check_mount(&self, request: MountRequest) -> Result<MountCheck>;
-
-    /// Removes the mount at `path` from the namespace, together with its metadata and cached
-    /// blocks. The objects in the store are never touched (guarantee N8).
-    ///
-    /// # Errors
-    /// Returns `Conflict` if the mount has unfinished writes or pending store operations, unless
-    /// `force` is set. With `force`, they are abandoned and listed in the result.
-    async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary>;
-
-    /// Returns all mounts, sorted by path.
-    async fn mounts(&self) -> Result<Vec<MountEntry>>;
-
-    /// Returns the settings of a path: those set on the path itself, and the effective ones
-    /// including inherited values.
-    async fn conf(&self, path: &FsPath) -> Result<PathConfView>;
-
-    /// Changes the settings of a path: applies the values in `set`, and removes the settings whose
-    /// canonical keys are in `unset`.
-    async fn set_conf(&self, path: &FsPath, set: PathConf, unset: Vec<String>) -> Result<()>;
-
-    /// Refreshes the metadata of `path` from the store now, regardless of `sync.interval`, and
-    /// returns counts of the changes found.
-    async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary>;
-
-    /// Lists the store below `path` and returns a stream of the keys that are not valid paths, and
-    /// so are missing from the namespace (guarantee U3).
-    ///
-    /// `path` need not exist, because deleting a directory leaves such keys in the store.
-    fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>>;
-
-    /// Returns the unfinished writes, pending store operations and reports of lost files, oldest
-    /// first.
-    async fn pending(&self) -> Result<Vec<PendingItem>>;
-
-    /// Completes all unfinished writes and pending store operations that no client is executing,
-    /// and returns a report that includes any failures. A rename that cannot be completed is rolled
-    /// back to the old path.
-    ///
-    /// If a client gave up an operation after a request that got no response, the store may still
-    /// execute that request. This waits up to `pending_wait` for such requests to expire (see P5 in
-    /// `docs/semantics.md`).
-    async fn settle_pending(&self) -> Result<PendingReport>;
-
-    /// Removes reports of files that a rename could not move ([`PendingKind::LostFile`]) from the
-    /// pending list. Call it after they have been shown to the user. Items that are no longer
-    /// listed, or have changed, are ignored.
-    async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()>;
-
-    /// Returns this client's identity for [`revoke_sessions`](Self::revoke_sessions), or `None` if
-    /// the implementation has no leases.
-    fn lease_holder(&self) -> Option<LeaseHolder> {
-        None
-    }
-
-    /// Ends the metadata sessions of a client whose process has exited, without waiting for their
-    /// leases to expire. Returns the exited client's unfinished writes and store operations. The
-    /// calling client finishes them in the background, after waiting `late_request` so that the
-    /// store can no longer execute the exited client's requests (guarantee P5).
-    ///
-    /// The caller must be certain that the process has exited. A process that is still running
-    /// could send a request that overwrites or deletes newer data. Fails if the metadata service is
-    /// unavailable.
-    async fn revoke_sessions(&self, _exited: LeaseHolder) -> Result<Vec<PendingItem>> {
-        Ok(Vec::new())
-    }
-
-    /// Returns the number of files and directories at and below `path`, and the total size of the
-    /// files.
-    async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage>;
-
-    /// Returns how many bytes of each file are cached on block nodes, in the order of `files`.
-    ///
-    /// An element is `None` for a directory, or if the amount cannot be determined. The values are
-    /// estimates while other clients read or write.
-    async fn cached_bytes(&self, files: &[FileStatus]) -> Result<Vec<Option<u64>>>;
-
-    /// Returns which block nodes own the blocks of a file, and how much of the file each node has
-    /// cached. The amounts are estimates while other clients read or write.
-    async fn location(&self, path: &FsPath) -> Result<FileLocation>;
-
-    /// Prefetches all files at and below `paths` into the block cache, and returns a stream of
-    /// progress events.
-    ///
-    /// Files and blocks are loaded concurrently, with bounded memory. Data that is already cached
-    /// is not read again. If several clients load or read the same range, only one of them fetches
-    /// it from the store.
-    ///
-    /// If a file is reported without an error, the nodes that own its blocks have acknowledged all
-    /// of its data. The failure of one file is reported in its [`LoadedFile`] and does not stop the
-    /// load, whereas an `Err` item ends the stream. Dropping the stream cancels the load; data that
-    /// was already loaded stays cached.
-    fn load(
-        &self,
-        paths: Vec<FsPath>,
-        options: LoadOptions,
-    ) -> BoxStream<'static, Result<LoadEvent>>;
-
-    /// Evicts the cached blocks of all files at and below `path`. The files themselves are not
-    /// changed.
-    async fn free(&self, path: &FsPath) -> Result<FreeSummary>;
-
-    /// Shuts the client down: waits for dropped writers to be aborted, waits up to
-    /// `read.fill_linger` for cache fills, and closes the session.
-    ///
-    /// Afterward, opening files and making changes fails with `InvalidArgument`. Calling `close`
-    /// again has no effect.
-    async fn close(&self) -> Result<()>;
 }
 
-/// A file that is open for reading, pinned to one version. Returned by [`FileSystem::open`].
+/// A file that is open for reading, pinned to one version. Returned by [`FileSystem::open_with`].
 ///
 /// # Contract
 ///
@@ -343,7 +209,7 @@ pub trait FileReader: Send + Sync + fmt::Debug {
     fn stats(&self) -> ReadStats;
 }
 
-/// A file that is being written, returned by [`FileSystem::create`]. It is invisible until it is
+/// A file that is being written, returned by [`FileSystem::create_with`]. It is invisible until it is
 /// committed.
 ///
 /// # Contract
@@ -351,7 +217,7 @@ pub trait FileReader: Send + Sync + fmt::Debug {
 /// [`write`](Self::write) buffers at most `write.buffer` bytes and waits while the buffer is full
 /// (guarantee W5). After a `write` has failed or its future was dropped, the
 /// writer can only be [aborted](Self::abort) or dropped. Dropping a writer without committing
-/// aborts it in the background, and [`FileSystem::close`] waits for that.
+/// aborts it in the background, and [`Client::close`](crate::Client::close) waits for that.
 ///
 /// Dropping the future of `commit` also aborts the write while parts are still being uploaded. Once
 /// the final request is in flight it cannot be canceled. The commit then continues in the
@@ -396,6 +262,7 @@ pub trait FileWriter: Send + fmt::Debug {
 
 /// The result of a successful [`FileWriter::commit`].
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct Committed {
     /// The status of the file after the commit.
     pub status: FileStatus,
@@ -405,4 +272,16 @@ pub struct Committed {
     pub version: ObjectVersion,
     /// The writer's final statistics.
     pub stats: WriteStats,
+}
+
+impl Committed {
+    /// Creates the result of a commit with empty statistics, for implementations of [`FileWriter`].
+    pub fn new(status: FileStatus, content: ContentId, version: ObjectVersion) -> Self {
+        Self {
+            status,
+            content,
+            version,
+            stats: WriteStats::default(),
+        }
+    }
 }

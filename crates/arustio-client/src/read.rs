@@ -21,7 +21,7 @@ pub(crate) mod load;
 pub(crate) mod open_content;
 pub(crate) mod plan;
 pub(crate) mod reader;
-pub mod sequential;
+pub(crate) mod sequential;
 pub(crate) mod stream;
 
 use std::sync::Arc;

@@ -87,11 +87,11 @@ impl ClientTasks {
         self.background.wait().await;
     }
 
-    /// Fails with `InvalidArgument` if the client has been closed.
+    /// Fails with `Closed` if the client has been closed.
     pub(crate) fn check_open(&self) -> Result<()> {
         if self.stop.is_cancelled() {
-            let message = "this client has been closed";
-            return Err(FsError::new(ErrorKind::InvalidArgument, message));
+            let message = "this client has been closed; connect a new one";
+            return Err(FsError::new(ErrorKind::Closed, message));
         }
         Ok(())
     }

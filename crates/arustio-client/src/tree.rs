@@ -1,7 +1,7 @@
 //! Recursive operations on any number of files: copy, mirror, rename, delete and attribute changes.
 //!
 //! [`TreeRunner`] implements them for the CLI, mounts and applications, using only the
-//! [`FileSystem`] trait. It continues after a failure and reports it in a [`TreeSummary`]. Its
+//! [`FileSystem`] and [`MountControl`] traits. It continues after a failure and reports it in a [`TreeSummary`]. Its
 //! memory use is bounded however wide or deep the tree is. It processes many small files
 //! concurrently, and leaves limiting the requests per store to `arustio-ufs`.
 //!
@@ -31,7 +31,8 @@ use tokio::sync::Semaphore;
 use self::place::{StoreLocator, TreePath};
 use crate::error::{FsError, Result};
 use crate::fs::{
-    DeleteOptions, DeleteSummary, FileSystem, ListOptions, ReadStats, StatOptions, SyncFinding,
+    DeleteOptions, DeleteSummary, FileSystem, ListOptions, MountControl, ReadStats, StatOptions,
+    SyncFinding,
 };
 
 /// The default number of files in flight. It is enough for small files to keep a store with a 30 ms
@@ -179,6 +180,7 @@ struct JobOutcome {
 /// Runs copy, mirror, rename, delete and attribute operations on whole trees of one [`FileSystem`].
 pub struct TreeRunner<'a> {
     fs: &'a dyn FileSystem,
+    mounts: &'a dyn MountControl,
     on_event: &'a (dyn Fn(TreeEvent<'_>) + Sync),
     concurrency: usize,
     permits: Semaphore,
@@ -205,7 +207,7 @@ impl<'a> TreeRunner<'a> {
     /// `concurrency` is the maximum number of files in flight. `None` allows 256 small files or 8
     /// large ones (over 1 MiB), which suits most stores.
     pub fn new(
-        fs: &'a dyn FileSystem,
+        fs: &'a (impl FileSystem + MountControl),
         concurrency: Option<NonZeroUsize>,
         on_event: &'a (dyn Fn(TreeEvent<'_>) + Sync),
     ) -> Self {
@@ -218,6 +220,7 @@ impl<'a> TreeRunner<'a> {
         };
         Self {
             fs,
+            mounts: fs,
             on_event,
             concurrency,
             permits: Semaphore::new(concurrency),
@@ -365,7 +368,7 @@ impl<'a> TreeRunner<'a> {
             Ok(finding) => unusable_key(&finding, unusable_key_errors),
             Err(error) => error,
         };
-        self.fs.sync_report(path).map(to_error).boxed()
+        self.mounts.sync_report(path).map(to_error).boxed()
     }
 
     /// Returns an error for each store key that a copy from `from` skips because it is not a valid
@@ -375,7 +378,7 @@ impl<'a> TreeRunner<'a> {
             TreePath::Namespace(path) => {
                 let (from, top) = (from.clone(), path.clone());
                 let in_all_mounts = async move {
-                    match StoreLocator::load(self.fs).await {
+                    match StoreLocator::load(self.mounts).await {
                         Ok(stores) => stream::iter([top].into_iter().chain(stores.nested(&from)))
                             .flat_map(|path| self.unusable_keys(path, "it was not copied"))
                             .boxed(),

@@ -11,7 +11,7 @@
 
 pub(crate) mod commit;
 pub(crate) mod commit_group;
-pub mod sequential;
+pub(crate) mod sequential;
 pub(crate) mod tee;
 pub(crate) mod upload;
 pub(crate) mod writer;
@@ -38,7 +38,7 @@ use crate::fs::{CreateOptions, FileWriter};
 use crate::metadata::session::Sessions;
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount};
-use crate::namespace::{NamespaceOps, SyncPolicy};
+use crate::namespace::NamespaceOps;
 use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 use commit_group::CommitGroup;
@@ -157,21 +157,6 @@ impl std::fmt::Debug for WritePath {
 }
 
 impl WritePath {
-    /// Always fails, because an object cannot be modified in place (guarantee W6). An error with the path
-    /// itself takes precedence over `Unsupported`.
-    pub(crate) async fn truncate(&self, path: &FsPath, length: u64) -> Result<()> {
-        let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
-        if status.is_dir() {
-            return Err(FsError::on(
-                ErrorKind::IsADirectory,
-                path,
-                "it is a directory",
-            ));
-        }
-        let advice = format!("overwrite the file with the {length} bytes that it should contain");
-        Err(in_place_unsupported(path, &advice))
-    }
-
     /// Records the intent for a new write (the metadata record that it is in progress) and returns
     /// its writer. This runs to completion even if the caller is canceled, in which case the
     /// dropped writer aborts the write.
@@ -254,11 +239,6 @@ impl WritePath {
         if path.is_root() {
             let message = "it is a directory; specify a file inside it";
             return Err(FsError::on(ErrorKind::IsADirectory, path, message));
-        }
-        if options.append {
-            let advice = "read the file and write it again with the new data, or write the new \
-                           data to a separate file";
-            return Err(in_place_unsupported(path, advice).during("append to"));
         }
         let guards = &options.guards;
         let unguarded = |error: FsError| error.unguarded(guards);
@@ -392,10 +372,4 @@ fn replace_conflict(path: &FsPath) -> FsError {
     let message = "another writer has replaced or deleted the file since it was read; nothing \
                    was written, so check the file and retry";
     FsError::on(ErrorKind::Conflict, path, message)
-}
-
-/// Returns the error for an attempt to modify an object in place. `advice` says what to do instead.
-fn in_place_unsupported(path: &FsPath, advice: &str) -> FsError {
-    let message = format!("a stored object cannot be modified in place; {advice}");
-    FsError::on(ErrorKind::Unsupported, path, message)
 }

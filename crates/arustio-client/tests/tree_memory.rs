@@ -16,11 +16,11 @@ use arustio_client::tree::place::TreePath;
 use arustio_client::tree::plan::TreeTarget;
 use arustio_client::tree::{TreeRunner, TreeSummary};
 use arustio_client::{
-    Committed, CreateOptions, DeleteOptions, DeleteSummary, ErrorKind, FileLocation, FileReader,
-    FileSystem, FileWriter, FreeSummary, FsError, FsPath, ListOptions, LoadEvent, LoadOptions,
-    MkdirOptions, MountCheck, MountOutcome, MountRequest, OpenOptions, PathConfView, PendingItem,
-    PendingReport, ReadStats, RenameOptions, RenameSummary, Result, StatOptions, SyncFinding,
-    SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
+    Committed, CreateOptions, DeleteOptions, DeleteSummary, ErrorKind, FileReader, FileSystem,
+    FileWriter, FsError, FsPath, ListOptions, MkdirOptions, MountCheck, MountControl, MountOutcome,
+    MountRequest, OpenOptions, PathConfView, ReadStats, RenameOptions, RenameSummary, Result,
+    StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
+    WriteStats,
 };
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
@@ -110,20 +110,14 @@ fn unsupported<T>() -> Result<T> {
 
 #[async_trait]
 impl FileSystem for SyntheticFs {
-    async fn open(&self, path: &FsPath, _: OpenOptions) -> Result<Box<dyn FileReader>> {
+    async fn open_with(&self, path: &FsPath, _: OpenOptions) -> Result<Box<dyn FileReader>> {
         Ok(Box::new(EmptyFile(path.clone())))
     }
-    async fn create(&self, path: &FsPath, _: CreateOptions) -> Result<Box<dyn FileWriter>> {
+    async fn create_with(&self, path: &FsPath, _: CreateOptions) -> Result<Box<dyn FileWriter>> {
         Ok(Box::new(EmptyFile(path.clone())))
     }
-    async fn symlink(&self, _: &str, path: &FsPath, _: CreateOptions) -> Result<FileStatus> {
+    async fn symlink_with(&self, _: &str, path: &FsPath, _: CreateOptions) -> Result<FileStatus> {
         Ok(status(path.as_str(), FileKind::File))
-    }
-    async fn read_link(&self, _: &FsPath) -> Result<String> {
-        unsupported()
-    }
-    async fn truncate(&self, _: &FsPath, _: u64) -> Result<()> {
-        unsupported()
     }
     async fn stat(&self, path: &FsPath, _: StatOptions) -> Result<FileStatus> {
         if path.name().is_some_and(|name| name.starts_with("new")) {
@@ -142,7 +136,7 @@ impl FileSystem for SyntheticFs {
     async fn mkdir(&self, path: &FsPath, _: MkdirOptions) -> Result<FileStatus> {
         Ok(status(path.as_str(), FileKind::Directory))
     }
-    async fn rename(&self, _: &FsPath, _: &FsPath, _: RenameOptions) -> Result<RenameSummary> {
+    async fn rename_with(&self, _: &FsPath, _: &FsPath, _: RenameOptions) -> Result<RenameSummary> {
         Ok(RenameSummary::default())
     }
     async fn delete(&self, _: &FsPath, _: DeleteOptions) -> Result<DeleteSummary> {
@@ -160,6 +154,13 @@ impl FileSystem for SyntheticFs {
     async fn locate(&self, _: InodeId) -> Result<FileStatus> {
         unsupported()
     }
+    async fn usage(&self, _: &FsPath, _: UsageOptions) -> Result<Usage> {
+        unsupported()
+    }
+}
+
+#[async_trait]
+impl MountControl for SyntheticFs {
     async fn mount(&self, _: MountRequest) -> Result<MountOutcome> {
         unsupported()
     }
@@ -186,33 +187,6 @@ impl FileSystem for SyntheticFs {
     }
     fn sync_report(&self, _: &FsPath) -> BoxStream<'static, Result<SyncFinding>> {
         stream::empty().boxed()
-    }
-    async fn pending(&self) -> Result<Vec<PendingItem>> {
-        unsupported()
-    }
-    async fn settle_pending(&self) -> Result<PendingReport> {
-        unsupported()
-    }
-    async fn dismiss_lost_files(&self, _: &[PendingItem]) -> Result<()> {
-        unsupported()
-    }
-    async fn usage(&self, _: &FsPath, _: UsageOptions) -> Result<Usage> {
-        unsupported()
-    }
-    async fn cached_bytes(&self, _: &[FileStatus]) -> Result<Vec<Option<u64>>> {
-        unsupported()
-    }
-    async fn location(&self, _: &FsPath) -> Result<FileLocation> {
-        unsupported()
-    }
-    fn load(&self, _: Vec<FsPath>, _: LoadOptions) -> BoxStream<'static, Result<LoadEvent>> {
-        stream::once(async { unsupported() }).boxed()
-    }
-    async fn free(&self, _: &FsPath) -> Result<FreeSummary> {
-        unsupported()
-    }
-    async fn close(&self) -> Result<()> {
-        Ok(())
     }
 }
 
@@ -246,12 +220,12 @@ impl FileWriter for EmptyFile {
     }
     fn set_attributes(&mut self, _: AttributeChange) {}
     async fn commit(self: Box<Self>) -> Result<Committed> {
-        Ok(Committed {
-            status: status(self.0.as_str(), FileKind::File),
-            content: ContentId::new(1),
-            version: ObjectVersion::new("v"),
-            stats: WriteStats::default(),
-        })
+        let status = status(self.0.as_str(), FileKind::File);
+        Ok(Committed::new(
+            status,
+            ContentId::new(1),
+            ObjectVersion::new("v"),
+        ))
     }
     async fn abort(self: Box<Self>) -> Result<()> {
         Ok(())
@@ -279,11 +253,7 @@ fn place(path: &str) -> TreePath {
 async fn run_operation(runner: &TreeRunner<'_>, operation: &str, size: &str) -> TreeSummary {
     let top = FsPath::new(&format!("/{size}/a")).unwrap();
     let mirror = async |filter| {
-        let options = MirrorOptions {
-            delete: true,
-            filter,
-            ..MirrorOptions::default()
-        };
+        let options = MirrorOptions::new().delete(true).filter(filter);
         let (from, to) = (
             TreePath::Namespace(top.clone()),
             place(&format!("/{size}/b")),
@@ -293,10 +263,7 @@ async fn run_operation(runner: &TreeRunner<'_>, operation: &str, size: &str) -> 
     let mut summary = TreeSummary::default();
     match operation {
         "copy" => {
-            let options = CopyOptions {
-                recursive: true,
-                overwrite: true,
-            };
+            let options = CopyOptions::new().recursive(true).overwrite(true);
             let target = TreeTarget {
                 place: place("/new"),
                 is_directory: true,

@@ -325,10 +325,8 @@ fn read_client(dir: &Path) -> Option<LeaseHolder> {
     let (client, millis) = line
         .strip_prefix(&lock_identity(&lock).ok()?)?
         .split_once(' ')?;
-    Some(LeaseHolder {
-        client: client.parse().ok()?,
-        late_request: Duration::from_millis(millis.parse().ok()?),
-    })
+    let late_request = Duration::from_millis(millis.parse().ok()?);
+    Some(LeaseHolder::new(client.parse().ok()?, late_request))
 }
 
 /// Returns the bytes available on the file system of `path`, or 0 if that cannot be determined.

@@ -259,11 +259,8 @@ impl Contents {
 
     async fn open(&self, version: &Arc<FileStatus>) -> Result<Arc<Reader>, FsError> {
         let open = || {
-            let options = OpenOptions {
-                version: Some(Arc::clone(version)),
-                ..OpenOptions::default()
-            };
-            self.namespace.fs.open(&version.path, options)
+            let options = OpenOptions::new().version(Arc::clone(version));
+            self.namespace.fs.open_with(&version.path, options)
         };
         let source = self.namespace.retry().run(open).await?;
         let (memory, cache) = (Arc::clone(&self.memory), Arc::clone(&self.cache));

@@ -307,14 +307,12 @@ impl Listing {
         let mut local = entries.inodes.unpublished_names(directory);
         local.retain(|name| after.is_none_or(|after| **name > *after));
         let (path, id) = directory.location();
-        let options = ListOptions {
-            start_after: after.map(str::to_owned),
-            guards: vec![Guard {
+        let options = ListOptions::new()
+            .start_after(after.map(str::to_owned))
+            .guards(vec![Guard {
                 path: path.clone(),
                 id,
-            }],
-            ..ListOptions::default()
-        };
+            }]);
         Self {
             stream: entries.namespace.fs.list(&path, options).fuse().boxed(),
             peeked: None,

@@ -153,11 +153,9 @@ impl Entries {
     ) -> Result<Arc<Inode>> {
         let attributes = self.initial_attributes(entry, permissions, Kind::Directory);
         let mkdir = |path: FsPath, guards| {
-            let options = MkdirOptions {
-                attributes: attributes.clone(),
-                guards,
-                ..MkdirOptions::default()
-            };
+            let options = MkdirOptions::new()
+                .attributes(attributes.clone())
+                .guards(guards);
             async move { self.namespace.fs.mkdir(&path, options).await }
         };
         self.add(entry, mkdir).await
@@ -176,12 +174,10 @@ impl Entries {
             ..self.initial_attributes(entry, permissions, Kind::Symlink)
         };
         let symlink = |path: FsPath, guards| {
-            let options = CreateOptions {
-                attributes: attributes.clone(),
-                guards,
-                ..CreateOptions::default()
-            };
-            async move { self.namespace.fs.symlink(target, &path, options).await }
+            let options = CreateOptions::new()
+                .attributes(attributes.clone())
+                .guards(guards);
+            async move { self.namespace.fs.symlink_with(target, &path, options).await }
         };
         self.add(entry, symlink).await
     }
@@ -260,11 +256,7 @@ impl Entries {
                 Some(_) => None,
                 None => Some(self.publisher.pause_uploads(&path).await?),
             };
-            let options = DeleteOptions {
-                guards,
-                keep_parent: true,
-                ..DeleteOptions::default()
-            };
+            let options = DeleteOptions::new().guards(guards).keep_parent(true);
             self.namespace.fs.delete(&path, options).await
         };
         let deleted = self.namespace.at(entry, delete).await;
@@ -347,14 +339,12 @@ impl Entries {
             }));
             let _source_paused = self.publisher.pause_uploads(&old).await?;
             let _target_paused = self.publisher.pause_uploads(&new).await?;
-            let options = RenameOptions {
-                replace,
-                guards,
-                keep_parent: true,
-                objects: ObjectsMove::ByClient,
-                ..RenameOptions::default()
-            };
-            self.namespace.fs.rename(&old, &new, options).await?;
+            let options = RenameOptions::new()
+                .replace(replace)
+                .guards(guards)
+                .keep_parent(true)
+                .objects(ObjectsMove::ByClient);
+            self.namespace.fs.rename_with(&old, &new, options).await?;
             Ok(new)
         };
         let mut renamed = self.namespace.at_all([from, to], rename).await;

@@ -7,6 +7,7 @@ use rustix::io::Errno;
 pub(crate) type Result<T, E = Errno> = std::result::Result<T, E>;
 
 /// Returns the error number for `error`.
+#[warn(clippy::wildcard_enum_match_arm)]
 pub(crate) fn number(error: &FsError) -> Errno {
     if error.is_busy() {
         return Errno::BUSY;
@@ -29,7 +30,9 @@ pub(crate) fn number(error: &FsError) -> Errno {
         | ErrorKind::Timeout
         | ErrorKind::Corrupt
         | ErrorKind::Unknown
+        | ErrorKind::Closed
         | ErrorKind::Internal => Errno::IO,
+        _ => Errno::IO,
     }
 }
 

@@ -59,8 +59,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use arustio_client::entropy::Entropy;
-use arustio_client::{ClientConfig, ErrorKind, FileSystem, FsError, StatOptions};
+use arustio_client::internal::entropy::Entropy;
+use arustio_client::{ClientConfig, ErrorKind, FileSystem, FsError, RecoveryControl, StatOptions};
 use arustio_types::meta::FileStatus;
 use arustio_types::{ByteSize, FsPath, SystemClock, WallClock};
 use fuser::{BackgroundSession, MountOption, SessionACL};
@@ -232,7 +232,7 @@ impl Mount {
     /// # Errors
     /// See [`MountError`].
     pub async fn start(
-        fs: Arc<dyn FileSystem>,
+        fs: Arc<impl FileSystem + RecoveryControl + 'static>,
         at: MountPoint,
         config: MountConfig,
     ) -> Result<Self, MountError> {
@@ -249,7 +249,7 @@ impl Mount {
         let (dir, unpublished) = CacheDir::open(&base, &name, size, SystemClock.now())
             .map_err(|error| MountError::CacheDir(config.cache_dir.clone(), error))?;
         let cache_size = ByteSize(dir.space.limit());
-        let recovery = Recovery::start(Arc::clone(&fs), &dir, config.timeout).await;
+        let recovery = Recovery::start(Arc::clone(&fs) as _, &dir, config.timeout).await;
         let session = compose(fs, root, Arc::new(dir), recovery, &config);
         let publisher = Arc::clone(&session.publisher);
         let cleanup = start_cleanup(&session);
@@ -413,7 +413,7 @@ fn serve(session: Session, at: MountPoint, config: &MountConfig) -> io::Result<B
     options.mount_options = vec![
         MountOption::FSName(format!(
             "{}{}",
-            arustio_client::mount_table::FUSE_SOURCE_PREFIX,
+            arustio_client::internal::mount_table::FUSE_SOURCE_PREFIX,
             config.path
         )),
         // The kernel checks owners and permission bits.

@@ -83,12 +83,10 @@ impl Namespace {
         refresh: bool,
     ) -> Result<Option<FileStatus>, FsError> {
         let stat = |path, guards| async move {
-            let options = StatOptions {
-                guards,
-                refresh,
-                resolve_link: true,
-                ..StatOptions::default()
-            };
+            let options = StatOptions::new()
+                .guards(guards)
+                .refresh(refresh)
+                .resolve_link(true);
             self.fs.stat(&path, options).await
         };
         match self.retry().run(|| self.at(entry, stat)).await {
@@ -152,10 +150,7 @@ impl Namespace {
     /// Returns the status of a directory, wherever it is now.
     pub(crate) async fn stat_directory(&self, directory: &Inode) -> Result<FileStatus, FsError> {
         let stat = |path, guards| async move {
-            let options = StatOptions {
-                guards,
-                ..StatOptions::default()
-            };
+            let options = StatOptions::new().guards(guards);
             self.fs.stat(&path, options).await
         };
         let request = || self.at_directory(directory, stat);

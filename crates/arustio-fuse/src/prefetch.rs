@@ -141,10 +141,7 @@ impl Prefetcher {
         let is_small =
             |file: &FileStatus| !file.is_dir() && (1..=SMALL_FILE_BYTES).contains(&file.size);
         // Listing the store would hold the directory's sync lock while this waits for credits.
-        let options = ListOptions {
-            stale_ok: true,
-            ..ListOptions::default()
-        };
+        let options = ListOptions::new().stale_ok(true);
         fs.list(directory, options)
             .take_while(|file| ready(file.is_ok() && !credits.is_closed()))
             .filter_map(|file| ready(file.ok().filter(is_small)))
@@ -185,11 +182,8 @@ impl Prefetcher {
         };
         self.state.lock().unread.insert(id, unread);
         let _permit = self.fetches.acquire().await;
-        let options = OpenOptions {
-            version: Some(Arc::new(file)),
-            ..OpenOptions::default()
-        };
-        let reader = fs.open(&path, options).await?;
+        let options = OpenOptions::new().version(Arc::new(file));
+        let reader = fs.open_with(&path, options).await?;
         reader.read_at(0, usize::MAX).await?;
         let mut state = self.state.lock();
         match state.unread.get_mut(&id) {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_client::entropy::Entropy;
+use arustio_client::internal::entropy::Entropy;
 use arustio_client::{ErrorKind, FsError};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;

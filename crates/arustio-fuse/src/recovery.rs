@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::{FileSystem, PendingItem, PendingKind};
+use arustio_client::{PendingItem, PendingKind, RecoveryControl};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The unfinished writes of earlier FUSE mounts whose processes have died.
 #[derive(Debug)]
 pub(crate) struct Recovery {
-    fs: Arc<dyn FileSystem>,
+    fs: Arc<dyn RecoveryControl>,
     /// The ids of the unfinished writes' metadata records (intents), by path.
     writes: Mutex<HashMap<String, u64>>,
     deadline: Instant,
@@ -31,8 +31,12 @@ impl Recovery {
     /// so that the next mount can end its sessions too. A session that cannot be ended expires
     /// later. Lookups wait for the unfinished writes of the dead mounts for at most `timeout` from
     /// now.
-    pub(crate) async fn start(fs: Arc<dyn FileSystem>, dir: &CacheDir, timeout: Duration) -> Self {
-        if let Some(Err(error)) = fs.lease_holder().map(|holder| dir.record_client(holder)) {
+    pub(crate) async fn start(
+        fs: Arc<dyn RecoveryControl>,
+        dir: &CacheDir,
+        timeout: Duration,
+    ) -> Self {
+        if let Err(error) = dir.record_client(fs.lease_holder()) {
             tracing::debug!(%error, "cannot record the client in the cache directory");
         }
         let mut writes = HashMap::new();

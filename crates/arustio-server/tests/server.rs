@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use arustio_client::net::{self, Channel};
+use arustio_client::internal::net::{self, Channel};
 use arustio_proto::admin::v1::GetGroupRequest;
 use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_proto::convert;

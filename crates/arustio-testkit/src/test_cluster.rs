@@ -20,8 +20,7 @@ mod server;
 use std::time::Duration;
 
 use arustio_client::{
-    ArustioFileSystem, Builder, ClientConfig, FileSystem as _, FsPath, MountOutcome, MountRequest,
-    Result,
+    Builder, Client, ClientConfig, FsPath, MountControl as _, MountOutcome, MountRequest, Result,
 };
 use arustio_server::{Role, ServerConfig};
 use bytes::Bytes;
@@ -83,7 +82,7 @@ impl TestCluster {
     }
 
     /// Starts one server, mounts the bucket at `/data`, and returns the cluster and a client.
-    pub async fn mounted() -> (Self, ArustioFileSystem) {
+    pub async fn mounted() -> (Self, Client) {
         Self::mounted_with(Profile::Aws, |_| ()).await
     }
 
@@ -92,7 +91,7 @@ impl TestCluster {
     pub async fn mounted_with(
         profile: Profile,
         configure: impl FnOnce(&mut ServerConfig),
-    ) -> (Self, ArustioFileSystem) {
+    ) -> (Self, Client) {
         let cluster = Self::start_with(profile, configure).await;
         let fs = cluster.client().await;
         cluster
@@ -104,7 +103,7 @@ impl TestCluster {
 
     /// Starts a separate server with an empty namespace, mounts the same bucket at `/data`, and
     /// returns the server and a client.
-    pub async fn fresh_namespace(&self) -> (TestServer, ArustioFileSystem) {
+    pub async fn fresh_namespace(&self) -> (TestServer, Client) {
         let mut server = TestServer::new(|_| ());
         server.start().await;
         let fs = connect(client_config(vec![server.address()])).await;
@@ -138,12 +137,7 @@ impl TestCluster {
     ///
     /// # Errors
     /// Returns the client's error if the mount fails.
-    pub async fn mount(
-        &self,
-        fs: &ArustioFileSystem,
-        path: &str,
-        uri: &str,
-    ) -> Result<MountOutcome> {
+    pub async fn mount(&self, fs: &Client, path: &str, uri: &str) -> Result<MountOutcome> {
         fs.mount(self.mount_request(path, uri)).await
     }
 
@@ -153,15 +147,12 @@ impl TestCluster {
     }
 
     /// Connects a new client to this cluster.
-    pub async fn client(&self) -> ArustioFileSystem {
+    pub async fn client(&self) -> Client {
         self.client_with(|_| ()).await
     }
 
     /// Connects a new client whose configuration is modified by `configure`.
-    pub async fn client_with(
-        &self,
-        configure: impl FnOnce(&mut ClientConfig),
-    ) -> ArustioFileSystem {
+    pub async fn client_with(&self, configure: impl FnOnce(&mut ClientConfig)) -> Client {
         let mut config = self.client_config();
         configure(&mut config);
         connect(config).await
@@ -206,14 +197,9 @@ impl TestCluster {
 /// Returns a client configuration with long timeouts and no hedged reads, so that the requests a
 /// test causes do not depend on the machine's speed.
 pub fn client_config(addresses: Vec<String>) -> ClientConfig {
-    let mut config = ClientConfig {
-        addresses,
-        connect_timeout: HANG_TIMEOUT,
-        request_timeout: HANG_TIMEOUT,
-        // Only tests that delay a request's execution on purpose need this margin.
-        late_request: Duration::ZERO,
-        ..ClientConfig::default()
-    };
+    let mut config = ClientConfig::new().addresses(addresses).connect_timeout(HANG_TIMEOUT).request_timeout(HANG_TIMEOUT)
+// Only tests that delay a request's execution on purpose need this margin.
+.late_request(Duration::ZERO);
     config.read.node_timeout = HANG_TIMEOUT;
     config.read.fill_wait = HANG_TIMEOUT;
     config.read.hedge = false;
@@ -221,8 +207,8 @@ pub fn client_config(addresses: Vec<String>) -> ClientConfig {
     config
 }
 
-async fn connect(config: ClientConfig) -> ArustioFileSystem {
-    Builder::new().config(config).connect().await.unwrap()
+async fn connect(config: ClientConfig) -> Client {
+    Builder::isolated().config(config).connect().await.unwrap()
 }
 
 /// Parses `text` as an [`FsPath`], and panics if it is invalid.

@@ -2,7 +2,8 @@
 //!
 //! Code should branch on an error's kind; the message is for people. Each kind indicates what the
 //! caller should do next. This module has the only table of kinds. gRPC codes, exit codes and errno
-//! values are mapped from it by exhaustive matches.
+//! values are mapped from it by matches that list every kind, which the lint
+//! `wildcard_enum_match_arm` checks.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,6 +13,7 @@ macro_rules! kinds {
         /// The category of an error, which indicates what the caller should do next. The numeric
         /// codes are stable on the wire.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+        #[non_exhaustive]
         pub enum ErrorKind { $($(#[$doc])* $name,)* }
 
         impl ErrorKind {
@@ -90,6 +92,8 @@ kinds! {
     /// A path no longer resolves to the file or directory ID that the request expected, so nothing
     /// was changed. Resolve the path again.
     Moved = 20, exit 6, Never;
+    /// The client has been closed. Connect a new one.
+    Closed = 21, exit 1, Never;
 }
 
 /// Whether retrying a failed call can succeed.

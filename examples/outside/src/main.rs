@@ -6,10 +6,7 @@
 
 use std::error::Error;
 
-use arustio_client::{
-    ByteSize, ClientConfig, CreateOptions, DeleteOptions, ErrorKind, FileSystem, FsPath,
-    MountRequest, OpenOptions, StatOptions,
-};
+use arustio_client::{ByteSize, ClientConfig, CreateOptions, DeleteOptions, ErrorKind, FsPath, MountRequest, OpenOptions, StatOptions, MountControl as _, FileSystem as _};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -23,7 +20,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .await?;
 
     let path = mount.join("greeting")?;
-    let mut writer = fs.create(&path, CreateOptions::default()).await?;
+    let mut writer = fs.create_with(&path, CreateOptions::default()).await?;
     writer.write("hello, ".into()).await?;
     writer.write("world".into()).await?;
     let committed = writer.commit().await?;
@@ -33,7 +30,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         committed.content
     );
 
-    let reader = fs.open(&path, OpenOptions::default()).await?;
+    let reader = fs.open_with(&path, OpenOptions::default()).await?;
     let read = reader.read_at(7, 100).await?;
     if read != "world" {
         return Err(format!("read {read:?}").into());

@@ -5,7 +5,8 @@
 
 use anyhow::{Result, ensure};
 use arustio_client::{
-    CreateOptions, DeleteOptions, FileSystem, FsPath, MountRequest, OpenOptions, RenameOptions,
+    CreateOptions, DeleteOptions, FileSystem as _, FsPath, MountControl as _, MountRequest,
+    OpenOptions, RenameOptions,
 };
 use arustio_server::config::ServerConfig;
 use arustio_server::{Engine, Server};
@@ -24,12 +25,12 @@ async fn main() -> Result<()> {
         .await?;
 
     let (old_path, new_path) = (mount.join("draft")?, mount.join("done")?);
-    let mut writer = fs.create(&old_path, CreateOptions::default()).await?;
+    let mut writer = fs.create_with(&old_path, CreateOptions::default()).await?;
     writer.write(Bytes::from_static(b"content")).await?;
     writer.commit().await?;
-    fs.rename(&old_path, &new_path, RenameOptions::default())
+    fs.rename_with(&old_path, &new_path, RenameOptions::default())
         .await?;
-    let reader = fs.open(&new_path, OpenOptions::default()).await?;
+    let reader = fs.open_with(&new_path, OpenOptions::default()).await?;
     ensure!(
         reader.read_at(0, 100).await? == "content",
         "the file has unexpected content"

@@ -4,7 +4,9 @@
 //! with the options `access_key_id`, `secret_access_key` and `endpoint`.
 
 use anyhow::{Context as _, Result};
-use arustio_client::{FileSystem, FsPath, ListOptions, MountRequest, OpenOptions};
+use arustio_client::{
+    FileSystem as _, FsPath, ListOptions, MountControl as _, MountRequest, OpenOptions,
+};
 use arustio_examples::ExampleEnv;
 use futures::TryStreamExt as _;
 
@@ -25,20 +27,14 @@ async fn main() -> Result<()> {
     fs.mount(MountRequest::new(path.clone(), uri)).await?;
 
     // Listings are streamed, so memory use stays low even for a directory with millions of files.
-    let mut entries = fs.list(
-        &path,
-        ListOptions {
-            recursive: true,
-            ..ListOptions::default()
-        },
-    );
+    let mut entries = fs.list(&path, ListOptions::new().recursive(true));
     while let Some(entry) = entries.try_next().await? {
         println!("{:>8}  {}", entry.size, entry.path);
     }
 
     // A reader keeps reading the version that it opened, even if the path is replaced or renamed.
     let file = path.join("reports")?.join("may.csv")?;
-    let reader = fs.open(&file, OpenOptions::default()).await?;
+    let reader = fs.open_with(&file, OpenOptions::default()).await?;
     let header = reader.read_at(0, 8).await?;
     println!("{}", String::from_utf8_lossy(&header));
     let all: Vec<_> = reader.stream(0..u64::MAX).try_collect().await?;

@@ -2,8 +2,8 @@
 
 use anyhow::{Result, bail, ensure};
 use arustio_client::{
-    CreateOptions, ErrorKind, FileSystem, FsPath, MountRequest, OpenOptions, SequentialReader,
-    SequentialWriter, StatOptions,
+    CreateOptions, ErrorKind, FileSystem as _, FsPath, MountControl as _, MountRequest,
+    OpenOptions, SequentialReader, SequentialWriter, StatOptions,
 };
 use arustio_examples::ExampleEnv;
 use bytes::Bytes;
@@ -19,7 +19,7 @@ async fn main() -> Result<()> {
     let path = mount.join("greeting")?;
 
     // The file is not visible until it is committed.
-    let mut writer = fs.create(&path, CreateOptions::default()).await?;
+    let mut writer = fs.create_with(&path, CreateOptions::default()).await?;
     writer.write(Bytes::from_static(b"hello, ")).await?;
     match fs.stat(&path, StatOptions::default()).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -34,20 +34,17 @@ async fn main() -> Result<()> {
     // Creating an existing file fails unless `overwrite` is set. An overwrite replaces only the
     // version that existed when the write started, never a version that another writer has created
     // since.
-    match fs.create(&path, CreateOptions::default()).await {
+    match fs.create_with(&path, CreateOptions::default()).await {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => println!("{error}"),
         other => bail!("creating an existing file should have failed: {other:?}"),
     }
-    let replace = CreateOptions {
-        overwrite: true,
-        ..CreateOptions::default()
-    };
+    let replace = CreateOptions::new().overwrite(true);
     // These adapters implement tokio's `AsyncWrite` and `AsyncRead`, for use with code that expects
     // them.
-    let mut writer = SequentialWriter::new(fs.create(&path, replace.clone()).await?);
+    let mut writer = SequentialWriter::new(fs.create_with(&path, replace.clone()).await?);
     writer.write_all(b"good bye\n").await?;
     writer.commit().await?;
-    let reader = fs.open(&path, OpenOptions::default()).await?;
+    let reader = fs.open_with(&path, OpenOptions::default()).await?;
     let mut text = String::new();
     SequentialReader::new(reader.into())
         .read_to_string(&mut text)
@@ -55,7 +52,7 @@ async fn main() -> Result<()> {
     ensure!(text == "good bye\n", "read {text:?}");
 
     // Aborting a write leaves the existing file unchanged.
-    let mut writer = fs.create(&path, replace).await?;
+    let mut writer = fs.create_with(&path, replace).await?;
     writer.write(Bytes::from_static(b"never seen")).await?;
     writer.abort().await?;
     let status = fs.stat(&path, StatOptions::default()).await?;

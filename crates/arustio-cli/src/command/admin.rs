@@ -10,7 +10,7 @@ mod report;
 
 use arustio_client::FsError;
 use arustio_client::admin::{Admin, GroupChange, GroupMember, MetadataGroup};
-use arustio_client::entropy::Entropy;
+use arustio_client::internal::entropy::Entropy;
 use arustio_client::types::{LogIndex, NodeId};
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 
 use arustio_client::tree::TreeRunner;
-use arustio_client::{FileSystem, FsError};
+use arustio_client::{Client, FileSystem as _, FsError};
 use arustio_types::ErrorKind;
 use arustio_types::meta::command::AttributeChange;
 
@@ -16,7 +16,7 @@ fn invalid(message: impl Into<String>) -> FsError {
 
 /// Runs `fs chmod`, which sets the permission bits to the octal `mode`.
 pub(crate) async fn chmod(
-    fs: &dyn FileSystem,
+    fs: &Client,
     paths: &[OsString],
     mode: &str,
     recursive: bool,
@@ -39,7 +39,7 @@ fn octal(mode: &str) -> Result<u32, FsError> {
 
 /// Runs `fs chown`, which changes the owner, the group, or both.
 pub(crate) async fn chown(
-    fs: &dyn FileSystem,
+    fs: &Client,
     paths: &[OsString],
     owner: &str,
     recursive: bool,
@@ -64,7 +64,7 @@ fn owner_and_group(text: &str) -> Result<AttributeChange, FsError> {
 
 /// Runs `fs chgrp`, which changes the group.
 pub(crate) async fn chgrp(
-    fs: &dyn FileSystem,
+    fs: &Client,
     paths: &[OsString],
     group: String,
     recursive: bool,
@@ -77,7 +77,7 @@ pub(crate) async fn chgrp(
 }
 
 async fn change_all(
-    fs: &dyn FileSystem,
+    fs: &Client,
     args: &[OsString],
     change: &AttributeChange,
     recursive: bool,

@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 
 use arustio_client::tree::TreeSummary;
-use arustio_client::{FileSystem, FsError, FsPath};
+use arustio_client::{Client, FsError, FsPath};
 
 use crate::output::{Output, printable};
 use crate::path_args::{fs_path, fs_paths};
@@ -14,7 +14,7 @@ pub const EXIT_PARTIAL_FAILURE: u8 = 11;
 
 /// Expands wildcards in the path arguments, runs `work` on each path and returns the exit code.
 pub(crate) async fn for_each_match(
-    fs: &dyn FileSystem,
+    fs: &Client,
     args: &[OsString],
     work: impl AsyncFnMut(FsPath) -> Result<(), FsError>,
 ) -> Result<u8, FsError> {
@@ -25,7 +25,7 @@ pub(crate) async fn for_each_match(
 /// Expands wildcards in the path arguments. Returns the resulting paths and a summary that records
 /// each invalid argument as a failure of `operation`.
 pub(crate) async fn expand_args(
-    fs: &dyn FileSystem,
+    fs: &Client,
     args: &[OsString],
     operation: &'static str,
 ) -> (Vec<FsPath>, TreeSummary) {

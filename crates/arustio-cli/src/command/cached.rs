@@ -1,6 +1,6 @@
 //! Computes how much of the data under a path is cached on block nodes.
 
-use arustio_client::{FileSystem, FsError, ListOptions};
+use arustio_client::{CacheControl as _, Client, FileSystem as _, FsError, ListOptions};
 use arustio_types::FsPath;
 use arustio_types::meta::status::FileStatus;
 use futures::StreamExt;
@@ -43,15 +43,11 @@ impl CacheUsage {
 /// Returns the total and cached size of all files at or under `path`. The result is an estimate if
 /// other clients are reading or writing concurrently.
 pub(crate) async fn cache_usage(
-    fs: &dyn FileSystem,
+    fs: &Client,
     path: &FsPath,
     stale_ok: bool,
 ) -> Result<CacheUsage, FsError> {
-    let options = ListOptions {
-        recursive: true,
-        stale_ok,
-        ..ListOptions::default()
-    };
+    let options = ListOptions::new().recursive(true).stale_ok(stale_ok);
     let mut batches = fs.list(path, options).ready_chunks(MAX_FILES_PER_BATCH);
     let mut total = CacheUsage {
         size: 0,

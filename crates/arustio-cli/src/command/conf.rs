@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 
-use arustio_client::{FileSystem, FsError};
+use arustio_client::{Client, FsError, MountControl as _};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::{ErrorKind, FsPath};
 use serde_json::json;
@@ -30,7 +30,7 @@ fn unknown_key(key: &str) -> FsError {
 /// Runs `fs set-conf`, which applies the `key=value` pairs in `values` and clears the keys in
 /// `unset`.
 pub(crate) async fn set(
-    fs: &dyn FileSystem,
+    fs: &Client,
     path: &OsStr,
     values: &[String],
     unset: &[String],
@@ -62,7 +62,7 @@ pub(crate) async fn set(
 /// Runs `fs get-conf`, which prints each effective setting and whether it is set on the path,
 /// inherited or a default.
 pub(crate) async fn get(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     path: &OsStr,
     key: Option<&str>,

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::ops::Range;
 
-use arustio_client::{FileReader, FileSystem, FsError, OpenOptions, ReadStats};
+use arustio_client::{Client, FileReader, FileSystem as _, FsError, OpenOptions, ReadStats};
 use arustio_types::{ByteSize, ErrorKind, FsPath};
 use futures::TryStreamExt;
 use serde_json::json;
@@ -44,13 +44,13 @@ async fn copy_out(
 /// Runs `fs cat`, which writes each file to stdout in order. With `v`, also prints to stderr how
 /// many bytes came from the cache and from the store.
 pub(crate) async fn cat(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     paths: &[OsString],
     v: bool,
 ) -> Result<u8, FsError> {
     let show = async |path: FsPath| {
-        let reader = fs.open(&path, OpenOptions::default()).await?;
+        let reader = fs.open_with(&path, OpenOptions::default()).await?;
         copy_out(&*reader, out, 0..u64::MAX).await?;
         out.flush()?;
         if v {
@@ -73,14 +73,10 @@ fn parse_size(text: &str) -> Result<u64, FsError> {
 }
 
 /// Runs `fs head`, which writes the first bytes or lines of each file to stdout.
-pub(crate) async fn head(
-    fs: &dyn FileSystem,
-    out: &mut Output,
-    args: PartArgs,
-) -> Result<u8, FsError> {
+pub(crate) async fn head(fs: &Client, out: &mut Output, args: PartArgs) -> Result<u8, FsError> {
     let bytes = parse_size(&args.bytes)?;
     let show = async |path: FsPath| {
-        let reader = fs.open(&path, OpenOptions::default()).await?;
+        let reader = fs.open_with(&path, OpenOptions::default()).await?;
         match args.lines {
             None => copy_out(&*reader, out, 0..bytes).await,
             Some(lines) => {
@@ -93,14 +89,10 @@ pub(crate) async fn head(
 }
 
 /// Runs `fs tail`, which writes the last bytes or lines of each file to stdout.
-pub(crate) async fn tail(
-    fs: &dyn FileSystem,
-    out: &mut Output,
-    args: PartArgs,
-) -> Result<u8, FsError> {
+pub(crate) async fn tail(fs: &Client, out: &mut Output, args: PartArgs) -> Result<u8, FsError> {
     let bytes = parse_size(&args.bytes)?;
     let show = async |path: FsPath| {
-        let reader = fs.open(&path, OpenOptions::default()).await?;
+        let reader = fs.open_with(&path, OpenOptions::default()).await?;
         let size = reader.status().size;
         let begin = match args.lines {
             None => size.saturating_sub(bytes),
@@ -157,12 +149,12 @@ async fn line_begin(reader: &dyn FileReader, lines: u64) -> Result<u64, FsError>
 
 /// Runs `fs checksum`, which prints each file's SHA-256 hash in the format of `sha256sum`.
 pub(crate) async fn checksum(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     paths: &[OsString],
 ) -> Result<u8, FsError> {
     let print_checksum = async |path: FsPath| {
-        let reader = fs.open(&path, OpenOptions::default()).await?;
+        let reader = fs.open_with(&path, OpenOptions::default()).await?;
         let mut hash = Sha256::new();
         let mut stream = reader.stream(0..u64::MAX);
         while let Some(bytes) = stream.try_next().await? {
@@ -184,12 +176,10 @@ mod tests {
 
     #[test]
     fn read_sources_are_formatted_as_documented() {
-        let stats = ReadStats {
-            cache_bytes: 96 << 20,
-            ufs_bytes: 4 << 20,
-            ufs_requests: 1,
-            ..ReadStats::default()
-        };
+        let mut stats = ReadStats::default();
+        stats.cache_bytes = 96 << 20;
+        stats.ufs_bytes = 4 << 20;
+        stats.ufs_requests = 1;
         assert_eq!(
             format_read_sources(100 << 20, &stats),
             "100 MiB: 96 MiB from cache, 4 MiB from store, 1 request"

@@ -12,7 +12,7 @@ use arustio_client::tree::pattern::Filter;
 use arustio_client::tree::place::TreePath;
 use arustio_client::tree::plan::TreeTarget;
 use arustio_client::tree::{TreeEvent, TreeRunner, TreeSummary};
-use arustio_client::{FileSystem, FsError, RenameOptions};
+use arustio_client::{Client, FileSystem as _, FsError, RenameOptions};
 use serde_json::json;
 
 use super::batch::{exit_code, expand_args};
@@ -38,7 +38,7 @@ pub(crate) enum Direction {
 }
 
 impl Direction {
-    async fn sources(self, fs: &dyn FileSystem, arg: &OsStr) -> Result<Vec<TreePath>, FsError> {
+    async fn sources(self, fs: &Client, arg: &OsStr) -> Result<Vec<TreePath>, FsError> {
         match self {
             Self::FromLocal if arg == DASH => Ok(vec![TreePath::Local("/dev/stdin".into())]),
             Self::FromLocal => Ok(vec![TreePath::Local(PathBuf::from(arg))]),
@@ -68,7 +68,7 @@ impl Direction {
 
 /// Runs `cp`, `copy-from-local` or `copy-to-local`, depending on `direction`.
 pub(crate) async fn copy(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     global: &Global,
     args: CopyArgs,
@@ -94,10 +94,9 @@ pub(crate) async fn copy(
         TreeEvent::Copied { .. } | TreeEvent::Removed(_) => {}
     };
     let runner = TreeRunner::new(fs, threads(args.threads), &on_event).keep_links(args.links);
-    let options = CopyOptions {
-        recursive: args.recursive,
-        overwrite: args.force,
-    };
+    let options = CopyOptions::new()
+        .recursive(args.recursive)
+        .overwrite(args.force);
     let copied = runner.copy(sources, &target, options, &mut summary);
     copied.await?;
     progress.finish();
@@ -128,19 +127,18 @@ fn totals(summary: &TreeSummary, started: Instant) -> serde_json::Value {
 
 /// Runs `fs mirror`, which updates the destination tree to match the source.
 pub(crate) async fn mirror(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     global: &Global,
     args: MirrorArgs,
 ) -> Result<u8, FsError> {
     let started = Instant::now();
-    let options = MirrorOptions {
-        delete: args.delete,
-        force: args.force,
-        dry_run: args.dry_run,
-        checksum: args.checksum,
-        filter: Filter::new(&args.include, &args.exclude)?,
-    };
+    let options = MirrorOptions::new()
+        .delete(args.delete)
+        .force(args.force)
+        .dry_run(args.dry_run)
+        .checksum(args.checksum)
+        .filter(Filter::new(&args.include, &args.exclude)?);
     let progress = Progress::new(global.quiet || global.json, "mirroring", None);
     let print_paths = args.verbose || args.dry_run;
     let on_event = |event: TreeEvent<'_>| match event {
@@ -174,7 +172,7 @@ pub(crate) async fn mirror(
 
 /// Runs `fs mv`. If the destination is a directory, the sources are moved into it.
 pub(crate) async fn mv(
-    fs: &dyn FileSystem,
+    fs: &Client,
     global: &Global,
     from: &[OsString],
     to: &OsStr,

@@ -6,7 +6,8 @@ use std::ffi::{OsStr, OsString};
 
 use arustio_client::tree::{TreeRunner, TreeSummary};
 use arustio_client::{
-    CreateOptions, DeleteOptions, FileSystem, FsError, ListOptions, MkdirOptions, StatOptions,
+    CacheControl as _, Client, CreateOptions, DeleteOptions, FileSystem as _, FsError, ListOptions,
+    MkdirOptions, StatOptions,
 };
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::status::FileStatus;
@@ -35,7 +36,7 @@ struct ListingStyle {
 
 /// Runs `fs list PATH`, which behaves like `fs ls`.
 pub(crate) async fn list(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     path: &OsStr,
     long: bool,
@@ -49,7 +50,7 @@ pub(crate) async fn list(
 }
 
 /// Runs `fs ls`. Entries are streamed unless they must be sorted by size or time.
-pub(crate) async fn ls(fs: &dyn FileSystem, out: &mut Output, args: LsArgs) -> Result<u8, FsError> {
+pub(crate) async fn ls(fs: &Client, out: &mut Output, args: LsArgs) -> Result<u8, FsError> {
     let style = ListingStyle {
         long: args.long,
         human: args.human,
@@ -66,17 +67,15 @@ pub(crate) async fn ls(fs: &dyn FileSystem, out: &mut Output, args: LsArgs) -> R
 }
 
 async fn ls_path(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     path: &FsPath,
     style: ListingStyle,
     sort: Option<SortKey>,
 ) -> Result<(), FsError> {
-    let options = ListOptions {
-        recursive: style.recursive,
-        stale_ok: style.stale_ok,
-        ..ListOptions::default()
-    };
+    let options = ListOptions::new()
+        .recursive(style.recursive)
+        .stale_ok(style.stale_ok);
     let entries = fs.list(path, options);
     // Entries already arrive in name order.
     if let Some(key) = sort.filter(|key| *key != SortKey::Name) {
@@ -124,7 +123,7 @@ async fn show_names(
 
 /// Prints a batch of entries, with their cached size if the format includes it.
 async fn show_all(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     base: &FsPath,
     entries: &[FileStatus],
@@ -138,7 +137,7 @@ async fn show_all(
 /// row's sort key and offset in that string. The vector is sorted largest or newest first. Using
 /// one string minimizes memory for directories with millions of entries.
 async fn sorted(
-    fs: &dyn FileSystem,
+    fs: &Client,
     json: bool,
     base: &FsPath,
     entries: BoxStream<'_, Result<FileStatus, FsError>>,
@@ -167,7 +166,7 @@ async fn sorted(
 }
 
 async fn rows(
-    fs: &dyn FileSystem,
+    fs: &Client,
     json: bool,
     base: &FsPath,
     entries: &[FileStatus],
@@ -218,20 +217,14 @@ fn row(base: &FsPath, status: &FileStatus, cached: Option<u64>, style: ListingSt
 
 /// Runs `fs stat`, which prints all metadata of each path.
 pub(crate) async fn stat(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     paths: &[OsString],
     stale_ok: bool,
 ) -> Result<u8, FsError> {
     let show = async |path| {
         let status = fs
-            .stat(
-                &path,
-                StatOptions {
-                    stale_ok,
-                    ..StatOptions::default()
-                },
-            )
+            .stat(&path, StatOptions::new().stale_ok(stale_ok))
             .await?;
         let cached = fs.cached_bytes(std::slice::from_ref(&status)).await?;
         let value = output::entry_json(&status, cached.first().copied().flatten());
@@ -252,11 +245,7 @@ pub(crate) async fn stat(
 }
 
 /// Runs `fs free`, which evicts the cached blocks of each path.
-pub(crate) async fn free(
-    fs: &dyn FileSystem,
-    out: &mut Output,
-    paths: &[OsString],
-) -> Result<u8, FsError> {
+pub(crate) async fn free(fs: &Client, out: &mut Output, paths: &[OsString]) -> Result<u8, FsError> {
     let free = async |path: FsPath| {
         let freed = fs.free(&path).await?;
         if freed.unreachable > 0 {
@@ -286,17 +275,9 @@ pub(crate) async fn free(
 }
 
 /// Runs `fs mkdir`, which creates each directory.
-pub(crate) async fn mkdir(
-    fs: &dyn FileSystem,
-    paths: &[OsString],
-    parents: bool,
-) -> Result<u8, FsError> {
+pub(crate) async fn mkdir(fs: &Client, paths: &[OsString], parents: bool) -> Result<u8, FsError> {
     let create = async |path: FsPath| {
-        let options = MkdirOptions {
-            parents,
-            exist_ok: parents,
-            ..MkdirOptions::default()
-        };
+        let options = MkdirOptions::new().parents(parents).exist_ok(parents);
         fs.mkdir(&path, options).await.map(drop)
     };
     for_each_literal(paths, create).await
@@ -304,9 +285,9 @@ pub(crate) async fn mkdir(
 
 /// Runs `fs touch`, which creates an empty file or updates the modification time of an existing
 /// path.
-pub(crate) async fn touch(fs: &dyn FileSystem, paths: &[OsString]) -> Result<u8, FsError> {
+pub(crate) async fn touch(fs: &Client, paths: &[OsString]) -> Result<u8, FsError> {
     let touch = async |path: FsPath| {
-        let created = match fs.create(&path, CreateOptions::default()).await {
+        let created = match fs.create_with(&path, CreateOptions::default()).await {
             Ok(writer) => writer.commit().await.map(drop),
             Err(error) => Err(error),
         };
@@ -334,7 +315,7 @@ fn exists(error: &FsError) -> bool {
 /// Runs `fs test`, which returns exit code 0 if the path exists and meets the selected condition
 /// (it is a `directory`, is a `file`, or is `empty`), and 1 otherwise.
 pub(crate) async fn test(
-    fs: &dyn FileSystem,
+    fs: &Client,
     path: &OsStr,
     directory: bool,
     file: bool,
@@ -364,7 +345,7 @@ pub(crate) async fn test(
 
 /// Runs `fs rm`. With `force`, paths that do not exist are ignored.
 pub(crate) async fn rm(
-    fs: &dyn FileSystem,
+    fs: &Client,
     args: &[OsString],
     options: DeleteOptions,
     force: bool,

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 
 use arustio_client::tree::pattern::NamePattern;
-use arustio_client::{FileSystem, FsError, ListOptions, StatOptions};
+use arustio_client::{Client, FileSystem as _, FsError, ListOptions, StatOptions};
 use arustio_types::meta::status::FileStatus;
 use futures::TryStreamExt;
 
@@ -20,7 +20,7 @@ struct FindFilter {
 /// Runs `fs find`, which prints each path whose last component matches `name` and whose type
 /// matches `kind`.
 pub(crate) async fn find(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     path: &OsStr,
     name: Option<&str>,
@@ -34,10 +34,7 @@ pub(crate) async fn find(
     if !top.is_dir() {
         return Ok(0);
     }
-    let options = ListOptions {
-        recursive: true,
-        ..ListOptions::default()
-    };
+    let options = ListOptions::new().recursive(true);
     let mut entries = fs.list(&path, options);
     while let Some(entry) = entries.try_next().await? {
         print_if_matching(out, &entry, &filter)?;

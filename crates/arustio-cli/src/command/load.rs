@@ -8,7 +8,8 @@
 use std::num::NonZeroU64;
 
 use arustio_client::{
-    FileSystem, FsError, LoadEvent, LoadOptions, LoadedFile, Usage, UsageOptions,
+    CacheControl as _, Client, FileSystem as _, FsError, LoadEvent, LoadOptions, LoadedFile, Usage,
+    UsageOptions,
 };
 use arustio_types::{ByteSize, ErrorKind, FsPath};
 use futures::TryStreamExt;
@@ -27,16 +28,15 @@ const MAX_LISTED_FAILURES: usize = 10_000;
 
 /// Runs `fs load`, which preloads files from the store into the cache, and returns its exit code.
 pub(crate) async fn load(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     global: &Global,
     args: LoadArgs,
 ) -> Result<u8, FsError> {
-    let options = LoadOptions {
-        replicas: args.replicas.map(usize::from),
-        verify: args.verify,
-        bandwidth: args.bandwidth.as_deref().map(bandwidth).transpose()?,
-    };
+    let options = LoadOptions::new()
+        .replicas(args.replicas.map(usize::from))
+        .verify(args.verify)
+        .bandwidth(args.bandwidth.as_deref().map(bandwidth).transpose()?);
     let paths = args.paths.iter().map(|path| fs_path(path));
     let paths = paths.collect::<Result<Vec<_>, _>>()?;
     let total = usage(fs, &paths).await?;
@@ -65,7 +65,7 @@ fn bandwidth(text: &str) -> Result<NonZeroU64, FsError> {
 
 /// Returns the total number of files and bytes to load. Fails if a path does not exist, before any
 /// loading starts.
-async fn usage(fs: &dyn FileSystem, paths: &[FsPath]) -> Result<Usage, FsError> {
+async fn usage(fs: &Client, paths: &[FsPath]) -> Result<Usage, FsError> {
     let mut total = Usage::default();
     for path in paths {
         let usage = fs.usage(path, UsageOptions::default()).await;
@@ -76,7 +76,7 @@ async fn usage(fs: &dyn FileSystem, paths: &[FsPath]) -> Result<Usage, FsError> 
     Ok(total)
 }
 
-async fn cached_now(fs: &dyn FileSystem, paths: &[FsPath]) -> Result<CacheUsage, FsError> {
+async fn cached_now(fs: &Client, paths: &[FsPath]) -> Result<CacheUsage, FsError> {
     let mut total = CacheUsage {
         size: 0,
         bytes: Some(0),
@@ -140,6 +140,7 @@ impl LoadRun {
                 Ok(())
             }
             LoadEvent::File(file) => self.on_file_done(out, file),
+            _ => Ok(()),
         }
     }
 

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use arustio_client::types::cluster::NodeInfo;
-use arustio_client::{FileLocation, FileSystem, FsError, NodeShare};
+use arustio_client::{CacheControl as _, Client, FileLocation, FsError, NodeShare};
 use serde_json::{Value, json};
 
 use super::admin::columns;
@@ -13,7 +13,7 @@ use crate::path_args::fs_path;
 /// Runs `fs location`, which shows where each file is cached: one line per block node, or one line
 /// per block if `blocks` is set.
 pub(crate) async fn location(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     paths: &[OsString],
     blocks: bool,

@@ -5,7 +5,9 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use arustio_client::tree::local::local_error;
-use arustio_client::{FileSystem, FsError, MountRequest, StatOptions};
+use arustio_client::{
+    Client, FileSystem as _, FsError, MountControl as _, MountRequest, StatOptions,
+};
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::{ErrorKind, SystemClock, WallClock as _};
@@ -78,21 +80,13 @@ fn resolve(key: &str, value: &str) -> Result<Option<String>, FsError> {
 
 /// Runs `fs mount`, which mounts a store, only tests it (`--check`), or lists the mounts if there
 /// are no arguments.
-pub(crate) async fn mount(
-    fs: &dyn FileSystem,
-    out: &mut Output,
-    args: MountArgs,
-) -> Result<u8, FsError> {
+pub(crate) async fn mount(fs: &Client, out: &mut Output, args: MountArgs) -> Result<u8, FsError> {
     let (Some(path), Some(uri)) = (args.path, args.uri) else {
         return list(fs, out, args.verbose).await;
     };
     let (path, uri) = path_and_uri(path, uri);
-    let request = MountRequest {
-        path: fs_path(&path)?,
-        uri,
-        options: options(&args.options)?,
-        readonly: args.readonly,
-    };
+    let mut request = MountRequest::new(fs_path(&path)?, uri).readonly(args.readonly);
+    request.options = options(&args.options)?;
     if args.check {
         return check(fs, out, request).await;
     }
@@ -118,11 +112,7 @@ fn path_and_uri(path: OsString, uri: String) -> (OsString, String) {
     }
 }
 
-async fn check(
-    fs: &dyn FileSystem,
-    out: &mut Output,
-    request: MountRequest,
-) -> Result<u8, FsError> {
+async fn check(fs: &Client, out: &mut Output, request: MountRequest) -> Result<u8, FsError> {
     let report = fs.check_mount(request).await?;
     if out.is_json() {
         out.object(&json!({
@@ -141,7 +131,7 @@ async fn check(
 
 /// Runs `fs update-mount`. Options that are not given keep their values.
 pub(crate) async fn update(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     args: UpdateMountArgs,
 ) -> Result<u8, FsError> {
@@ -151,16 +141,12 @@ pub(crate) async fn update(
         let message = "nothing is mounted there; list the mounts with: arustio fs list";
         return Err(FsError::on(ErrorKind::NotFound, &path, message).during("update the mount"));
     };
-    let mut merged = current.spec.options.clone();
-    merged.extend(options(&args.options)?);
-    let result = fs
-        .update_mount(MountRequest {
-            path,
-            uri: args.uri.unwrap_or_else(|| current.spec.uri.clone()),
-            options: merged,
-            readonly: args.readonly.unwrap_or(current.spec.readonly),
-        })
-        .await?;
+    let uri = args.uri.unwrap_or_else(|| current.spec.uri.clone());
+    let readonly = args.readonly.unwrap_or(current.spec.readonly);
+    let mut request = MountRequest::new(path, uri).readonly(readonly);
+    request.options = current.spec.options.clone();
+    request.options.extend(options(&args.options)?);
+    let result = fs.update_mount(request).await?;
     if out.is_json() {
         out.object(&mount_json(&result.entry))?;
     } else {
@@ -171,7 +157,7 @@ pub(crate) async fn update(
 
 /// Runs `fs unmount`, which removes a mount from the namespace.
 pub(crate) async fn unmount(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     path: &OsStr,
     force: bool,
@@ -199,11 +185,7 @@ fn summary(entry: &MountEntry) -> String {
 }
 
 /// Prints the mount table.
-pub(crate) async fn list(
-    fs: &dyn FileSystem,
-    out: &mut Output,
-    verbose: bool,
-) -> Result<u8, FsError> {
+pub(crate) async fn list(fs: &Client, out: &mut Output, verbose: bool) -> Result<u8, FsError> {
     let mounts = fs.mounts().await?;
     if mounts.is_empty() && !out.is_json() {
         eprintln!("nothing is mounted; mount a store with: arustio fs mount PATH URI");
@@ -227,11 +209,8 @@ pub(crate) async fn list(
 /// Formats how long ago the mount's root directory was last listed in the object store, without
 /// triggering a new listing, or returns `None` if the responding server does not know. This time is not replicated between metadata servers, and accessing
 /// paths under the root does not update it.
-async fn root_last_listed(fs: &dyn FileSystem, entry: &MountEntry) -> Option<String> {
-    let allow_stale = StatOptions {
-        stale_ok: true,
-        ..StatOptions::default()
-    };
+async fn root_last_listed(fs: &Client, entry: &MountEntry) -> Option<String> {
+    let allow_stale = StatOptions::new().stale_ok(true);
     let status = fs.stat(&entry.spec.path, allow_stale).await;
     let listed_at = status.ok()?.checked_at?;
     Some(age(SystemClock.now().since(listed_at)))

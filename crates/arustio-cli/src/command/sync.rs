@@ -3,7 +3,10 @@
 use std::ffi::OsStr;
 use std::io::Write as _;
 
-use arustio_client::{ErrorKind, FileSystem, FsError, StatOptions, SyncOptions};
+use arustio_client::{
+    Client, ErrorKind, FileSystem as _, FsError, MountControl as _, RecoveryControl as _,
+    StatOptions, SyncOptions,
+};
 use futures::TryStreamExt;
 use serde_json::json;
 
@@ -14,7 +17,7 @@ use crate::path_args::fs_path;
 /// Runs `fs sync`, which refreshes metadata from the object store. With `report`, it instead lists
 /// the object keys that are not valid file paths.
 pub(crate) async fn sync(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     path: &OsStr,
     recursive: bool,
@@ -41,7 +44,9 @@ pub(crate) async fn sync(
         }
         return Ok(0);
     }
-    let result = fs.sync(&path, SyncOptions { recursive }).await?;
+    let result = fs
+        .sync(&path, SyncOptions::new().recursive(recursive))
+        .await?;
     if out.is_json() {
         out.object(&json!({
             "path": path.as_str(),
@@ -79,7 +84,7 @@ pub(crate) fn use_mirror_error() -> FsError {
 /// Runs `fs pending --settle`, which completes the writes and store changes that other clients
 /// abandoned. It also prints, and then removes, the reports of files that were lost during a
 /// rename.
-pub(crate) async fn settle(fs: &dyn FileSystem, out: &mut Output) -> Result<u8, FsError> {
+pub(crate) async fn settle(fs: &Client, out: &mut Output) -> Result<u8, FsError> {
     let report = fs.settle_pending().await?;
     let lost = report.lost.iter().map(|lost| {
         let reason = lost.last_error.as_deref().unwrap_or_default();
@@ -114,7 +119,7 @@ pub(crate) async fn settle(fs: &dyn FileSystem, out: &mut Output) -> Result<u8, 
 
 /// Runs `fs pending`, which lists unfinished writes (intents) and pending store operations
 /// (effects).
-pub(crate) async fn pending(fs: &dyn FileSystem, out: &mut Output) -> Result<u8, FsError> {
+pub(crate) async fn pending(fs: &Client, out: &mut Output) -> Result<u8, FsError> {
     for item in fs.pending().await? {
         if out.is_json() {
             out.object(&json!({

@@ -5,7 +5,10 @@
 
 use std::ffi::OsString;
 
-use arustio_client::{ErrorKind, FileSystem, FsError, ListOptions, Usage, UsageOptions};
+use arustio_client::{
+    CacheControl as _, Client, ErrorKind, FileSystem as _, FsError, ListOptions, Usage,
+    UsageOptions,
+};
 use arustio_types::FsPath;
 use arustio_types::meta::status::FileStatus;
 use futures::TryStreamExt;
@@ -27,7 +30,7 @@ pub(crate) struct DuOptions {
 
 /// Runs `fs du`, which prints the size of each entry down to `depth`, followed by the total.
 pub(crate) async fn du(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     paths: &[OsString],
     du_options: DuOptions,
@@ -43,16 +46,13 @@ pub(crate) async fn du(
 }
 
 async fn each_entry(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     path: &FsPath,
     du_options: DuOptions,
 ) -> Result<(), FsError> {
     let list = |path: &FsPath| {
-        let options = ListOptions {
-            stale_ok: du_options.stale_ok,
-            ..ListOptions::default()
-        };
+        let options = ListOptions::new().stale_ok(du_options.stale_ok);
         (path.clone(), fs.list(path, options))
     };
     let mut stack = vec![list(path)];
@@ -110,12 +110,14 @@ struct PathUsage {
 }
 
 async fn tree_usage(
-    fs: &dyn FileSystem,
+    fs: &Client,
     path: &FsPath,
     du_options: DuOptions,
 ) -> Result<PathUsage, FsError> {
     let stale_ok = du_options.stale_ok;
-    let usage = fs.usage(path, UsageOptions { stale_ok }).await?;
+    let usage = fs
+        .usage(path, UsageOptions::new().stale_ok(stale_ok))
+        .await?;
     let cached = if du_options.cached {
         // Computing the usage has just synced the tree, so a stale read from the nearest server is
         // equally fresh.
@@ -128,7 +130,7 @@ async fn tree_usage(
 
 /// Returns the usage of one file, taking the size from its status without another metadata request.
 async fn file_usage(
-    fs: &dyn FileSystem,
+    fs: &Client,
     entry: &FileStatus,
     du_options: DuOptions,
 ) -> Result<PathUsage, FsError> {
@@ -137,12 +139,11 @@ async fn file_usage(
     } else {
         Vec::new()
     };
+    let mut usage = Usage::default();
+    usage.files = 1;
+    usage.bytes = entry.size;
     Ok(PathUsage {
-        usage: Usage {
-            files: 1,
-            directories: 0,
-            bytes: entry.size,
-        },
+        usage,
         cached: CacheUsage {
             size: entry.size,
             bytes: cached.first().copied().flatten(),
@@ -180,13 +181,15 @@ fn du_line(
 
 /// Runs `fs count`, which prints the number of files, directories and bytes under each path.
 pub(crate) async fn count(
-    fs: &dyn FileSystem,
+    fs: &Client,
     out: &mut Output,
     paths: &[OsString],
     stale_ok: bool,
 ) -> Result<u8, FsError> {
     let show = async |path: FsPath| {
-        let usage = fs.usage(&path, UsageOptions { stale_ok }).await?;
+        let usage = fs
+            .usage(&path, UsageOptions::new().stale_ok(stale_ok))
+            .await?;
         if out.is_json() {
             out.object(&json!({
                 "path": path.as_str(),

@@ -56,6 +56,7 @@ pub(crate) struct HedgedResult<T, E> {
 
 /// Cumulative hedged read counters for all readers of a client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct HedgeStats {
     /// The number of primary read requests sent to block nodes.
     pub requests: u64,

@@ -10,8 +10,9 @@ use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, ContentId, placement};
 
 /// The placement of a file's blocks on the current set of block nodes, as returned by
-/// [`FileSystem::location`](crate::FileSystem::location).
+/// [`CacheControl::location`](crate::CacheControl::location).
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct FileLocation {
     /// The status of the file.
     pub status: FileStatus,
@@ -24,6 +25,7 @@ pub struct FileLocation {
 
 /// The part of a file that one block node owns and has cached.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeShare {
     /// The block node.
     pub node: NodeInfo,

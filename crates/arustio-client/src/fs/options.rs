@@ -12,10 +12,12 @@ use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{BlockSize, ContentId, FileId, FsPath, Timestamp};
 
 use crate::error::FsError;
+use crate::setters::setters;
 
-/// Options for [`FileSystem::open`](crate::FileSystem::open). The default opens the current version
+/// Options for [`FileSystem::open_with`](crate::FileSystem::open_with). The default opens the current version
 /// of the file.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct OpenOptions {
     /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
     /// `docs/semantics.md`). Default: `false`.
@@ -25,16 +27,19 @@ pub struct OpenOptions {
     pub version: Option<Arc<FileStatus>>,
 }
 
-/// Options for [`FileSystem::create`](crate::FileSystem::create). The default creates a new file in
+setters!(OpenOptions {
+    stale_ok: bool,
+    version: impl Into<Option<Arc<FileStatus>>>,
+});
+
+/// Options for [`FileSystem::create_with`](crate::FileSystem::create_with). The default creates a new file in
 /// an existing directory and fails if the path exists.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct CreateOptions {
     /// Replaces an existing file. If `false` (the default), an existing file causes
     /// `AlreadyExists`.
     pub overwrite: bool,
-    /// Requests appending to an existing file. Stores cannot do that, so `true` always fails with
-    /// `Unsupported` (guarantee W6).
-    pub append: bool,
     /// Replaces the file only if it has this content ID, and fails with `Conflict` otherwise. The
     /// new object keeps the HTTP headers, user metadata and tags of the old one.
     pub replaces: Option<ContentId>,
@@ -75,8 +80,24 @@ pub struct CreateOptions {
     pub guards: Vec<Guard>,
 }
 
+setters!(CreateOptions {
+    overwrite: bool,
+    replaces: impl Into<Option<ContentId>>,
+    no_wait: bool,
+    parents: bool,
+    write_type: impl Into<Option<WriteType>>,
+    block_size: impl Into<Option<BlockSize>>,
+    length: impl Into<Option<u64>>,
+    mode: impl Into<Option<u32>>,
+    modified: impl Into<Option<Timestamp>>,
+    attributes: AttributeChange,
+    id: impl Into<Option<FileId>>,
+    guards: Vec<Guard>,
+});
+
 /// Options for [`FileSystem::stat`](crate::FileSystem::stat). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct StatOptions {
     /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
     /// `docs/semantics.md`).
@@ -94,9 +115,17 @@ pub struct StatOptions {
     pub guards: Vec<Guard>,
 }
 
+setters!(StatOptions {
+    stale_ok: bool,
+    refresh: bool,
+    resolve_link: bool,
+    guards: Vec<Guard>,
+});
+
 /// Options for [`FileSystem::list`](crate::FileSystem::list). The default lists all direct entries
 /// of the directory.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct ListOptions {
     /// Lists all descendants, each directory before its entries.
     pub recursive: bool,
@@ -115,8 +144,17 @@ pub struct ListOptions {
     pub guards: Vec<Guard>,
 }
 
+setters!(ListOptions {
+    recursive: bool,
+    stale_ok: bool,
+    skip_mounts: bool,
+    start_after: impl Into<Option<String>>,
+    guards: Vec<Guard>,
+});
+
 /// Options for [`FileSystem::mkdir`](crate::FileSystem::mkdir). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct MkdirOptions {
     /// Creates missing parent directories, like `mkdir -p`.
     pub parents: bool,
@@ -130,8 +168,16 @@ pub struct MkdirOptions {
     pub guards: Vec<Guard>,
 }
 
-/// Options for [`FileSystem::rename`](crate::FileSystem::rename). All flags default to `false`.
+setters!(MkdirOptions {
+    parents: bool,
+    exist_ok: bool,
+    attributes: AttributeChange,
+    guards: Vec<Guard>,
+});
+
+/// Options for [`FileSystem::rename_with`](crate::FileSystem::rename_with). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct RenameOptions {
     /// Replaces an existing file at the destination.
     pub replace: bool,
@@ -149,11 +195,20 @@ pub struct RenameOptions {
     pub guards: Vec<Guard>,
 }
 
+setters!(RenameOptions {
+    replace: bool,
+    parents: bool,
+    objects: ObjectsMove,
+    keep_parent: bool,
+    guards: Vec<Guard>,
+});
+
 /// Selects when a rename moves the objects in the store. The namespace always changes immediately.
 ///
 /// If a background move fails, the entry keeps its new path, and the move is listed with its error
-/// by [`pending`](crate::FileSystem::pending).
+/// by [`pending`](crate::RecoveryControl::pending).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ObjectsMove {
     /// This client moves the objects before the call returns. This is the default.
     #[default]
@@ -165,8 +220,9 @@ pub enum ObjectsMove {
     ByClient,
 }
 
-/// The result of [`FileSystem::rename`](crate::FileSystem::rename).
+/// The result of [`FileSystem::rename_with`](crate::FileSystem::rename_with).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RenameSummary {
     /// `true` if a server is moving the objects in the background, so the store may not reflect the
     /// rename yet. This happens only with [`ObjectsMove::ByServer`].
@@ -176,6 +232,7 @@ pub struct RenameSummary {
 /// The result of one attempt to complete the unfinished writes and store operations that no client
 /// is executing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PendingReport {
     /// The number of unfinished writes (intents) and pending store changes (effects) that were
     /// examined.
@@ -187,12 +244,13 @@ pub struct PendingReport {
     pub failed: Vec<String>,
     /// The files that a rename could not move, because another application replaced or deleted
     /// their objects first. They are not counted in the other fields, and stay listed until they
-    /// are passed to [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files).
+    /// are passed to [`dismiss_lost_files`](crate::RecoveryControl::dismiss_lost_files).
     pub lost: Vec<PendingItem>,
 }
 
 /// Options for [`FileSystem::delete`](crate::FileSystem::delete). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct DeleteOptions {
     /// Deletes a non-empty directory with all of its contents.
     pub recursive: bool,
@@ -207,8 +265,16 @@ pub struct DeleteOptions {
     pub guards: Vec<Guard>,
 }
 
+setters!(DeleteOptions {
+    recursive: bool,
+    arustio_only: bool,
+    keep_parent: bool,
+    guards: Vec<Guard>,
+});
+
 /// The result of [`FileSystem::delete`](crate::FileSystem::delete).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DeleteSummary {
     /// The number of entries that were removed from the namespace.
     pub entries: u64,
@@ -223,6 +289,7 @@ pub struct DeleteSummary {
 /// A store to mount and its mount point. The URI and options are validated when the request is
 /// used.
 #[derive(Clone)]
+#[non_exhaustive]
 pub struct MountRequest {
     /// The mount point in the namespace.
     pub path: FsPath,
@@ -252,6 +319,13 @@ impl MountRequest {
         self.options.insert(name.into(), value.into());
         self
     }
+
+    /// Sets whether the mount rejects all changes.
+    #[must_use]
+    pub fn readonly(mut self, readonly: bool) -> Self {
+        self.readonly = readonly;
+        self
+    }
 }
 
 impl std::fmt::Debug for MountRequest {
@@ -268,6 +342,7 @@ impl std::fmt::Debug for MountRequest {
 
 /// The result of creating or updating a mount.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct MountOutcome {
     /// The current record of the mount, without its credentials.
     pub entry: MountEntry,
@@ -275,8 +350,9 @@ pub struct MountOutcome {
     pub already_mounted: bool,
 }
 
-/// The result of probing a store with [`FileSystem::check_mount`](crate::FileSystem::check_mount).
+/// The result of probing a store with [`MountControl::check_mount`](crate::MountControl::check_mount).
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct MountCheck {
     /// The canonical URI of the store.
     pub uri: String,
@@ -286,15 +362,17 @@ pub struct MountCheck {
     pub checks: Vec<String>,
 }
 
-/// The result of [`FileSystem::unmount`](crate::FileSystem::unmount).
+/// The result of [`MountControl::unmount`](crate::MountControl::unmount).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct UnmountSummary {
     /// A one-line description of each pending operation that a forced unmount abandoned.
     pub abandoned: Vec<String>,
 }
 
-/// The settings of a path, as returned by [`FileSystem::conf`](crate::FileSystem::conf).
+/// The settings of a path, as returned by [`MountControl::conf`](crate::MountControl::conf).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PathConfView {
     /// The settings that are set on the path itself.
     pub own: PathConf,
@@ -314,15 +392,19 @@ impl PathConfView {
     }
 }
 
-/// Options for [`FileSystem::sync`](crate::FileSystem::sync).
+/// Options for [`MountControl::sync`](crate::MountControl::sync).
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct SyncOptions {
     /// Syncs the whole tree instead of only the directory's direct entries. Default: `false`.
     pub recursive: bool,
 }
 
+setters!(SyncOptions { recursive: bool });
+
 /// The changes that a sync found in the store and applied to the namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SyncSummary {
     /// The number of entries that were added.
     pub added: u64,
@@ -339,6 +421,7 @@ pub struct SyncSummary {
 /// A store key that is not a valid path, and so does not appear in the namespace (see U3 in
 /// `docs/semantics.md`).
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SyncFinding {
     /// The key as it is in the store, relative to the mount's root.
     pub key: String,
@@ -346,8 +429,9 @@ pub struct SyncFinding {
     pub reason: String,
 }
 
-/// Identifies a client to [`revoke_sessions`](crate::FileSystem::revoke_sessions).
+/// Identifies a client to [`revoke_sessions`](crate::RecoveryControl::revoke_sessions).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LeaseHolder {
     /// The client's random id.
     pub client: arustio_types::ClientId,
@@ -356,9 +440,20 @@ pub struct LeaseHolder {
     pub late_request: Duration,
 }
 
+impl LeaseHolder {
+    /// Recreates an identity from its recorded fields.
+    pub fn new(client: arustio_types::ClientId, late_request: Duration) -> Self {
+        Self {
+            client,
+            late_request,
+        }
+    }
+}
+
 /// An unfinished write, a pending store operation or a lost file, as listed by
-/// [`FileSystem::pending`](crate::FileSystem::pending).
+/// [`RecoveryControl::pending`](crate::RecoveryControl::pending).
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PendingItem {
     /// The kind of the item.
     pub kind: PendingKind,
@@ -376,6 +471,7 @@ pub struct PendingItem {
 
 /// The kind of a [`PendingItem`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum PendingKind {
     /// A write that was started but has not been committed or aborted yet.
     Intent,
@@ -384,7 +480,7 @@ pub enum PendingKind {
     Effect,
     /// A report that a rename returned success but could not move a file's object, because another
     /// application replaced or deleted the object first. The report blocks no operation, and is
-    /// listed until [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files) removes it.
+    /// listed until [`dismiss_lost_files`](crate::RecoveryControl::dismiss_lost_files) removes it.
     LostFile,
 }
 
@@ -401,6 +497,7 @@ impl PendingKind {
 
 /// Options for [`FileSystem::usage`](crate::FileSystem::usage).
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct UsageOptions {
     /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
     /// `docs/semantics.md`). Objects in directories that were never loaded from the store are not
@@ -408,8 +505,11 @@ pub struct UsageOptions {
     pub stale_ok: bool,
 }
 
+setters!(UsageOptions { stale_ok: bool });
+
 /// The number and total size of the entries at and below a path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Usage {
     /// The number of files.
     pub files: u64,
@@ -419,8 +519,9 @@ pub struct Usage {
     pub bytes: u64,
 }
 
-/// The result of evicting files from the cache with [`FileSystem::free`](crate::FileSystem::free).
+/// The result of evicting files from the cache with [`CacheControl::free`](crate::CacheControl::free).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct FreeSummary {
     /// The number of files whose blocks were evicted.
     pub files: u64,
@@ -431,8 +532,9 @@ pub struct FreeSummary {
     pub unreachable: u64,
 }
 
-/// Options for prefetching files into the cache with [`FileSystem::load`](crate::FileSystem::load).
+/// Options for prefetching files into the cache with [`CacheControl::load`](crate::CacheControl::load).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LoadOptions {
     /// The number of block nodes that cache each block, from 1 to 8. The default, `None`, uses
     /// `read.replicas`.
@@ -445,8 +547,15 @@ pub struct LoadOptions {
     pub bandwidth: Option<NonZeroU64>,
 }
 
-/// A progress event of [`FileSystem::load`](crate::FileSystem::load).
+setters!(LoadOptions {
+    replicas: impl Into<Option<usize>>,
+    verify: bool,
+    bandwidth: impl Into<Option<NonZeroU64>>,
+});
+
+/// A progress event of [`CacheControl::load`](crate::CacheControl::load).
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub enum LoadEvent {
     /// The load has started.
     Started {
@@ -463,6 +572,7 @@ pub enum LoadEvent {
 
 /// The result of loading one file into the cache.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct LoadedFile {
     /// The path of the file.
     pub path: FsPath,
@@ -481,6 +591,7 @@ pub struct LoadedFile {
 
 /// The statistics of one reader: where its data came from, and how the cache performed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReadStats {
     /// The number of bytes read from block nodes (cache hits).
     pub cache_bytes: u64,
@@ -504,6 +615,7 @@ pub struct ReadStats {
 
 /// The statistics of one writer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WriteStats {
     /// The number of bytes that the writer has accepted from the caller.
     pub bytes: u64,

@@ -18,6 +18,7 @@ use crate::fs::{
     CreateOptions, FileReader, FileSystem, FileWriter, MkdirOptions, OpenOptions, ReadStats,
     RenameOptions,
 };
+use crate::setters::setters;
 
 /// One step of a copy.
 #[derive(Debug)]
@@ -45,6 +46,7 @@ pub(super) enum CopyStep {
 
 /// Options for [`TreeRunner::copy`]. Both flags default to `false`.
 #[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
 pub struct CopyOptions {
     /// Copies directories with all of their contents. Without it, a directory as a source fails
     /// with `IsADirectory`.
@@ -52,6 +54,11 @@ pub struct CopyOptions {
     /// Replaces existing files. Without it, an existing target file fails with `AlreadyExists`.
     pub overwrite: bool,
 }
+
+setters!(CopyOptions {
+    recursive: bool,
+    overwrite: bool,
+});
 
 impl TreeRunner<'_> {
     /// Copies files and trees to `target`, or into it if it is a directory, following the rules of
@@ -112,7 +119,7 @@ impl TreeRunner<'_> {
                 let mut unusable = TreeSummary::default();
                 self.report_unusable_keys(from, "it was not moved", &mut unusable)
                     .await;
-                let moved = self.fs.rename(from, to, options.clone()).await?;
+                let moved = self.fs.rename_with(from, to, options.clone()).await?;
                 leftover_keys.lock().add_failures(unusable);
                 Ok(JobOutcome {
                     objects_pending: moved.objects_pending,
@@ -239,7 +246,7 @@ impl TreeRunner<'_> {
                 CopySource::Local(Box::new(LocalSource::open(path.clone()).await?))
             }
             TreePath::Namespace(path) => {
-                let reader = self.fs.open(path, OpenOptions::default()).await?;
+                let reader = self.fs.open_with(path, OpenOptions::default()).await?;
                 let bytes = reader.stream(0..u64::MAX);
                 CopySource::Namespace { reader, bytes }
             }
@@ -299,7 +306,7 @@ impl TreeRunner<'_> {
                     parents: true,
                     ..CreateOptions::default()
                 };
-                self.fs.symlink(target, path, options).await?;
+                self.fs.symlink_with(target, path, options).await?;
             }
             TreePath::Local(path) if self.preserve_links => {
                 let _guard = self.link_lock.lock();
@@ -485,7 +492,7 @@ impl CopyTarget {
             modified: is_file.then_some(source.modified),
             ..CreateOptions::default()
         };
-        fs.create(path, options).await.map(Self::Namespace)
+        fs.create_with(path, options).await.map(Self::Namespace)
     }
 
     async fn write(&mut self, chunk: Bytes) -> Result<()> {

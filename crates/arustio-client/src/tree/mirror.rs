@@ -35,11 +35,13 @@ use super::plan::copy_error;
 use super::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOptions, SyncOptions};
+use crate::setters::setters;
 use crate::ufs_sync::tree::is_not_found;
 
 /// Options for [`TreeRunner::mirror`]. The default copies all new and changed files and deletes
 /// nothing.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct MirrorOptions {
     /// Deletes target entries that do not exist in the source.
     pub delete: bool,
@@ -54,6 +56,14 @@ pub struct MirrorOptions {
     /// The include and exclude patterns that select the entries to mirror.
     pub filter: Filter,
 }
+
+setters!(MirrorOptions {
+    delete: bool,
+    force: bool,
+    dry_run: bool,
+    checksum: bool,
+    filter: Filter,
+});
 
 type Walk = std::pin::Pin<Box<Peekable<BoxStream<'static, Result<TreeEntry>>>>>;
 
@@ -447,7 +457,7 @@ impl TreeRunner<'_> {
                 return Err(FsError::new(ErrorKind::NotFound, message));
             }
         }
-        let stores = StoreLocator::load(self.fs).await?;
+        let stores = StoreLocator::load(self.mounts).await?;
         let source_mounts = stores.nested(from);
         let mounts = source_mounts.iter().cloned().map(TreePath::Namespace);
         let overlaps = |from: TreePath| stores.contains(&from, to) || stores.contains(to, &from);
@@ -563,7 +573,11 @@ impl TreeRunner<'_> {
 
     /// Syncs a tree with its store, regardless of `sync.interval`. The path need not exist.
     async fn refresh(&self, path: &FsPath) -> Result<()> {
-        match self.fs.sync(path, SyncOptions { recursive: true }).await {
+        match self
+            .mounts
+            .sync(path, SyncOptions { recursive: true })
+            .await
+        {
             Err(error) if !is_not_found(&error) => Err(error),
             _ => Ok(()),
         }

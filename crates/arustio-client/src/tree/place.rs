@@ -14,7 +14,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use super::local;
 use super::pattern::Filter;
 use crate::error::{FsError, Result};
-use crate::fs::{FileSystem, ListOptions, StatOptions};
+use crate::fs::{FileSystem, ListOptions, MountControl, StatOptions};
 use crate::mount_table::{SystemMount, join, system_mounts};
 
 /// The longest chain of FUSE and overlay mounts that is followed. A `file://` store that is inside a
@@ -239,7 +239,7 @@ fn is_missing(error: &std::io::Error) -> bool {
 pub(super) struct StoreLocator(Vec<MountEntry>);
 
 impl StoreLocator {
-    pub(super) async fn load(fs: &dyn FileSystem) -> Result<Self> {
+    pub(super) async fn load(fs: &dyn MountControl) -> Result<Self> {
         fs.mounts().await.map(Self)
     }
 

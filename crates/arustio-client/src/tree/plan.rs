@@ -87,7 +87,7 @@ impl TreeRunner<'_> {
             into_directory,
             rename_tree: existing.is_none() && sources.len() == 1,
             recursive,
-            stores: StoreLocator::load(self.fs).await?,
+            stores: StoreLocator::load(self.mounts).await?,
         });
         let planned = stream::iter(sources).map(move |from| {
             let plan = Arc::clone(&plan);

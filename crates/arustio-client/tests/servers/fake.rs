@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::ClientConfig;
-use arustio_client::entropy::Entropy;
-use arustio_client::metadata::RemoteMetadata;
+use arustio_client::internal::entropy::Entropy;
+use arustio_client::internal::metadata::RemoteMetadata;
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
@@ -374,11 +374,9 @@ pub(crate) fn client_within(
     addresses: Vec<String>,
     request_timeout: Duration,
 ) -> Arc<RemoteMetadata> {
-    let config = ClientConfig {
-        addresses,
-        request_timeout,
-        ..ClientConfig::default()
-    };
+    let config = ClientConfig::new()
+        .addresses(addresses)
+        .request_timeout(request_timeout);
     let entropy = Arc::new(Entropy::from_seed(1));
     RemoteMetadata::new(&config, Principal::default(), entropy).unwrap()
 }

@@ -9,8 +9,8 @@ mod fake;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::entropy::Entropy;
-use arustio_client::metadata::{CommandReply, MetadataClient, RemoteMetadata};
+use arustio_client::internal::entropy::Entropy;
+use arustio_client::internal::metadata::{CommandReply, MetadataClient, RemoteMetadata};
 use arustio_client::{ClientConfig, ErrorKind, Result};
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Command, Consistency, Query, RequestContext};
@@ -313,11 +313,9 @@ async fn unresponsive_server_does_not_delay_leader_discovery() {
     let cluster = FakeCluster::start(2).await;
     cluster.behavior(0, Behavior::Unresponsive);
     cluster.behavior(1, Behavior::Leader);
-    let config = ClientConfig {
-        addresses: cluster.addresses(),
-        connect_timeout: 10 * LONG_TIMEOUT,
-        ..ClientConfig::default()
-    };
+    let config = ClientConfig::new()
+        .addresses(cluster.addresses())
+        .connect_timeout(10 * LONG_TIMEOUT);
     let entropy = Arc::new(Entropy::from_seed(1));
     let remote = RemoteMetadata::new(&config, Principal::default(), entropy).unwrap();
     let result = timeout(LONG_TIMEOUT, propose_within(&remote, 1, 10 * LONG_TIMEOUT));
@@ -367,10 +365,7 @@ async fn stale_reads_stick_to_one_server_that_varies_by_client() {
     let mut seen: Vec<String> = Vec::new();
     for _ in 0..10 {
         let addresses = cluster.addresses();
-        let config = ClientConfig {
-            addresses,
-            ..ClientConfig::default()
-        };
+        let config = ClientConfig::new().addresses(addresses);
         let entropy = Arc::new(Entropy::from_seed(seen.len() as u64));
         let other = RemoteMetadata::new(&config, Default::default(), entropy).unwrap();
         read(&other, Consistency::Stale).await;

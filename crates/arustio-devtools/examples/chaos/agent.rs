@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use arustio_client::{
-    ArustioFileSystem, Builder, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _, FsError,
-    FsPath, ListOptions, ObjectsMove, OpenOptions, RenameOptions,
+    Builder, Client, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _, FsError, FsPath,
+    ListOptions, ObjectsMove, OpenOptions, RenameOptions,
 };
 use arustio_testkit::processes::{ArustioCommand, Process};
 use futures::TryStreamExt as _;
@@ -42,7 +42,7 @@ pub(crate) struct AgentConfig {
 }
 
 enum Backend {
-    Library(ArustioFileSystem),
+    Library(Client),
     Cli(ArustioCommand),
     Mount { dir: PathBuf, _daemon: Process },
 }
@@ -77,7 +77,7 @@ impl Backend {
             Interface::Library => {
                 tracing_subscriber::fmt().with_writer(io::stderr).init();
                 let connect = async || {
-                    let builder = Builder::new().from_env();
+                    let builder = Builder::new();
                     Ok(builder.addresses(&config.servers).connect().await?)
                 };
                 Ok(Self::Library(eventually(connect).await?))
@@ -158,12 +158,9 @@ pub(crate) fn fs_path(path: &str) -> Result<FsPath, FsError> {
 }
 
 /// Runs an operation through the library.
-pub(crate) async fn call_library(
-    fs: &ArustioFileSystem,
-    operation: &Operation,
-) -> Result<Reply, FsError> {
+pub(crate) async fn call_library(fs: &Client, operation: &Operation) -> Result<Reply, FsError> {
     let write = async |path: &str, token, options| {
-        let mut writer = fs.create(&fs_path(path)?, options).await?;
+        let mut writer = fs.create_with(&fs_path(path)?, options).await?;
         writer.write(content::generate(token).into()).await?;
         writer.commit().await
     };
@@ -173,32 +170,25 @@ pub(crate) async fn call_library(
             token,
             overwrite,
         } => {
-            let options = CreateOptions {
-                overwrite: *overwrite,
-                ..CreateOptions::default()
-            };
+            let options = CreateOptions::new().overwrite(*overwrite);
             write(path, *token, options).await?;
         }
         Operation::CreateTree { path, token } => {
             let staging = format!("staging/{token}");
             for file in TREE_FILES {
-                let options = CreateOptions {
-                    parents: true,
-                    ..CreateOptions::default()
-                };
+                let options = CreateOptions::new().parents(true);
                 if let Err(error) = write(&format!("{staging}/{file}"), *token, options).await {
                     return Ok(Reply::Failed(error.to_string()));
                 }
             }
-            let options = RenameOptions {
-                objects: ObjectsMove::ByServer,
-                ..RenameOptions::default()
-            };
-            fs.rename(&fs_path(&staging)?, &fs_path(path)?, options)
+            let options = RenameOptions::new().objects(ObjectsMove::ByServer);
+            fs.rename_with(&fs_path(&staging)?, &fs_path(path)?, options)
                 .await?;
         }
         Operation::Read { path } => {
-            let reader = fs.open(&fs_path(path)?, OpenOptions::default()).await?;
+            let reader = fs
+                .open_with(&fs_path(path)?, OpenOptions::default())
+                .await?;
             let buffers: Vec<_> = reader.stream(0..u64::MAX).try_collect().await?;
             return Ok(verified(&buffers.concat()));
         }
@@ -208,10 +198,7 @@ pub(crate) async fn call_library(
             return Ok(Reply::Entries(names.try_collect().await?));
         }
         Operation::Delete { path } => {
-            let options = DeleteOptions {
-                recursive: true,
-                ..DeleteOptions::default()
-            };
+            let options = DeleteOptions::new().recursive(true);
             fs.delete(&fs_path(path)?, options).await?;
         }
         Operation::Rename {
@@ -219,11 +206,9 @@ pub(crate) async fn call_library(
             to,
             overwrite,
         } => {
-            let options = RenameOptions {
-                replace: *overwrite,
-                ..RenameOptions::default()
-            };
-            fs.rename(&fs_path(from)?, &fs_path(to)?, options).await?;
+            let options = RenameOptions::new().replace(*overwrite);
+            fs.rename_with(&fs_path(from)?, &fs_path(to)?, options)
+                .await?;
         }
     }
     Ok(Reply::Done)

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use arustio_client::{ArustioFileSystem, FileSystem as _, PendingItem};
+use arustio_client::{Client, PendingItem, RecoveryControl as _};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -168,7 +168,7 @@ async fn check_liveness(
     ]
 }
 
-async fn watch_pending(fs: ArustioFileSystem, spans: Arc<PendingSpans>) {
+async fn watch_pending(fs: Client, spans: Arc<PendingSpans>) {
     loop {
         sleep(PENDING_POLL_INTERVAL).await;
         for item in fs.pending().await.unwrap_or_default() {

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use arustio_client::admin::Admin;
-use arustio_client::entropy::Entropy;
+use arustio_client::internal::entropy::Entropy;
 use arustio_client::{
-    ArustioFileSystem, Builder, ClientConfig, FileSystem as _, FsPath, MkdirOptions, MountRequest,
+    Builder, ClientConfig, FileSystem as _, FsPath, MkdirOptions, MountControl as _, MountRequest,
 };
 use arustio_testkit::cluster::{ClusterShape, LocalCluster, Node, NodeRole};
 use arustio_testkit::processes::{self, ACCESS_KEY, ArustioCommand, ProcessHost, SECRET_KEY};
@@ -47,7 +47,7 @@ pub(crate) struct Testbed {
     pub(crate) store: Store,
     pub(crate) clients: Vec<Arc<Client>>,
     /// The test controller's own client of the cluster, which no injected partition affects.
-    pub(crate) fs: ArustioFileSystem,
+    pub(crate) fs: arustio_client::Client,
     pub(crate) admin: Admin,
     pub(crate) cli: ArustioCommand,
 }
@@ -93,15 +93,12 @@ impl Testbed {
             let host = add_host(&mut cluster, name)?;
             clients.push(Arc::new(Client::new(host, config, bin_dir, log)));
         }
-        let config = ClientConfig {
-            addresses: servers.clone(),
-            ..ClientConfig::default()
-        };
+        let config = ClientConfig::new().addresses(servers.clone());
         let members = cluster.plan().nodes.iter().filter(|n| n.member.is_some());
         let testbed = Self {
             members: members.map(|node| node.name.clone()).collect(),
             admin: Admin::new(&config, Entropy::from_os())?,
-            fs: Builder::new().config(config).connect().await?,
+            fs: Builder::isolated().config(config).connect().await?,
             cli: ArustioCommand::new(bin_dir, &servers.join(","), dir),
             cluster,
             store,
@@ -203,11 +200,8 @@ pub(crate) fn static_file(token: u64) -> String {
 }
 
 /// Creates a directory, and retries while the cluster is unavailable.
-pub(crate) async fn create_directory(fs: &ArustioFileSystem, path: &str) -> Result<()> {
-    let options = MkdirOptions {
-        exist_ok: true,
-        ..MkdirOptions::default()
-    };
+pub(crate) async fn create_directory(fs: &arustio_client::Client, path: &str) -> Result<()> {
+    let options = MkdirOptions::new().exist_ok(true);
     eventually(async || Ok(fs.mkdir(&fs_path(path)?, options.clone()).await?)).await?;
     Ok(())
 }

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use arustio_client::ArustioFileSystem;
 use arustio_meta::testing::history::Call;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -118,7 +117,7 @@ impl Recorder {
 pub(crate) async fn run(
     recorder: Arc<Recorder>,
     clients: Vec<Arc<Client>>,
-    fs: ArustioFileSystem,
+    fs: arustio_client::Client,
     seed: u64,
 ) {
     let (sender, directories) = mpsc::channel(SPARE_DIRECTORIES);

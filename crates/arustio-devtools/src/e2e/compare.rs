@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use arustio_client::{ArustioFileSystem, FileSystem, FsPath, ListOptions, OpenOptions, ReadStats};
+use arustio_client::{Client, FileSystem as _, FsPath, ListOptions, OpenOptions, ReadStats};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use object_store::path::Path as Key;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
@@ -36,18 +36,15 @@ pub(crate) async fn verify_all(fixture: &mut Fixture) -> Result<StepCounters> {
 }
 
 /// Checks that the paths and sizes listed under the mount match the model.
-pub(crate) async fn verify_listing(fs: &ArustioFileSystem, model: &Tree) -> Result<()> {
+pub(crate) async fn verify_listing(fs: &Client, model: &Tree) -> Result<()> {
     let found = list(fs, model).await?.0;
     model.check(&found, "the listing of the mount")
 }
 
 /// Lists the mount recursively and returns its files and directories. A file gets its expected
 /// digest from `model` if the sizes match, and a placeholder digest otherwise.
-async fn list(fs: &ArustioFileSystem, model: &Tree) -> Result<(Tree, BTreeSet<String>)> {
-    let options = ListOptions {
-        recursive: true,
-        ..ListOptions::default()
-    };
+async fn list(fs: &Client, model: &Tree) -> Result<(Tree, BTreeSet<String>)> {
+    let options = ListOptions::new().recursive(true);
     let mount = FsPath::new(MOUNT)?;
     let (mut files, mut directories) = (Tree::default(), BTreeSet::new());
     let mut entries = fs.list(&mount, options);
@@ -68,10 +65,7 @@ async fn list(fs: &ArustioFileSystem, model: &Tree) -> Result<(Tree, BTreeSet<St
 }
 
 /// Reads every file of `tree` through `fs` and checks its digest.
-pub(crate) async fn verify_reads(
-    fs: &ArustioFileSystem,
-    tree: &Tree,
-) -> Result<(StepCounters, ReadStats)> {
+pub(crate) async fn verify_reads(fs: &Client, tree: &Tree) -> Result<(StepCounters, ReadStats)> {
     let files: Vec<(String, FileDigest)> = tree
         .iter()
         .map(|(path, digest)| (path.to_owned(), digest))
@@ -99,12 +93,12 @@ pub(crate) async fn verify_reads(
 
 /// Reads a file and checks it against `expected`. Returns its size and the read statistics.
 pub(crate) async fn verify_file(
-    fs: ArustioFileSystem,
+    fs: Client,
     path: String,
     expected: FileDigest,
 ) -> Result<(u64, ReadStats)> {
     let full_path = FsPath::new(&format!("{MOUNT}/{path}"))?;
-    let reader = fs.open(&full_path, OpenOptions::default()).await?;
+    let reader = fs.open_with(&full_path, OpenOptions::default()).await?;
     let mut hasher = FileHasher::default();
     let mut chunks = reader.stream(0..u64::MAX);
     while let Some(chunk) = chunks.try_next().await? {

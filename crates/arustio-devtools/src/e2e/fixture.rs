@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use arustio_client::admin::Admin;
-use arustio_client::entropy::Entropy;
-use arustio_client::{ArustioFileSystem, Builder, ClientConfig, FileSystem as _};
+use arustio_client::internal::entropy::Entropy;
+use arustio_client::{Builder, Client, ClientConfig};
 use arustio_testkit::cluster::{ClusterShape, LocalCluster};
 use arustio_testkit::processes::{
     self, ACCESS_KEY, ArustioCommand, Process, ProcessHost, RunningS3, S3RequestCounts, SECRET_KEY,
@@ -281,16 +281,13 @@ impl Fixture {
     }
 
     /// Connects a new client to the cluster.
-    pub(crate) async fn client(&self) -> Result<ArustioFileSystem> {
+    pub(crate) async fn client(&self) -> Result<Client> {
         connect(self.cluster.plan().metadata()).await
     }
 
     /// Returns an admin client for the cluster.
     pub(crate) fn admin(&self) -> Result<Admin> {
-        let config = ClientConfig {
-            addresses: self.cluster.plan().metadata(),
-            ..ClientConfig::default()
-        };
+        let config = ClientConfig::new().addresses(self.cluster.plan().metadata());
         Ok(Admin::new(&config, Entropy::from_os())?)
     }
 
@@ -316,13 +313,13 @@ impl Fixture {
 }
 
 /// Connects a client to the metadata servers at `addresses`.
-pub(crate) async fn connect(addresses: Vec<String>) -> Result<ArustioFileSystem> {
-    let builder = Builder::new().from_env().addresses(addresses);
+pub(crate) async fn connect(addresses: Vec<String>) -> Result<Client> {
+    let builder = Builder::new().addresses(addresses);
     Ok(builder.connect().await?)
 }
 
 /// Closes a client and adds its metadata retries to `counters`.
-pub(crate) async fn close(fs: ArustioFileSystem, counters: &mut StepCounters) -> Result<()> {
+pub(crate) async fn close(fs: Client, counters: &mut StepCounters) -> Result<()> {
     counters.retries += fs.metadata_retries();
     Ok(fs.close().await?)
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use arustio_client::{ArustioFileSystem, CreateOptions, DeleteOptions, FileSystem as _};
+use arustio_client::{Client, CreateOptions, DeleteOptions, FileSystem as _};
 use arustio_client::{FsPath, RenameOptions};
 use arustio_testkit::processes::ArustioCommand;
 use rand::rngs::SmallRng;
@@ -138,7 +138,7 @@ impl Load {
 
 /// A worker that creates, renames and deletes files.
 struct Writer {
-    fs: ArustioFileSystem,
+    fs: Client,
     dir: String,
     rng: SmallRng,
     report: WorkerReport,
@@ -176,13 +176,10 @@ impl Writer {
         let mut content = vec![0; self.rng.random_range(0..64 << 10)];
         self.rng.fill_bytes(&mut content);
         let digest = FileDigest::of(&content);
-        let options = CreateOptions {
-            parents: true,
-            ..CreateOptions::default()
-        };
+        let options = CreateOptions::new().parents(true);
         let mut writer = self
             .fs
-            .create(&full_path(name)?, options)
+            .create_with(&full_path(name)?, options)
             .await
             .context("create")?;
         writer.write(content.into()).await.context("write")?;
@@ -201,7 +198,7 @@ impl Writer {
         let options = RenameOptions::default();
         let renamed = self
             .fs
-            .rename(&full_path(name)?, &full_path(&to)?, options)
+            .rename_with(&full_path(name)?, &full_path(&to)?, options)
             .await;
         renamed.context("rename")?;
         let digest = self
@@ -232,7 +229,7 @@ fn full_path(name: &str) -> Result<FsPath> {
 
 /// Reads and verifies random files of the tree until the workload stops.
 async fn run_reader(
-    fs: ArustioFileSystem,
+    fs: Client,
     files: Arc<Vec<(String, FileDigest)>>,
     seed: u64,
     shared: Arc<Shared>,

@@ -81,10 +81,7 @@ fn a_retained_file_counts_against_the_limit_until_it_is_deleted() {
 fn p4_only_the_original_lock_file_of_a_killed_mount_names_a_dead_client() {
     let (base, now) = (tempfile::tempdir().unwrap(), SystemClock.now());
     let dead_clients = || open(base.path(), "next", now).0.dead_clients.clone();
-    let holder = LeaseHolder {
-        client: arustio_types::ClientId::new(7),
-        late_request: Duration::from_secs(20),
-    };
+    let holder = LeaseHolder::new(arustio_types::ClientId::new(7), Duration::from_secs(20));
     let (first, _) = open(base.path(), "first", now);
     first.record_client(holder).unwrap();
     retain(&first, "/data/a", b"keeps the directory");

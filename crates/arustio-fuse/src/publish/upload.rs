@@ -295,14 +295,12 @@ impl Publisher {
                 record.is_exclusive && record.base.is_none()
             };
             let options = self.create_options(staging);
-            let options = CreateOptions {
-                guards,
-                length,
-                no_wait: is_exclusive && length.is_none(),
-                ..options
-            };
+            let options = options
+                .guards(guards)
+                .length(length)
+                .no_wait(is_exclusive && length.is_none());
             Ok(Upload {
-                writer: self.namespace.fs.create(&path, options).await?,
+                writer: self.namespace.fs.create_with(&path, options).await?,
                 sent: 0,
                 _ticket: ticket,
             })
@@ -332,18 +330,13 @@ impl Publisher {
             Some(base) if record.state.extends_base() => base.id,
             _ => record.new_id.unwrap_or_else(|| self.new_id()),
         };
-        CreateOptions {
-            overwrite: record.base.is_some(),
-            replaces: record.base.as_ref().and_then(|base| base.content_id()),
-            id: Some(id),
-            attributes: AttributeChange {
-                // Recovery uses these, and a later write may still clear the privileges.
+        CreateOptions::new().overwrite(record.base.is_some()).replaces(record.base.as_ref().and_then(|base| base.content_id())).id(id)
+// Recovery uses these, and a later write may still clear the privileges.
+.attributes(AttributeChange {
                 mode: record.pending.mode.map(mode_without_privileges),
                 modified: None,
                 ..record.pending.clone()
-            },
-            ..CreateOptions::default()
-        }
+            })
     }
 
     /// Sends the file's remaining contents up to the offset `end` to `upload`.
@@ -361,11 +354,8 @@ impl Publisher {
             (record.base.clone(), record.state.local_from().min(end))
         };
         if let Some(base) = base.filter(|_| upload.sent < base_end) {
-            let options = OpenOptions {
-                version: Some(Arc::clone(&base)),
-                ..OpenOptions::default()
-            };
-            let reader = self.namespace.fs.open(&base.path, options).await?;
+            let options = OpenOptions::new().version(Arc::clone(&base));
+            let reader = self.namespace.fs.open_with(&base.path, options).await?;
             let mut stream = reader.stream(upload.sent..base_end);
             while let Some(bytes) = stream.try_next().await? {
                 upload.sent += bytes.len() as u64;

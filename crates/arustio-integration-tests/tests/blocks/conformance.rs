@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::block::{
+use arustio_client::internal::block::{
     BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError,
 };
 use arustio_types::cluster::{DataEndpoints, NodeInfo};
@@ -60,7 +60,7 @@ impl Fixture<'_> {
             .unwrap()
     }
 
-    async fn write(&self, write: arustio_client::block::NodeWrite) -> BlockWriteResult {
+    async fn write(&self, write: arustio_client::internal::block::NodeWrite) -> BlockWriteResult {
         self.client
             .write(&self.node, write, TEST_TIMEOUT)
             .await

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use arustio_client::net;
+use arustio_client::internal::net;
 use arustio_proto::frame::{HEADER_LEN, Header, Status};
 use arustio_proto::meta::v1::HelloRequest;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;

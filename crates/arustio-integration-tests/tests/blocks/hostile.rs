@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use arustio_client::block::{BlockClient as _, BlockExtent, BlockSelector};
+use arustio_client::internal::block::{BlockClient as _, BlockExtent, BlockSelector};
 use arustio_proto::frame::body::Hello;
 use arustio_proto::frame::{Flags, FrameOperation, HEADER_LEN, Header, Status};
 use arustio_types::{ByteSize, ErrorKind};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::block::{
+use arustio_client::internal::block::{
     BlockClient, BlockLease, BlockWriteResult, CacheBypassReason, LeaseAction, ReadOrLeaseRequest,
     ReadOrLeaseResponse,
 };

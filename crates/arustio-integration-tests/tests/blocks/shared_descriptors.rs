@@ -5,10 +5,10 @@ use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
-use arustio_client::block::{
+use arustio_client::config::LocalConfig;
+use arustio_client::internal::block::{
     BlockClient as _, BlockRead, BlockSelector, LocalBlocks, SharedBlockFile,
 };
-use arustio_client::config::LocalConfig;
 use arustio_frames::BufferPool;
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_server::config::Passing;
@@ -260,10 +260,7 @@ async fn client_falls_back_to_tcp_on_another_host_or_without_a_socket() {
 async fn client_descriptor_cache_is_bounded_and_outlives_the_node() {
     let mut server = disk_only_server(128).await;
     let node = server.node();
-    let config = LocalConfig {
-        descriptors: 2,
-        ..LocalConfig::default()
-    };
+    let config = LocalConfig::new().descriptors(2);
     let client = LocalBlocks::new(
         Box::new(framed()),
         node.data.host.clone().unwrap(),

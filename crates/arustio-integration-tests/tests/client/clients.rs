@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_client::entropy::Entropy;
-use arustio_client::metadata::{ClusterIdentity, CommandReply, MetadataClient, RemoteMetadata};
+use arustio_client::internal::entropy::Entropy;
+use arustio_client::internal::metadata::{
+    ClusterIdentity, CommandReply, MetadataClient, RemoteMetadata,
+};
 use arustio_client::types::cluster::ClusterView;
 use arustio_client::types::meta::command::{AttributeChange, Principal};
 use arustio_client::types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
@@ -15,9 +17,9 @@ use arustio_client::types::meta::{
     Command, Consistency, Outcome, Query, QueryResponse, RequestContext,
 };
 use arustio_client::{
-    ArustioFileSystem, Builder, ClientConfig, Committed, CreateOptions, DeleteOptions, ErrorKind,
-    FileSystem, FsError, ListOptions, OpenOptions, PendingItem, RenameOptions, Result, StatOptions,
-    SyncOptions,
+    Builder, Client, ClientConfig, Committed, CreateOptions, DeleteOptions, ErrorKind,
+    FileSystem as _, FsError, ListOptions, MountControl as _, PendingItem, RecoveryControl as _,
+    RenameOptions, Result, SyncOptions,
 };
 use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, eventually, p, with_timeout};
@@ -49,7 +51,9 @@ pub(crate) fn builder_with_view(view: ClusterView, config: ClientConfig) -> Buil
         view: Some(Arc::new(view)),
         ..InterceptedMetadata::new(&config, MetadataLink::default(), Box::new(|_| ()))
     };
-    Builder::new().config(config).metadata(Arc::new(metadata))
+    Builder::isolated()
+        .config(config)
+        .metadata(Arc::new(metadata))
 }
 
 /// Returns a client and a collector for its status messages, which report what the client is
@@ -57,13 +61,13 @@ pub(crate) fn builder_with_view(view: ClusterView, config: ClientConfig) -> Buil
 pub(crate) async fn client_with_notices(
     cluster: &TestCluster,
     configure: impl FnOnce(&mut ClientConfig),
-) -> (ArustioFileSystem, Notices) {
+) -> (Client, Notices) {
     let notices = Notices::default();
     let lines = Arc::clone(&notices.0);
     let notice = Arc::new(move |line: &str| lines.lock().push(line.to_owned()));
     let mut config = cluster.client_config();
     configure(&mut config);
-    let builder = Builder::new().config(config).notice(notice);
+    let builder = Builder::isolated().config(config).notice(notice);
     (builder.connect().await.unwrap(), notices)
 }
 
@@ -71,7 +75,7 @@ pub(crate) async fn client_with_notices(
 pub(crate) async fn client_with_hook(
     cluster: &TestCluster,
     hook: impl Fn(&Command) + Send + Sync + 'static,
-) -> ArustioFileSystem {
+) -> Client {
     let (config, link) = (cluster.client_config(), MetadataLink::default());
     connect(config, link, Box::new(hook)).await.unwrap()
 }
@@ -82,13 +86,15 @@ pub(crate) async fn client_with_hook(
 pub(crate) async fn client_of_mixed_version_group(
     cluster: &TestCluster,
     hook: impl Fn(&Command) + Send + Sync + 'static,
-) -> ArustioFileSystem {
+) -> Client {
     let config = cluster.client_config();
     let metadata = InterceptedMetadata {
         loses_attributes: true,
         ..InterceptedMetadata::new(&config, MetadataLink::default(), Box::new(hook))
     };
-    let builder = Builder::new().config(config).metadata(Arc::new(metadata));
+    let builder = Builder::isolated()
+        .config(config)
+        .metadata(Arc::new(metadata));
     builder.connect().await.unwrap()
 }
 
@@ -102,34 +108,29 @@ pub(crate) struct CommandLoss {
 }
 
 /// Returns a client that loses one command or its response.
-pub(crate) async fn client_with_loss(
-    cluster: &TestCluster,
-    loss: CommandLoss,
-) -> ArustioFileSystem {
+pub(crate) async fn client_with_loss(cluster: &TestCluster, loss: CommandLoss) -> Client {
     let config = cluster.client_config();
     let metadata = InterceptedMetadata {
         loss: Mutex::new(Some(loss)),
         ..InterceptedMetadata::new(&config, MetadataLink::default(), Box::new(|_| ()))
     };
-    let builder = Builder::new().config(config).metadata(Arc::new(metadata));
+    let builder = Builder::isolated()
+        .config(config)
+        .metadata(Arc::new(metadata));
     builder.connect().await.unwrap()
 }
 
 /// Returns a client and a counter of the RPCs that it has sent to the metadata service.
-pub(crate) async fn counted_client(cluster: &TestCluster) -> (ArustioFileSystem, Arc<AtomicU64>) {
+pub(crate) async fn counted_client(cluster: &TestCluster) -> (Client, Arc<AtomicU64>) {
     let link = MetadataLink::default();
     let sent = Arc::clone(&link.sent);
     let connected = connect(cluster.client_config(), link, Box::new(|_| ())).await;
     (connected.unwrap(), sent)
 }
 
-async fn connect(
-    config: ClientConfig,
-    link: MetadataLink,
-    hook: CommandHook,
-) -> Result<ArustioFileSystem> {
+async fn connect(config: ClientConfig, link: MetadataLink, hook: CommandHook) -> Result<Client> {
     let metadata = Arc::new(InterceptedMetadata::new(&config, link, hook));
-    Builder::new()
+    Builder::isolated()
         .config(config)
         .metadata(metadata)
         .connect()
@@ -150,7 +151,7 @@ impl Notices {
 /// session is not closed.
 pub(crate) struct KillableClient {
     process: Process,
-    pub(crate) fs: ArustioFileSystem,
+    pub(crate) fs: Client,
     link: MetadataLink,
 }
 
@@ -161,10 +162,7 @@ impl KillableClient {
 
     /// Connects a client whose session expires at most `session_ttl` after it is killed.
     pub(crate) async fn with_session(cluster: &TestCluster, session_ttl: Duration) -> Self {
-        let config = ClientConfig {
-            session_ttl,
-            ..cluster.client_config()
-        };
+        let config = cluster.client_config().session_ttl(session_ttl);
         let (process, link) = (Process::start(), MetadataLink::default());
         let connecting = process.spawn(connect(config, link.clone(), Box::new(|_| ())));
         let fs = connecting.await.unwrap().unwrap();
@@ -198,7 +196,7 @@ impl KillableClient {
 /// A client that pauses before a chosen metadata RPC, so that a test can run another client's
 /// operation at exactly that point.
 pub(crate) struct PausingClient {
-    pub(crate) fs: ArustioFileSystem,
+    pub(crate) fs: Client,
     link: MetadataLink,
 }
 
@@ -383,63 +381,39 @@ impl MetadataClient for InterceptedMetadata {
     }
 }
 
-/// Shorthands for the file system operations that tests use most.
+/// Shorthands for operations whose options differ from those of the client's one-call methods. The
+/// writes create missing parents, `write_new` and `mv` do not replace a file, and `rm` and `rm_r`
+/// accept any kind of entry and write no marker for its parent.
 #[async_trait]
 pub(crate) trait FileSystemExt {
-    async fn write(&self, path: &str, bytes: &str) -> Result<Committed>;
+    async fn write_new(&self, path: &str, bytes: &str) -> Result<Committed>;
     async fn overwrite(&self, path: &str, bytes: &str) -> Result<Committed>;
-    async fn read(&self, path: &str) -> Result<String>;
-    async fn exists(&self, path: &str) -> bool;
     async fn names(&self, path: &str) -> Vec<String>;
     async fn tree(&self, path: &str) -> BTreeMap<String, Option<String>>;
     async fn mv(&self, from: &str, to: &str) -> Result<()>;
     async fn rm(&self, path: &str) -> Result<u64>;
     async fn rm_r(&self, path: &str) -> Result<u64>;
-    async fn mkdirs(&self, path: &str);
     async fn sync_all(&self, path: &str);
     async fn pending_ops(&self) -> Vec<PendingItem>;
     async fn wait_until_no_pending_ops(&self);
     async fn take_over_all(&self);
 }
 
-async fn write(
-    fs: &ArustioFileSystem,
-    path: &str,
-    bytes: &str,
-    overwrite: bool,
-) -> Result<Committed> {
-    let options = CreateOptions {
-        overwrite,
-        parents: true,
-        ..CreateOptions::default()
-    };
-    let mut writer = fs.create(&p(path), options).await?;
+async fn write(fs: &Client, path: &str, bytes: &str, overwrite: bool) -> Result<Committed> {
+    let options = CreateOptions::new().overwrite(overwrite).parents(true);
+    let mut writer = fs.create_with(&p(path), options).await?;
     writer.write(Bytes::from(bytes.to_owned())).await?;
     writer.commit().await
 }
 
 #[async_trait]
-impl FileSystemExt for ArustioFileSystem {
-    async fn write(&self, path: &str, bytes: &str) -> Result<Committed> {
+impl FileSystemExt for Client {
+    async fn write_new(&self, path: &str, bytes: &str) -> Result<Committed> {
         with_timeout(write(self, path, bytes, false)).await
     }
 
     async fn overwrite(&self, path: &str, bytes: &str) -> Result<Committed> {
         with_timeout(write(self, path, bytes, true)).await
-    }
-
-    async fn read(&self, path: &str) -> Result<String> {
-        let reader = self.open(&p(path), OpenOptions::default()).await?;
-        let chunks: Vec<Bytes> = reader.stream(0..u64::MAX).try_collect().await?;
-        Ok(String::from_utf8(chunks.concat()).unwrap())
-    }
-
-    async fn exists(&self, path: &str) -> bool {
-        match self.stat(&p(path), StatOptions::default()).await {
-            Ok(_) => true,
-            Err(error) if error.kind() == ErrorKind::NotFound => false,
-            Err(error) => panic!("{error}"),
-        }
     }
 
     async fn names(&self, path: &str) -> Vec<String> {
@@ -451,20 +425,14 @@ impl FileSystemExt for ArustioFileSystem {
     /// Returns all entries under `path` by relative path, with the content of each file and `None`
     /// for directories.
     async fn tree(&self, path: &str) -> BTreeMap<String, Option<String>> {
-        let mut entries = self.list(
-            &p(path),
-            ListOptions {
-                recursive: true,
-                ..ListOptions::default()
-            },
-        );
+        let mut entries = self.list(&p(path), ListOptions::new().recursive(true));
         let mut found = BTreeMap::new();
         while let Some(entry) = entries.next().await {
             let entry = entry.unwrap();
             let content = if entry.is_dir() {
                 None
             } else {
-                Some(self.read(entry.path.as_str()).await.unwrap())
+                Some(self.read_to_string(entry.path.as_str()).await.unwrap())
             };
             found.insert(
                 entry.path.relative_to(&p(path)).unwrap().to_owned(),
@@ -475,7 +443,8 @@ impl FileSystemExt for ArustioFileSystem {
     }
 
     async fn mv(&self, from: &str, to: &str) -> Result<()> {
-        let moved = with_timeout(self.rename(&p(from), &p(to), RenameOptions::default())).await;
+        let moved =
+            with_timeout(self.rename_with(&p(from), &p(to), RenameOptions::default())).await;
         moved.map(drop)
     }
 
@@ -485,24 +454,12 @@ impl FileSystemExt for ArustioFileSystem {
     }
 
     async fn rm_r(&self, path: &str) -> Result<u64> {
-        let options = DeleteOptions {
-            recursive: true,
-            ..DeleteOptions::default()
-        };
+        let options = DeleteOptions::new().recursive(true);
         Ok(with_timeout(self.delete(&p(path), options)).await?.entries)
     }
 
-    async fn mkdirs(&self, path: &str) {
-        let options = arustio_client::MkdirOptions {
-            parents: true,
-            exist_ok: true,
-            ..arustio_client::MkdirOptions::default()
-        };
-        self.mkdir(&p(path), options).await.unwrap();
-    }
-
     async fn sync_all(&self, path: &str) {
-        let options = SyncOptions { recursive: true };
+        let options = SyncOptions::new().recursive(true);
         self.sync(&p(path), options).await.unwrap();
     }
 

@@ -5,7 +5,9 @@ use arustio_client::tree::mirror::MirrorOptions;
 use arustio_client::tree::place::TreePath;
 use arustio_client::tree::plan::TreeTarget;
 use arustio_client::tree::{TreeRunner, TreeSummary, pattern};
-use arustio_client::{FileSystem as _, ListOptions, LoadOptions, StatOptions, UsageOptions};
+use arustio_client::{
+    CacheControl as _, FileSystem as _, ListOptions, LoadOptions, StatOptions, UsageOptions,
+};
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::path::MAX_PATH;
@@ -39,10 +41,7 @@ fn t5_recursive_operations_work_on_a_deep_bucket() {
         let (cluster, fs) = TestCluster::mounted().await;
         cluster.put(&format!("t/{}f", "a/".repeat(depth)), "x");
         let top = p("/data/t");
-        let recursive = ListOptions {
-            recursive: true,
-            ..ListOptions::default()
-        };
+        let recursive = ListOptions::new().recursive(true);
         let entries: Vec<_> = fs.list(&top, recursive).try_collect().await.unwrap();
         assert_eq!(entries.len(), depth + 1);
         fs.sync_all("/data/t").await;
@@ -68,10 +67,7 @@ fn t5_recursive_operations_work_on_a_deep_bucket() {
             place: TreePath::Namespace(p("/data/u")),
             is_directory: false,
         };
-        let options = CopyOptions {
-            recursive: true,
-            overwrite: false,
-        };
+        let options = CopyOptions::new().recursive(true).overwrite(false);
         let mut copied = TreeSummary::default();
         let copy = runner.copy(
             vec![TreePath::Namespace(top)],
@@ -96,8 +92,8 @@ fn deepest_below(top: &str) -> String {
 fn t5_the_server_creates_counts_moves_and_deletes_a_tree_of_the_maximum_depth() {
     on_small_stack(async || {
         let (_cluster, fs) = TestCluster::mounted().await;
-        fs.mkdirs(&deepest_below("/t")).await;
-        let usage = fs.usage(&p("/t"), UsageOptions { stale_ok: true }).await;
+        fs.create_dir_all(&deepest_below("/t")).await.unwrap();
+        let usage = fs.usage(&p("/t"), UsageOptions::new().stale_ok(true)).await;
         assert_eq!(usage.unwrap().directories, MAX_PATH as u64 / 2);
         fs.mv("/t", "/u").await.unwrap();
         let deepest = p(&deepest_below("/u"));
@@ -122,11 +118,7 @@ fn t5_a_local_tree_is_mirrored_and_deleted_at_the_maximum_depth() {
         }
         std::fs::write(deepest, "x").unwrap();
         let runner = TreeRunner::new(&fs, None, &|_| ());
-        let options = MirrorOptions {
-            delete: true,
-            force: true,
-            ..MirrorOptions::default()
-        };
+        let options = MirrorOptions::new().delete(true).force(true);
         for (from, to, copied) in [(&from, &to, 1), (&empty, &to, 0), (&empty, &from, 0)] {
             let (from, to) = (TreePath::Local(from.clone()), TreePath::Local(to.clone()));
             let summary = runner.mirror(&from, &to, &options).await.unwrap();

@@ -1,7 +1,8 @@
 //! E1: an error names the operation, the path and the cause, and never contains a secret.
 
 use arustio_client::{
-    CreateOptions, ErrorKind, FileSystem, FsError, MkdirOptions, OpenOptions, StatOptions,
+    CacheControl as _, CreateOptions, ErrorKind, FileSystem as _, FsError, MkdirOptions,
+    MountControl as _, OpenOptions, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{SECRET, TestCluster, p};
@@ -40,14 +41,14 @@ fn assert_message(error: &FsError, verb: &str, path: &str) {
 #[tokio::test]
 async fn e1_every_rejection_names_the_operation_the_path_and_the_reason() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/f", "bytes").await.unwrap();
-    fs.write("/data/d/g", "bytes").await.unwrap();
+    fs.write_new("/data/f", "bytes").await.unwrap();
+    fs.write_new("/data/d/g", "bytes").await.unwrap();
     let absent = "/data/no/such";
     let stat = fs.stat(&p(absent), StatOptions::default()).await;
     assert_message(&assert_fails(stat, ErrorKind::NotFound), "stat", absent);
-    let open = fs.open(&p(absent), OpenOptions::default()).await;
+    let open = fs.open_with(&p(absent), OpenOptions::default()).await;
     assert_message(&assert_fails(open, ErrorKind::NotFound), "open", absent);
-    let open = fs.open(&p("/data/d"), OpenOptions::default()).await;
+    let open = fs.open_with(&p("/data/d"), OpenOptions::default()).await;
     assert_message(
         &assert_fails(open, ErrorKind::IsADirectory),
         "open",
@@ -87,13 +88,17 @@ async fn e1_every_rejection_names_the_operation_the_path_and_the_reason() {
     let created = fs.mkdir(&p("/data/f/x"), MkdirOptions::default()).await;
     let error = assert_fails(created, ErrorKind::NotADirectory);
     assert_message(&error, "create directory", error.path().unwrap());
-    let created = fs.create(&p("/data/f"), CreateOptions::default()).await;
+    let created = fs
+        .create_with(&p("/data/f"), CreateOptions::default())
+        .await;
     assert_message(
         &assert_fails(created, ErrorKind::AlreadyExists),
         "create",
         "/data/f",
     );
-    let created = fs.create(&p("/outside"), CreateOptions::default()).await;
+    let created = fs
+        .create_with(&p("/outside"), CreateOptions::default())
+        .await;
     assert_message(
         &assert_fails(created, ErrorKind::Unsupported),
         "create",
@@ -113,7 +118,7 @@ async fn e1_every_rejection_names_the_operation_the_path_and_the_reason() {
 #[tokio::test]
 async fn e1_store_failure_names_the_key_the_attempts_and_the_cause() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/f", "bytes").await.unwrap();
+    fs.write_new("/data/f", "bytes").await.unwrap();
     fs.free(&p("/data/f")).await.unwrap();
     let short_lived = cluster
         .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
@@ -121,10 +126,13 @@ async fn e1_store_failure_names_the_key_the_attempts_and_the_cause() {
     let busy = FaultRule::new(FaultAction::SlowDown);
     cluster.fault(busy.clone().on(S3Operation::GetObject));
     cluster.fault(busy.on(S3Operation::PutObject));
-    let read = assert_fails(short_lived.read("/data/f").await, ErrorKind::Unavailable);
+    let read = assert_fails(
+        short_lived.read_to_string("/data/f").await,
+        ErrorKind::Unavailable,
+    );
     assert_message(&read, "read", "/data/f");
     let write = assert_fails(
-        short_lived.write("/data/g", "bytes").await,
+        short_lived.write_new("/data/g", "bytes").await,
         ErrorKind::Unavailable,
     );
     assert_message(&write, "write", "/data/g");
@@ -139,7 +147,7 @@ async fn e1_store_failure_names_the_key_the_attempts_and_the_cause() {
 async fn e1_store_rejection_is_reported_for_the_requested_path() {
     let (cluster, fs) = TestCluster::mounted().await;
     for path in ["/data/f", "/data/d/a", "/data/d/b"] {
-        fs.write(path, "bytes").await.unwrap();
+        fs.write_new(path, "bytes").await.unwrap();
     }
     use S3Operation::{CopyObject, DeleteObject, DeleteObjects, PutObject};
     let denied = FaultRule::new(FaultAction::Deny);

@@ -1,7 +1,8 @@
 //! U9: edits and renames keep an object's headers, user metadata and tags.
 
 use arustio_client::{
-    ArustioFileSystem, Committed, CreateOptions, ErrorKind, FileSystem, Result, StatOptions,
+    Client, Committed, CreateOptions, ErrorKind, FileSystem as _, MountControl as _, Result,
+    StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -30,15 +31,13 @@ fn stored(cluster: &TestCluster, key: &str) -> ObjectAttributes {
 }
 
 /// Replaces the current version of a file the way the FUSE mount publishes an edit.
-async fn edit(fs: &ArustioFileSystem, path: &str, bytes: &str) -> Result<Committed> {
+async fn edit(fs: &Client, path: &str, bytes: &str) -> Result<Committed> {
     let status = fs.stat(&p(path), StatOptions::default()).await?;
-    let options = CreateOptions {
-        overwrite: true,
-        replaces: status.content_id(),
-        length: Some(bytes.len() as u64),
-        ..CreateOptions::default()
-    };
-    let mut writer = fs.create(&p(path), options).await?;
+    let options = CreateOptions::new()
+        .overwrite(true)
+        .replaces(status.content_id())
+        .length(bytes.len() as u64);
+    let mut writer = fs.create_with(&p(path), options).await?;
     writer.write(bytes.to_owned().into()).await?;
     writer.commit().await
 }
@@ -88,7 +87,7 @@ async fn u9_another_append_to_a_small_file_costs_one_put() {
     let bucket = cluster.bucket();
     bucket.put_with_attributes(BUCKET, "theirs.log", "1", attributes());
     edit(&fs, "/data/theirs.log", "12").await.unwrap();
-    fs.write("/data/ours.log", "12").await.unwrap();
+    fs.write_new("/data/ours.log", "12").await.unwrap();
     for path in ["/data/theirs.log", "/data/ours.log"] {
         // This starts the file's sync interval, so that the `stat` of an edit is free.
         fs.sync(&p(path), Default::default()).await.unwrap();
@@ -104,7 +103,7 @@ async fn u9_another_append_to_a_small_file_costs_one_put() {
 #[tokio::test]
 async fn u9_a_sync_detects_headers_that_changed_under_the_same_etag() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/f", "same").await.unwrap();
+    fs.write_new("/data/f", "same").await.unwrap();
     let bucket = cluster.bucket();
     bucket.put_with_attributes(BUCKET, "f", "same", attributes());
     fs.sync(&p("/data/f"), Default::default()).await.unwrap();
@@ -127,7 +126,7 @@ async fn u9_tagging_permissions_are_needed_only_for_objects_with_tags() {
         let error = assert_fails(result, ErrorKind::PermissionDenied).to_string();
         assert!(error.contains("s3:GetObjectTagging"), "{error}");
     }
-    assert_eq!(fs.read("/data/tagged").await.unwrap(), "old");
+    assert_eq!(fs.read_to_string("/data/tagged").await.unwrap(), "old");
     assert_eq!(cluster.keys(), ["moved", "tagged"]);
     assert_eq!(fs.pending_ops().await, []);
 }

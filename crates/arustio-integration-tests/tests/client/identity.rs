@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use arustio_client::{
-    ArustioFileSystem, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _, ListOptions,
-    MkdirOptions, RenameOptions, Result, StatOptions,
+    Client, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _, ListOptions, MkdirOptions,
+    MountControl as _, RenameOptions, Result, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
@@ -23,20 +23,17 @@ use crate::clients::{
 
 const MINTED: FileId = FileId::new(FileId::MINTED.start + 7);
 
-async fn stat(fs: &ArustioFileSystem, path: &str) -> FileStatus {
+async fn stat(fs: &Client, path: &str) -> FileStatus {
     fs.stat(&p(path), StatOptions::default()).await.unwrap()
 }
 
-async fn guard(fs: &ArustioFileSystem, path: &str) -> Vec<Guard> {
+async fn guard(fs: &Client, path: &str) -> Vec<Guard> {
     let id = stat(fs, path).await.id;
     vec![Guard { path: p(path), id }]
 }
 
 fn guarded(guards: &[Guard]) -> StatOptions {
-    StatOptions {
-        guards: guards.to_vec(),
-        ..StatOptions::default()
-    }
+    StatOptions::new().guards(guards.to_vec())
 }
 
 fn mode(mode: u32) -> AttributeChange {
@@ -46,18 +43,13 @@ fn mode(mode: u32) -> AttributeChange {
     }
 }
 
-async fn write(
-    fs: &ArustioFileSystem,
-    path: &str,
-    bytes: &str,
-    options: CreateOptions,
-) -> Result<FileStatus> {
-    let mut writer = fs.create(&p(path), options).await?;
+async fn write(fs: &Client, path: &str, bytes: &str, options: CreateOptions) -> Result<FileStatus> {
+    let mut writer = fs.create_with(&p(path), options).await?;
     writer.write(Bytes::from(bytes.to_owned())).await?;
     Ok(writer.commit().await?.status)
 }
 
-async fn names(fs: &ArustioFileSystem, path: &str, options: ListOptions) -> Result<Vec<String>> {
+async fn names(fs: &Client, path: &str, options: ListOptions) -> Result<Vec<String>> {
     let entries = fs.list(&p(path), options);
     entries
         .map_ok(|entry| entry.path.name().unwrap().to_owned())
@@ -83,52 +75,33 @@ enum Request {
 impl Request {
     /// Sends the request with `guards`, which are preconditions that a path still refers to a given
     /// directory. Every kind of request succeeds as long as that directory has not been moved.
-    async fn send(self, fs: &ArustioFileSystem, guards: Vec<Guard>) -> Result<()> {
+    async fn send(self, fs: &Client, guards: Vec<Guard>) -> Result<()> {
         let dir = guards[0].path.clone();
         let [file, new, sub] = ["f", "new", "sub"].map(|name| dir.join(name).unwrap());
         match self {
             Self::Stat | Self::Refresh => {
                 let refresh = matches!(self, Self::Refresh);
-                let status = fs
-                    .stat(
-                        &file,
-                        StatOptions {
-                            refresh,
-                            ..guarded(&guards)
-                        },
-                    )
-                    .await?;
+                let status = fs.stat(&file, guarded(&guards).refresh(refresh)).await?;
                 assert_eq!(status.size, "guarded".len() as u64);
             }
             Self::List => {
-                let options = ListOptions {
-                    guards,
-                    ..ListOptions::default()
-                };
+                let options = ListOptions::new().guards(guards);
                 assert_eq!(names(fs, dir.as_str(), options).await?, ["f", "sub"]);
             }
             Self::Create => {
-                let options = CreateOptions {
-                    guards,
-                    ..CreateOptions::default()
-                };
+                let options = CreateOptions::new().guards(guards);
                 write(fs, new.as_str(), "new", options).await?;
             }
             Self::Replace => {
                 let replaces = fs.stat(&file, guarded(&guards)).await?.content_id();
-                let options = CreateOptions {
-                    overwrite: true,
-                    replaces,
-                    guards,
-                    ..CreateOptions::default()
-                };
+                let options = CreateOptions::new()
+                    .overwrite(true)
+                    .replaces(replaces)
+                    .guards(guards);
                 write(fs, file.as_str(), "new", options).await?;
             }
             Self::Mkdir => {
-                let options = MkdirOptions {
-                    guards,
-                    ..MkdirOptions::default()
-                };
+                let options = MkdirOptions::new().guards(guards);
                 fs.mkdir(&new, options).await?;
             }
             Self::Chmod => {
@@ -138,11 +111,8 @@ impl Request {
                 assert_eq!(status.mode, 0o600);
             }
             Self::Rename => {
-                let options = RenameOptions {
-                    guards,
-                    ..RenameOptions::default()
-                };
-                fs.rename(&file, &new, options).await?;
+                let options = RenameOptions::new().guards(guards);
+                fs.rename_with(&file, &new, options).await?;
             }
             Self::Delete | Self::Rmdir => {
                 let path = if matches!(self, Self::Delete) {
@@ -150,10 +120,7 @@ impl Request {
                 } else {
                     sub
                 };
-                let options = DeleteOptions {
-                    guards,
-                    ..DeleteOptions::default()
-                };
+                let options = DeleteOptions::new().guards(guards);
                 fs.delete(&path, options).await?;
             }
         }
@@ -166,7 +133,7 @@ impl Request {
 /// also creates a new directory at the old path.
 async fn move_directory_at_every_step(
     cluster: &TestCluster,
-    other: &ArustioFileSystem,
+    other: &Client,
     request: Request,
     replace: bool,
 ) {
@@ -176,10 +143,7 @@ async fn move_directory_at_every_step(
         let (dir, away) = (format!("/data/{key}/d"), format!("/data/{key}/away"));
         cluster.put(&format!("{key}/d/f"), "guarded");
         cluster.put(&format!("{key}/d/sub/"), "");
-        let refresh = StatOptions {
-            refresh: true,
-            ..StatOptions::default()
-        };
+        let refresh = StatOptions::new().refresh(true);
         let id = other.stat(&p(&dir), refresh).await.unwrap().id;
         let guards = vec![Guard { path: p(&dir), id }];
 
@@ -198,8 +162,11 @@ async fn move_directory_at_every_step(
         let interference = async {
             other.mv(&dir, &away).await.unwrap();
             if replace {
-                other.write(&format!("{dir}/f"), "other").await.unwrap();
-                other.write(&format!("{dir}/sub/g"), "other").await.unwrap();
+                other.write_new(&format!("{dir}/f"), "other").await.unwrap();
+                other
+                    .write_new(&format!("{dir}/sub/g"), "other")
+                    .await
+                    .unwrap();
             }
             let before = other.tree(&format!("/data/{key}")).await;
             client.resume();
@@ -243,18 +210,16 @@ async fn n12_a_listing_never_continues_in_another_directory() {
     }
     assert_eq!(fs.names("/data").await.len(), MAX_LIST_ENTRIES + 1);
     // The guard is on the parent, so the listing has to guard the listed directory by itself.
-    let options = ListOptions {
-        guards: guard(&fs, "/").await,
-        stale_ok: true,
-        ..ListOptions::default()
-    };
+    let options = ListOptions::new()
+        .guards(guard(&fs, "/").await)
+        .stale_ok(true);
     let client = PausingClient::connect(&cluster).await;
     // One RPC for the status, one for the first page.
     client.pause_after(2);
     let listing = client.fs.list(&p("/data"), options);
     with_timeout(client.paused()).await;
     fs.unmount(&p("/data"), false).await.unwrap();
-    fs.mkdirs("/data/z").await;
+    fs.create_dir_all("/data/z").await.unwrap();
     client.resume();
     let mut results: Vec<_> = with_timeout(listing.collect()).await;
     assert_fails(results.pop().unwrap(), ErrorKind::Moved);
@@ -264,7 +229,7 @@ async fn n12_a_listing_never_continues_in_another_directory() {
 #[tokio::test]
 async fn n12_guards_that_hold_cost_no_extra_rpc() {
     let (cluster, other) = TestCluster::mounted().await;
-    other.write("/data/d/f", "bytes").await.unwrap();
+    other.write_new("/data/d/f", "bytes").await.unwrap();
     let (fs, sent) = counted_client(&cluster).await;
     for (path, guard_path) in [
         ("/", "/"),
@@ -274,7 +239,7 @@ async fn n12_guards_that_hold_cost_no_extra_rpc() {
         ("/data/d/missing", "/data/d"),
     ] {
         let guards = guard(&fs, guard_path).await;
-        let exists = fs.exists(path).await;
+        let exists = fs.exists(path).await.unwrap();
         let before = sent.load(Ordering::Relaxed);
         let found = fs.stat(&p(path), guarded(&guards)).await;
         assert_eq!(sent.load(Ordering::Relaxed) - before, 1, "{path}");
@@ -293,7 +258,7 @@ async fn n12_guards_that_hold_cost_no_extra_rpc() {
 #[tokio::test]
 async fn n12_attributes_are_not_applied_to_a_file_that_was_rewritten() {
     let (_cluster, fs) = TestCluster::mounted().await;
-    let written = fs.write("/data/f", "old").await.unwrap().status;
+    let written = fs.write_new("/data/f", "old").await.unwrap().status;
     let guards = guard(&fs, "/data/f").await;
     let changed = fs
         .update_attributes(
@@ -326,7 +291,7 @@ async fn n12_attributes_are_not_applied_to_a_file_that_was_rewritten() {
 #[tokio::test]
 async fn m17_attributes_change_only_if_they_are_the_expected_ones() {
     let (_cluster, fs) = TestCluster::mounted().await;
-    let stored = fs.write("/data/f", "old").await.unwrap().status.mode;
+    let stored = fs.write_new("/data/f", "old").await.unwrap().status.mode;
     let path = p("/data/f");
     let update = |expected| fs.update_attributes(&path, mode(0o4700), mode(expected), Vec::new());
     assert_fails(update(0o600).await, ErrorKind::Conflict);
@@ -349,7 +314,7 @@ async fn n12_attributes_that_follow_a_commit_are_not_applied_to_the_next_version
     // This client's commit loses its attributes, so it sends them in a second command.
     let fs = client_of_mixed_version_group(&cluster, rewrite_after_commit).await;
     let mut writer = fs
-        .create(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default())
         .await
         .unwrap();
     writer.set_attributes(mode(0o666));
@@ -360,11 +325,8 @@ async fn n12_attributes_that_follow_a_commit_are_not_applied_to_the_next_version
 #[tokio::test]
 async fn n12_deleting_a_directory_that_was_just_renamed_is_not_a_success() {
     let (cluster, other) = TestCluster::mounted().await;
-    other.mkdirs("/data/d").await;
-    let options = DeleteOptions {
-        guards: guard(&other, "/data").await,
-        ..DeleteOptions::default()
-    };
+    other.create_dir_all("/data/d").await.unwrap();
+    let options = DeleteOptions::new().guards(guard(&other, "/data").await);
     let client = PausingClient::connect(&cluster).await;
     // The delete has seen the directory in the namespace, but has not checked the store yet.
     client.pause_after(1);
@@ -379,10 +341,10 @@ async fn n12_deleting_a_directory_that_was_just_renamed_is_not_a_success() {
 #[tokio::test]
 async fn n12_locate_follows_a_directory_until_it_is_deleted() {
     let (_cluster, fs) = TestCluster::mounted().await;
-    fs.mkdirs("/data/a/b").await;
+    fs.create_dir_all("/data/a/b").await.unwrap();
     let inode = stat(&fs, "/data/a/b").await.inode;
     fs.mv("/data/a", "/data/c").await.unwrap();
-    fs.mkdirs("/data/a/b").await;
+    fs.create_dir_all("/data/a/b").await.unwrap();
     let located = fs.locate(inode).await.unwrap();
     assert_eq!(
         (located.path.as_str(), located.id),
@@ -396,19 +358,12 @@ async fn n12_locate_follows_a_directory_until_it_is_deleted() {
 #[tokio::test]
 async fn n10_an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.mkdirs("/data/d").await;
-    let minted = CreateOptions {
-        id: Some(MINTED),
-        ..CreateOptions::default()
-    };
+    fs.create_dir_all("/data/d").await.unwrap();
+    let minted = CreateOptions::new().id(MINTED);
     let first = write(&fs, "/data/d/log", "a", minted.clone())
         .await
         .unwrap();
-    let append = CreateOptions {
-        overwrite: true,
-        replaces: first.content_id(),
-        ..minted
-    };
+    let append = minted.overwrite(true).replaces(first.content_id());
     let second = write(&fs, "/data/d/log", "ab", append).await.unwrap();
     assert_eq!([first.id, second.id], [MINTED; 2]);
 
@@ -430,10 +385,7 @@ async fn n10_an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
         2,
         "sync.interval has not passed"
     );
-    let refresh = StatOptions {
-        refresh: true,
-        ..StatOptions::default()
-    };
+    let refresh = StatOptions::new().refresh(true);
     let rewritten = fs.stat(&p("/data/e/old"), refresh).await.unwrap();
     assert!(rewritten.size == 3 && rewritten.id != MINTED);
     assert!(stat(&fs, "/data/e").await.modified > directory.modified);
@@ -443,13 +395,9 @@ async fn n10_an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
 async fn w3_recovery_publishes_a_file_with_its_id_and_mode() {
     let (cluster, fs) = TestCluster::mounted().await;
     let killable = KillableClient::connect(&cluster).await;
-    let options = CreateOptions {
-        id: Some(MINTED),
-        attributes: mode(0o600),
-        ..CreateOptions::default()
-    };
+    let options = CreateOptions::new().id(MINTED).attributes(mode(0o600));
     let client = killable.fs.clone();
-    let created = killable.start(async move { client.create(&p("/data/f"), options).await });
+    let created = killable.start(async move { client.create_with(&p("/data/f"), options).await });
     let mut writer = created.await.unwrap().unwrap();
     // The store receives the object, but the commit never reaches the metadata service.
     killable.disconnect();
@@ -471,18 +419,12 @@ async fn u2_a_directory_that_is_emptied_with_keep_parent_survives_a_sync() {
         cluster.put(key, "bytes");
     }
     fs.sync_all("/data").await;
-    let keep = DeleteOptions {
-        keep_parent: true,
-        ..DeleteOptions::default()
-    };
+    let keep = DeleteOptions::new().keep_parent(true);
     fs.delete(&p("/data/deleted/f"), keep.clone())
         .await
         .unwrap();
-    let options = RenameOptions {
-        keep_parent: true,
-        ..RenameOptions::default()
-    };
-    fs.rename(&p("/data/renamed/f"), &p("/data/f"), options)
+    let options = RenameOptions::new().keep_parent(true);
+    fs.rename_with(&p("/data/renamed/f"), &p("/data/f"), options)
         .await
         .unwrap();
     fs.rm("/data/dropped/f").await.unwrap();
@@ -516,10 +458,7 @@ async fn u2_a_head_clears_maybe_link_for_all_clients() {
     };
     assert_eq!(listed().await, [(true, false); 2]);
     for path in ["/data/file", "/data/link"] {
-        let refresh = StatOptions {
-            refresh: true,
-            ..StatOptions::default()
-        };
+        let refresh = StatOptions::new().refresh(true);
         assert!(!fs.stat(&p(path), refresh).await.unwrap().maybe_link);
     }
     fs.sync_all("/data").await;
@@ -545,10 +484,7 @@ async fn n5_start_after_resumes_a_listing_whether_or_not_the_directory_is_loaded
     for name in &all {
         cluster.put(&format!("d/{name}"), "");
     }
-    let after = |name: &str| ListOptions {
-        start_after: Some(name.to_owned()),
-        ..ListOptions::default()
-    };
+    let after = |name: &str| ListOptions::new().start_after(name.to_owned());
     for (name, skipped) in [
         ("f0499", 500),
         ("f0499", 500),
@@ -560,10 +496,7 @@ async fn n5_start_after_resumes_a_listing_whether_or_not_the_directory_is_loaded
             all[skipped..]
         );
     }
-    let recursive = ListOptions {
-        recursive: true,
-        ..after("f")
-    };
+    let recursive = after("f").recursive(true);
     assert_fails(
         names(&fs, "/data/d", recursive).await,
         ErrorKind::InvalidArgument,

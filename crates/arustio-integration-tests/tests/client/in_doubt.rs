@@ -5,9 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::{
-    ArustioFileSystem, Builder, ClientConfig, CreateOptions, ErrorKind, FileSystem,
-};
+use arustio_client::{Builder, Client, ClientConfig, CreateOptions, ErrorKind, FileSystem as _};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::{ManualClock, SystemClock, Timestamp, WallClock as _};
@@ -28,7 +26,7 @@ fn default_late_request() -> Duration {
 /// which clients assume that the request can no longer take effect.
 const ARRIVAL_DELAY: Duration = Duration::from_secs(8);
 
-async fn short_session_client(cluster: &TestCluster, late_request: Duration) -> ArustioFileSystem {
+async fn short_session_client(cluster: &TestCluster, late_request: Duration) -> Client {
     let configure = |config: &mut ClientConfig| {
         config.session_ttl = SHORT_SESSION_TTL;
         config.late_request = late_request;
@@ -47,7 +45,7 @@ async fn w3_intent_stays_pending_if_its_upload_cannot_be_aborted() {
     cluster.fault(create_upload_fault(FaultAction::ApplyThenReset).times(1));
     cluster.fault(FaultRule::new(FaultAction::SlowDown).on(S3Operation::AbortMultipartUpload));
     writing
-        .write("/data/f", &multipart_content())
+        .write_new("/data/f", &multipart_content())
         .await
         .unwrap_err();
     // Closing waits until the failed writer has stopped its cleanup attempts.
@@ -57,7 +55,7 @@ async fn w3_intent_stays_pending_if_its_upload_cannot_be_aborted() {
     cluster.s3.faults().clear();
     fs.take_over_all().await;
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
-    assert!(!fs.exists("/data/f").await);
+    assert!(!fs.exists("/data/f").await.unwrap());
 }
 
 #[tokio::test]
@@ -67,13 +65,10 @@ async fn w3_lost_upload_is_found_and_aborted_despite_clock_skew() {
     for skew_ms in [-CLOCK_SKEW_MS, CLOCK_SKEW_MS] {
         let skewed_now = SystemClock.now().millis() + skew_ms;
         let clock = ManualClock::new(Timestamp::from_millis(skewed_now));
-        let config = ClientConfig {
-            late_request: Duration::ZERO,
-            // Closing waits until the lost request can no longer reach the store.
-            session_ttl: Duration::from_secs(10),
-            ..cluster.client_config()
-        };
-        let builder = Builder::new().config(config);
+        let config = cluster.client_config().late_request(Duration::ZERO)
+// Closing waits until the lost request can no longer reach the store.
+.session_ttl(Duration::from_secs(10));
+        let builder = Builder::isolated().config(config);
         let writing = builder.clock(Arc::new(clock)).connect().await.unwrap();
         cluster.fault(create_upload_fault(FaultAction::ApplyThenReset).times(1));
         writing
@@ -83,7 +78,7 @@ async fn w3_lost_upload_is_found_and_aborted_despite_clock_skew() {
         writing.close().await.unwrap();
         assert_eq!(cluster.bucket().uploads(BUCKET), []);
     }
-    assert!(fs.exists("/data/f").await);
+    assert!(fs.exists("/data/f").await.unwrap());
 }
 
 #[tokio::test]
@@ -94,7 +89,7 @@ async fn p5_upload_that_is_created_after_its_writer_failed_is_aborted() {
     cluster.fault(create_upload_fault(FaultAction::SlowDown).skip(1));
     cluster.s3.stats().reset();
     writing
-        .write("/data/f", &multipart_content())
+        .write_new("/data/f", &multipart_content())
         .await
         .unwrap_err();
     writing.close().await.unwrap();
@@ -112,7 +107,7 @@ async fn p5_write_dropped_during_upload_creation_waits_and_aborts_the_upload() {
     let rule = cluster.fault(create_upload_fault(delay));
     cluster.s3.stats().reset();
     let path = p("/data/f");
-    let created = writing.create(&path, CreateOptions::default()).await;
+    let created = writing.create_with(&path, CreateOptions::default()).await;
     let mut writer = created.unwrap();
     let sending = tokio::spawn(async move { writer.write(Bytes::from(multipart_content())).await });
     cluster.wait_for_fault(rule).await;
@@ -132,7 +127,7 @@ async fn p5_write_in_doubt_is_recovered_only_after_its_request_has_expired() {
     let put = FaultRule::new(FaultAction::DelayApply(ARRIVAL_DELAY)).on(S3Operation::PutObject);
     let put = cluster.fault(put.key_prefix("f").times(1));
     let writer = writing.clone();
-    let written = tokio::spawn(async move { writer.write("/data/f", "late").await });
+    let written = tokio::spawn(async move { writer.write_new("/data/f", "late").await });
     cluster.wait_for_fault(put).await;
     let head_fault = FaultRule::new(FaultAction::SlowDown).on(S3Operation::HeadObject);
     let head_fault = cluster.fault(head_fault.key_prefix("f"));
@@ -141,16 +136,16 @@ async fn p5_write_in_doubt_is_recovered_only_after_its_request_has_expired() {
     // A client may resume its own pending operation immediately, but must not complete it too
     // early.
     writing.take_over_all().await;
-    assert_eq!(fs.read("/data/f").await.unwrap(), "late");
+    assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "late");
 }
 
 #[tokio::test]
 async fn p5_rejected_delete_waits_for_concurrent_requests_that_are_in_doubt() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/d/a", "a").await.unwrap();
-    fs.write("/data/d/b", "b").await.unwrap();
+    fs.write_new("/data/d/a", "a").await.unwrap();
+    fs.write_new("/data/d/b", "b").await.unwrap();
     // This key cannot appear in a `DeleteObjects` request, so each object is deleted individually.
-    fs.write("/data/d/\u{1}", "c").await.unwrap();
+    fs.write_new("/data/d/\u{1}", "c").await.unwrap();
     let short_session = |config: &mut ClientConfig| config.session_ttl = SHORT_SESSION_TTL;
     let (removing, notices) = client_with_notices(&cluster, short_session).await;
     let delete = |action| FaultRule::new(action).on(S3Operation::DeleteObject);

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arustio_client::{
-    ArustioFileSystem, CreateOptions, ErrorKind, FileSystem as _, ListOptions, Result, StatOptions,
+    Client, CreateOptions, ErrorKind, FileSystem as _, ListOptions, MountControl as _, Result,
+    StatOptions,
 };
 use arustio_testkit::s3::S3Operation;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -15,12 +16,13 @@ use futures::TryStreamExt as _;
 
 use crate::clients::{FileSystemExt as _, assert_fails, client_with_hook};
 
-async fn link(fs: &ArustioFileSystem, target: &str, path: &str) -> Result<FileStatus> {
-    fs.symlink(target, &p(path), CreateOptions::default()).await
+async fn link(fs: &Client, target: &str, path: &str) -> Result<FileStatus> {
+    fs.symlink_with(target, &p(path), CreateOptions::default())
+        .await
 }
 
 /// Lists `/data` and returns each entry's path and link target.
-async fn listed(fs: &ArustioFileSystem) -> Vec<(String, Option<String>)> {
+async fn listed(fs: &Client) -> Vec<(String, Option<String>)> {
     let entries = fs.list(&p("/data"), ListOptions::default());
     let targets = entries.map_ok(|entry| (entry.path.as_str().to_owned(), entry.target));
     targets.try_collect().await.unwrap()
@@ -35,7 +37,7 @@ async fn u2_link_reports_its_target_and_its_object_is_marked_as_a_link() {
     assert_eq!((created.size, created.mode), (7, 0o777));
     assert_eq!(found.unwrap().target, created.target);
     assert_eq!(
-        fs.read("/data/l").await.unwrap(),
+        fs.read_to_string("/data/l").await.unwrap(),
         "../a/ü",
         "reading a link should not follow it"
     );
@@ -61,7 +63,7 @@ async fn u2_link_reports_its_target_and_its_object_is_marked_as_a_link() {
             .all(|(_, target)| target.is_none())
     );
     for key in ["m", "of-s3fs", "file"] {
-        fresh.read(&format!("/data/{key}")).await.unwrap();
+        fresh.read_to_string(&format!("/data/{key}")).await.unwrap();
     }
     let target = |path: &str, target: Option<&str>| (path.to_owned(), target.map(str::to_owned));
     let all = [
@@ -84,18 +86,20 @@ async fn invalid_link_operations_are_rejected() {
     link(&fs, &max_target, "/data/l").await.unwrap();
     assert_eq!(fs.read_link(&p("/data/l")).await.unwrap(), max_target);
     assert_fails(link(&fs, "b", "/data/l").await, ErrorKind::AlreadyExists);
-    assert_fails(fs.write("/data/l/f", "x").await, ErrorKind::NotADirectory);
+    assert_fails(
+        fs.write_new("/data/l/f", "x").await,
+        ErrorKind::NotADirectory,
+    );
     // A file can replace a link, and a link can replace a file.
     fs.overwrite("/data/l", "bytes").await.unwrap();
     assert_fails(
         fs.read_link(&p("/data/l")).await,
         ErrorKind::InvalidArgument,
     );
-    let overwrite = CreateOptions {
-        overwrite: true,
-        ..CreateOptions::default()
-    };
-    fs.symlink("b", &p("/data/l"), overwrite).await.unwrap();
+    let overwrite = CreateOptions::new().overwrite(true);
+    fs.symlink_with("b", &p("/data/l"), overwrite)
+        .await
+        .unwrap();
     assert_eq!(fs.read_link(&p("/data/l")).await.unwrap(), "b");
     assert_fails(fs.read_link(&p("/data")).await, ErrorKind::InvalidArgument);
 }
@@ -122,15 +126,12 @@ async fn listed_directory() -> TestCluster {
     cluster
 }
 
-async fn resolved(fs: &ArustioFileSystem, number: usize) -> Result<FileStatus> {
-    let options = StatOptions {
-        resolve_link: true,
-        ..StatOptions::default()
-    };
+async fn resolved(fs: &Client, number: usize) -> Result<FileStatus> {
+    let options = StatOptions::new().resolve_link(true);
     fs.stat(&p(&format!("/data/{number:03}")), options).await
 }
 
-async fn scan(fs: &ArustioFileSystem, numbers: impl Iterator<Item = usize>) {
+async fn scan(fs: &Client, numbers: impl Iterator<Item = usize>) {
     for number in numbers {
         let status = resolved(fs, number).await.unwrap();
         assert!(!status.maybe_link, "{number}");

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use arustio_client::entropy::Entropy;
-use arustio_client::metadata::{MetadataClient as _, RemoteMetadata};
+use arustio_client::internal::entropy::Entropy;
+use arustio_client::internal::metadata::{MetadataClient as _, RemoteMetadata};
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
-use arustio_client::{ErrorKind, FileSystem, ListOptions, StatOptions, SyncOptions};
+use arustio_client::{
+    ErrorKind, FileSystem as _, ListOptions, MountControl as _, StatOptions, SyncOptions,
+};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -61,13 +63,7 @@ async fn n5_large_recursive_listing_returns_every_entry_once() {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         fill(&cluster);
         for client in [&fs, &cluster.client().await] {
-            let entries = client.list(
-                &p("/data/t"),
-                ListOptions {
-                    recursive: true,
-                    ..ListOptions::default()
-                },
-            );
+            let entries = client.list(&p("/data/t"), ListOptions::new().recursive(true));
             let listed: Vec<String> = entries
                 .map_ok(|entry| entry.path.to_string())
                 .try_collect()
@@ -112,7 +108,7 @@ async fn l4_canceled_sync_releases_its_sync_lock() {
     cluster.put("d/f", "x");
     cluster.put("g", "x");
     let other = cluster.client().await;
-    fs.exists("/data/d").await;
+    fs.exists("/data/d").await.unwrap();
     let hang = |operation| cluster.fault(FaultRule::new(FaultAction::Hang).on(operation));
     let (lists, heads) = (
         hang(S3Operation::ListObjectsV2),
@@ -121,7 +117,7 @@ async fn l4_canceled_sync_releases_its_sync_lock() {
     let listing = fs.list(&p("/data/d"), ListOptions::default());
     cluster.wait_for_fault(lists).await;
     drop(listing);
-    let lookup = tokio::spawn(async move { fs.exists("/data/g").await });
+    let lookup = tokio::spawn(async move { fs.exists("/data/g").await.unwrap() });
     cluster.wait_for_fault(heads).await;
     lookup.abort();
     cluster.s3.faults().clear();
@@ -130,29 +126,23 @@ async fn l4_canceled_sync_releases_its_sync_lock() {
     let names = tokio::time::timeout(short, other.names("/data/d"));
     assert_eq!(names.await.unwrap(), ["f"]);
     let found = tokio::time::timeout(short, other.exists("/data/g"));
-    assert!(found.await.unwrap());
+    assert!(found.await.unwrap().unwrap());
 }
 
 #[tokio::test]
 async fn n5_unconsumed_listing_sends_few_store_requests() {
     let (cluster, fs) = TestCluster::mounted().await;
     fill(&cluster);
-    fs.exists("/data/t").await;
+    fs.exists("/data/t").await.unwrap();
     cluster.s3.stats().reset();
-    let mut entries = fs.list(
-        &p("/data/t"),
-        ListOptions {
-            recursive: true,
-            ..ListOptions::default()
-        },
-    );
+    let mut entries = fs.list(&p("/data/t"), ListOptions::new().recursive(true));
     for _ in 0..3 {
         entries.next().await.unwrap().unwrap();
     }
     // Another client's complete listing takes longer than the first listing needs to fill its
     // read-ahead.
     let other = cluster.client().await;
-    other.exists("/data/t/d0/f00000").await;
+    other.exists("/data/t/d0/f00000").await.unwrap();
     let lists = cluster
         .s3
         .stats()
@@ -168,9 +158,12 @@ async fn l4_clients_that_wait_for_a_sync_see_its_result() {
     cluster.put("d/f", "put there");
     let delay_rule = FaultRule::new(FaultAction::Delay(Duration::from_millis(300)));
     let delay_rule = cluster.fault(delay_rule.on(S3Operation::ListObjectsV2).times(1));
-    let first = tokio::spawn(async move { fs.read("/data/d/f").await });
+    let first = tokio::spawn(async move { fs.read_to_string("/data/d/f").await });
     cluster.wait_for_fault(delay_rule).await;
-    assert_eq!(other.read("/data/d/f").await.unwrap(), "put there");
+    assert_eq!(
+        other.read_to_string("/data/d/f").await.unwrap(),
+        "put there"
+    );
     assert_eq!(first.await.unwrap().unwrap(), "put there");
 }
 
@@ -182,7 +175,12 @@ async fn many_lookups_in_a_directory_trigger_a_single_listing() {
     }
     cluster.s3.stats().reset();
     for i in 0..100 {
-        assert_eq!(fs.read(&format!("/data/d/f{i:02}")).await.unwrap(), "x");
+        assert_eq!(
+            fs.read_to_string(&format!("/data/d/f{i:02}"))
+                .await
+                .unwrap(),
+            "x"
+        );
     }
     let stats = cluster.s3.stats().snapshot();
     // The directory and its first eight files are checked individually, and then one listing covers
@@ -191,11 +189,11 @@ async fn many_lookups_in_a_directory_trigger_a_single_listing() {
     assert_eq!(stats.requests(S3Operation::ListObjectsV2), 10, "{stats:?}");
     cluster.put("d/late", "x");
     assert!(
-        !fs.exists("/data/d/late").await,
+        !fs.exists("/data/d/late").await.unwrap(),
         "R3: sync.interval has not passed"
     );
     fs.sync_all("/data/d").await;
-    assert!(fs.exists("/data/d/late").await);
+    assert!(fs.exists("/data/d/late").await.unwrap());
 }
 
 #[tokio::test]
@@ -207,7 +205,7 @@ async fn few_lookups_do_not_trigger_a_full_listing_of_a_large_directory() {
     }
     cluster.s3.stats().reset();
     for i in 8_010..8_050 {
-        assert!(fs.exists(&format!("/data/d/f{i:04}")).await);
+        assert!(fs.exists(&format!("/data/d/f{i:04}")).await.unwrap());
     }
     let stats = cluster.s3.stats().snapshot();
     let lists = stats.requests(S3Operation::ListObjectsV2);
@@ -223,11 +221,11 @@ async fn r3_path_recently_synced_by_another_client_costs_one_rpc() {
     fs.names("/data/d").await;
     let (other, sent) = counted_client(&cluster).await;
     // Warm up, so that mounts and other one-time queries are not counted.
-    assert!(other.exists("/data/d/f0").await);
+    assert!(other.exists("/data/d/f0").await.unwrap());
     cluster.s3.stats().reset();
     let before = sent.load(Ordering::Relaxed);
     for i in 1..10 {
-        assert!(other.exists(&format!("/data/d/f{i}")).await);
+        assert!(other.exists(&format!("/data/d/f{i}")).await.unwrap());
     }
     assert_eq!(sent.load(Ordering::Relaxed) - before, 9);
     assert_eq!(cluster.s3.stats().snapshot().total().requests, 0);
@@ -265,7 +263,7 @@ async fn r3_lookup_finds_a_file_that_a_concurrent_listing_merged() {
     for steps in 1..6 {
         let (dir, file) = (format!("/data/{steps}"), format!("/data/{steps}/f"));
         cluster.put(&format!("{steps}/f"), "x");
-        assert!(fs.exists(&dir).await);
+        assert!(fs.exists(&dir).await.unwrap());
         let mut lookup = std::pin::pin!(futures::future::maybe_done(fs.exists(&file)));
         for _ in 0..steps {
             let _pending = futures::poll!(lookup.as_mut());
@@ -273,7 +271,10 @@ async fn r3_lookup_finds_a_file_that_a_concurrent_listing_merged() {
         }
         assert_eq!(fs.names(&dir).await, ["f"]);
         lookup.as_mut().await;
-        assert_eq!(lookup.take_output(), Some(true), "after {steps} steps");
+        assert!(
+            lookup.take_output().unwrap().unwrap(),
+            "after {steps} steps"
+        );
     }
 }
 

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use arustio_client::block::{
+use arustio_client::internal::block::{
     BlockClient as _, BlockPart, BlockRead, BlockSelector, FramedBlocks, NodeError,
 };
-use arustio_client::metadata::ClusterIdentity;
+use arustio_client::internal::metadata::ClusterIdentity;
 use arustio_client::types::cluster::NodeInfo;
 use arustio_client::{
-    ArustioFileSystem, Builder, ByteSize, ErrorKind, FileSystem, LoadEvent, LoadOptions,
-    LoadedFile, OpenOptions, RenameOptions, Result,
+    Builder, ByteSize, CacheControl as _, Client, ErrorKind, FileSystem as _, LoadEvent,
+    LoadOptions, LoadedFile, OpenOptions, RenameOptions, Result,
 };
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::{FaultAction, FaultRule, OperationStats, Profile, S3Operation};
@@ -48,7 +48,7 @@ impl LoadReport {
     }
 }
 
-async fn load(fs: &ArustioFileSystem, paths: &[&str], options: LoadOptions) -> Result<LoadReport> {
+async fn load(fs: &Client, paths: &[&str], options: LoadOptions) -> Result<LoadReport> {
     let paths = paths.iter().map(|path| p(path)).collect();
     let mut events = fs.load(paths, options);
     let mut report = LoadReport::default();
@@ -57,12 +57,13 @@ async fn load(fs: &ArustioFileSystem, paths: &[&str], options: LoadOptions) -> R
             LoadEvent::Started { replicas } => report.replicas = replicas,
             LoadEvent::Bytes(bytes) => report.bytes += bytes,
             LoadEvent::File(file) => report.files.push(file),
+            other => panic!("unexpected event: {other:?}"),
         }
     }
     Ok(report)
 }
 
-async fn load_all(fs: &ArustioFileSystem) -> LoadReport {
+async fn load_all(fs: &Client) -> LoadReport {
     load(fs, &["/data"], LoadOptions::default()).await.unwrap()
 }
 
@@ -71,7 +72,7 @@ fn take_get_stats(cluster: &TestCluster) -> OperationStats {
     stats.of(S3Operation::GetObject)
 }
 
-async fn cached(fs: &ArustioFileSystem, path: &str) -> u64 {
+async fn cached(fs: &Client, path: &str) -> u64 {
     let status = fs.stat(&p(path), Default::default()).await.unwrap();
     let cached = fs.cached_bytes(&[status]).await.unwrap();
     cached[0].unwrap()
@@ -107,7 +108,9 @@ async fn r6_tree_is_loaded_once_and_then_read_from_the_cache() {
     again.assert_no_failures();
     assert_eq!(again.bytes, all as u64);
     assert_eq!(again.sum(|file| file.cache_bytes), all as u64);
-    let reader = fs.open(&p("/data/d1/f5"), OpenOptions::default()).await;
+    let reader = fs
+        .open_with(&p("/data/d1/f5"), OpenOptions::default())
+        .await;
     let read: Vec<bytes::Bytes> = reader
         .unwrap()
         .stream(0..u64::MAX)
@@ -154,12 +157,9 @@ impl Obsoletion {
                 Self::Overwritten => drop(fs.overwrite(&path, "new").await.unwrap()),
                 Self::ReplacedByRename => {
                     let next = format!("/data/next-{file}");
-                    fs.write(&next, "new").await.unwrap();
-                    let replace = RenameOptions {
-                        replace: true,
-                        ..RenameOptions::default()
-                    };
-                    fs.rename(&p(&next), &p(&path), replace).await.unwrap();
+                    fs.write_new(&next, "new").await.unwrap();
+                    let replace = RenameOptions::new().replace(true);
+                    fs.rename_with(&p(&next), &p(&path), replace).await.unwrap();
                 }
                 Self::ReplacedExternally => cluster.put(&format!("old/{file}"), "new"),
             }
@@ -228,7 +228,10 @@ async fn loaded_blocks_displace_frequently_read_blocks() {
     cluster.put("new", vec![2; 16 * MIB]);
     fs.sync_all("/data").await;
     for _ in 0..4 {
-        assert_eq!(fs.read("/data/often").await.unwrap().len(), 28 * MIB);
+        assert_eq!(
+            fs.read_to_string("/data/often").await.unwrap().len(),
+            28 * MIB
+        );
     }
     load(&fs, &["/data/new"], LoadOptions::default())
         .await
@@ -246,7 +249,7 @@ async fn r5_concurrent_loads_and_reads_fetch_a_cold_file_once() {
     let delay = FaultAction::Delay(Duration::from_millis(200));
     cluster.fault(FaultRule::new(delay).on(S3Operation::GetObject));
     let (second, other) = (cluster.client().await, cluster.client().await);
-    let reader = other.open(&p("/data/f"), OpenOptions::default()).await;
+    let reader = other.open_with(&p("/data/f"), OpenOptions::default()).await;
     let reader = reader.unwrap();
     take_get_stats(&cluster);
     let (one, two, read) = tokio::join!(
@@ -290,10 +293,7 @@ async fn load_respects_its_bandwidth_limit() {
         cluster.put(&format!("f{number}"), vec![number; MIB]);
     }
     fs.sync_all("/data").await;
-    let options = LoadOptions {
-        bandwidth: NonZeroU64::new(2 * MIB as u64),
-        ..LoadOptions::default()
-    };
+    let options = LoadOptions::new().bandwidth(NonZeroU64::new(2 * MIB as u64));
     let started = Instant::now();
     let report = load(&fs, &["/data"], options).await.unwrap();
     report.assert_no_failures();
@@ -344,16 +344,10 @@ async fn load_rejects_a_missing_path_and_too_many_replicas() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let missing = load(&fs, &["/data/none"], LoadOptions::default()).await;
     assert_eq!(missing.unwrap_err().kind(), ErrorKind::NotFound);
-    let too_many_replicas = LoadOptions {
-        replicas: Some(9),
-        ..LoadOptions::default()
-    };
+    let too_many_replicas = LoadOptions::new().replicas(9);
     let rejected = load(&fs, &["/data"], too_many_replicas).await.unwrap_err();
     assert_eq!(rejected.kind(), ErrorKind::InvalidArgument);
-    let more_replicas_than_nodes = LoadOptions {
-        replicas: Some(3),
-        ..LoadOptions::default()
-    };
+    let more_replicas_than_nodes = LoadOptions::new().replicas(3);
     assert_eq!(
         load(&fs, &["/data"], more_replicas_than_nodes)
             .await
@@ -404,14 +398,11 @@ async fn load_and_verify(cluster: &TestCluster, failures: u64, damaged: bool) ->
         },
         nodes: framed(),
     });
-    let builder = Builder::new()
+    let builder = Builder::isolated()
         .config(cluster.client_config())
         .blocks(blocks);
     let fs = builder.connect().await.unwrap();
-    let options = LoadOptions {
-        verify: true,
-        ..LoadOptions::default()
-    };
+    let options = LoadOptions::new().verify(true);
     load(&fs, &["/data/f"], options).await.unwrap()
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use arustio_client::{CreateOptions, ErrorKind, FileSystem, OpenOptions};
+use arustio_client::{CreateOptions, ErrorKind, FileSystem as _, MountControl as _, OpenOptions};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
 
@@ -18,11 +18,11 @@ async fn n8_handles_that_are_open_become_stale() {
         .client_with(|config| config.session_ttl = second)
         .await;
     let own_reader = fs
-        .open(&p("/data/f"), OpenOptions::default())
+        .open_with(&p("/data/f"), OpenOptions::default())
         .await
         .unwrap();
     let other_reader = other
-        .open(&p("/data/f"), OpenOptions::default())
+        .open_with(&p("/data/f"), OpenOptions::default())
         .await
         .unwrap();
     assert_eq!(own_reader.read_at(0, 10).await.unwrap(), vec![7; 10]);
@@ -43,15 +43,15 @@ async fn n8_handles_that_are_open_become_stale() {
 #[tokio::test]
 async fn n8_open_write_blocks_unmount_unless_forced() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/old", "old").await.unwrap();
+    fs.write_new("/data/old", "old").await.unwrap();
     let mut writer = fs
-        .create(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default())
         .await
         .unwrap();
     writer.write("half".into()).await.unwrap();
     let error = assert_fails(fs.unmount(&p("/data"), false).await, ErrorKind::Conflict);
     assert!(error.to_string().contains("/data"), "{error}");
-    assert_eq!(fs.read("/data/old").await.unwrap(), "old");
+    assert_eq!(fs.read_to_string("/data/old").await.unwrap(), "old");
 
     let unmounted = fs.unmount(&p("/data"), true).await.unwrap();
     assert_eq!(unmounted.abandoned, ["write of /data/f"]);
@@ -59,7 +59,7 @@ async fn n8_open_write_blocks_unmount_unless_forced() {
         writer.commit().await.is_err(),
         "the commit should fail after the unmount"
     );
-    assert!(!fs.exists("/data/old").await);
+    assert!(!fs.exists("/data/old").await.unwrap());
     assert_eq!(cluster.object("old").unwrap(), "old");
     assert_eq!(fs.pending_ops().await, []);
 }
@@ -67,7 +67,7 @@ async fn n8_open_write_blocks_unmount_unless_forced() {
 #[tokio::test]
 async fn n8_pending_operation_blocks_unmount_unless_forced() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/f", "bytes").await.unwrap();
+    fs.write_new("/data/f", "bytes").await.unwrap();
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
     let rule = cluster.fault(hang.key_prefix("f"));
     let killable = KillableClient::connect(&cluster).await;
@@ -88,7 +88,7 @@ async fn n8_a_new_mount_trusts_nothing_that_was_cached_before() {
     cluster.put("f", "first");
     let first = fs.mounts().await.unwrap()[0].id;
     let content = |status: arustio_types::meta::FileStatus| status.content_id().unwrap();
-    assert_eq!(fs.read("/data/f").await.unwrap(), "first");
+    assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "first");
     let before = content(fs.stat(&p("/data/f"), Default::default()).await.unwrap());
     fs.unmount(&p("/data"), false).await.unwrap();
 
@@ -98,7 +98,7 @@ async fn n8_a_new_mount_trusts_nothing_that_was_cached_before() {
         .unwrap();
     assert_ne!(fs.mounts().await.unwrap()[0].id, first);
     cluster.s3.stats().reset();
-    assert_eq!(fs.read("/data/f").await.unwrap(), "first");
+    assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "first");
     let reads = cluster
         .s3
         .stats()
@@ -122,8 +122,8 @@ async fn n7_mounts_nest_by_longest_prefix_and_cannot_be_crossed_or_covered() {
         .mount(&fs, "/a/inner", "s3://test-bucket/inner")
         .await
         .unwrap();
-    fs.write("/a/f", "outer").await.unwrap();
-    fs.write("/a/inner/f", "inner").await.unwrap();
+    fs.write_new("/a/f", "outer").await.unwrap();
+    fs.write_new("/a/inner/f", "inner").await.unwrap();
     assert_eq!(cluster.object("root/a/f").unwrap(), "outer");
     assert_eq!(cluster.object("inner/f").unwrap(), "inner");
     // The inner mount hides the outer store's objects under its mount point.
@@ -148,23 +148,23 @@ async fn n7_mounts_nest_by_longest_prefix_and_cannot_be_crossed_or_covered() {
     let outer = fs.unmount(&p("/"), false).await;
     assert_fails(outer, ErrorKind::Conflict);
     assert_eq!(cluster.keys(), before);
-    assert_eq!(fs.read("/a/inner/f").await.unwrap(), "inner");
+    assert_eq!(fs.read_to_string("/a/inner/f").await.unwrap(), "inner");
 }
 
 #[tokio::test]
 async fn n7_two_mounts_of_the_same_objects_may_not_both_be_writable() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/d/f", "bytes").await.unwrap();
+    fs.write_new("/data/d/f", "bytes").await.unwrap();
     let second = cluster.mount(&fs, "/second", "s3://test-bucket/d").await;
     assert_fails(second, ErrorKind::Conflict);
     let mut request = cluster.mount_request("/second", "s3://test-bucket/d");
     request.readonly = true;
     fs.mount(request).await.unwrap();
-    assert_eq!(fs.read("/second/f").await.unwrap(), "bytes");
+    assert_eq!(fs.read_to_string("/second/f").await.unwrap(), "bytes");
     assert_fails(fs.rm("/second/f").await, ErrorKind::ReadOnly);
     // Outside mounts there are only directories.
-    assert_fails(fs.write("/f", "bytes").await, ErrorKind::Unsupported);
-    fs.mkdirs("/plain/inside").await;
+    assert_fails(fs.write_new("/f", "bytes").await, ErrorKind::Unsupported);
+    fs.create_dir_all("/plain/inside").await.unwrap();
     assert_eq!(fs.names("/").await, ["data", "plain", "second"]);
 }
 
@@ -185,10 +185,10 @@ async fn endpoint_map_redirects_a_mounts_endpoint_for_one_client() {
     let request = cluster.mount_request("/data", "s3://test-bucket");
     let request = request.option("endpoint", internal_endpoint);
     fs.mount(request).await.unwrap();
-    fs.write("/data/f", "bytes").await.unwrap();
+    fs.write_new("/data/f", "bytes").await.unwrap();
     assert_eq!(cluster.object("f").unwrap(), "bytes");
     cluster.put("g", "outside");
-    assert_eq!(fs.read("/data/g").await.unwrap(), "outside");
+    assert_eq!(fs.read_to_string("/data/g").await.unwrap(), "outside");
     let recorded = &fs.mounts().await.unwrap()[0].spec.options;
     assert_eq!(
         recorded["endpoint"], internal_endpoint,
@@ -202,10 +202,13 @@ async fn u6_open_handles_survive_rotation_of_the_mounts_credentials() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", vec![b'f'; 12 * MIB]);
     let path = p("/data/f");
-    let reader = fs.open(&path, OpenOptions::default()).await.unwrap();
+    let reader = fs.open_with(&path, OpenOptions::default()).await.unwrap();
     assert_eq!(reader.read_at(0, 3).await.unwrap(), "fff");
     let path = p("/data/w");
-    let mut writer = fs.create(&path, CreateOptions::default()).await.unwrap();
+    let mut writer = fs
+        .create_with(&path, CreateOptions::default())
+        .await
+        .unwrap();
     // Write more than one part, so that a multipart upload is in progress.
     writer.write(vec![b'w'; 9 * MIB].into()).await.unwrap();
 

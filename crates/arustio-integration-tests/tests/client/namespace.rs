@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_client::{
-    ArustioFileSystem, Builder, CreateOptions, DeleteOptions, ErrorKind, FileSystem, MountRequest,
-    RenameOptions, Result, StatOptions,
+    Builder, Client, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _, MountControl as _,
+    MountRequest, RenameOptions, Result, StatOptions,
 };
 use arustio_meta::testing::history::{self, CallOutcome, linearizable};
 use arustio_testkit::s3::Profile;
@@ -49,15 +49,15 @@ fn random_call(rng: &mut StdRng) -> Call {
     }
 }
 
-async fn create_file(fs: &ArustioFileSystem, path: &str) -> Result<ContentId> {
-    let mut writer = fs.create(&p(path), CreateOptions::default()).await?;
+async fn create_file(fs: &Client, path: &str) -> Result<ContentId> {
+    let mut writer = fs.create_with(&p(path), CreateOptions::default()).await?;
     writer.write("bytes".into()).await?;
     Ok(writer.commit().await?.content)
 }
 
 /// Executes `call` and returns it with its outcome. A successful `Create` is returned with the
 /// content id of the new file.
-async fn execute(fs: &ArustioFileSystem, call: Call) -> (Call, CallOutcome<ContentId>) {
+async fn execute(fs: &Client, call: Call) -> (Call, CallOutcome<ContentId>) {
     let path = |index: usize| p(PATHS[index]);
     let result = match call {
         Call::Create(at, _) => match create_file(fs, PATHS[at]).await {
@@ -76,7 +76,7 @@ async fn execute(fs: &ArustioFileSystem, call: Call) -> (Call, CallOutcome<Conte
         }
         Call::Rename(from, to) => {
             let (from, to) = (path(from), path(to));
-            let moved = fs.rename(&from, &to, RenameOptions::default()).await;
+            let moved = fs.rename_with(&from, &to, RenameOptions::default()).await;
             moved.map(|_| CallOutcome::Done)
         }
         Call::Write(..) | Call::Replace(..) | Call::List => panic!("{call:?} is never generated"),
@@ -91,7 +91,7 @@ async fn execute(fs: &ArustioFileSystem, call: Call) -> (Call, CallOutcome<Conte
     (call, outcome)
 }
 
-async fn run_random_calls(fs: ArustioFileSystem, seed: u64, clock: Arc<AtomicU64>) -> Vec<Event> {
+async fn run_random_calls(fs: Client, seed: u64, clock: Arc<AtomicU64>) -> Vec<Event> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut events = Vec::new();
     for _ in 0..CALLS {
@@ -111,7 +111,7 @@ async fn run_random_calls(fs: ArustioFileSystem, seed: u64, clock: Arc<AtomicU64
 
 async fn record_history(profile: Profile, interval: SyncInterval, seed: u64) -> Vec<Event> {
     let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-    fs.mkdirs("/data/d").await;
+    fs.create_dir_all("/data/d").await.unwrap();
     let conf = PathConf {
         sync_interval: Some(interval),
         ..PathConf::default()
@@ -139,7 +139,7 @@ async fn record_history(profile: Profile, interval: SyncInterval, seed: u64) -> 
 
 /// Asserts that the bucket contains exactly the entries that the namespace shows. Call this when no
 /// operations are pending.
-async fn assert_bucket_matches_namespace(cluster: &TestCluster, fs: &ArustioFileSystem) {
+async fn assert_bucket_matches_namespace(cluster: &TestCluster, fs: &Client) {
     let mut shown = Vec::new();
     for (path, content) in fs.tree("/data").await {
         shown.push(match content {
@@ -184,17 +184,17 @@ async fn n1_acknowledged_changes_are_immediately_visible_to_other_clients() {
     for i in 0..8 {
         let (path, moved) = (format!("/data/d/f{i}"), format!("/data/d/g{i}"));
         // The second client first checks that neither path exists.
-        assert!(!two.exists(&path).await && !two.exists(&moved).await);
-        let created = one.write(&path, &path).await.unwrap();
+        assert!(!two.exists(&path).await.unwrap() && !two.exists(&moved).await.unwrap());
+        let created = one.write_new(&path, &path).await.unwrap();
         contents.insert(moved.clone(), created.content);
-        assert_eq!(two.read(&path).await.unwrap(), path);
+        assert_eq!(two.read_to_string(&path).await.unwrap(), path);
         assert!(two.names("/data/d").await.contains(&format!("f{i}")));
         two.mv(&path, &moved).await.unwrap();
-        assert!(!one.exists(&path).await);
-        assert_eq!(one.read(&moved).await.unwrap(), path);
+        assert!(!one.exists(&path).await.unwrap());
+        assert_eq!(one.read_to_string(&moved).await.unwrap(), path);
         if i % 2 == 0 {
             one.rm(&moved).await.unwrap();
-            assert!(!two.exists(&moved).await);
+            assert!(!two.exists(&moved).await.unwrap());
             contents.remove(&moved);
         }
     }
@@ -215,15 +215,15 @@ async fn p4_a_removed_tree_leaves_no_directory_in_a_local_store() {
     let uri = format!("file://{}", store.path().display());
     let mount = MountRequest::new(p("/local"), &uri);
     fs.mount(mount).await.unwrap();
-    fs.mkdirs("/local/c/a/b").await;
-    fs.mkdirs("/local/c/z/y/x").await;
-    fs.write("/local/c/a/b/f", "x").await.unwrap();
+    fs.create_dir_all("/local/c/a/b").await.unwrap();
+    fs.create_dir_all("/local/c/z/y/x").await.unwrap();
+    fs.write_new("/local/c/a/b/f", "x").await.unwrap();
     // Sync, so that the namespace records each directory as it exists in the store.
     fs.sync_all("/local").await;
     fs.rm_r("/local/c").await.unwrap();
     assert!(!store.path().join("c").exists());
     fs.sync_all("/local").await;
-    assert!(!fs.exists("/local/c").await);
+    assert!(!fs.exists("/local/c").await.unwrap());
 }
 
 /// Checks that removing a large tree leaves no directory in a local store. The tree's listing spans
@@ -258,13 +258,10 @@ async fn p4_a_removed_tree_leaves_no_directory_that_files_were_written_into() {
     fs.mount(MountRequest::new(p("/local"), &uri))
         .await
         .unwrap();
-    let options = CreateOptions {
-        parents: true,
-        ..CreateOptions::default()
-    };
+    let options = CreateOptions::new().parents(true);
     for path in ["c/a/in/f", "c/a/in/g", "c/z/y/x/f", "d/kept"] {
         let path = p(&format!("/local/{path}"));
-        let mut writer = fs.create(&path, options.clone()).await.unwrap();
+        let mut writer = fs.create_with(&path, options.clone()).await.unwrap();
         writer.write("bytes".into()).await.unwrap();
         writer.commit().await.unwrap();
     }
@@ -272,7 +269,7 @@ async fn p4_a_removed_tree_leaves_no_directory_that_files_were_written_into() {
     assert!(!store.path().join("c").exists());
     assert!(store.path().join("d/kept").exists());
     fs.sync_all("/local").await;
-    assert!(!fs.exists("/local/c").await);
+    assert!(!fs.exists("/local/c").await.unwrap());
     fs.wait_until_no_pending_ops().await;
 }
 
@@ -296,7 +293,7 @@ impl UfsProvider for NoXattrProvider {
 async fn u4_move_completes_in_a_store_that_cannot_record_write_ids() {
     let cluster = TestCluster::start().await;
     let registry = Arc::new(UfsRegistry::new(1).with(Arc::new(NoXattrProvider)));
-    let builder = Builder::new()
+    let builder = Builder::isolated()
         .config(cluster.client_config())
         .registry(registry);
     let fs = builder.connect().await.unwrap();
@@ -306,12 +303,12 @@ async fn u4_move_completes_in_a_store_that_cannot_record_write_ids() {
     let mounted = fs.mount(mount).await.unwrap();
     let line = mounted.entry.spec.capabilities.line;
     assert!(line.contains("do not store a write ID"), "{line}");
-    fs.write("/local/d/a", "moved").await.unwrap();
+    fs.write_new("/local/d/a", "moved").await.unwrap();
     fs.mv("/local/d/a", "/local/b").await.unwrap();
     fs.mv("/local/d", "/local/e").await.unwrap();
     fs.sync_all("/local").await;
     assert_eq!(fs.names("/local").await, ["b", "e"]);
-    assert_eq!(fs.read("/local/b").await.unwrap(), "moved");
+    assert_eq!(fs.read_to_string("/local/b").await.unwrap(), "moved");
     assert!(!store.path().join("d").exists());
     fs.wait_until_no_pending_ops().await;
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use arustio_client::block::{
+use arustio_client::internal::block::{
     BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError,
     NodeWrite,
 };

@@ -6,21 +6,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_client::admin::{Admin, BlockNode};
-use arustio_client::block::{
+use arustio_client::internal::block::{
     BlockClient as _, BlockExtent, BlockPart, BlockRead, CacheBypassReason, FramedBlocks,
     NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
-use arustio_client::entropy::Entropy;
-use arustio_client::metadata::epoch::ViewEpochHint;
-use arustio_client::metadata::{ClusterIdentity, MetadataClient as _, RemoteMetadata};
+use arustio_client::internal::entropy::Entropy;
+use arustio_client::internal::metadata::epoch::ViewEpochHint;
+use arustio_client::internal::metadata::{ClusterIdentity, MetadataClient as _, RemoteMetadata};
 use arustio_client::types::cluster::{ClusterView, DataEndpoints, NodeChange, NodeInfo};
 use arustio_client::types::meta::command::Principal;
 use arustio_client::types::meta::setting::PathConf;
 use arustio_client::types::meta::{Command, RequestContext};
 use arustio_client::types::{BlockKey, BlockSize};
 use arustio_client::{
-    ArustioFileSystem, Builder, ErrorKind, FileSystem, FsError, LoadEvent, LoadOptions,
-    OpenOptions, ReadStats, StatOptions,
+    Builder, CacheControl as _, Client, ErrorKind, FileSystem as _, FsError, LoadEvent,
+    LoadOptions, MountControl as _, OpenOptions, ReadStats, StatOptions,
 };
 use arustio_proto::node::v1::HeartbeatRequest;
 use arustio_proto::node::v1::node_service_client::NodeServiceClient;
@@ -73,7 +73,7 @@ async fn mark_down(cluster: &TestCluster, node: &BlockNode) {
     };
     let metadata = format!("http://{}", cluster.client_config().addresses[0]);
     let endpoint = Endpoint::from_shared(metadata).unwrap();
-    let channel = arustio_client::net::connect_channel(&endpoint).await;
+    let channel = arustio_client::internal::net::connect_channel(&endpoint).await;
     let mut service = NodeServiceClient::new(channel.unwrap());
     service.heartbeat(final_heartbeat).await.unwrap();
 }
@@ -173,8 +173,11 @@ async fn read(cluster: &TestCluster, path: &str, expected: &Bytes) -> ReadStats 
     read_with(&fs, path, expected).await
 }
 
-async fn read_with(fs: &ArustioFileSystem, path: &str, expected: &Bytes) -> ReadStats {
-    let reader = fs.open(&p(path), OpenOptions::default()).await.unwrap();
+async fn read_with(fs: &Client, path: &str, expected: &Bytes) -> ReadStats {
+    let reader = fs
+        .open_with(&p(path), OpenOptions::default())
+        .await
+        .unwrap();
     let chunks: Vec<Bytes> = with_timeout(reader.stream(0..u64::MAX).try_collect())
         .await
         .unwrap();
@@ -186,7 +189,7 @@ async fn read_with(fs: &ArustioFileSystem, path: &str, expected: &Bytes) -> Read
 }
 
 /// Returns the number of bytes of `path` that are cached on `node`.
-async fn cached(fs: &ArustioFileSystem, path: &str, node: &BlockNode) -> u64 {
+async fn cached(fs: &Client, path: &str, node: &BlockNode) -> u64 {
     let status = fs.stat(&p(path), StatOptions::default()).await.unwrap();
     let extents = [BlockExtent {
         first: 0,
@@ -200,7 +203,7 @@ async fn cached(fs: &ArustioFileSystem, path: &str, node: &BlockNode) -> u64 {
 }
 
 /// Waits until `nodes` together have cached the whole file at `path`.
-async fn wait_until_cached(fs: &ArustioFileSystem, path: &str, nodes: &[&BlockNode]) {
+async fn wait_until_cached(fs: &Client, path: &str, nodes: &[&BlockNode]) {
     eventually(async || {
         let mut total = 0;
         for node in nodes {
@@ -213,7 +216,7 @@ async fn wait_until_cached(fs: &ArustioFileSystem, path: &str, nodes: &[&BlockNo
     .await;
 }
 
-async fn small_blocks(fs: &ArustioFileSystem) {
+async fn small_blocks(fs: &Client) {
     let conf = PathConf {
         block_size: Some(BlockSize::from_log2(16).unwrap()),
         ..PathConf::default()
@@ -415,7 +418,7 @@ impl ResponseOverrides for StallingNode {
 /// Caches a file on a fake block node and then makes the node stop responding. Returns a client and
 /// the file's content. Hedged reads are limited to a share of all requests, and the client has
 /// already sent enough requests to be allowed one.
-async fn cached_on_a_stalled_node(cluster: &TestCluster) -> (ArustioFileSystem, Bytes) {
+async fn cached_on_a_stalled_node(cluster: &TestCluster) -> (Client, Bytes) {
     let content = bytes(4);
     cluster.put("f", content.clone());
     let blocks = Arc::new(FakeBlocks {
@@ -452,7 +455,7 @@ async fn cached_on_a_stalled_node(cluster: &TestCluster) -> (ArustioFileSystem, 
 async fn r4_read_from_a_stalled_node_is_hedged_to_the_store() {
     let cluster = metadata_only().await;
     let (fs, content) = cached_on_a_stalled_node(&cluster).await;
-    let reader = fs.open(&p("/data/f"), OpenOptions::default()).await;
+    let reader = fs.open_with(&p("/data/f"), OpenOptions::default()).await;
     let reader = reader.unwrap();
     let wanted = content.slice(..100);
     assert_eq!(with_timeout(reader.read_at(0, 100)).await.unwrap(), wanted);
@@ -465,7 +468,7 @@ async fn r4_read_from_a_stalled_node_is_hedged_to_the_store() {
 async fn r5_stalled_stream_is_hedged_to_the_store() {
     let cluster = metadata_only().await;
     let (fs, content) = cached_on_a_stalled_node(&cluster).await;
-    let reader = fs.open(&p("/data/f"), OpenOptions::default()).await;
+    let reader = fs.open_with(&p("/data/f"), OpenOptions::default()).await;
     let reader = reader.unwrap();
     let chunks = reader.stream(0..100).try_collect::<Vec<_>>();
     let chunks = with_timeout(chunks).await.unwrap();
@@ -485,7 +488,7 @@ async fn r4_blocks_that_are_corrupt_on_one_node_are_read_from_a_replica() {
     });
     let mut config = cluster.client_config();
     config.read.replicas = 2;
-    let builder = Builder::new().config(config);
+    let builder = Builder::isolated().config(config);
     let fs = builder.blocks(Arc::clone(&blocks) as _).connect();
     let fs = fs.await.unwrap();
     small_blocks(&fs).await;
@@ -586,11 +589,8 @@ async fn responses_report_newer_views_and_unknown_node_ids_are_rejected() {
 
 /// Loads all of `/data` with `replicas` copies. Returns the byte counts and the errors of the files
 /// that failed.
-async fn load(fs: &ArustioFileSystem, replicas: usize) -> (ReadStats, Vec<FsError>) {
-    let options = LoadOptions {
-        replicas: Some(replicas),
-        ..LoadOptions::default()
-    };
+async fn load(fs: &Client, replicas: usize) -> (ReadStats, Vec<FsError>) {
+    let options = LoadOptions::new().replicas(replicas);
     let mut events = fs.load(vec![p("/data")], options);
     let (mut stats, mut failed) = (ReadStats::default(), Vec::new());
     while let Some(event) = with_timeout(events.try_next()).await.unwrap() {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use arustio_client::types::meta::Command;
 use arustio_client::{
-    ArustioFileSystem, CreateOptions, ErrorKind, FileSystem, MkdirOptions, ObjectsMove,
-    RenameOptions, Result,
+    Client, CreateOptions, ErrorKind, FileSystem as _, MkdirOptions, ObjectsMove,
+    RecoveryControl as _, RenameOptions, Result,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{
@@ -26,7 +26,7 @@ use crate::clients::{
 /// in the store access layers.
 const OUTAGE_REQUESTS: u64 = 7;
 
-async fn retrying_client(cluster: &TestCluster, late_request: Duration) -> ArustioFileSystem {
+async fn retrying_client(cluster: &TestCluster, late_request: Duration) -> Client {
     let client = cluster.client_with(|config| {
         config.store_timeout = Some(HANG_TIMEOUT);
         config.late_request = late_request;
@@ -61,7 +61,7 @@ async fn u6_writes_outlast_an_outage_at_every_request() {
         for request in [PutObject, HeadObject] {
             let bytes = request.name();
             outlasts(&cluster, (action, request), fs.overwrite("/data/f", bytes)).await;
-            assert_eq!(other.read("/data/f").await.unwrap(), bytes);
+            assert_eq!(other.read_to_string("/data/f").await.unwrap(), bytes);
         }
         for request in [CreateMultipartUpload, UploadPart, CompleteMultipartUpload] {
             let bytes = multipart_content() + request.name();
@@ -81,12 +81,15 @@ async fn u6_mkdir_rename_delete_and_symlink_outlast_an_outage() {
         let (cluster, other) = TestCluster::mounted().await;
         let fs = retrying_client(&cluster, Duration::ZERO).await;
         for name in ["a", "b", "c", "t/1", "t/2"] {
-            other.write(&format!("/data/{name}"), name).await.unwrap();
+            other
+                .write_new(&format!("/data/{name}"), name)
+                .await
+                .unwrap();
         }
         let (dir, link) = (p("/data/d"), p("/data/l"));
         let mkdir = fs.mkdir(&dir, MkdirOptions::default());
         outlasts(&cluster, (action, PutObject), mkdir).await;
-        let symlink = fs.symlink("a", &link, CreateOptions::default());
+        let symlink = fs.symlink_with("a", &link, CreateOptions::default());
         outlasts(&cluster, (action, PutObject), symlink).await;
         outlasts(&cluster, (action, HeadObject), fs.mv("/data/a", "/data/x")).await;
         outlasts(&cluster, (action, CopyObject), fs.mv("/data/x", "/data/y")).await;
@@ -102,7 +105,7 @@ async fn u6_mkdir_rename_delete_and_symlink_outlast_an_outage() {
         assert_eq!(cluster.s3.faults().hits(rule), OUTAGE_REQUESTS);
         other.wait_until_no_pending_ops().await;
         assert_eq!(cluster.keys(), ["d/", "l", "y"]);
-        assert_eq!(other.read("/data/y").await.unwrap(), "a");
+        assert_eq!(other.read_to_string("/data/y").await.unwrap(), "a");
     };
     tokio::join!(run(FaultAction::SlowDown), run(FaultAction::Reset));
 }
@@ -112,7 +115,10 @@ async fn u6_a_permission_error_is_not_retried() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = retrying_client(&cluster, Duration::ZERO).await;
     let rule = cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject));
-    assert_fails(fs.write("/data/f", "x").await, ErrorKind::PermissionDenied);
+    assert_fails(
+        fs.write_new("/data/f", "x").await,
+        ErrorKind::PermissionDenied,
+    );
     // The UFS layer resends a denied PUT once with a signed body, which some policies require.
     assert_eq!(cluster.s3.faults().hits(rule), 2);
     assert_eq!(fs.pending_ops().await, []);
@@ -121,12 +127,12 @@ async fn u6_a_permission_error_is_not_retried() {
 #[tokio::test]
 async fn p5_a_successful_retry_returns_immediately_but_keeps_the_name_until_expiry() {
     let (cluster, other) = TestCluster::mounted().await;
-    other.write("/data/old", "x").await.unwrap();
+    other.write_new("/data/old", "x").await.unwrap();
     // Longer than the test may take, so an operation that waited for the expiry would fail it.
     let fs = retrying_client(&cluster, 5 * HANG_TIMEOUT).await;
     let (put, delete) = (S3Operation::PutObject, S3Operation::DeleteObject);
     let (reset, dir) = (FaultAction::Reset, p("/data/d"));
-    outlasts(&cluster, (reset, put), fs.write("/data/f", "new")).await;
+    outlasts(&cluster, (reset, put), fs.write_new("/data/f", "new")).await;
     let mkdir = fs.mkdir(&dir, MkdirOptions::default());
     outlasts(&cluster, (reset, put), mkdir).await;
     outlasts(&cluster, (reset, delete), fs.rm("/data/old")).await;
@@ -150,7 +156,7 @@ async fn w2_a_write_in_doubt_that_finds_a_foreign_object_is_unknown() {
         cluster.put("f", "theirs");
         cluster.s3.faults().clear();
     };
-    let (written, ()) = tokio::join!(fs.write("/data/f", "ours"), overwrite);
+    let (written, ()) = tokio::join!(fs.write_new("/data/f", "ours"), overwrite);
     assert_fails(written, ErrorKind::Unknown);
     other.wait_until_no_pending_ops().await;
     assert_eq!(cluster.object("f").unwrap(), "theirs");
@@ -165,12 +171,10 @@ async fn w2_the_namespace_shows_the_winner_after_a_conflict() {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         // The writer's own client has the headers cached; the other one has to request them.
         for client in [fs.clone(), cluster.client().await] {
-            let options = CreateOptions {
-                overwrite: true,
-                replaces: Some(fs.overwrite("/data/f", &old).await.unwrap().content),
-                ..CreateOptions::default()
-            };
-            let mut writer = client.create(&p("/data/f"), options).await.unwrap();
+            let options = CreateOptions::new()
+                .overwrite(true)
+                .replaces(fs.overwrite("/data/f", &old).await.unwrap().content);
+            let mut writer = client.create_with(&p("/data/f"), options).await.unwrap();
             cluster.put("f", "theirs");
             let edit = async {
                 writer.write_unchanged(old.clone().into()).await?;
@@ -189,7 +193,11 @@ async fn w2_the_namespace_shows_the_winner_after_a_conflict() {
 async fn p4_a_client_finishes_its_failed_writes_after_an_outage() {
     let (cluster, other) = TestCluster::mounted().await;
     let fs = cluster.client().await;
-    let create = async |path| fs.create(&p(path), CreateOptions::default()).await.unwrap();
+    let create = async |path| {
+        fs.create_with(&p(path), CreateOptions::default())
+            .await
+            .unwrap()
+    };
     let (mut stored, mut upload) = (create("/data/stored").await, create("/data/upload").await);
     stored.write("bytes".into()).await.unwrap();
     upload.write(multipart_content().into()).await.unwrap();
@@ -212,7 +220,9 @@ async fn p4_a_client_finishes_its_failed_writes_after_an_outage() {
 async fn p4_another_client_can_complete_an_intent_that_its_live_writer_cannot() {
     let (cluster, other) = TestCluster::mounted().await;
     let fs = cluster.client().await;
-    let created = fs.create(&p("/data/f"), CreateOptions::default()).await;
+    let created = fs
+        .create_with(&p("/data/f"), CreateOptions::default())
+        .await;
     let mut writer = created.unwrap();
     writer.write(multipart_content().into()).await.unwrap();
     let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::AbortMultipartUpload);
@@ -230,7 +240,7 @@ async fn p4_another_client_can_complete_an_intent_that_its_live_writer_cannot() 
     })
     .await;
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
-    fs.write("/data/f", "the writer is still alive")
+    fs.write_new("/data/f", "the writer is still alive")
         .await
         .unwrap();
 }
@@ -256,7 +266,7 @@ async fn p4_another_client_can_complete_effects_that_their_live_executor_cannot(
 #[tokio::test]
 async fn p5_settle_waits_until_the_last_request_of_released_work_has_expired() {
     let (cluster, other) = TestCluster::mounted().await;
-    other.write("/data/f", "x").await.unwrap();
+    other.write_new("/data/f", "x").await.unwrap();
     let fs = retrying_client(&cluster, Duration::from_secs(3)).await;
     let outage = (FaultAction::Reset, S3Operation::DeleteObject);
     outlasts(&cluster, outage, fs.rm("/data/f")).await;
@@ -277,7 +287,7 @@ async fn p4_a_canceled_settle_finishes_the_intent_that_it_claimed() {
     let killable = KillableClient::connect(&cluster).await;
     let created = killable
         .fs
-        .create(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default())
         .await;
     killable.disconnect();
     let claimed = Arc::new(Notify::new());
@@ -305,13 +315,11 @@ async fn p4_a_canceled_settle_finishes_the_intent_that_it_claimed() {
 #[tokio::test]
 async fn p4_a_background_move_finishes_after_an_outage() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/a", "bytes").await.unwrap();
-    let options = RenameOptions {
-        objects: ObjectsMove::ByClient,
-        ..RenameOptions::default()
-    };
+    fs.write_new("/data/a", "bytes").await.unwrap();
+    let options = RenameOptions::new().objects(ObjectsMove::ByClient);
     let rename = async {
-        fs.rename(&p("/data/a"), &p("/data/b"), options).await?;
+        fs.rename_with(&p("/data/a"), &p("/data/b"), options)
+            .await?;
         fs.wait_until_no_pending_ops().await;
         Ok(())
     };
@@ -327,15 +335,15 @@ async fn p4_a_client_finishes_the_work_of_lost_metadata_commands() {
 
     let fs = losing(|command| matches!(command, Command::BeginWrite(_)), true).await;
     other.names("/data").await;
-    other.write("/data/f", "old").await.unwrap();
+    other.write_new("/data/f", "old").await.unwrap();
     assert_fails(fs.overwrite("/data/f", "new").await, ErrorKind::Unavailable);
     other.wait_until_no_pending_ops().await;
-    assert_eq!(other.read("/data/f").await.unwrap(), "old");
+    assert_eq!(other.read_to_string("/data/f").await.unwrap(), "old");
 
     let fs = losing(|command| matches!(command, Command::CommitWrite(_)), false).await;
     assert_fails(fs.overwrite("/data/f", "new").await, ErrorKind::Unknown);
     other.wait_until_no_pending_ops().await;
-    assert_eq!(other.read("/data/f").await.unwrap(), "new");
+    assert_eq!(other.read_to_string("/data/f").await.unwrap(), "new");
 
     let fs = losing(
         |command| matches!(command, Command::AbortWrite { .. }),
@@ -343,7 +351,7 @@ async fn p4_a_client_finishes_the_work_of_lost_metadata_commands() {
     )
     .await;
     drop(
-        fs.create(&p("/data/g"), CreateOptions::default())
+        fs.create_with(&p("/data/g"), CreateOptions::default())
             .await
             .unwrap(),
     );
@@ -361,16 +369,16 @@ async fn p4_a_client_clears_its_intent_under_a_new_session_after_its_lease_expir
     let killable = KillableClient::connect(&cluster).await;
     let created = killable
         .fs
-        .create(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default())
         .await;
     let writer = created.unwrap();
     let second = killable
         .fs
-        .create(&p("/data/g"), CreateOptions::default())
+        .create_with(&p("/data/g"), CreateOptions::default())
         .await;
     killable.disconnect();
     // This waits until the lease has expired.
-    other.write("/data/f", "theirs").await.unwrap();
+    other.write_new("/data/f", "theirs").await.unwrap();
     killable.reconnect();
     assert_fails(writer.commit().await, ErrorKind::Unavailable);
     assert_fails(second.unwrap().commit().await, ErrorKind::Unavailable);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use arustio_client::types::meta::Command;
-use arustio_client::{CreateOptions, ErrorKind, FileSystem, PendingKind};
+use arustio_client::{CreateOptions, ErrorKind, FileSystem as _, PendingKind};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p, with_timeout};
 
@@ -19,16 +19,18 @@ async fn p1_pending_operations_are_listed_with_key_kind_age_and_last_error() {
         .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
         .await;
     for key in ["f", "d/a", "d/b", "g"] {
-        fs.write(&format!("/data/{key}"), "bytes").await.unwrap();
+        fs.write_new(&format!("/data/{key}"), "bytes")
+            .await
+            .unwrap();
     }
-    fs.mkdirs("/data/e").await;
+    fs.create_dir_all("/data/e").await.unwrap();
     let broken = FaultRule::new(FaultAction::TooManyRequests);
     cluster.fault(broken.clone().on(S3Operation::DeleteObject));
     cluster.fault(broken.clone().on(S3Operation::DeleteObjects));
     cluster.fault(broken.clone().on(S3Operation::CopyObject));
     cluster.fault(broken.on(S3Operation::CreateMultipartUpload));
     let writer = fs
-        .create(&p("/data/w"), CreateOptions::default())
+        .create_with(&p("/data/w"), CreateOptions::default())
         .await
         .unwrap();
     let (one, tree, moved) = tokio::join!(
@@ -95,7 +97,7 @@ async fn p1_pending_operations_are_listed_with_key_kind_age_and_last_error() {
 #[tokio::test]
 async fn p2_write_completes_a_pending_delete_first_and_reports_the_wait() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/f", "old").await.unwrap();
+    fs.write_new("/data/f", "old").await.unwrap();
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
     let rule = cluster.fault(hang.key_prefix("f"));
     let killable = KillableClient::connect(&cluster).await;
@@ -105,12 +107,12 @@ async fn p2_write_completes_a_pending_delete_first_and_reports_the_wait() {
     killable.kill().await;
     cluster.s3.faults().clear();
     assert!(
-        !fs.exists("/data/f").await,
+        !fs.exists("/data/f").await.unwrap(),
         "the delete command should have removed the entry"
     );
     let (other, notices) = client_with_notices(&cluster, |_| ()).await;
-    other.write("/data/f", "new").await.unwrap();
-    assert_eq!(fs.read("/data/f").await.unwrap(), "new");
+    other.write_new("/data/f", "new").await.unwrap();
+    assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "new");
     assert_eq!(cluster.object("f").unwrap(), "new");
     assert_eq!(fs.pending_ops().await, []);
     let lines = notices.lines();
@@ -125,12 +127,9 @@ async fn p2_write_completes_a_pending_delete_first_and_reports_the_wait() {
 #[tokio::test]
 async fn p2_open_write_blocks_delete_and_rename_of_the_file_and_its_parents() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/d/f", "old").await.unwrap();
-    let overwrite = CreateOptions {
-        overwrite: true,
-        ..CreateOptions::default()
-    };
-    let mut writer = fs.create(&p("/data/d/f"), overwrite).await.unwrap();
+    fs.write_new("/data/d/f", "old").await.unwrap();
+    let overwrite = CreateOptions::new().overwrite(true);
+    let mut writer = fs.create_with(&p("/data/d/f"), overwrite).await.unwrap();
     let impatient = cluster
         .client_with(|config| config.pending_wait = Duration::from_millis(50))
         .await;
@@ -144,7 +143,7 @@ async fn p2_open_write_blocks_delete_and_rename_of_the_file_and_its_parents() {
         assert!(error.to_string().contains("/data/d/f"), "{error}");
         assert!(error.to_string().contains("pending"), "{error}");
     }
-    assert_eq!(impatient.read("/data/d/f").await.unwrap(), "old");
+    assert_eq!(impatient.read_to_string("/data/d/f").await.unwrap(), "old");
     let (patient, notices) = client_with_notices(&cluster, |_| ()).await;
     let removing = tokio::spawn(async move { patient.rm_r("/data/d").await });
     eventually(async || {
@@ -183,12 +182,14 @@ async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
         })
         .await;
         for i in 0..30 {
-            fs.write(&format!("/data/d/sub/f{i}"), "old").await.unwrap();
+            fs.write_new(&format!("/data/d/sub/f{i}"), "old")
+                .await
+                .unwrap();
         }
         let removal = tokio::spawn(async move { removing.rm_r("/data/d").await });
         deleted_rx.await.unwrap();
-        fs.write("/data/d/sub/f7", "new").await.unwrap();
-        fs.write("/data/d/g", "new").await.unwrap();
+        fs.write_new("/data/d/sub/f7", "new").await.unwrap();
+        fs.write_new("/data/d/g", "new").await.unwrap();
         with_timeout(removal).await.unwrap().unwrap();
         fs.wait_until_no_pending_ops().await;
         assert_eq!(cluster.object("d/sub/f7").unwrap(), "new");
@@ -199,7 +200,7 @@ async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
             .collect();
         assert_eq!(remaining, ["d/g", "d/sub/f7"]);
         fs.sync_all("/data").await;
-        assert_eq!(fs.read("/data/d/g").await.unwrap(), "new");
+        assert_eq!(fs.read_to_string("/data/d/g").await.unwrap(), "new");
         assert_eq!(fs.names("/data/d/sub").await, ["f7"]);
     }
 }
@@ -224,7 +225,7 @@ async fn p3_an_object_that_was_replaced_during_a_recursive_removal_survives() {
         assert_eq!(cluster.object("d/f07").unwrap(), "replaced");
         assert_eq!(fs.pending_ops().await, []);
         fs.sync_all("/data").await;
-        assert_eq!(fs.read("/data/d/f07").await.unwrap(), "replaced");
+        assert_eq!(fs.read_to_string("/data/d/f07").await.unwrap(), "replaced");
         assert_eq!(fs.names("/data/d").await, ["f07", "unknown"]);
     }
 }
@@ -233,9 +234,9 @@ async fn p3_an_object_that_was_replaced_during_a_recursive_removal_survives() {
 async fn p3_takeover_of_a_delete_keeps_objects_that_were_since_replaced() {
     let (cluster, fs) = TestCluster::mounted().await;
     for i in 0..5 {
-        fs.write(&format!("/data/d/f{i}"), "old").await.unwrap();
+        fs.write_new(&format!("/data/d/f{i}"), "old").await.unwrap();
     }
-    fs.write("/data/single", "old").await.unwrap();
+    fs.write_new("/data/single", "old").await.unwrap();
     let hang = FaultRule::new(FaultAction::Hang);
     let (tree, single) = (
         cluster.fault(hang.clone().on(S3Operation::DeleteObjects)),
@@ -255,6 +256,6 @@ async fn p3_takeover_of_a_delete_keeps_objects_that_were_since_replaced() {
     fs.take_over_all().await;
     assert_eq!(cluster.keys(), ["d/f3", "single"]);
     fs.sync_all("/data").await;
-    assert_eq!(fs.read("/data/d/f3").await.unwrap(), "replaced");
-    assert_eq!(fs.read("/data/single").await.unwrap(), "replaced");
+    assert_eq!(fs.read_to_string("/data/d/f3").await.unwrap(), "replaced");
+    assert_eq!(fs.read_to_string("/data/single").await.unwrap(), "replaced");
 }

@@ -1,7 +1,7 @@
 //! U7 with restricted credentials: whether mounting succeeds, and that it leaves nothing behind in
 //! the bucket.
 
-use arustio_client::{ArustioFileSystem, ErrorKind, FileSystem, Result};
+use arustio_client::{Client, ErrorKind, MountControl as _, Result};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
@@ -52,7 +52,7 @@ fn assert_bucket_is_empty(cluster: &TestCluster) {
 }
 
 /// Mounts the bucket and returns the capability summary that `arustio fs list -v` prints for it.
-async fn mount(cluster: &TestCluster, fs: &ArustioFileSystem, readonly: bool) -> Result<String> {
+async fn mount(cluster: &TestCluster, fs: &Client, readonly: bool) -> Result<String> {
     let mut request = cluster.mount_request("/data", "s3://test-bucket");
     request.readonly = readonly;
     let mounted = fs.mount(request).await?;
@@ -138,7 +138,7 @@ async fn u7_read_only_credentials_require_and_suffice_for_a_read_only_mount() {
     assert_bucket_is_empty(&cluster);
     mount(&cluster, &fs, true).await.unwrap();
     cluster.put("f", "bytes");
-    assert_eq!(fs.read("/data/f").await.unwrap(), "bytes");
+    assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "bytes");
 }
 
 #[tokio::test]
@@ -153,10 +153,10 @@ async fn u7_files_can_be_written_without_delete_permission() {
         0,
         "mounting should not write a probe object that it cannot delete"
     );
-    fs.write("/data/f", "one").await.unwrap();
+    fs.write_new("/data/f", "one").await.unwrap();
     fs.overwrite("/data/f", "two").await.unwrap();
     assert_eq!(cluster.object("f").unwrap(), "two");
-    let taken = fs.write("/data/f", "three").await;
+    let taken = fs.write_new("/data/f", "three").await;
     assert_fails(taken, ErrorKind::AlreadyExists);
     let rejected = assert_fails(fs.rm("/data/f").await, ErrorKind::PermissionDenied);
     assert!(
@@ -164,7 +164,7 @@ async fn u7_files_can_be_written_without_delete_permission() {
         "{rejected}"
     );
     fs.sync_all("/data").await;
-    assert_eq!(fs.read("/data/f").await.unwrap(), "two");
+    assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "two");
     assert_eq!(
         (cluster.keys(), fs.pending_ops().await),
         (vec!["f".to_owned()], vec![])
@@ -207,7 +207,7 @@ async fn n7_distinct_stores_of_one_name_are_writable_without_delete_permission()
     other.put("f", "others");
     let request = other.mount_request("/second", "s3://test-bucket");
     fs.mount(request).await.unwrap();
-    fs.write("/second/g", "bytes").await.unwrap();
+    fs.write_new("/second/g", "bytes").await.unwrap();
     assert_eq!(
         (cluster.keys(), other.keys()),
         (vec!["f".to_owned()], vec!["f".to_owned(), "g".to_owned()])

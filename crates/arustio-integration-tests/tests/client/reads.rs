@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use arustio_client::types::BlockSize;
 use arustio_client::types::meta::setting::PathConf;
 use arustio_client::{
-    ArustioFileSystem, ByteSize, ErrorKind, FileSystem, OpenOptions, StatOptions,
+    ByteSize, Client, ErrorKind, FileSystem as _, MountControl as _, OpenOptions, StatOptions,
 };
 use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use futures::StreamExt as _;
@@ -20,7 +20,7 @@ async fn r1_handle_never_mixes_versions_when_its_object_is_replaced() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", vec![b'a'; 3 * MIB]);
     let reader = fs
-        .open(&p("/data/f"), OpenOptions::default())
+        .open_with(&p("/data/f"), OpenOptions::default())
         .await
         .unwrap();
     assert_eq!(reader.read_at(0, 100).await.unwrap(), vec![b'a'; 100]);
@@ -33,7 +33,13 @@ async fn r1_handle_never_mixes_versions_when_its_object_is_replaced() {
     }
     // After a sync, a new handle reads the complete new version.
     fs.sync_all("/data").await;
-    assert!(fs.read("/data/f").await.unwrap().bytes().all(|b| b == b'b'));
+    assert!(
+        fs.read_to_string("/data/f")
+            .await
+            .unwrap()
+            .bytes()
+            .all(|b| b == b'b')
+    );
 }
 
 #[tokio::test]
@@ -49,7 +55,7 @@ async fn r1_stream_fails_with_stale_when_its_object_is_replaced() {
         .await;
     cluster.put("f", vec![b'a'; 8 * MIB]);
     let reader = fs
-        .open(&p("/data/f"), OpenOptions::default())
+        .open_with(&p("/data/f"), OpenOptions::default())
         .await
         .unwrap();
     let mut bytes = reader.stream(0..u64::MAX);
@@ -79,7 +85,7 @@ async fn r1_handle_reopens_once_if_its_first_read_is_stale() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", "first");
     let reader = fs
-        .open(&p("/data/f"), OpenOptions::default())
+        .open_with(&p("/data/f"), OpenOptions::default())
         .await
         .unwrap();
     cluster.put("f", "second!");
@@ -96,14 +102,14 @@ async fn r1_handle_reopens_once_if_its_first_read_is_stale() {
 /// Asserts that no read returns a version older than the last write that was acknowledged before
 /// the file was opened.
 async fn read_until_stopped(
-    fs: ArustioFileSystem,
+    fs: Client,
     acknowledged: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 ) -> u64 {
     let mut reads = 0;
     while !stop.load(Ordering::SeqCst) {
         let min_version = acknowledged.load(Ordering::SeqCst);
-        match fs.read("/data/f").await {
+        match fs.read_to_string("/data/f").await {
             Ok(text) => {
                 let seen: u64 = text.trim_start_matches('x').parse().unwrap();
                 assert!(
@@ -121,7 +127,7 @@ async fn read_until_stopped(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_an_open_after_a_close_sees_that_content_or_a_newer_one() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/f", "0").await.unwrap();
+    fs.write_new("/data/f", "0").await.unwrap();
     let acknowledged = Arc::new(AtomicU64::new(0));
     let stop = Arc::new(AtomicBool::new(false));
     let mut readers = Vec::new();
@@ -136,7 +142,7 @@ async fn r2_an_open_after_a_close_sees_that_content_or_a_newer_one() {
         fs.overwrite("/data/f", &text).await.unwrap();
         acknowledged.store(version, Ordering::SeqCst);
         let other = cluster.client().await;
-        assert_eq!(other.read("/data/f").await.unwrap(), text);
+        assert_eq!(other.read_to_string("/data/f").await.unwrap(), text);
     }
     stop.store(true, Ordering::SeqCst);
     for reader in readers {
@@ -160,9 +166,9 @@ async fn r1_changing_the_block_size_does_not_affect_file_contents() {
     fs.set_conf(&p("/data"), size(1024), Vec::new())
         .await
         .unwrap();
-    fs.write("/data/f", &pattern).await.unwrap();
+    fs.write_new("/data/f", &pattern).await.unwrap();
     let before = fs
-        .open(&p("/data/f"), OpenOptions::default())
+        .open_with(&p("/data/f"), OpenOptions::default())
         .await
         .unwrap();
     for kib in [64, 4096, 1024] {
@@ -170,9 +176,9 @@ async fn r1_changing_the_block_size_does_not_affect_file_contents() {
             .await
             .unwrap();
         for client in [&fs, &cluster.client().await] {
-            assert!(client.read("/data/f").await.unwrap() == pattern);
+            assert!(client.read_to_string("/data/f").await.unwrap() == pattern);
             let reader = client
-                .open(&p("/data/f"), OpenOptions::default())
+                .open_with(&p("/data/f"), OpenOptions::default())
                 .await
                 .unwrap();
             let middle = reader.read_at(MIB as u64 - 5, 10).await.unwrap();
@@ -182,25 +188,27 @@ async fn r1_changing_the_block_size_does_not_affect_file_contents() {
             before.read_at(2 * MIB as u64, 9).await.unwrap(),
             pattern.as_bytes()[2 * MIB..][..9]
         );
-        let again = fs.write(&format!("/data/g{kib}"), &pattern).await.unwrap();
+        let again = fs
+            .write_new(&format!("/data/g{kib}"), &pattern)
+            .await
+            .unwrap();
         assert_eq!(again.status.block_size.bytes(), kib << 10);
-        assert!(fs.read(&format!("/data/g{kib}")).await.unwrap() == pattern);
+        assert!(fs.read_to_string(&format!("/data/g{kib}")).await.unwrap() == pattern);
     }
 }
 
 #[tokio::test]
 async fn m9_known_version_can_be_opened_without_the_metadata_service() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/f", "bytes").await.unwrap();
+    fs.write_new("/data/f", "bytes").await.unwrap();
     let (offline, path) = (KillableClient::connect(&cluster).await, p("/data/f"));
-    offline.fs.read("/data/f").await.unwrap();
+    offline.fs.read_to_string("/data/f").await.unwrap();
     let status = fs.stat(&path, StatOptions::default()).await.unwrap();
     offline.disconnect();
     // Let the client's cached mount entry expire.
     tokio::time::sleep(SHORT_SESSION_TTL).await;
-    let options = OpenOptions {
-        version: Some(Arc::new(status)),
-        ..OpenOptions::default()
-    };
-    with_timeout(offline.fs.open(&path, options)).await.unwrap();
+    let options = OpenOptions::new().version(Arc::new(status));
+    with_timeout(offline.fs.open_with(&path, options))
+        .await
+        .unwrap();
 }

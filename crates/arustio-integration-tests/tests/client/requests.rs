@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
-use arustio_client::{ArustioFileSystem, FileSystem as _, StatOptions, UsageOptions};
+use arustio_client::{Client, FileSystem as _, MountControl as _, StatOptions, UsageOptions};
 use arustio_testkit::test_cluster::{TestCluster, p};
 
 use crate::clients::FileSystemExt as _;
@@ -41,7 +41,7 @@ impl Table<'_> {
     }
 }
 
-async fn stat(fs: &ArustioFileSystem, path: &str) {
+async fn stat(fs: &Client, path: &str) {
     fs.stat(&p(path), StatOptions::default()).await.unwrap();
 }
 
@@ -69,13 +69,13 @@ async fn r6_store_requests_per_operation_match_the_documentation() {
     table.add_row("Stat a file, metadata not cached");
     stat(&fs, "/data/seen/small").await;
     table.add_row("Stat it again within the sync interval");
-    fs.read("/data/seen/small").await.unwrap();
+    fs.read_to_string("/data/seen/small").await.unwrap();
     table.add_row("Open and read an uncached 1 MiB file");
-    fs.read("/data/seen/small").await.unwrap();
+    fs.read_to_string("/data/seen/small").await.unwrap();
     table.add_row("Open and read it again");
     stat(&fs, "/data/seen/large").await;
     cluster.s3.stats().reset();
-    fs.read("/data/seen/large").await.unwrap();
+    fs.read_to_string("/data/seen/large").await.unwrap();
     table.add_row("Open and read an uncached 20 MiB file");
     assert_eq!(fs.names("/data/many").await.len(), 1_000);
     table.add_row("List 1,000 entries, metadata not cached");
@@ -85,11 +85,11 @@ async fn r6_store_requests_per_operation_match_the_documentation() {
     assert_eq!(usage.unwrap().files, 1_000);
     table.add_row("Count 1,000 files in 500 directories, metadata not cached");
 
-    fs.mkdirs("/data/new").await;
+    fs.create_dir_all("/data/new").await.unwrap();
     table.add_row("Create a directory");
-    fs.write("/data/new/file", "one").await.unwrap();
+    fs.write_new("/data/new/file", "one").await.unwrap();
     table.add_row("Create a file of up to 8 MiB");
-    fs.write("/data/new/large", &"x".repeat(20 * MIB))
+    fs.write_new("/data/new/large", &"x".repeat(20 * MIB))
         .await
         .unwrap();
     table.add_row("Create a 20 MiB file");

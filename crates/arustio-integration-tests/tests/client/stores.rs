@@ -3,7 +3,8 @@
 
 use arustio_client::types::meta::Command;
 use arustio_client::{
-    ErrorKind, FileSystem, ObjectsMove, PendingKind, RecoveryScanState, RenameOptions,
+    ErrorKind, FileSystem as _, ObjectsMove, PendingKind, RecoveryControl as _, RecoveryScanState,
+    RenameOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -22,7 +23,7 @@ async fn l3_unsynced_directory_is_removed_with_all_its_objects() {
     }
     assert_eq!(fs.rm_r("/data/d").await.unwrap(), 6);
     assert_eq!(cluster.keys(), ["e/f"]);
-    assert!(!fs.exists("/data/d").await);
+    assert!(!fs.exists("/data/d").await.unwrap());
 }
 
 #[tokio::test]
@@ -42,8 +43,8 @@ async fn l3_unsynced_directory_is_moved_with_all_its_objects() {
         }
         fs.mv("/data/d", "/data/e").await.unwrap();
         assert_eq!(cluster.keys(), ["e/f", "e/sub/", "e/sub/g"]);
-        assert_eq!(fs.read("/data/e/sub/g").await.unwrap(), "bytes");
-        assert!(!fs.exists("/data/d").await);
+        assert_eq!(fs.read_to_string("/data/e/sub/g").await.unwrap(), "bytes");
+        assert!(!fs.exists("/data/d").await.unwrap());
         cluster.put("x/f", "bytes");
         assert_fails(fs.mv("/data/e", "/data/x").await, ErrorKind::AlreadyExists);
     }
@@ -52,10 +53,10 @@ async fn l3_unsynced_directory_is_moved_with_all_its_objects() {
 #[tokio::test]
 async fn u2_fresh_namespace_over_the_same_bucket_shows_the_same_files() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/f", "one").await.unwrap();
-    fs.write("/data/d/größe ü.txt", "two").await.unwrap();
-    fs.write("/data/d/deep/g", "three").await.unwrap();
-    fs.mkdirs("/data/empty/inside").await;
+    fs.write_new("/data/f", "one").await.unwrap();
+    fs.write_new("/data/d/größe ü.txt", "two").await.unwrap();
+    fs.write_new("/data/d/deep/g", "three").await.unwrap();
+    fs.create_dir_all("/data/empty/inside").await.unwrap();
     fs.overwrite("/data/f", "replaced").await.unwrap();
     fs.mv("/data/d/deep", "/data/moved").await.unwrap();
     fs.mv("/data/empty", "/data/hollow").await.unwrap();
@@ -73,8 +74,8 @@ async fn u2_directory_without_a_marker_disappears_with_its_last_object() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("d/sub/f", "bytes");
     cluster.put("d/g", "bytes");
-    fs.mkdirs("/data/marked").await;
-    fs.write("/data/marked/f", "bytes").await.unwrap();
+    fs.create_dir_all("/data/marked").await.unwrap();
+    fs.write_new("/data/marked/f", "bytes").await.unwrap();
     assert_eq!(fs.names("/data/d/sub").await, ["f"]);
     for key in ["d/sub/f", "marked/f"] {
         assert!(cluster.bucket().delete(BUCKET, key));
@@ -94,7 +95,7 @@ async fn rename_with_hook(
     hook: impl Fn(&Command) + Send + Sync + 'static,
 ) -> arustio_client::Result<()> {
     let fs = client_with_hook(cluster, hook).await;
-    let moved = fs.rename(&p("/data/a"), &p("/data/b"), options).await;
+    let moved = fs.rename_with(&p("/data/a"), &p("/data/b"), options).await;
     moved.map(drop)
 }
 
@@ -103,15 +104,12 @@ async fn u4_foreign_object_at_the_destination_undoes_the_move_without_data_loss(
     for profile in Profile::ALL {
         for replace in [false, true] {
             let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-            fs.write("/data/a", "moving").await.unwrap();
+            fs.write_new("/data/a", "moving").await.unwrap();
             if replace {
-                fs.write("/data/b", "replaced").await.unwrap();
+                fs.write_new("/data/b", "replaced").await.unwrap();
             }
             let bucket = cluster.bucket();
-            let options = RenameOptions {
-                replace,
-                ..RenameOptions::default()
-            };
+            let options = RenameOptions::new().replace(replace);
             let moved = rename_with_hook(&cluster, options, move |command| {
                 if let Command::Rename { .. } = command {
                     bucket.put(BUCKET, "b", "foreign");
@@ -121,10 +119,10 @@ async fn u4_foreign_object_at_the_destination_undoes_the_move_without_data_loss(
             assert!(error.to_string().contains("/data/a"), "{error}");
             assert_eq!(cluster.object("a").unwrap(), "moving");
             assert_eq!(cluster.object("b").unwrap(), "foreign");
-            assert_eq!(fs.read("/data/a").await.unwrap(), "moving");
+            assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "moving");
             fs.sync_all("/data").await;
-            assert_eq!(fs.read("/data/a").await.unwrap(), "moving");
-            assert_eq!(fs.read("/data/b").await.unwrap(), "foreign");
+            assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "moving");
+            assert_eq!(fs.read_to_string("/data/b").await.unwrap(), "foreign");
             assert_eq!(fs.pending_ops().await, []);
         }
     }
@@ -136,7 +134,7 @@ async fn u4_object_written_while_the_copy_is_in_flight_is_not_overwritten() {
     let cases = PROFILES.map(|profile| [(profile, "moving"), (profile, large.as_str())]);
     for (profile, bytes) in cases.into_iter().flatten() {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-        fs.write("/data/a", bytes).await.unwrap();
+        fs.write_new("/data/a", bytes).await.unwrap();
         let copies = FaultRule::new(FaultAction::Hang)
             .on(S3Operation::CopyObject)
             .on(S3Operation::PutObject)
@@ -151,7 +149,7 @@ async fn u4_object_written_while_the_copy_is_in_flight_is_not_overwritten() {
         cluster.put("b", "foreign");
         assert_fails(moving.await.unwrap(), ErrorKind::Conflict);
         assert_eq!(cluster.object("b").unwrap(), "foreign");
-        assert_eq!(fs.read("/data/a").await.unwrap(), bytes);
+        assert_eq!(fs.read_to_string("/data/a").await.unwrap(), bytes);
         assert_eq!(cluster.bucket().uploads(BUCKET), []);
     }
 }
@@ -161,7 +159,7 @@ async fn u4_source_replaced_or_deleted_before_the_copy_is_not_moved() {
     for profile in Profile::ALL {
         for replaced in [true, false] {
             let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-            fs.write("/data/a", "moving").await.unwrap();
+            fs.write_new("/data/a", "moving").await.unwrap();
             let bucket = cluster.bucket();
             let moved = rename_with_hook(&cluster, RenameOptions::default(), move |command| {
                 if !matches!(command, Command::Rename { .. }) {
@@ -173,7 +171,7 @@ async fn u4_source_replaced_or_deleted_before_the_copy_is_not_moved() {
             });
             let error = assert_fails(moved.await, ErrorKind::Conflict);
             assert!(error.to_string().contains("/data/a"), "{error}");
-            assert!(!fs.exists("/data/b").await);
+            assert!(!fs.exists("/data/b").await.unwrap());
             fs.sync_all("/data").await;
             let remaining = if replaced { &["a"][..] } else { &[] };
             assert_eq!(cluster.keys(), remaining);
@@ -194,18 +192,21 @@ async fn u4_directory_moves_even_if_its_marker_was_deleted_or_replaced() {
     for profile in Profile::ALL {
         for replaced in [true, false] {
             let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-            fs.mkdirs("/data/a/in").await;
-            fs.write("/data/a/in/file", "moving").await.unwrap();
+            fs.create_dir_all("/data/a/in").await.unwrap();
+            fs.write_new("/data/a/in/file", "moving").await.unwrap();
             for marker in ["a/", "a/in/"] {
                 cluster.bucket().delete(BUCKET, marker);
                 if replaced {
                     cluster.bucket().put(BUCKET, marker, "");
                 }
             }
-            fs.rename(&p("/data/a"), &p("/data/b"), RenameOptions::default())
+            fs.rename_with(&p("/data/a"), &p("/data/b"), RenameOptions::default())
                 .await
                 .unwrap();
-            assert_eq!(fs.read("/data/b/in/file").await.unwrap(), "moving");
+            assert_eq!(
+                fs.read_to_string("/data/b/in/file").await.unwrap(),
+                "moving"
+            );
             assert_eq!(cluster.object("b/in/file").unwrap(), "moving");
             assert_eq!(fs.pending_ops().await, []);
         }
@@ -213,10 +214,7 @@ async fn u4_directory_moves_even_if_its_marker_was_deleted_or_replaced() {
 }
 
 fn background_move() -> RenameOptions {
-    RenameOptions {
-        objects: ObjectsMove::ByServer,
-        ..RenameOptions::default()
-    }
+    RenameOptions::new().objects(ObjectsMove::ByServer)
 }
 
 #[tokio::test]
@@ -229,11 +227,11 @@ async fn u4_background_move_returns_before_a_server_moves_the_objects() {
                 .collect::<Vec<_>>()
         };
         keys("d").iter().for_each(|key| cluster.put(key, "bytes"));
-        fs.rename(&p("/data/d"), &p("/data/e"), background_move())
+        fs.rename_with(&p("/data/d"), &p("/data/e"), background_move())
             .await
             .unwrap();
         assert_eq!(fs.names("/data").await, ["e"]);
-        assert_eq!(fs.read("/data/e/001").await.unwrap(), "bytes");
+        assert_eq!(fs.read_to_string("/data/e/001").await.unwrap(), "bytes");
         assert_eq!(
             cluster.keys(),
             keys("d"),
@@ -243,22 +241,22 @@ async fn u4_background_move_returns_before_a_server_moves_the_objects() {
         // it.
         cluster.client().await.take_over_all().await;
         assert_eq!(cluster.keys(), keys("e"));
-        assert_eq!(fs.read("/data/e/001").await.unwrap(), "bytes");
+        assert_eq!(fs.read_to_string("/data/e/001").await.unwrap(), "bytes");
     }
 }
 
 #[tokio::test]
 async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/a", "moving").await.unwrap();
-    fs.rename(&p("/data/a"), &p("/data/b"), background_move())
+    fs.write_new("/data/a", "moving").await.unwrap();
+    fs.rename_with(&p("/data/a"), &p("/data/b"), background_move())
         .await
         .unwrap();
     cluster.put("b", "foreign");
     let mut rounds = RecoveryScanState::default();
     let report = fs.run_pending(&mut rounds, 10).await.unwrap();
     assert_eq!((report.finished, report.failed.len()), (0, 1), "{report:?}");
-    assert_eq!(fs.read("/data/b").await.unwrap(), "moving");
+    assert_eq!(fs.read_to_string("/data/b").await.unwrap(), "moving");
     let pending = fs.pending_ops().await;
     let reason = pending[0].last_error.as_deref().unwrap();
     assert!(
@@ -271,9 +269,9 @@ async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
         "{report:?}"
     );
     assert_eq!(fs.pending_ops().await, []);
-    assert_eq!(fs.read("/data/a").await.unwrap(), "moving");
+    assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "moving");
     fs.sync_all("/data").await;
-    assert_eq!(fs.read("/data/b").await.unwrap(), "foreign");
+    assert_eq!(fs.read_to_string("/data/b").await.unwrap(), "foreign");
 }
 
 #[tokio::test]
@@ -281,11 +279,11 @@ async fn u4_a_full_store_delays_a_move_and_only_settle_undoes_it() {
     let (cluster, fs) = TestCluster::mounted().await;
     let full =
         || cluster.fault(FaultRule::new(FaultAction::StorageFull).on(S3Operation::CopyObject));
-    fs.write("/data/a", "first").await.unwrap();
-    fs.write("/data/c", "second").await.unwrap();
+    fs.write_new("/data/a", "first").await.unwrap();
+    fs.write_new("/data/c", "second").await.unwrap();
     let rule = full();
     let renamed = fs
-        .rename(&p("/data/a"), &p("/data/b"), background_move())
+        .rename_with(&p("/data/a"), &p("/data/b"), background_move())
         .await;
     renamed.unwrap();
     // A client that needs the name takes over the acknowledged move, and must not undo it.
@@ -294,7 +292,7 @@ async fn u4_a_full_store_delays_a_move_and_only_settle_undoes_it() {
     // A move that is awaited fails, but it was already visible, so it stays too.
     assert_fails(fs.mv("/data/c", "/data/d").await, ErrorKind::NoSpace);
     assert_eq!(other.names("/data").await, ["b", "d"]);
-    assert_eq!(other.read("/data/b").await.unwrap(), "first");
+    assert_eq!(other.read_to_string("/data/b").await.unwrap(), "first");
     cluster.s3.faults().remove(rule);
     other.take_over_all().await;
     assert_eq!(cluster.keys(), ["b", "d"]);
@@ -313,13 +311,13 @@ async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settle
         let (cluster, fs) = TestCluster::mounted().await;
         (0..count).for_each(|number| cluster.put(&format!("d/{number:03}"), "old"));
         let moved = fs
-            .rename(&p("/data/d"), &p("/data/e"), background_move())
+            .rename_with(&p("/data/d"), &p("/data/e"), background_move())
             .await;
         moved.unwrap();
         cluster.put("d/001", "replaced");
         cluster.bucket().delete(BUCKET, "d/002");
         // An operation that needs one of the paths finds the loss, and is not failed by it.
-        fs.write("/data/d/002", "new").await.unwrap();
+        fs.write_new("/data/d/002", "new").await.unwrap();
         fs.take_over_all().await;
 
         let lost = fs.pending_ops().await;
@@ -329,7 +327,7 @@ async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settle
         assert!(lost.iter().all(|item| item.kind == PendingKind::LostFile));
         assert_eq!(fs.names("/data/e").await.len(), count - 2);
         fs.sync_all("/data").await;
-        assert_eq!(fs.read("/data/d/001").await.unwrap(), "replaced");
+        assert_eq!(fs.read_to_string("/data/d/001").await.unwrap(), "replaced");
         fs.mv("/data/e/003", "/data/e/001").await.unwrap();
 
         let report = fs.settle_pending().await.unwrap();
@@ -370,9 +368,9 @@ async fn u4_every_file_that_drops_out_of_an_awaited_move_is_listed() {
 #[tokio::test]
 async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/a", "moving").await.unwrap();
+    fs.write_new("/data/a", "moving").await.unwrap();
     let moved = fs
-        .rename(&p("/data/a"), &p("/data/b"), background_move())
+        .rename_with(&p("/data/a"), &p("/data/b"), background_move())
         .await;
     moved.unwrap();
     cluster.put("a", "replaced");
@@ -391,7 +389,7 @@ async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
 async fn u4_a_source_that_was_replaced_after_the_copy_survives() {
     for profile in PROFILES {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-        fs.write("/data/a", "moving").await.unwrap();
+        fs.write_new("/data/a", "moving").await.unwrap();
         let bucket = cluster.bucket();
         let moved = rename_with_hook(&cluster, RenameOptions::default(), move |command| {
             if let Command::CopyCompleted { .. } = command {
@@ -402,8 +400,8 @@ async fn u4_a_source_that_was_replaced_after_the_copy_survives() {
         assert_eq!(cluster.object("a").unwrap(), "foreign");
         assert_eq!(cluster.object("b").unwrap(), "moving");
         fs.sync_all("/data").await;
-        assert_eq!(fs.read("/data/a").await.unwrap(), "foreign");
-        assert_eq!(fs.read("/data/b").await.unwrap(), "moving");
+        assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "foreign");
+        assert_eq!(fs.read_to_string("/data/b").await.unwrap(), "moving");
     }
 }
 
@@ -412,12 +410,12 @@ async fn u4_a_large_object_moves_with_its_bytes_in_every_kind_of_store() {
     for profile in Profile::ALL {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         let bytes = "0123456789abcdef".repeat(1 << 20);
-        fs.write("/data/a", &bytes).await.unwrap();
+        fs.write_new("/data/a", &bytes).await.unwrap();
         let before = fs.stat(&p("/data/a"), Default::default()).await.unwrap();
         fs.mv("/data/a", "/data/d").await.unwrap();
         let after = fs.stat(&p("/data/d"), Default::default()).await.unwrap();
         assert_eq!(after.content_id(), before.content_id());
-        assert!(fs.read("/data/d").await.unwrap() == bytes);
+        assert!(fs.read_to_string("/data/d").await.unwrap() == bytes);
         assert!(cluster.object("d").unwrap() == bytes);
         assert_eq!(cluster.keys(), ["d"]);
     }
@@ -440,11 +438,13 @@ async fn u4_a_path_whose_key_would_be_too_long_is_rejected_before_anything_chang
         );
         let path = format!("/data/s/{deep}{}", "g".repeat(250));
         assert_eq!(
-            fs.read(&format!("/data/{}", key("s"))).await.unwrap(),
+            fs.read_to_string(&format!("/data/{}", key("s")))
+                .await
+                .unwrap(),
             "keep"
         );
-        assert_fails(fs.read(&path).await, ErrorKind::InvalidPath);
-        assert_fails(fs.write(&path, "").await, ErrorKind::InvalidPath);
+        assert_fails(fs.read_to_string(&path).await, ErrorKind::InvalidPath);
+        assert_fails(fs.write_new(&path, "").await, ErrorKind::InvalidPath);
         assert_fails(fs.overwrite(&path, "").await, ErrorKind::InvalidPath);
         assert_fails(fs.mv("/data/s/0", &path).await, ErrorKind::InvalidPath);
         assert_fails(

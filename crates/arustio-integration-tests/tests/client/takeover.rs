@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arustio_client::{
-    ArustioFileSystem, CreateOptions, ErrorKind, FileSystem, MkdirOptions, MountRequest,
-    StatOptions,
+    Client, CreateOptions, ErrorKind, FileSystem as _, MkdirOptions, MountControl as _,
+    MountRequest, RecoveryControl as _, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, RuleId, S3Operation};
 use arustio_testkit::test_cluster::{
@@ -45,31 +45,35 @@ enum Operation {
 }
 
 impl Operation {
-    async fn prepare(self, fs: &ArustioFileSystem, dir: &str) {
+    async fn prepare(self, fs: &Client, dir: &str) {
         // Create the directory with a marker, so that it exists regardless of its contents.
-        fs.mkdirs(dir).await;
+        fs.create_dir_all(dir).await.unwrap();
         match self {
             Self::MoveFile | Self::RemoveFile | Self::Replace => {
-                fs.write(&format!("{dir}/a"), "bytes").await.unwrap();
+                fs.write_new(&format!("{dir}/a"), "bytes").await.unwrap();
             }
             Self::MoveTree | Self::RemoveTree => {
                 for name in ["f", "g"] {
-                    fs.write(&format!("{dir}/a/{name}"), name).await.unwrap();
+                    fs.write_new(&format!("{dir}/a/{name}"), name)
+                        .await
+                        .unwrap();
                 }
             }
             Self::MakeDirectory | Self::Write | Self::WriteInParts | Self::Link => {}
         }
     }
 
-    async fn execute(self, fs: &ArustioFileSystem, dir: &str) -> arustio_client::Result<()> {
+    async fn execute(self, fs: &Client, dir: &str) -> arustio_client::Result<()> {
         let (a, b) = (format!("{dir}/a"), format!("{dir}/b"));
         match self {
             Self::MoveFile | Self::MoveTree => fs.mv(&a, &b).await,
-            Self::Write => fs.write(&a, "new").await.map(drop),
-            Self::WriteInParts => fs.write(&a, &multipart_content()).await.map(drop),
+            Self::Write => fs.write_new(&a, "new").await.map(drop),
+            Self::WriteInParts => fs.write_new(&a, &multipart_content()).await.map(drop),
             Self::Replace => fs.overwrite(&a, "new").await.map(drop),
             Self::Link => {
-                let created = fs.symlink("new", &p(&a), CreateOptions::default()).await;
+                let created = fs
+                    .symlink_with("new", &p(&a), CreateOptions::default())
+                    .await;
                 created.map(drop)
             }
             Self::RemoveFile => fs.rm(&a).await.map(drop),
@@ -252,15 +256,7 @@ async fn die_at_every_request(profile: Profile, operations: &[Operation], max_re
         if *operation == Operation::Link {
             // Check the link before any sync has read its object.
             let path = p(&format!("{}/a", scenario.dir));
-            let link = fs
-                .stat(
-                    &path,
-                    StatOptions {
-                        stale_ok: true,
-                        ..StatOptions::default()
-                    },
-                )
-                .await;
+            let link = fs.stat(&path, StatOptions::new().stale_ok(true)).await;
             let target = link.map_or(Some("new".to_owned()), |link| link.target);
             assert_eq!(target.as_deref(), Some("new"), "{death:?} {request_index}");
         }
@@ -324,11 +320,8 @@ async fn w3_late_commit_keeps_attributes_changed_after_the_data_became_visible()
         let path = p("/data/f");
         cluster.put("f", "old");
         let killable = KillableClient::with_session(&cluster, 10 * HANG_TIMEOUT).await;
-        let options = CreateOptions {
-            overwrite: true,
-            ..CreateOptions::default()
-        };
-        let mut writer = killable.fs.create(&path, options).await.unwrap();
+        let options = CreateOptions::new().overwrite(true);
+        let mut writer = killable.fs.create_with(&path, options).await.unwrap();
         writer.write("newer".into()).await.unwrap();
         killable.disconnect();
         writer.set_attributes(change(Some(0o4755), Some("ann"), Some(1_000)));
@@ -338,7 +331,7 @@ async fn w3_late_commit_keeps_attributes_changed_after_the_data_became_visible()
             object => Err(object),
         })
         .await;
-        assert_eq!(fs.read("/data/f").await.unwrap(), "newer");
+        assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "newer");
         fs.set_attributes(&path, later_change).await.unwrap();
 
         killable.reconnect();
@@ -356,12 +349,14 @@ async fn w3_file_is_readable_while_its_writer_stalls_between_upload_and_commit()
         cluster.put("f", "old");
         // The lease outlasts the test.
         let killable = KillableClient::with_session(&cluster, 10 * HANG_TIMEOUT).await;
-        let options = CreateOptions {
-            overwrite: true,
-            modified: Some(Timestamp::from_millis(1_000)),
-            ..CreateOptions::default()
-        };
-        let mut writer = killable.fs.create(&p("/data/f"), options).await.unwrap();
+        let options = CreateOptions::new()
+            .overwrite(true)
+            .modified(Timestamp::from_millis(1_000));
+        let mut writer = killable
+            .fs
+            .create_with(&p("/data/f"), options)
+            .await
+            .unwrap();
         writer.write("newer".into()).await.unwrap();
         killable.disconnect();
         let commit = killable.start(writer.commit());
@@ -371,7 +366,7 @@ async fn w3_file_is_readable_while_its_writer_stalls_between_upload_and_commit()
         })
         .await;
 
-        assert_eq!(fs.read("/data/f").await.unwrap(), "newer");
+        assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "newer");
         let seen = fs
             .stat(&p("/data/f"), StatOptions::default())
             .await
@@ -394,7 +389,7 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
     for profile in PROFILES {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         for name in ["a", "x"] {
-            fs.write(&format!("/data/{name}"), "old").await.unwrap();
+            fs.write_new(&format!("/data/{name}"), "old").await.unwrap();
         }
         let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
         let rules = ["a", "x"].map(|key| cluster.fault(hang.clone().key_prefix(key).times(1)));
@@ -409,8 +404,8 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
         // The lease expires, and another client takes over and reuses the paths.
         fs.take_over_all().await;
         assert_eq!(cluster.keys(), ["b"]);
-        fs.write("/data/a", "new").await.unwrap();
-        fs.write("/data/x", "new").await.unwrap();
+        fs.write_new("/data/a", "new").await.unwrap();
+        fs.write_new("/data/x", "new").await.unwrap();
         fs.rm("/data/b").await.unwrap();
         killable.reconnect();
         for result in [
@@ -424,7 +419,7 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
         assert_eq!(cluster.keys(), ["a", "x"]);
         assert_eq!(cluster.object("a").unwrap(), "new");
         assert_eq!(cluster.object("x").unwrap(), "new");
-        assert_eq!(fs.read("/data/a").await.unwrap(), "new");
+        assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "new");
         assert_eq!(fs.names("/data").await, ["a", "x"]);
         assert_eq!(fs.pending_ops().await, []);
     }
@@ -458,7 +453,7 @@ async fn n4_large_directory_is_renamed_atomically_and_its_move_is_taken_over() {
     cluster.wait_for_fault(rule).await;
     // Some objects have moved, some are in flight, and some are waiting, but all entries and
     // contents are intact.
-    assert!(!fs.exists("/data/d").await);
+    assert!(!fs.exists("/data/d").await.unwrap());
     assert_eq!(fs.tree("/data/e").await, before);
     killable.disconnect();
     cluster.s3.faults().remove(rule);
@@ -488,10 +483,13 @@ async fn u4_foreign_object_undoes_only_its_own_file_in_a_large_directory_move() 
     let error = mover.mv("/data/d", "/data/e").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
     fs.wait_until_no_pending_ops().await;
-    assert_eq!(fs.read("/data/d/sub6/f006").await.unwrap(), "bytes 6");
+    assert_eq!(
+        fs.read_to_string("/data/d/sub6/f006").await.unwrap(),
+        "bytes 6"
+    );
     fs.sync_all("/data").await;
     assert_eq!(
-        fs.read("/data/e/sub6/f006").await.unwrap(),
+        fs.read_to_string("/data/e/sub6/f006").await.unwrap(),
         "external write"
     );
     assert_eq!(fs.tree("/data/e").await.len(), LARGE_DIR_FILES + 7);
@@ -521,7 +519,7 @@ async fn p4_server_recovers_local_stores_only_if_listed_in_recovery_stores() {
         let killable = KillableClient::connect(&cluster).await;
         let client = killable.fs.clone();
         let writing = killable.start(async move {
-            let writer = client.create(&p(path), CreateOptions::default()).await;
+            let writer = client.create_with(&p(path), CreateOptions::default()).await;
             let _held = writer.unwrap();
             std::future::pending::<()>().await;
         });

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::block::{
+use arustio_client::internal::block::{
     BlockLease, BlockPart, CacheBypassReason, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
 use arustio_client::types::cluster::ClusterView;
 use arustio_client::{
-    ArustioFileSystem, Builder, ByteSize, ErrorKind, FileReader, FileSystem, OpenOptions,
+    Builder, ByteSize, Client, ErrorKind, FileReader, FileSystem as _, OpenOptions,
 };
 use arustio_server::ServerConfig;
 use arustio_testkit::s3::{FaultAction, FaultRule, OperationStats, Profile, S3Operation};
@@ -58,17 +58,17 @@ async fn cluster(configure: impl FnOnce(&mut ServerConfig)) -> TestCluster {
 
 /// Connects `CLIENTS` clients. If one of them needs uncached data that another client is already
 /// fetching, it waits for that fetch, with a timeout that no test reaches.
-async fn herd(cluster: &TestCluster) -> Vec<ArustioFileSystem> {
+async fn herd(cluster: &TestCluster) -> Vec<Client> {
     let connect = |_| cluster.client_with(|config| config.read.fill_wait = LONG_TIMEOUT);
     join_all((0..CLIENTS).map(connect)).await
 }
 
-async fn open(fs: &ArustioFileSystem) -> Arc<dyn FileReader> {
-    let reader = fs.open(&p("/data/f"), OpenOptions::default()).await;
+async fn open(fs: &Client) -> Arc<dyn FileReader> {
+    let reader = fs.open_with(&p("/data/f"), OpenOptions::default()).await;
     reader.unwrap().into()
 }
 
-async fn open_all(herd: &[ArustioFileSystem]) -> Vec<Arc<dyn FileReader>> {
+async fn open_all(herd: &[Client]) -> Vec<Arc<dyn FileReader>> {
     join_all(herd.iter().map(open)).await
 }
 
@@ -321,7 +321,7 @@ impl Nodes {
         }
     }
 
-    async fn herd(&self, cluster: &TestCluster) -> Vec<ArustioFileSystem> {
+    async fn herd(&self, cluster: &TestCluster) -> Vec<Client> {
         let client = async |_| {
             let mut config = cluster.client_config();
             config.read.fill_wait = LONG_TIMEOUT;
@@ -473,7 +473,7 @@ async fn r4_readers_get_correct_bytes_from_a_node_that_mishandles_leases() {
         let mut config = cluster.client_config();
         // A client that waited for a fill would make the test time out.
         config.read.fill_wait = LONG_TIMEOUT;
-        let builder = Builder::new().config(config).blocks(blocks);
+        let builder = Builder::isolated().config(config).blocks(blocks);
         let fs = builder.connect().await.unwrap();
         let reader = open(&fs).await;
         assert!(

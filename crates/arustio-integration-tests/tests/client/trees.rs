@@ -6,9 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arustio_client::tree::TreeRunner;
-use arustio_client::{
-    ArustioFileSystem, DeleteOptions, FileSystem as _, ListOptions, UsageOptions,
-};
+use arustio_client::{Client, DeleteOptions, FileSystem as _, ListOptions, UsageOptions};
 use arustio_testkit::s3::{Backdoor, FaultAction, FaultRule, S3Operation, S3Server};
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, p};
 use arustio_types::path::name_fault;
@@ -23,12 +21,8 @@ type Tree = BTreeMap<String, Option<u64>>;
 
 /// Lists `/data` recursively. If `stale` is `true`, returns the cached metadata without first
 /// syncing it with the object store.
-async fn listed(fs: &ArustioFileSystem, stale: bool) -> Tree {
-    let options = ListOptions {
-        recursive: true,
-        stale_ok: stale,
-        ..ListOptions::default()
-    };
+async fn listed(fs: &Client, stale: bool) -> Tree {
+    let options = ListOptions::new().recursive(true).stale_ok(stale);
     let entries = fs.list(&p("/data"), options).map_ok(|entry| {
         let path = entry.path.relative_to(&p("/data")).unwrap().to_owned();
         (path, (!entry.is_dir()).then_some(entry.size))
@@ -60,7 +54,7 @@ fn expected_tree(bucket: &Backdoor) -> Tree {
     tree
 }
 
-async fn with_pages_of(page_size: usize) -> (TestCluster, ArustioFileSystem) {
+async fn with_pages_of(page_size: usize) -> (TestCluster, Client) {
     let mut cluster = TestCluster::start().await;
     let s3 = S3Server::builder()
         .credentials("test", SECRET)
@@ -134,10 +128,7 @@ async fn p3_objects_of_a_deleted_tree_are_deleted_in_concurrent_batches() {
     let slow = FaultRule::new(FaultAction::Delay(Duration::from_secs(1)));
     cluster.fault(slow.on(S3Operation::DeleteObjects));
     cluster.s3.stats().reset();
-    let options = DeleteOptions {
-        recursive: true,
-        ..DeleteOptions::default()
-    };
+    let options = DeleteOptions::new().recursive(true);
     let runner = TreeRunner::new(&fs, None, &|_| ());
     let removed = runner.remove(vec![p("/data/t")], &options, false).await;
     assert_eq!((removed.done, removed.failed), (1, 0), "{removed:?}");
@@ -173,10 +164,7 @@ async fn u3_delete_reports_every_key_that_it_leaves_behind() {
             for key in [key, "t/a.txt", "t/a/b/c"] {
                 cluster.put(key, "x");
             }
-            let options = DeleteOptions {
-                recursive: true,
-                ..DeleteOptions::default()
-            };
+            let options = DeleteOptions::new().recursive(true);
             let deleted = fs.delete(&p("/data/t"), options).await.unwrap();
             let reported: Vec<_> = deleted.first_unusable.iter().map(|it| &it.key).collect();
             assert_eq!(cluster.keys(), [key]);
@@ -262,11 +250,11 @@ async fn l4_paused_listing_serves_listed_entries_and_blocks_no_other_lookups() {
     let mut listing = fs.list(&p("/data"), ListOptions::default());
     for _ in 0..30 {
         let entry = listing.try_next().await.unwrap().unwrap();
-        assert!(fs.exists(entry.path.as_str()).await);
+        assert!(fs.exists(entry.path.as_str()).await.unwrap());
     }
     assert_eq!(heads(), 0);
     for file in 380..400 {
-        assert!(fs.exists(&format!("/data/{file}")).await);
+        assert!(fs.exists(&format!("/data/{file}")).await.unwrap());
     }
 }
 
@@ -285,7 +273,7 @@ async fn l4_lookups_neither_wait_for_a_stalled_listing_nor_repeat_it() {
         cluster.wait_for_fault(hang).await;
         cluster.s3.stats().reset();
         for file in 380..400 {
-            assert!(fs.exists(&format!("/data/{file}")).await);
+            assert!(fs.exists(&format!("/data/{file}")).await.unwrap());
         }
     };
     tokio::select! {

@@ -9,7 +9,8 @@ use arustio_client::types::meta::Command;
 use arustio_client::types::meta::command::AttributeChange;
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::{
-    CreateOptions, ErrorKind, FileSystem, MkdirOptions, OpenOptions, StatOptions,
+    CreateOptions, ErrorKind, FileSystem as _, MkdirOptions, MountControl as _, OpenOptions,
+    StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -23,10 +24,7 @@ use crate::clients::{
 const MIB: usize = 1 << 20;
 
 fn overwrite() -> CreateOptions {
-    CreateOptions {
-        overwrite: true,
-        ..CreateOptions::default()
-    }
+    CreateOptions::new().overwrite(true)
 }
 
 #[tokio::test]
@@ -41,7 +39,7 @@ async fn w1_file_is_invisible_before_its_commit_and_complete_afterward() {
     let other = cluster.client().await;
     for size in [100, 20 * MIB] {
         let mut writer = fs
-            .create(&p("/data/f"), CreateOptions::default())
+            .create_with(&p("/data/f"), CreateOptions::default())
             .await
             .unwrap();
         for _ in 0..4 {
@@ -50,7 +48,7 @@ async fn w1_file_is_invisible_before_its_commit_and_complete_afterward() {
                 .await
                 .unwrap();
             for client in [&fs, &other] {
-                assert!(!client.exists("/data/f").await);
+                assert!(!client.exists("/data/f").await.unwrap());
                 assert_eq!(client.names("/data").await, Vec::<String>::new());
             }
             assert_eq!(cluster.keys(), Vec::<String>::new());
@@ -58,7 +56,7 @@ async fn w1_file_is_invisible_before_its_commit_and_complete_afterward() {
         let written = writer.commit().await.unwrap();
         assert_eq!(written.status.size, size as u64);
         for client in [&fs, &other] {
-            let read = client.read("/data/f").await.unwrap();
+            let read = client.read_to_string("/data/f").await.unwrap();
             assert!(read.len() == size && read.bytes().all(|b| b == b'x'));
         }
         fs.rm("/data/f").await.unwrap();
@@ -69,23 +67,23 @@ async fn w1_file_is_invisible_before_its_commit_and_complete_afterward() {
 async fn w1_old_version_is_visible_until_the_commit_and_handles_never_mix() {
     let (cluster, fs) = TestCluster::mounted().await;
     let old = "o".repeat(2 * MIB);
-    fs.write("/data/f", &old).await.unwrap();
+    fs.write_new("/data/f", &old).await.unwrap();
     let other = cluster.client().await;
     let handle = other
-        .open(&p("/data/f"), OpenOptions::default())
+        .open_with(&p("/data/f"), OpenOptions::default())
         .await
         .unwrap();
     assert_eq!(handle.read_at(0, 5).await.unwrap(), "ooooo");
-    let mut writer = fs.create(&p("/data/f"), overwrite()).await.unwrap();
+    let mut writer = fs.create_with(&p("/data/f"), overwrite()).await.unwrap();
     writer
         .write(Bytes::from(vec![b'n'; 2 * MIB]))
         .await
         .unwrap();
-    assert!(other.read("/data/f").await.unwrap() == old);
+    assert!(other.read_to_string("/data/f").await.unwrap() == old);
     writer.commit().await.unwrap();
     assert!(
         other
-            .read("/data/f")
+            .read_to_string("/data/f")
             .await
             .unwrap()
             .bytes()
@@ -106,12 +104,12 @@ async fn w2_second_writer_waits_for_the_first_and_then_rechecks_the_path() {
         .client_with(|config| config.pending_wait = Duration::from_millis(100))
         .await;
     let mut first = fs
-        .create(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default())
         .await
         .unwrap();
     first.write("first".into()).await.unwrap();
     let error = assert_fails(
-        impatient.write("/data/f", "second").await,
+        impatient.write_new("/data/f", "second").await,
         ErrorKind::Conflict,
     );
     assert!(error.to_string().contains("/data/f"), "{error}");
@@ -120,7 +118,7 @@ async fn w2_second_writer_waits_for_the_first_and_then_rechecks_the_path() {
         ErrorKind::Conflict,
     );
     let patient = cluster.client().await;
-    let second = tokio::spawn(async move { patient.write("/data/f", "second").await });
+    let second = tokio::spawn(async move { patient.write_new("/data/f", "second").await });
     first.commit().await.unwrap();
     assert_fails(second.await.unwrap(), ErrorKind::AlreadyExists);
     assert_eq!(cluster.object("f").unwrap(), "first");
@@ -133,32 +131,32 @@ async fn w2_second_writer_waits_for_the_first_and_then_rechecks_the_path() {
             .size,
         5
     );
-    assert_eq!(fs.read("/data/f").await.unwrap(), "third");
+    assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "third");
 }
 
 #[tokio::test]
 async fn w2_no_wait_create_fails_immediately_if_the_path_is_being_written() {
     let (cluster, fs) = TestCluster::mounted().await;
     let other = cluster.client().await;
-    let no_wait = || CreateOptions {
-        no_wait: true,
-        ..CreateOptions::default()
-    };
+    let no_wait = || CreateOptions::new().no_wait(true);
     let lock = p("/data/lock");
-    let mut writer = fs.create(&lock, no_wait()).await.unwrap();
+    let mut writer = fs.create_with(&lock, no_wait()).await.unwrap();
     // Without `no_wait`, these calls would wait and eventually fail with `Conflict`.
     for client in [&other, &fs] {
         assert_fails(
-            client.create(&lock, no_wait()).await,
+            client.create_with(&lock, no_wait()).await,
             ErrorKind::AlreadyExists,
         );
     }
     writer.abort().await.unwrap();
-    writer = other.create(&lock, no_wait()).await.unwrap();
+    writer = other.create_with(&lock, no_wait()).await.unwrap();
     writer.commit().await.unwrap();
-    assert_fails(fs.create(&lock, no_wait()).await, ErrorKind::AlreadyExists);
+    assert_fails(
+        fs.create_with(&lock, no_wait()).await,
+        ErrorKind::AlreadyExists,
+    );
     other.rm("/data/lock").await.unwrap();
-    let writer = fs.create(&lock, no_wait()).await.unwrap();
+    let writer = fs.create_with(&lock, no_wait()).await.unwrap();
     writer.abort().await.unwrap();
 }
 
@@ -183,13 +181,13 @@ async fn w1_attributes_are_sent_with_the_command_that_creates_the_entry() {
             ..AttributeChange::default()
         };
         let dir = p(&format!("/data/{older}"));
-        let options = MkdirOptions {
-            attributes: attributes(0o700),
-            ..MkdirOptions::default()
-        };
+        let options = MkdirOptions::new().attributes(attributes(0o700));
         let created = fs.mkdir(&dir, options).await.unwrap();
         let file = dir.join("f").unwrap();
-        let mut writer = fs.create(&file, CreateOptions::default()).await.unwrap();
+        let mut writer = fs
+            .create_with(&file, CreateOptions::default())
+            .await
+            .unwrap();
         writer.set_attributes(attributes(0o600));
         let written = writer.commit().await.unwrap().status;
         for (returned, mode) in [(created, 0o700), (written, 0o600)] {
@@ -208,10 +206,10 @@ async fn w1_attributes_are_sent_with_the_command_that_creates_the_entry() {
 async fn w2_object_written_externally_during_a_write_is_never_overwritten() {
     let (cluster, fs) = TestCluster::mounted().await;
     for size in [10, 20 * MIB] {
-        fs.write("/data/f", "seen at open").await.unwrap();
-        let mut replacing = fs.create(&p("/data/f"), overwrite()).await.unwrap();
+        fs.write_new("/data/f", "seen at open").await.unwrap();
+        let mut replacing = fs.create_with(&p("/data/f"), overwrite()).await.unwrap();
         let mut creating = fs
-            .create(&p("/data/g"), CreateOptions::default())
+            .create_with(&p("/data/g"), CreateOptions::default())
             .await
             .unwrap();
         for writer in [&mut replacing, &mut creating] {
@@ -225,8 +223,8 @@ async fn w2_object_written_externally_during_a_write_is_never_overwritten() {
         assert_eq!(cluster.object("g").unwrap(), "theirs");
         assert_eq!(cluster.bucket().uploads(BUCKET), []);
         fs.sync_all("/data").await;
-        assert_eq!(fs.read("/data/f").await.unwrap(), "theirs");
-        assert_eq!(fs.read("/data/g").await.unwrap(), "theirs");
+        assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "theirs");
+        assert_eq!(fs.read_to_string("/data/g").await.unwrap(), "theirs");
         fs.rm("/data/f").await.unwrap();
         fs.rm("/data/g").await.unwrap();
         assert_eq!(fs.pending_ops().await, []);
@@ -239,7 +237,7 @@ async fn w3_a_writer_that_is_dropped_or_aborted_leaves_nothing() {
     for dropped in [true, false] {
         for size in [10, 20 * MIB] {
             let mut writer = fs
-                .create(&p("/data/f"), CreateOptions::default())
+                .create_with(&p("/data/f"), CreateOptions::default())
                 .await
                 .unwrap();
             writer.write(Bytes::from(vec![b'x'; size])).await.unwrap();
@@ -249,7 +247,7 @@ async fn w3_a_writer_that_is_dropped_or_aborted_leaves_nothing() {
                 writer.abort().await.unwrap()
             }
             fs.wait_until_no_pending_ops().await;
-            assert!(!fs.exists("/data/f").await);
+            assert!(!fs.exists("/data/f").await.unwrap());
             assert_eq!(cluster.keys(), Vec::<String>::new());
             assert_eq!(cluster.bucket().uploads(BUCKET), []);
         }
@@ -261,7 +259,7 @@ async fn w3_closing_the_client_waits_for_the_cleanup_of_a_dropped_writer() {
     let (cluster, fs) = TestCluster::mounted().await;
     let writing = cluster.client().await;
     let mut writer = writing
-        .create(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default())
         .await
         .unwrap();
     writer
@@ -273,8 +271,8 @@ async fn w3_closing_the_client_waits_for_the_cleanup_of_a_dropped_writer() {
     assert_eq!(fs.pending_ops().await, []);
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
     assert_fails(
-        writing.write("/data/g", "late").await,
-        ErrorKind::InvalidArgument,
+        writing.write_new("/data/g", "late").await,
+        ErrorKind::Closed,
     );
 }
 
@@ -284,7 +282,7 @@ async fn w3_a_commit_dropped_while_parts_are_sent_leaves_nothing() {
     let rule = cluster.fault(FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPart));
     let writing = cluster.client().await;
     let mut writer = writing
-        .create(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default())
         .await
         .unwrap();
     writer
@@ -298,7 +296,7 @@ async fn w3_a_commit_dropped_while_parts_are_sent_leaves_nothing() {
     writing.close().await.unwrap();
     assert_eq!(fs.pending_ops().await, []);
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
-    assert_fails(fs.read("/data/f").await, ErrorKind::NotFound);
+    assert_fails(fs.read_to_string("/data/f").await, ErrorKind::NotFound);
 }
 
 #[tokio::test]
@@ -307,7 +305,7 @@ async fn w3_commit_completes_even_if_its_future_is_dropped() {
     let slow = FaultRule::new(FaultAction::Delay(Duration::from_millis(50)));
     let rule = cluster.fault(slow.on(S3Operation::PutObject).key_prefix("f"));
     let mut writer = fs
-        .create(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default())
         .await
         .unwrap();
     writer.write("whole".into()).await.unwrap();
@@ -315,28 +313,18 @@ async fn w3_commit_completes_even_if_its_future_is_dropped() {
     cluster.wait_for_fault(rule).await;
     commit.abort();
     fs.wait_until_no_pending_ops().await;
-    assert_eq!(fs.read("/data/f").await.unwrap(), "whole");
+    assert_eq!(fs.read_to_string("/data/f").await.unwrap(), "whole");
 }
 
 #[tokio::test]
-async fn w6_append_and_truncate_are_rejected_and_suggest_an_alternative() {
+async fn w6_writing_an_existing_file_replaces_all_of_its_contents() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fs.write("/data/f", "content").await.unwrap();
-    let append = CreateOptions {
-        append: true,
-        ..CreateOptions::default()
-    };
-    let rejected = fs.create(&p("/data/f"), append).await;
-    let text = assert_fails(rejected, ErrorKind::Unsupported).to_string();
-    assert!(text.starts_with("cannot append to /data/f: "), "{text}");
-    assert!(text.contains("write it again"), "{text}");
-    let rejected = fs.truncate(&p("/data/f"), 3).await;
-    let text = assert_fails(rejected, ErrorKind::Unsupported).to_string();
-    assert!(text.starts_with("cannot truncate /data/f: "), "{text}");
-    assert!(text.contains("overwrite"), "{text}");
-    assert_fails(fs.truncate(&p("/data/none"), 0).await, ErrorKind::NotFound);
-    assert_fails(fs.truncate(&p("/data"), 0).await, ErrorKind::IsADirectory);
-    assert_eq!(fs.read("/data/f").await.unwrap(), "content");
+    for contents in ["a long first version", "short", ""] {
+        let mut writer = fs.create("/data/f").await.unwrap();
+        writer.write(Bytes::from(contents)).await.unwrap();
+        writer.commit().await.unwrap();
+        assert_eq!(fs.read_to_string("/data/f").await.unwrap(), contents);
+    }
     fs.wait_until_no_pending_ops().await;
     assert_eq!(cluster.keys(), ["f"]);
 }
@@ -347,15 +335,14 @@ async fn l3_absence_check_for_a_file_does_not_permit_creating_a_directory() {
     cluster.put("taken", "theirs");
     // The intent for a new file is recorded without checking its key, because the store's
     // precondition protects it.
-    let writer = fs.create(&p("/data/taken"), CreateOptions::default()).await;
+    let writer = fs
+        .create_with(&p("/data/taken"), CreateOptions::default())
+        .await;
     writer.unwrap().abort().await.unwrap();
-    let parents = CreateOptions {
-        parents: true,
-        ..CreateOptions::default()
-    };
-    let below = fs.create(&p("/data/taken/below"), parents).await;
+    let parents = CreateOptions::new().parents(true);
+    let below = fs.create_with(&p("/data/taken/below"), parents).await;
     assert_fails(below, ErrorKind::NotADirectory);
-    assert_eq!(fs.read("/data/taken").await.unwrap(), "theirs");
+    assert_eq!(fs.read_to_string("/data/taken").await.unwrap(), "theirs");
 }
 
 #[tokio::test]
@@ -364,13 +351,13 @@ async fn l4_directory_with_an_open_write_is_synced_after_one_listing() {
     let (fs, sent) = counted_client(&cluster).await;
     // The file's object exists but is not published yet, so a listing has to skip it.
     let writer = other
-        .create(&p("/data/busy"), CreateOptions::default())
+        .create_with(&p("/data/busy"), CreateOptions::default())
         .await;
     cluster.put("busy", "x");
     fs.names("/data").await;
     let before = sent.load(Ordering::Relaxed);
     for number in 0..50 {
-        assert!(!fs.exists(&format!("/data/{number}")).await);
+        assert!(!fs.exists(&format!("/data/{number}")).await.unwrap());
     }
     let sent = sent.load(Ordering::Relaxed) - before;
     assert!(sent < 75, "{sent} metadata RPCs for 50 lookups");
@@ -381,16 +368,19 @@ async fn l4_directory_with_an_open_write_is_synced_after_one_listing() {
 async fn w2_cached_absence_does_not_overwrite_an_entry_created_since() {
     let (cluster, other) = TestCluster::mounted().await;
     let (fs, _) = counted_client(&cluster).await;
-    assert!(!fs.exists("/data/file").await && !fs.exists("/data/dir").await);
-    other.write("/data/file", "theirs").await.unwrap();
-    other.mkdirs("/data/dir").await;
+    assert!(!fs.exists("/data/file").await.unwrap() && !fs.exists("/data/dir").await.unwrap());
+    other.write_new("/data/file", "theirs").await.unwrap();
+    other.create_dir_all("/data/dir").await.unwrap();
     assert_fails(
-        fs.write("/data/file", "ours").await,
+        fs.write_new("/data/file", "ours").await,
         ErrorKind::AlreadyExists,
     );
-    assert_fails(fs.write("/data/dir", "ours").await, ErrorKind::IsADirectory);
+    assert_fails(
+        fs.write_new("/data/dir", "ours").await,
+        ErrorKind::IsADirectory,
+    );
     assert_eq!(cluster.keys(), ["dir/", "file"]);
-    assert_eq!(fs.read("/data/file").await.unwrap(), "theirs");
+    assert_eq!(fs.read_to_string("/data/file").await.unwrap(), "theirs");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -407,7 +397,11 @@ async fn w5_writers_share_a_limit_on_bytes_in_flight() {
             .on(S3Operation::UploadPart)
             .key_prefix("a"),
     );
-    let create = async |path| fs.create(&p(path), CreateOptions::default()).await.unwrap();
+    let create = async |path| {
+        fs.create_with(&p(path), CreateOptions::default())
+            .await
+            .unwrap()
+    };
     let (mut first, mut second) = (create("/data/a").await, create("/data/b").await);
     let bytes = Bytes::from(vec![7; 9 * MIB]);
     first.write(bytes.clone()).await.unwrap();
@@ -418,7 +412,7 @@ async fn w5_writers_share_a_limit_on_bytes_in_flight() {
         early.is_err(),
         "the second writer should wait for in-flight capacity"
     );
-    fs.write("/data/small", "does not wait").await.unwrap();
+    fs.write_new("/data/small", "does not wait").await.unwrap();
     first.abort().await.unwrap();
     waiting.await.unwrap();
     second.commit().await.unwrap();
@@ -432,13 +426,13 @@ async fn p2_busy_timeout_applies_only_to_writes_of_other_clients() {
         .client_with(|config| config.busy_timeout = Some(Duration::from_millis(1)))
         .await;
     let path = p("/data/f");
-    let writer = other.create(&path, overwrite()).await.unwrap();
+    let writer = other.create_with(&path, overwrite()).await.unwrap();
     let error = assert_fails(fs.overwrite("/data/f", "x").await, ErrorKind::Conflict);
     assert!(error.is_busy(), "{error}");
     assert!(error.to_string().contains("after 0 s"), "{error}");
     writer.abort().await.unwrap();
 
-    let writer = fs.create(&path, overwrite()).await.unwrap();
+    let writer = fs.create_with(&path, overwrite()).await.unwrap();
     let content = writer.content_id();
     let mut waiting = fs.overwrite("/data/f", "second");
     let early = tokio::time::timeout(Duration::from_millis(300), &mut waiting).await;
@@ -447,10 +441,7 @@ async fn p2_busy_timeout_applies_only_to_writes_of_other_clients() {
     assert_eq!(committed.status.content_id(), Some(content));
     waiting.await.unwrap();
 
-    let outdated = CreateOptions {
-        replaces: Some(content),
-        ..overwrite()
-    };
-    let error = assert_fails(fs.create(&path, outdated).await, ErrorKind::Conflict);
+    let outdated = overwrite().replaces(content);
+    let error = assert_fails(fs.create_with(&path, outdated).await, ErrorKind::Conflict);
     assert!(!error.is_busy(), "{error}");
 }

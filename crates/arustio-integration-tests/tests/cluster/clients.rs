@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::Output;
 
 use arustio_client::admin::Admin;
-use arustio_client::entropy::Entropy;
+use arustio_client::internal::entropy::Entropy;
 use arustio_client::{
-    ArustioFileSystem, Builder, ClientConfig, FileSystem, ListOptions, MkdirOptions, Result,
+    Builder, Client, ClientConfig, FileSystem as _, ListOptions, MkdirOptions, Result,
 };
 use arustio_testkit::cluster::LocalCluster;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, eventually, p};
@@ -19,26 +19,24 @@ pub(crate) async fn start(metadata: usize, block: usize) -> LocalCluster {
     started.unwrap()
 }
 
-async fn connect(addresses: Vec<String>) -> ArustioFileSystem {
-    let builder = Builder::new().config(config(addresses));
+async fn connect(addresses: Vec<String>) -> Client {
+    let builder = Builder::isolated().config(config(addresses));
     builder.connect().await.unwrap()
 }
 
 fn config(addresses: Vec<String>) -> ClientConfig {
-    ClientConfig {
-        addresses,
-        request_timeout: HANG_TIMEOUT,
-        ..ClientConfig::default()
-    }
+    ClientConfig::new()
+        .addresses(addresses)
+        .request_timeout(HANG_TIMEOUT)
 }
 
 /// Connects a client that is configured with the addresses of all metadata servers.
-pub(crate) async fn client(cluster: &LocalCluster) -> ArustioFileSystem {
+pub(crate) async fn client(cluster: &LocalCluster) -> Client {
     connect(cluster.plan().metadata()).await
 }
 
 /// Connects a client that is configured with only the address of the server named `node`.
-pub(crate) async fn client_for_server(cluster: &LocalCluster, node: &str) -> ArustioFileSystem {
+pub(crate) async fn client_for_server(cluster: &LocalCluster, node: &str) -> Client {
     let address = cluster.plan().find(node).unwrap().grpc.to_string();
     connect(vec![address]).await
 }
@@ -75,17 +73,14 @@ pub(crate) async fn run_cli(cluster: &LocalCluster, args: &[&str]) -> Output {
 }
 
 /// Creates a directory. Fails if it already exists.
-pub(crate) async fn create_dir(fs: &ArustioFileSystem, path: &str) -> Result<()> {
+pub(crate) async fn create_dir(fs: &Client, path: &str) -> Result<()> {
     let result = fs.mkdir(&p(path), MkdirOptions::default()).await;
     result.map(drop)
 }
 
 /// Returns the paths of all entries under `path`, recursively.
-pub(crate) async fn list_recursive(fs: &ArustioFileSystem, path: &str) -> Vec<String> {
-    let options = ListOptions {
-        recursive: true,
-        ..ListOptions::default()
-    };
+pub(crate) async fn list_recursive(fs: &Client, path: &str) -> Vec<String> {
+    let options = ListOptions::new().recursive(true);
     let listed: Vec<_> = fs.list(&p(path), options).try_collect().await.unwrap();
     let paths = listed.into_iter().map(|status| status.path.to_string());
     paths.collect()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use arustio_client::{ArustioFileSystem, FileSystem, StatOptions};
+use arustio_client::{Client, FileSystem as _, StatOptions};
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, p};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
@@ -44,7 +44,7 @@ impl Workload {
 
 /// Creates directories until the stop flag is set, and returns their paths. Panics if any request
 /// fails.
-async fn write(fs: ArustioFileSystem, base: String, workload: Arc<Workload>) -> Vec<String> {
+async fn write(fs: Client, base: String, workload: Arc<Workload>) -> Vec<String> {
     create_dir(&fs, &base).await.unwrap();
     let mut created = vec![base.clone()];
     while !workload.stop.load(Ordering::Acquire) {

@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arustio_client::{ArustioFileSystem, Builder, FileSystem, StatOptions};
+use arustio_client::{Builder, Client, FileSystem as _, StatOptions};
 use arustio_testkit::cluster::LocalCluster;
 use arustio_testkit::processes::{self, Process};
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, p};
@@ -71,7 +71,7 @@ async fn run_offline(data: &Path, args: &[&str]) -> Output {
 }
 
 /// Creates directories until `stop` is set, and returns how many it created.
-async fn write(fs: ArustioFileSystem, stop: Arc<AtomicBool>) -> usize {
+async fn write(fs: Client, stop: Arc<AtomicBool>) -> usize {
     create_dir(&fs, "/load").await.unwrap();
     let mut created = 0;
     while !stop.load(Ordering::Acquire) {
@@ -110,7 +110,11 @@ async fn n9_backup_under_load_restores_everything_acknowledged_before_it() {
     assert_succeeded(&run_offline(&data, &["metadata", "restore", &file]).await);
     assert_succeeded(&run_offline(&data, &["metadata", "verify"]).await);
     let (_daemon, address) = daemon(&data).await;
-    let restored = Builder::new().addresses([address]).connect().await.unwrap();
+    let restored = Builder::isolated()
+        .addresses([address])
+        .connect()
+        .await
+        .unwrap();
     for number in 0..50 {
         let path = p(&format!("/before/{number}"));
         restored.stat(&path, StatOptions::default()).await.unwrap();

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use arustio_client::admin::Admin;
-use arustio_client::entropy::Entropy;
-use arustio_client::{ArustioFileSystem, FileSystem as _, MkdirOptions, StatOptions};
+use arustio_client::internal::entropy::Entropy;
+use arustio_client::{Client, FileSystem as _, MkdirOptions, StatOptions};
 use arustio_meta::store::MetadataStore as _;
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
@@ -93,7 +93,7 @@ fn open_session() -> Command {
     }
 }
 
-async fn create_directory(fs: &ArustioFileSystem, path: &str) {
+async fn create_directory(fs: &Client, path: &str) {
     fs.mkdir(&p(path), MkdirOptions::default()).await.unwrap();
 }
 

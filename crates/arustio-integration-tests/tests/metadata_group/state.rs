@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_client::admin::{Admin, BackupStream, Verification};
-use arustio_client::entropy::Entropy;
+use arustio_client::internal::entropy::Entropy;
 use arustio_client::{ClientConfig, FsError};
 use arustio_meta::MemberIdentity;
 use arustio_meta::backup;
@@ -29,10 +29,7 @@ use crate::client::{Client, eventually, wait_until_visible};
 const SECRET: &str = "a-secret-that-must-not-leak";
 
 fn admin_client(cluster: &TestCluster) -> Admin {
-    let config = ClientConfig {
-        addresses: cluster.client_config().addresses,
-        ..ClientConfig::default()
-    };
+    let config = ClientConfig::new().addresses(cluster.client_config().addresses);
     Admin::new(&config, Entropy::from_seed(1)).unwrap()
 }
 

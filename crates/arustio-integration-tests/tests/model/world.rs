@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::{
-    ArustioFileSystem, Builder, CreateOptions, DeleteOptions, ErrorKind, FileSystem, FsError,
-    ListOptions, LoadEvent, LoadOptions, MkdirOptions, MountRequest, OpenOptions, RenameOptions,
-    SyncOptions, Usage, UsageOptions,
+    Builder, CacheControl as _, Client, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _,
+    FsError, ListOptions, LoadEvent, LoadOptions, MkdirOptions, MountControl as _, MountRequest,
+    OpenOptions, RecoveryControl as _, RenameOptions, SyncOptions, Usage, UsageOptions,
 };
 use arustio_meta::namespace::limits::Limits;
 use arustio_server::{Engine, Role};
@@ -47,7 +47,7 @@ pub(crate) enum StepOutput {
 }
 
 pub(crate) struct World {
-    clients: Vec<ArustioFileSystem>,
+    clients: Vec<Client>,
     registry: Arc<UfsRegistry>,
     /// The S3 server that is mounted, and a decoy server whose buckets have the same names and
     /// different contents.
@@ -112,7 +112,7 @@ impl World {
     /// - Client 0, which creates the mounts, has the URL of the mounted S3 server.
     /// - Client 1 has the URL of a decoy S3 server that must never be accessed.
     /// - Client 2 does not have the variable.
-    async fn client(&self, number: usize) -> ArustioFileSystem {
+    async fn client(&self, number: usize) -> Client {
         let endpoint = |server: &S3Server| ("AWS_ENDPOINT_URL".to_owned(), server.endpoint());
         let environment = self.s3.get(number).map(endpoint);
         let mut config = client_config(vec![self.server.address()]);
@@ -120,7 +120,7 @@ impl World {
         config.read.part = ByteSize::kib(64);
         config.read.whole_object = ByteSize::kib(16);
         config.read.cache = number != 1;
-        let builder = Builder::new()
+        let builder = Builder::isolated()
             .config(config)
             .registry(Arc::clone(&self.registry))
             .environment(Environment::from_vars(environment));
@@ -205,7 +205,7 @@ impl World {
 
     /// Syncs everything under `path` using the given client.
     pub(crate) async fn sync(&self, client: usize, path: &str) -> Result<(), FsError> {
-        let options = SyncOptions { recursive: true };
+        let options = SyncOptions::new().recursive(true);
         self.clients[client].sync(&p(path), options).await?;
         Ok(())
     }
@@ -290,10 +290,7 @@ async fn start_server(blocks: bool) -> TestServer {
     server
 }
 
-async fn execute_on_client(
-    clients: &[ArustioFileSystem],
-    step: &Step,
-) -> Result<StepOutput, FsError> {
+async fn execute_on_client(clients: &[Client], step: &Step) -> Result<StepOutput, FsError> {
     match step {
         Step::Write {
             client,
@@ -302,11 +299,7 @@ async fn execute_on_client(
             overwrite,
             parents,
         } => {
-            let options = CreateOptions {
-                overwrite: *overwrite,
-                parents: *parents,
-                ..CreateOptions::default()
-            };
+            let options = CreateOptions::new().overwrite(*overwrite).parents(*parents);
             write(&clients[*client], path, *content, options).await?;
         }
         Step::Read { client, path, part } => {
@@ -333,11 +326,7 @@ async fn execute_on_client(
             parents,
             exist_ok,
         } => {
-            let options = MkdirOptions {
-                parents: *parents,
-                exist_ok: *exist_ok,
-                ..MkdirOptions::default()
-            };
+            let options = MkdirOptions::new().parents(*parents).exist_ok(*exist_ok);
             clients[*client].mkdir(&p(path), options).await?;
         }
         Step::Rename {
@@ -347,22 +336,17 @@ async fn execute_on_client(
             replace,
             parents,
         } => {
-            let options = RenameOptions {
-                replace: *replace,
-                parents: *parents,
-                ..RenameOptions::default()
-            };
-            clients[*client].rename(&p(from), &p(to), options).await?;
+            let options = RenameOptions::new().replace(*replace).parents(*parents);
+            clients[*client]
+                .rename_with(&p(from), &p(to), options)
+                .await?;
         }
         Step::Delete {
             client,
             path,
             recursive,
         } => {
-            let options = DeleteOptions {
-                recursive: *recursive,
-                ..DeleteOptions::default()
-            };
+            let options = DeleteOptions::new().recursive(*recursive);
             clients[*client].delete(&p(path), options).await?;
         }
         Step::Sync {
@@ -370,9 +354,7 @@ async fn execute_on_client(
             path,
             recursive,
         } => {
-            let options = SyncOptions {
-                recursive: *recursive,
-            };
+            let options = SyncOptions::new().recursive(*recursive);
             clients[*client].sync(&p(path), options).await?;
         }
         Step::Free { client, path } => {
@@ -385,27 +367,23 @@ async fn execute_on_client(
 }
 
 async fn write(
-    fs: &ArustioFileSystem,
+    fs: &Client,
     path: &str,
     content: Content,
     options: CreateOptions,
 ) -> Result<(), FsError> {
     if let Some(target) = content.target() {
-        fs.symlink(&target, &p(path), options).await?;
+        fs.symlink_with(&target, &p(path), options).await?;
         return Ok(());
     }
-    let mut writer = fs.create(&p(path), options).await?;
+    let mut writer = fs.create_with(&p(path), options).await?;
     writer.write(Bytes::from(content.bytes())).await?;
     writer.commit().await?;
     Ok(())
 }
 
-async fn read(
-    fs: &ArustioFileSystem,
-    path: &str,
-    part: Option<(u64, usize)>,
-) -> Result<Bytes, FsError> {
-    let reader = fs.open(&p(path), OpenOptions::default()).await?;
+async fn read(fs: &Client, path: &str, part: Option<(u64, usize)>) -> Result<Bytes, FsError> {
+    let reader = fs.open_with(&p(path), OpenOptions::default()).await?;
     let mut chunks = Vec::new();
     match part {
         None => chunks = reader.stream(0..u64::MAX).try_collect().await?,
@@ -419,21 +397,14 @@ async fn read(
     Ok(chunks.concat().into())
 }
 
-async fn list(
-    fs: &ArustioFileSystem,
-    path: &str,
-    recursive: bool,
-) -> Result<Vec<FileStatus>, FsError> {
-    let options = ListOptions {
-        recursive,
-        ..ListOptions::default()
-    };
+async fn list(fs: &Client, path: &str, recursive: bool) -> Result<Vec<FileStatus>, FsError> {
+    let options = ListOptions::new().recursive(recursive);
     fs.list(&p(path), options).try_collect().await
 }
 
 /// Loads `path` into the cache. Returns [`StepOutput::NoNode`] if that fails because there is no
 /// block node.
-async fn load(fs: &ArustioFileSystem, path: &str) -> Result<StepOutput, FsError> {
+async fn load(fs: &Client, path: &str) -> Result<StepOutput, FsError> {
     let mut output = StepOutput::Nothing;
     let mut events = fs.load(vec![p(path)], LoadOptions::default());
     while let Some(event) = events.next().await {

@@ -2,7 +2,7 @@
 //!
 //! Every user on a machine can connect to a loopback port. The server therefore generates a token
 //! at each start and writes it to a file that only its own user, or the service's group, can read.
-//! [`arustio_client::token`] defines the directories and reads the token. Unless the server runs
+//! [`arustio_client::internal::token`] defines the directories and reads the token. Unless the server runs
 //! with `--insecure`, every port except health and metrics requires it. Cluster members
 //! authenticate with the cluster key instead.
 //!
@@ -17,7 +17,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::token::{SHARED_TOKEN_DIR, check_token_dir, file_name, user_token_dirs};
+use arustio_client::internal::token::{
+    SHARED_TOKEN_DIR, check_token_dir, file_name, user_token_dirs,
+};
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
 use parking_lot::Mutex;

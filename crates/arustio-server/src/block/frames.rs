@@ -31,7 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use arustio_block::{BlockStore, FillCoordinator};
-use arustio_client::net;
+use arustio_client::internal::net;
 use arustio_frames::{BufferPool, FdReader, ReceivedFds, WriteHalf};
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_types::{ClusterId, Incarnation};

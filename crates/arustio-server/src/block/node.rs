@@ -7,7 +7,7 @@ use std::time::Duration;
 use arustio_block::{
     BlockStore, Disks, FillCoordinator, MachineResources, MemoryTier, TieredStore,
 };
-use arustio_client::block::local::boot_id;
+use arustio_client::internal::block::local::boot_id;
 use arustio_frames::BufferPool;
 use arustio_meta::MetadataStore as _;
 use arustio_meta::error::StoreError;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_block::BlockStore;
-use arustio_client::net::Channel;
+use arustio_client::internal::net::Channel;
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as meta;

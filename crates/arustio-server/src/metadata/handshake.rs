@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use arustio_client::net::{self, Channel};
+use arustio_client::internal::net::{self, Channel};
 use arustio_meta::MemberIdentity;
 use arustio_meta::consensus::{MemberInfo, Membership};
 use arustio_meta::namespace::limits::Limits;

@@ -7,9 +7,7 @@
 
 use std::time::Duration;
 
-use arustio_client::{
-    ArustioFileSystem, Builder, FileSystem as _, FsError, PendingReport, RecoveryScanState,
-};
+use arustio_client::{Builder, Client, FsError, PendingReport, RecoveryScanState};
 use arustio_ufs::uri::UfsUri;
 use tokio_util::sync::CancellationToken;
 
@@ -56,7 +54,7 @@ pub(crate) async fn recover(
 struct Recovery {
     address: String,
     allowed_stores: Vec<UfsUri>,
-    client: Option<ArustioFileSystem>,
+    client: Option<Client>,
     rounds: RecoveryScanState,
 }
 
@@ -81,7 +79,7 @@ impl Recovery {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                let builder = Builder::new().from_env();
+                let builder = Builder::new();
                 let builder =
                     builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());
                 builder.addresses([self.address.clone()]).connect().await?

@@ -16,7 +16,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::net;
+use arustio_client::internal::net;
 use arustio_meta::Consensus;
 use arustio_meta::error::StoreError;
 use arustio_meta::namespace::Namespace;

@@ -4,10 +4,10 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arustio_client::block::local::boot_id;
+use arustio_client::internal::block::local::boot_id;
 use arustio_client::{
-    ClientConfig, CreateOptions, DeleteOptions, FileReader, FileSystem, FsError, OpenOptions,
-    ReadStats, StatOptions,
+    CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions, FileReader,
+    FileSystem as _, FsError, OpenOptions, ReadStats, StatOptions,
 };
 use arustio_types::meta::mount::WriteType;
 use arustio_types::{ByteSize, ErrorKind, FsPath, SystemClock};
@@ -187,7 +187,7 @@ pub(super) async fn read(connection: &Connection, plan: ReadPlan) -> Result<Meas
 
 /// Returns `true` if all block nodes that may cache the file are on this host. Returns `false` if
 /// there are no such nodes.
-async fn on_this_host(fs: &dyn FileSystem, path: &FsPath) -> bool {
+async fn on_this_host(fs: &Client, path: &FsPath) -> bool {
     let (Some(local_host), Ok(found)) = (boot_id(), fs.location(path).await) else {
         return false;
     };
@@ -201,7 +201,7 @@ async fn on_this_host(fs: &dyn FileSystem, path: &FsPath) -> bool {
 }
 
 async fn pass(
-    fs: &dyn FileSystem,
+    fs: &Client,
     plan: &ReadPlan,
     total: Option<u64>,
     totals: &mut PassTotals,
@@ -211,7 +211,7 @@ async fn pass(
     }
     let mut readers = Vec::new();
     for _ in 0..plan.streams {
-        readers.push(fs.open(&plan.path, OpenOptions::default()).await?);
+        readers.push(fs.open_with(&plan.path, OpenOptions::default()).await?);
     }
     let started = Instant::now();
     match plan.rate {
@@ -441,16 +441,13 @@ pub(super) async fn write(
 }
 
 async fn write_one(
-    fs: &dyn FileSystem,
+    fs: &Client,
     path: &FsPath,
     plan: &WritePlan,
     content: Bytes,
 ) -> Result<u64, FsError> {
-    let options = CreateOptions {
-        write_type: Some(plan.write_type),
-        ..CreateOptions::default()
-    };
-    let mut writer = fs.create(path, options).await?;
+    let options = CreateOptions::new().write_type(plan.write_type);
+    let mut writer = fs.create_with(path, options).await?;
     let mut left = plan.bytes;
     while left > 0 {
         let part = left.min(WRITE_BUFFER_BYTES as u64);

@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use arustio_client::{FileSystem, FsError, ListOptions, OpenOptions};
+use arustio_client::{Client, FileSystem as _, FsError, ListOptions, OpenOptions};
 use arustio_types::{ErrorKind, FsPath};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -39,10 +39,7 @@ struct ReaderTotals {
 /// Runs `bench epoch` and returns one measurement per epoch (one read of all files, as in ML
 /// training). Each has the throughput and the latency per file, from opening it to its last byte.
 pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measurement>, FsError> {
-    let options = ListOptions {
-        recursive: true,
-        ..ListOptions::default()
-    };
+    let options = ListOptions::new().recursive(true);
     let listing = connection.fs().list(&plan.directory, options);
     let files = listing.try_filter(|entry| std::future::ready(!entry.is_dir()));
     let mut files: Vec<FsPath> = files.map_ok(|entry| entry.path).try_collect().await?;
@@ -65,7 +62,7 @@ pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measu
 }
 
 async fn epoch(
-    fs: &arustio_client::ArustioFileSystem,
+    fs: &Client,
     plan: &Plan,
     files: &[FsPath],
     number: u32,
@@ -111,12 +108,12 @@ async fn epoch(
     })
 }
 
-async fn read_all(fs: &dyn FileSystem, files: &[FsPath]) -> Result<ReaderTotals, FsError> {
+async fn read_all(fs: &Client, files: &[FsPath]) -> Result<ReaderTotals, FsError> {
     stream::iter(files)
         .map(Ok)
         .try_fold(ReaderTotals::default(), |mut totals, path| async move {
             let started = Instant::now();
-            let reader = fs.open(path, OpenOptions::default()).await?;
+            let reader = fs.open_with(path, OpenOptions::default()).await?;
             let mut chunks = reader.stream(0..u64::MAX);
             while let Some(chunk) = chunks.try_next().await? {
                 totals.bytes += chunk.len() as u64;

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use arustio_client::{
-    ArustioFileSystem, FileSystem, FsError, ListOptions, MkdirOptions, RenameOptions, StatOptions,
+    Client, FileSystem as _, FsError, ListOptions, MkdirOptions, RenameOptions, StatOptions,
 };
 use arustio_types::FsPath;
 use futures::future::try_join_all;
@@ -76,7 +76,7 @@ async fn measure(
     let mut clients = Vec::new();
     for number in 0..plan.clients {
         let fs = &connections[number % connections.len()];
-        clients.push(Client::prepare(fs, plan, scratch, number).await?);
+        clients.push(BenchClient::prepare(fs, plan, scratch, number).await?);
     }
     let cpu = crate::process::resource_usage().cpu;
     let started = Instant::now();
@@ -110,8 +110,8 @@ async fn measure(
 }
 
 /// One benchmark client and the paths that it operates on.
-struct Client<'a> {
-    fs: &'a ArustioFileSystem,
+struct BenchClient<'a> {
+    fs: &'a Client,
     scratch: FsPath,
     number: usize,
     created: u64,
@@ -121,10 +121,10 @@ struct Client<'a> {
     rng: SmallRng,
 }
 
-impl<'a> Client<'a> {
+impl<'a> BenchClient<'a> {
     /// Creates a client and the directories that its operations need.
     async fn prepare(
-        fs: &'a ArustioFileSystem,
+        fs: &'a Client,
         plan: &Plan,
         scratch: &FsPath,
         number: usize,
@@ -205,7 +205,9 @@ impl<'a> Client<'a> {
 
     async fn rename(&mut self) -> Result<(), FsError> {
         let (from, to) = &self.moved;
-        self.fs.rename(from, to, RenameOptions::default()).await?;
+        self.fs
+            .rename_with(from, to, RenameOptions::default())
+            .await?;
         std::mem::swap(&mut self.moved.0, &mut self.moved.1);
         Ok(())
     }
@@ -217,7 +219,7 @@ impl<'a> Client<'a> {
 }
 
 /// Creates `dir` with `entries` subdirectories.
-async fn fill(fs: &ArustioFileSystem, dir: &FsPath, entries: usize) -> Result<(), FsError> {
+async fn fill(fs: &Client, dir: &FsPath, entries: usize) -> Result<(), FsError> {
     fs.mkdir(dir, MkdirOptions::default()).await?;
     stream::iter(0..entries)
         .map(|n| async move {

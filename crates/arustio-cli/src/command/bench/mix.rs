@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use arustio_client::{CreateOptions, FileSystem, FsError, OpenOptions, StatOptions};
+use arustio_client::{Client, CreateOptions, FileSystem as _, FsError, OpenOptions, StatOptions};
 use arustio_types::meta::mount::WriteType;
 use arustio_types::{ErrorKind, FsPath};
 use bytes::Bytes;
@@ -63,7 +63,7 @@ pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measu
 }
 
 async fn measure(
-    fs: &dyn FileSystem,
+    fs: &Client,
     plan: &Plan,
     scratch: &FsPath,
     weights: &WeightedIndex<u32>,
@@ -143,7 +143,7 @@ type Latencies = [Vec<u32>; 3];
 
 /// One benchmark worker and the files that it operates on.
 struct Worker<'a> {
-    fs: &'a dyn FileSystem,
+    fs: &'a Client,
     plan: &'a Plan,
     content: Bytes,
     files: &'a [FsPath],
@@ -181,7 +181,9 @@ impl Worker<'_> {
 
     async fn read(&mut self) -> Result<(), FsError> {
         let fs = self.fs;
-        let reader = fs.open(self.random_file(), OpenOptions::default()).await?;
+        let reader = fs
+            .open_with(self.random_file(), OpenOptions::default())
+            .await?;
         let mut chunks = reader.stream(0..u64::MAX);
         while chunks.try_next().await?.is_some() {}
         Ok(())
@@ -203,17 +205,13 @@ impl Worker<'_> {
 }
 
 async fn write(
-    fs: &dyn FileSystem,
+    fs: &Client,
     path: &FsPath,
     content: &Bytes,
     write_type: WriteType,
 ) -> Result<(), FsError> {
-    let options = CreateOptions {
-        overwrite: true,
-        write_type: Some(write_type),
-        ..CreateOptions::default()
-    };
-    let mut writer = fs.create(path, options).await?;
+    let options = CreateOptions::new().overwrite(true).write_type(write_type);
+    let mut writer = fs.create_with(path, options).await?;
     writer.write(content.clone()).await?;
     writer.commit().await.map(drop)
 }

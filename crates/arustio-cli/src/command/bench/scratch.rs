@@ -1,12 +1,12 @@
 //! A temporary directory for one benchmark run.
 
-use arustio_client::{DeleteOptions, FileSystem, FsError, MkdirOptions};
+use arustio_client::{Client, DeleteOptions, FileSystem as _, FsError, MkdirOptions};
 use arustio_types::FsPath;
 
 /// Runs `measure` in a new directory under `parent`, then removes the directory unless `keep` is
 /// set. If both steps fail, returns the error from `measure`.
 pub(super) async fn within<T>(
-    fs: &dyn FileSystem,
+    fs: &Client,
     parent: &FsPath,
     keep: bool,
     measure: impl AsyncFnOnce(&FsPath) -> Result<T, FsError>,
@@ -18,11 +18,7 @@ pub(super) async fn within<T>(
     if keep {
         return result;
     }
-    let options = DeleteOptions {
-        recursive: true,
-        arustio_only: false,
-        ..DeleteOptions::default()
-    };
+    let options = DeleteOptions::new().recursive(true).arustio_only(false);
     let removed = fs.delete(&scratch, options).await;
     let result = result?;
     removed.map(|_| result)

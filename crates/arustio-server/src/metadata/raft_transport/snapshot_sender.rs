@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::bandwidth_limiter::BandwidthLimiter;
+use arustio_client::internal::bandwidth_limiter::BandwidthLimiter;
 use arustio_meta::consensus::OutgoingSnapshot;
 use arustio_meta::store::{MetadataStore as _, RaftRole};
 use arustio_proto::failure::Failure;

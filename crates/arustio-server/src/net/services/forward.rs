@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::future::pending;
 use std::sync::Arc;
 
-use arustio_client::net::{self, Channel};
+use arustio_client::internal::net::{self, Channel};
 use arustio_meta::MetadataStore as _;
 use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::{FORWARDED_IN_CLUSTER, FORWARDED_TO_MEMBER};

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::net::Channel;
+use arustio_client::internal::net::Channel;
 use arustio_meta::MetadataStore;
 use arustio_meta::consensus::MonotonicClock;
 use arustio_meta::state_machine::StateMachine as _;

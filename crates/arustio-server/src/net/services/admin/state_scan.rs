@@ -14,7 +14,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::bandwidth_limiter::BandwidthLimiter;
+use arustio_client::internal::bandwidth_limiter::BandwidthLimiter;
 use arustio_meta::Consensus;
 use arustio_meta::engine::KvEngine;
 use arustio_meta::inspect::ScanMonitor;

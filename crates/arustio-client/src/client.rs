@@ -1,7 +1,9 @@
-//! [`ArustioFileSystem`], the implementation of [`FileSystem`] for a cluster.
+//! [`Client`], the implementation of [`FileSystem`] for a cluster.
 //!
-//! Each method delegates to the namespace, read or write component and adds the operation name and
-//! path to its errors.
+//! Each trait method delegates to the namespace, read or write component and adds the operation name and
+//! path to its errors. The one-call methods in `files` are built on the trait methods.
+
+mod files;
 
 use std::sync::Arc;
 
@@ -9,21 +11,22 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::{FileStatus, Guard};
-use arustio_types::{ErrorKind, FsPath, InodeId};
+use arustio_types::{FsPath, InodeId};
 use async_trait::async_trait;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 
+pub use self::files::ReadDir;
 use crate::block::BlockSelector;
 use crate::cache::hedge::HedgeStats;
 use crate::effects::pending::RecoveryScanState;
-use crate::error::{FsError, Result};
+use crate::error::Result;
 use crate::fs::{
-    CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader, FileSystem, FileWriter,
-    FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions, MkdirOptions, MountCheck,
-    MountOutcome, MountRequest, OpenOptions, PathConfView, PendingItem, PendingReport,
-    RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
-    UnmountSummary, Usage, UsageOptions,
+    CacheControl, CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader,
+    FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions,
+    MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest, OpenOptions, PathConfView,
+    PendingItem, PendingReport, RecoveryControl, RenameOptions, RenameSummary, StatOptions,
+    SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
 };
 use crate::namespace::{NamespaceOps, SyncPolicy};
 use crate::read::{ReadPath, load};
@@ -33,18 +36,50 @@ use crate::write::WritePath;
 /// from the cache.
 const MAX_FILES_PER_BATCH: usize = 256;
 
-/// A client of an Arustio cluster. Its operations are the methods of the [`FileSystem`] trait.
+/// A client of an Arustio cluster.
+///
+/// Its own methods, such as [`read`](Self::read) and [`write`](Self::write), are named as in
+/// `tokio::fs` and take paths as strings. Operations with options are in traits:
+///
+/// | trait | operations |
+/// |---|---|
+/// | [`FileSystem`] | files and directories |
+/// | [`MountControl`] | mounts, path settings, and refreshing metadata from stores |
+/// | [`CacheControl`] | loading, evicting and locating cached data |
+/// | [`RecoveryControl`] | unfinished operations |
 ///
 /// Create one with [`connect`](crate::connect) or a [`Builder`](crate::Builder). It is cheap to
 /// clone, and all clones share the same session and connections.
 #[derive(Debug, Clone)]
-pub struct ArustioFileSystem {
+pub struct Client {
     pub(crate) namespace: Arc<NamespaceOps>,
     pub(crate) read: Arc<ReadPath>,
     pub(crate) write: Arc<WritePath>,
 }
 
-impl ArustioFileSystem {
+impl Client {
+    /// Shuts down this client and all of its clones: waits for dropped writers to be aborted, waits
+    /// up to `read.fill_linger` for cache fills, and closes the session.
+    ///
+    /// Afterward, every operation fails with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
+    /// Calling `close` again has no effect. Dropping a client without closing it loses no
+    /// acknowledged change, but other clients may have to wait for its session to expire before they
+    /// can write the files that it was writing.
+    ///
+    /// # Errors
+    /// Currently never fails: a session that cannot be closed expires after `session_ttl`.
+    pub async fn close(&self) -> Result<()> {
+        self.write.tasks.wait_for_required().await;
+        self.write.tasks.stop(self.read.config.fill_linger).await;
+        self.write.sessions.close().await;
+        self.read
+            .mounts
+            .usage_counters
+            .report_final(&*self.namespace.metadata)
+            .await;
+        Ok(())
+    }
+
     /// Takes over and finishes up to `limit` pending operations (unfinished writes and store
     /// changes) that dead clients have abandoned, and reports the result.
     ///
@@ -59,6 +94,7 @@ impl ArustioFileSystem {
         rounds: &mut RecoveryScanState,
         limit: usize,
     ) -> Result<PendingReport> {
+        self.check_open()?;
         self.write.effects.run_pending(rounds, limit).await
     }
 
@@ -76,47 +112,38 @@ impl ArustioFileSystem {
 }
 
 #[async_trait]
-impl FileSystem for ArustioFileSystem {
-    async fn open(&self, path: &FsPath, options: OpenOptions) -> Result<Box<dyn FileReader>> {
-        self.write.tasks.check_open()?;
+impl FileSystem for Client {
+    async fn open_with(&self, path: &FsPath, options: OpenOptions) -> Result<Box<dyn FileReader>> {
+        self.check_open()?;
         let opened = self.read.open(path, options).await;
         let reader = opened.map_err(|error| error.at(path).during("open"))?;
         Ok(Box::new(reader))
     }
 
-    async fn create(&self, path: &FsPath, options: CreateOptions) -> Result<Box<dyn FileWriter>> {
-        self.write.tasks.check_open()?;
+    async fn create_with(
+        &self,
+        path: &FsPath,
+        options: CreateOptions,
+    ) -> Result<Box<dyn FileWriter>> {
+        self.check_open()?;
         let created = self.write.create(path, options).await;
         let writer = created.map_err(|error| error.at(path).during("create"))?;
         Ok(Box::new(writer))
     }
 
-    async fn symlink(
+    async fn symlink_with(
         &self,
         target: &str,
         path: &FsPath,
         options: CreateOptions,
     ) -> Result<FileStatus> {
-        self.write.tasks.check_open()?;
+        self.check_open()?;
         let created = self.write.symlink(target, path, options).await;
         created.map_err(|error| error.at(path).during("link"))
     }
 
-    async fn read_link(&self, path: &FsPath) -> Result<String> {
-        let status = self.stat(path, StatOptions::default()).await?;
-        status.target.ok_or_else(|| {
-            let message = "it is not a symbolic link";
-            FsError::on(ErrorKind::InvalidArgument, path, message).during("read the link")
-        })
-    }
-
-    async fn truncate(&self, path: &FsPath, length: u64) -> Result<()> {
-        self.write.tasks.check_open()?;
-        let result = self.write.truncate(path, length).await;
-        result.map_err(|error| error.at(path).during("truncate"))
-    }
-
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus> {
+        self.check_open()?;
         let freshness = if options.refresh {
             SyncPolicy::Always
         } else if options.stale_ok {
@@ -134,16 +161,26 @@ impl FileSystem for ArustioFileSystem {
     }
 
     async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
+        self.check_open()?;
         let status = self.namespace.locate(directory).await;
         status.map_err(|error| error.during("locate a directory"))
     }
 
     fn list(&self, path: &FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>> {
+        if let Err(error) = self.check_open() {
+            return stream::iter([Err(error)]).boxed();
+        }
         self.namespace.list(path.clone(), options)
     }
 
+    async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {
+        self.check_open()?;
+        let usage = self.namespace.usage(path, options).await;
+        usage.map_err(|error| error.at(path).during("compute the usage of"))
+    }
+
     async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
-        self.write.tasks.check_open()?;
+        self.check_open()?;
         let (namespace, dir) = (Arc::clone(&self.namespace), path.clone());
         let task = async move {
             let mkdir = || namespace.mkdir(&dir, options.clone());
@@ -153,13 +190,13 @@ impl FileSystem for ArustioFileSystem {
         created.map_err(|error| error.at(path).during("create directory"))
     }
 
-    async fn rename(
+    async fn rename_with(
         &self,
         from: &FsPath,
         to: &FsPath,
         options: RenameOptions,
     ) -> Result<RenameSummary> {
-        self.write.tasks.check_open()?;
+        self.check_open()?;
         let (namespace, old, new) = (Arc::clone(&self.namespace), from.clone(), to.clone());
         let task = async move {
             let rename = || namespace.rename(&old, &new, options.clone());
@@ -176,7 +213,7 @@ impl FileSystem for ArustioFileSystem {
     }
 
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary> {
-        self.write.tasks.check_open()?;
+        self.check_open()?;
         let (namespace, name) = (Arc::clone(&self.namespace), path.clone());
         let task = async move {
             let delete = || namespace.delete(&name, options.clone());
@@ -193,70 +230,120 @@ impl FileSystem for ArustioFileSystem {
         expected: AttributeChange,
         guards: Vec<Guard>,
     ) -> Result<FileStatus> {
-        self.write.tasks.check_open()?;
+        self.check_open()?;
         let changed = self
             .namespace
             .set_attributes(path, change, expected, guards)
             .await;
         changed.map_err(|error| error.at(path).during("change the attributes of"))
     }
+}
 
+#[async_trait]
+impl MountControl for Client {
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome> {
-        self.write.tasks.check_open()?;
+        self.check_open()?;
         let (uri, path) = (request.uri.clone(), request.path.clone());
         let mounted = self.namespace.mount(request).await;
         mounted.map_err(|error| error.at_text(&format!("{uri} at {path}")).during("mount"))
     }
 
     async fn update_mount(&self, request: MountRequest) -> Result<MountOutcome> {
-        self.write.tasks.check_open()?;
+        self.check_open()?;
         let path = request.path.clone();
         let updated = self.namespace.update_mount(request).await;
         updated.map_err(|error| error.at(&path).during("update mount"))
     }
 
     async fn check_mount(&self, request: MountRequest) -> Result<MountCheck> {
+        self.check_open()?;
         let uri = request.uri.clone();
         let checked = self.namespace.check_mount(request).await;
         checked.map_err(|error| error.at_text(&uri).during("check"))
     }
 
     async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary> {
-        self.write.tasks.check_open()?;
+        self.check_open()?;
         let unmounted = self.namespace.unmount(path, force).await;
         unmounted.map_err(|error| error.at(path).during("unmount"))
     }
 
     async fn mounts(&self) -> Result<Vec<MountEntry>> {
+        self.check_open()?;
         let mounts = self.namespace.mounts().await;
         mounts.map_err(|error| error.during("list mounts"))
     }
 
     async fn conf(&self, path: &FsPath) -> Result<PathConfView> {
+        self.check_open()?;
         let conf = self.namespace.metadata.path_conf(path).await;
         conf.map_err(|error| error.at(path).during("read settings of"))
     }
 
     async fn set_conf(&self, path: &FsPath, set: PathConf, unset: Vec<String>) -> Result<()> {
-        self.write.tasks.check_open()?;
+        self.check_open()?;
         let changed = self.namespace.set_conf(path, set, unset).await;
         changed.map_err(|error| error.at(path).during("change settings of"))
     }
 
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
+        self.check_open()?;
         let synced = self.namespace.sync(path, options).await;
         synced.map_err(|error| error.at(path).during("sync"))
     }
 
     fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>> {
+        if let Err(error) = self.check_open() {
+            return stream::iter([Err(error)]).boxed();
+        }
         let root = path.clone();
         Arc::clone(&self.namespace.ufs_sync)
             .sync_report(path.clone())
             .map_err(move |error| error.at(&root).during("list the unusable keys under"))
             .boxed()
     }
+}
 
+#[async_trait]
+impl CacheControl for Client {
+    fn load(
+        &self,
+        paths: Vec<FsPath>,
+        options: LoadOptions,
+    ) -> BoxStream<'static, Result<LoadEvent>> {
+        if let Err(error) = self.check_open() {
+            return stream::iter([Err(error)]).boxed();
+        }
+        load::load(Arc::clone(&self.read), paths, options)
+    }
+
+    async fn free(&self, path: &FsPath) -> Result<FreeSummary> {
+        self.check_open()?;
+        let freed = self.free_blocks(path).await;
+        freed.map_err(|error| error.at(path).during("free"))
+    }
+
+    async fn cached_bytes(&self, files: &[FileStatus]) -> Result<Vec<Option<u64>>> {
+        self.check_open()?;
+        Ok(self.read.cache.cached_bytes(files).await)
+    }
+
+    async fn location(&self, path: &FsPath) -> Result<FileLocation> {
+        self.check_open()?;
+        let lookup = async {
+            let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
+            self.read.cache.location(status).await
+        };
+        lookup
+            .await
+            .map_err(|error| error.at(path).during("locate the blocks of"))
+    }
+}
+
+#[async_trait]
+impl RecoveryControl for Client {
     async fn pending(&self) -> Result<Vec<PendingItem>> {
+        self.check_open()?;
         let items = self.write.effects.pending_items().await;
         let items = items.map_err(|error| error.during("list pending operations"))?;
         Ok(items
@@ -266,71 +353,33 @@ impl FileSystem for ArustioFileSystem {
     }
 
     async fn settle_pending(&self) -> Result<PendingReport> {
+        self.check_open()?;
         let report = self.write.effects.settle_pending().await;
         report.map_err(|error| error.during("complete pending operations"))
     }
 
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {
+        self.check_open()?;
         let dismissed = self.write.effects.dismiss_lost_files(lost).await;
         dismissed.map_err(|error| error.during("dismiss the reports of lost files"))
     }
 
-    fn lease_holder(&self) -> Option<LeaseHolder> {
-        Some(self.write.sessions.holder())
+    fn lease_holder(&self) -> LeaseHolder {
+        self.write.sessions.holder()
     }
 
     async fn revoke_sessions(&self, exited: LeaseHolder) -> Result<Vec<PendingItem>> {
-        self.write.tasks.check_open()?;
+        self.check_open()?;
         let revoked = self.write.effects.revoke_sessions(exited).await;
         revoked.map_err(|error| error.during("end the sessions of an exited client"))
     }
-
-    async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {
-        let usage = self.namespace.usage(path, options).await;
-        usage.map_err(|error| error.at(path).during("compute the usage of"))
-    }
-
-    async fn cached_bytes(&self, files: &[FileStatus]) -> Result<Vec<Option<u64>>> {
-        Ok(self.read.cache.cached_bytes(files).await)
-    }
-
-    async fn location(&self, path: &FsPath) -> Result<FileLocation> {
-        let lookup = async {
-            let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
-            self.read.cache.location(status).await
-        };
-        lookup
-            .await
-            .map_err(|error| error.at(path).during("locate the blocks of"))
-    }
-
-    fn load(
-        &self,
-        paths: Vec<FsPath>,
-        options: LoadOptions,
-    ) -> BoxStream<'static, Result<LoadEvent>> {
-        load::load(Arc::clone(&self.read), paths, options)
-    }
-
-    async fn free(&self, path: &FsPath) -> Result<FreeSummary> {
-        let freed = self.free_blocks(path).await;
-        freed.map_err(|error| error.at(path).during("free"))
-    }
-
-    async fn close(&self) -> Result<()> {
-        self.write.tasks.wait_for_required().await;
-        self.write.tasks.stop(self.read.config.fill_linger).await;
-        self.write.sessions.close().await;
-        self.read
-            .mounts
-            .usage_counters
-            .report_final(&*self.namespace.metadata)
-            .await;
-        Ok(())
-    }
 }
 
-impl ArustioFileSystem {
+impl Client {
+    fn check_open(&self) -> Result<()> {
+        self.write.tasks.check_open()
+    }
+
     async fn free_blocks(&self, path: &FsPath) -> Result<FreeSummary> {
         let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
         let recursive = ListOptions {

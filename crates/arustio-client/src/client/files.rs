@@ -1,0 +1,456 @@
+//! The one-call methods of [`Client`], which are named as in `tokio::fs`.
+//!
+//! They are built on the [`FileSystem`] trait. A method that applies to only one kind of entry
+//! checks the kind and then sends its request with a [`Guard`] on the entry's id, so that it cannot
+//! affect an entry that replaced the one it checked.
+
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::{ErrorKind, FsPath};
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
+
+use super::Client;
+use crate::error::{FsError, Result};
+use crate::fs::{
+    CreateOptions, DeleteOptions, FileReader, FileSystem, FileWriter, ListOptions, MkdirOptions,
+    OpenOptions, RenameOptions, StatOptions,
+};
+
+/// The most bytes that `write` copies out of the caller's buffer at a time. It equals the default
+/// part size, and keeps a large write from doubling its memory use.
+const MAX_COPY_BYTES: usize = 8 << 20;
+
+/// How many times a removal checks an entry that other clients keep replacing before it fails.
+const MAX_REMOVE_ATTEMPTS: usize = 16;
+
+/// # One-call methods
+///
+/// A path is absolute, and can be a `&str`, a `String` or an [`FsPath`]. Unlike in `tokio::fs`,
+/// symbolic links are never followed: a link behaves like a small file that contains its target.
+///
+/// In addition to the errors that it lists, every method fails with `InvalidPath` for a malformed
+/// path, `NotADirectory` if an ancestor is a file, `Unavailable` or `Timeout` if the cluster or the
+/// store does not respond, and `Closed` after [`close`](Self::close). A change fails with `ReadOnly`
+/// in a read-only mount, and with `Unknown` if its outcome could not be determined.
+impl Client {
+    /// Reads a whole file into memory. All bytes are from one version of the file.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, `IsADirectory` if it is a directory, `Stale`
+    /// if the file is replaced during the read, and `NoSpace` if the memory cannot be allocated.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// let image = fs.read("/data/train/0001.jpg").await?;
+    /// println!("{} bytes", image.len());
+    /// # Ok(()) }
+    /// ```
+    pub async fn read(&self, path: impl AsRef<str>) -> Result<Vec<u8>> {
+        let reader = self.open(path).await?;
+        let mut chunks = reader.stream(0..u64::MAX);
+        let mut contents = Vec::new();
+        while let Some(chunk) = chunks.try_next().await? {
+            // The version, and so the size, is final only after the first chunk.
+            if contents.is_empty() {
+                let status = reader.status();
+                let size = usize::try_from(status.size).unwrap_or(usize::MAX);
+                if contents.try_reserve_exact(size).is_err() {
+                    let message = format!(
+                        "its {} bytes do not fit in memory; open the file and read it in parts",
+                        status.size
+                    );
+                    let error = FsError::on(ErrorKind::NoSpace, &status.path, message);
+                    return Err(error.during("read"));
+                }
+            }
+            contents.extend_from_slice(&chunk);
+        }
+        Ok(contents)
+    }
+
+    /// Reads a whole file into a string.
+    ///
+    /// # Errors
+    /// Fails like [`read`](Self::read), and with `InvalidArgument` if the file is not valid UTF-8.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// for label in fs.read_to_string("/data/labels.txt").await?.lines() {
+    ///     println!("{label}");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn read_to_string(&self, path: impl AsRef<str>) -> Result<String> {
+        let path = parse(path)?;
+        String::from_utf8(self.read(&path).await?).map_err(|error| {
+            let offset = error.utf8_error().valid_up_to();
+            let message = format!("invalid UTF-8 at byte {offset}; use `read` for binary data");
+            FsError::on(ErrorKind::InvalidArgument, &path, message).during("read")
+        })
+    }
+
+    /// Writes a whole file, replacing any existing one atomically. The data is in the store when
+    /// this returns.
+    ///
+    /// # Errors
+    /// Fails like [`create`](Self::create) and [`FileWriter::commit`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// fs.create_dir_all("/data/runs/7").await?;
+    /// fs.write("/data/runs/7/loss.txt", "0.031\n").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn write(&self, path: impl AsRef<str>, contents: impl AsRef<[u8]>) -> Result<()> {
+        let length = contents.as_ref().len();
+        let options = CreateOptions::new().overwrite(true).length(length as u64);
+        let mut writer = self.create_with(&parse(path)?, options).await?;
+        for chunk in contents.as_ref().chunks(MAX_COPY_BYTES) {
+            writer.write(Bytes::copy_from_slice(chunk)).await?;
+        }
+        writer.commit().await.map(drop)
+    }
+
+    /// Opens a file for reading. The reader is pinned to one version of the file.
+    ///
+    /// Use [`FileSystem::open_with`] to pass options, and wrap the reader in a
+    /// [`SequentialReader`](crate::SequentialReader) for `AsyncRead`.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and `IsADirectory` if it is a directory.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// let file = fs.open("/data/events.parquet").await?;
+    /// let footer = file.read_at(file.status().size.saturating_sub(8), 8).await?;
+    /// assert!(footer.ends_with(b"PAR1"));
+    /// # Ok(()) }
+    /// ```
+    pub async fn open(&self, path: impl AsRef<str>) -> Result<Box<dyn FileReader>> {
+        self.open_with(&parse(path)?, OpenOptions::new()).await
+    }
+
+    /// Starts writing a file. [`FileWriter::commit`] makes it visible, and replaces any existing
+    /// file atomically. **Dropping the writer without a commit discards the data.**
+    ///
+    /// Use [`FileSystem::create_with`] to pass options, and wrap the writer in a
+    /// [`SequentialWriter`](crate::SequentialWriter) for `AsyncWrite`.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the parent directory does not exist, `IsADirectory` if the path is a
+    /// directory, and `Conflict` if another writer keeps the path open for too long.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// let mut file = fs.create("/data/squares.csv").await?;
+    /// for n in 0..1000 {
+    ///     file.write(format!("{n},{}\n", n * n).into()).await?;
+    /// }
+    /// file.commit().await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn create(&self, path: impl AsRef<str>) -> Result<Box<dyn FileWriter>> {
+        let options = CreateOptions::new().overwrite(true);
+        self.create_with(&parse(path)?, options).await
+    }
+
+    /// Returns whether a file, directory or symbolic link exists at `path`.
+    ///
+    /// # Errors
+    /// Fails if that cannot be determined. A path below a file does not exist, and is not an error.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// if !fs.exists("/data/runs/7/_SUCCESS").await? {
+    ///     println!("the run has not finished");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn exists(&self, path: impl AsRef<str>) -> Result<bool> {
+        match self.stat(&parse(path)?, StatOptions::new()).await {
+            Ok(_) => Ok(true),
+            Err(error) => match error.kind() {
+                ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(false),
+                _ => Err(error),
+            },
+        }
+    }
+
+    /// Returns the status of the file, directory or symbolic link at `path`.
+    ///
+    /// The first call for a small file that another application wrote sends one `HEAD` request to
+    /// the store, to determine whether it is a link. [`FileSystem::stat`] avoids that request.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// let status = fs.metadata("/data/model.bin").await?;
+    /// println!("{} bytes, directory: {}", status.size, status.is_dir());
+    /// # Ok(()) }
+    /// ```
+    pub async fn metadata(&self, path: impl AsRef<str>) -> Result<FileStatus> {
+        let options = StatOptions::new().resolve_link(true);
+        self.stat(&parse(path)?, options).await
+    }
+
+    /// Returns the entries of a directory, sorted by name. [`FileSystem::list`] also lists
+    /// recursively.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and `NotADirectory` if it is a file.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// let mut entries = fs.read_dir("/data").await?;
+    /// while let Some(entry) = entries.next_entry().await? {
+    ///     println!("{} {}", entry.size, entry.path);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn read_dir(&self, path: impl AsRef<str>) -> Result<ReadDir> {
+        let path = parse(path)?;
+        let status = self.stat(&path, StatOptions::new()).await;
+        let status = status.map_err(|error| error.as_part_of("list"))?;
+        if !status.is_dir() {
+            let error = FsError::on(ErrorKind::NotADirectory, &path, "it is not a directory");
+            return Err(error.during("list"));
+        }
+        let options = ListOptions::new().guards(guard(&path, &status));
+        Ok(ReadDir(self.list(&path, options).fuse().boxed()))
+    }
+
+    /// Creates a directory.
+    ///
+    /// # Errors
+    /// Returns `AlreadyExists` if the path exists, and `NotFound` if its parent does not.
+    pub async fn create_dir(&self, path: impl AsRef<str>) -> Result<()> {
+        self.mkdir(&parse(path)?, MkdirOptions::new()).await?;
+        Ok(())
+    }
+
+    /// Creates a directory and any missing parents. Succeeds if the directory already exists.
+    ///
+    /// # Errors
+    /// Returns `AlreadyExists` if the path is a file.
+    pub async fn create_dir_all(&self, path: impl AsRef<str>) -> Result<()> {
+        let options = MkdirOptions::new().parents(true).exist_ok(true);
+        self.mkdir(&parse(path)?, options).await?;
+        Ok(())
+    }
+
+    /// Removes a file or a symbolic link. It never removes a directory, even one that concurrently
+    /// replaces the file.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, `IsADirectory` if it is a directory, and
+    /// `Conflict` if other clients keep replacing it.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use arustio_client::ErrorKind;
+    ///
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// match fs.remove_file("/data/runs/7/lock").await {
+    ///     Err(error) if error.kind() == ErrorKind::NotFound => println!("it was not locked"),
+    ///     removed => removed?,
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn remove_file(&self, path: impl AsRef<str>) -> Result<()> {
+        self.remove(&parse(path)?, Removal::File).await
+    }
+
+    /// Removes an empty directory. It never removes a file, even one that concurrently replaces the
+    /// directory.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, `NotADirectory` if it is a file or a link,
+    /// `NotEmpty` if it has entries, and `Conflict` if other clients keep replacing it. Removing a
+    /// mount point is rejected.
+    pub async fn remove_dir(&self, path: impl AsRef<str>) -> Result<()> {
+        self.remove(&parse(path)?, Removal::EmptyDirectory).await
+    }
+
+    /// Removes a directory with all of its contents, or a symbolic link. Other clients see the whole
+    /// tree disappear atomically.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, `NotADirectory` if it is a regular file, and
+    /// `Conflict` if other clients keep replacing it. Removing a mount point, or a tree that
+    /// contains one, is rejected.
+    pub async fn remove_dir_all(&self, path: impl AsRef<str>) -> Result<()> {
+        self.remove(&parse(path)?, Removal::Tree).await
+    }
+
+    /// Renames a file or directory atomically within one mount, replacing a file at `to`.
+    ///
+    /// The objects in the store are moved before this returns, which takes a copy of each object on
+    /// S3. [`FileSystem::rename_with`] can move them in the background.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if `from` or the parent of `to` does not exist. Renaming a mount point or
+    /// across mounts is rejected.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// fs.rename("/data/out/_temporary", "/data/out/2026-01-15").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn rename(&self, from: impl AsRef<str>, to: impl AsRef<str>) -> Result<()> {
+        let (from, to) = (parse(from)?, parse(to)?);
+        let options = RenameOptions::new().replace(true).keep_parent(true);
+        self.rename_with(&from, &to, options).await.map(drop)
+    }
+
+    /// Copies a file's contents and permission bits, replacing a file at `to` atomically, and
+    /// returns the number of bytes copied. A symbolic link is copied as a link.
+    ///
+    /// The data passes through this process, so the paths can be in different mounts.
+    ///
+    /// # Errors
+    /// Fails like [`open`](Self::open) for `from`, and like [`write`](Self::write) for `to`. Returns
+    /// `Stale` if `from` is replaced during the copy.
+    pub async fn copy(&self, from: impl AsRef<str>, to: impl AsRef<str>) -> Result<u64> {
+        let (from, to) = (parse(from)?, parse(to)?);
+        let source = self.metadata(&from).await;
+        let source = source.map_err(|error| error.as_part_of("copy"))?;
+        let options = CreateOptions::new().overwrite(true);
+        if let Some(target) = &source.target {
+            return Ok(self.symlink_with(target, &to, options).await?.size);
+        }
+        let mut options = options.length(source.size);
+        options.attributes.mode = Some(source.mode);
+        let reader = self.open(&from).await?;
+        let mut writer = self.create_with(&to, options).await?;
+        let mut chunks = reader.stream(0..u64::MAX);
+        while let Some(chunk) = chunks.try_next().await? {
+            writer.write(chunk).await?;
+        }
+        Ok(writer.commit().await?.status.size)
+    }
+
+    /// Returns the target of a symbolic link.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and `InvalidArgument` if it is not a link.
+    pub async fn read_link(&self, path: impl AsRef<str>) -> Result<String> {
+        let status = self.metadata(path).await?;
+        status.target.ok_or_else(|| {
+            let message = "it is not a symbolic link";
+            FsError::on(ErrorKind::InvalidArgument, &status.path, message).during("read the link")
+        })
+    }
+
+    /// Creates a symbolic link at `link`. `target` is stored verbatim and need not exist.
+    ///
+    /// # Errors
+    /// Returns `AlreadyExists` if `link` exists, `NotFound` if its parent does not, and
+    /// `InvalidPath` if `target` is empty or longer than 4,095 bytes.
+    pub async fn symlink(&self, target: impl AsRef<str>, link: impl AsRef<str>) -> Result<()> {
+        let (link, options) = (parse(link)?, CreateOptions::new());
+        self.symlink_with(target.as_ref(), &link, options).await?;
+        Ok(())
+    }
+
+    async fn remove(&self, path: &FsPath, removal: Removal) -> Result<()> {
+        let is_tree = removal == Removal::Tree;
+        for _ in 0..MAX_REMOVE_ATTEMPTS {
+            let status = self.stat(path, StatOptions::new().resolve_link(is_tree));
+            let status = status.await.map_err(|error| error.as_part_of("remove"))?;
+            if let Some((kind, message)) = removal.rejects(&status) {
+                return Err(FsError::on(kind, path, message).during("remove"));
+            }
+            let options = DeleteOptions::new()
+                .recursive(is_tree)
+                .keep_parent(true)
+                .guards(guard(path, &status));
+            match self.delete(path, options).await {
+                Err(error) if error.kind() == ErrorKind::Moved => {}
+                deleted => return deleted.map(drop),
+            }
+        }
+        let message = "other clients keep replacing it; retry when they have stopped";
+        Err(FsError::on(ErrorKind::Conflict, path, message).during("remove"))
+    }
+}
+
+/// The entries of a directory, as returned by [`Client::read_dir`]. It is also a [`Stream`].
+pub struct ReadDir(BoxStream<'static, Result<FileStatus>>);
+
+impl ReadDir {
+    /// Returns the next entry, or `None` after the last one or after an error.
+    ///
+    /// # Errors
+    /// Returns `Moved` if the directory is renamed or removed during the listing.
+    pub async fn next_entry(&mut self) -> Result<Option<FileStatus>> {
+        self.0.try_next().await
+    }
+}
+
+impl Stream for ReadDir {
+    type Item = Result<FileStatus>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(cx)
+    }
+}
+
+impl fmt::Debug for ReadDir {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReadDir").finish_non_exhaustive()
+    }
+}
+
+/// What a call may remove.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Removal {
+    File,
+    EmptyDirectory,
+    Tree,
+}
+
+impl Removal {
+    /// Returns the kind and message of the error if this removal does not apply to `entry`.
+    fn rejects(self, entry: &FileStatus) -> Option<(ErrorKind, &'static str)> {
+        match self {
+            Self::File if entry.is_dir() => Some((
+                ErrorKind::IsADirectory,
+                "it is a directory; use `remove_dir` or `remove_dir_all`",
+            )),
+            Self::File => None,
+            Self::Tree if entry.is_link() => None,
+            Self::EmptyDirectory | Self::Tree => (!entry.is_dir()).then_some((
+                ErrorKind::NotADirectory,
+                "it is not a directory; use `remove_file`",
+            )),
+        }
+    }
+}
+
+fn parse(path: impl AsRef<str>) -> Result<FsPath> {
+    Ok(FsPath::new(path.as_ref())?)
+}
+
+/// Returns the guards that require `path` to still be the entry that `status` describes.
+fn guard(path: &FsPath, status: &FileStatus) -> Vec<Guard> {
+    vec![Guard {
+        path: path.clone(),
+        id: status.id,
+    }]
+}

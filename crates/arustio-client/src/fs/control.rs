@@ -1,0 +1,158 @@
+//! The traits that manage a file system instead of accessing its files: mounts and path settings,
+//! the block cache, and pending operations.
+
+use std::fmt;
+
+use arustio_types::FsPath;
+use arustio_types::meta::FileStatus;
+use arustio_types::meta::mount::MountEntry;
+use arustio_types::meta::setting::PathConf;
+use async_trait::async_trait;
+use futures::stream::BoxStream;
+
+use super::{
+    FileLocation, FreeSummary, LeaseHolder, LoadEvent, LoadOptions, MountCheck, MountOutcome,
+    MountRequest, PathConfView, PendingItem, PendingReport, SyncFinding, SyncOptions, SyncSummary,
+    UnmountSummary,
+};
+use crate::error::Result;
+
+/// Mounts stores, changes the settings of paths, and refreshes metadata from stores.
+///
+/// # Contract
+///
+/// The contract of [`FileSystem`](crate::FileSystem#contract) applies. A change to a mount or a
+/// setting is replicated before the call returns, and affects all clients of the cluster.
+#[async_trait]
+pub trait MountControl: Send + Sync + fmt::Debug {
+    /// Mounts a store at a path of the namespace, after testing access to it and probing its
+    /// capabilities.
+    ///
+    /// Mounting the same URI with the same options again succeeds and sets
+    /// [`MountOutcome::already_mounted`].
+    ///
+    /// # Errors
+    /// Fails if the URI or an option is invalid or the store cannot be accessed. Returns `Conflict`
+    /// if the store overlaps that of another mount and both are writable (see N7 in
+    /// `docs/semantics.md`).
+    async fn mount(&self, request: MountRequest) -> Result<MountOutcome>;
+
+    /// Replaces the options and credentials of an existing mount, after testing access to the store
+    /// with them. Secrets that `request` omits keep their values.
+    async fn update_mount(&self, request: MountRequest) -> Result<MountOutcome>;
+
+    /// Runs the store checks of [`mount`](Self::mount) and returns their results, without mounting
+    /// anything.
+    async fn check_mount(&self, request: MountRequest) -> Result<MountCheck>;
+
+    /// Removes the mount at `path` from the namespace, together with its metadata and cached
+    /// blocks. The objects in the store are never touched (guarantee N8).
+    ///
+    /// # Errors
+    /// Returns `Conflict` if the mount has unfinished writes or pending store operations, unless
+    /// `force` is set. With `force`, they are abandoned and listed in the result.
+    async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary>;
+
+    /// Returns all mounts, sorted by path.
+    async fn mounts(&self) -> Result<Vec<MountEntry>>;
+
+    /// Returns the settings of a path: those set on the path itself, and the effective ones
+    /// including inherited values.
+    async fn conf(&self, path: &FsPath) -> Result<PathConfView>;
+
+    /// Changes the settings of a path: applies the values in `set`, and removes the settings whose
+    /// canonical keys are in `unset`.
+    async fn set_conf(&self, path: &FsPath, set: PathConf, unset: Vec<String>) -> Result<()>;
+
+    /// Refreshes the metadata of `path` from the store now, regardless of `sync.interval`, and
+    /// returns counts of the changes found.
+    async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary>;
+
+    /// Lists the store below `path` and returns a stream of the keys that are not valid paths, and
+    /// so are missing from the namespace (guarantee U3).
+    ///
+    /// `path` need not exist, because deleting a directory leaves such keys in the store.
+    fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>>;
+}
+
+/// Loads files into the block cache, evicts them, and reports what is cached.
+///
+/// # Contract
+///
+/// The contract of [`FileSystem`](crate::FileSystem#contract) applies. No method changes a file or
+/// the data that a read returns, so every call can be canceled and retried.
+#[async_trait]
+pub trait CacheControl: Send + Sync + fmt::Debug {
+    /// Prefetches all files at and below `paths` into the block cache, and returns a stream of
+    /// progress events.
+    ///
+    /// Files and blocks are loaded concurrently, with bounded memory. Data that is already cached
+    /// is not read again. If several clients load or read the same range, only one of them fetches
+    /// it from the store.
+    ///
+    /// If a file is reported without an error, the nodes that own its blocks have acknowledged all
+    /// of its data. The failure of one file is reported in its [`LoadedFile`] and does not stop the
+    /// load, whereas an `Err` item ends the stream. Dropping the stream cancels the load; data that
+    /// was already loaded stays cached.
+    fn load(
+        &self,
+        paths: Vec<FsPath>,
+        options: LoadOptions,
+    ) -> BoxStream<'static, Result<LoadEvent>>;
+
+    /// Evicts the cached blocks of all files at and below `path`. The files themselves are not
+    /// changed.
+    async fn free(&self, path: &FsPath) -> Result<FreeSummary>;
+
+    /// Returns how many bytes of each file are cached on block nodes, in the order of `files`.
+    ///
+    /// An element is `None` for a directory, or if the amount cannot be determined. The values are
+    /// estimates while other clients read or write.
+    async fn cached_bytes(&self, files: &[FileStatus]) -> Result<Vec<Option<u64>>>;
+
+    /// Returns which block nodes own the blocks of a file, and how much of the file each node has
+    /// cached. The amounts are estimates while other clients read or write.
+    async fn location(&self, path: &FsPath) -> Result<FileLocation>;
+}
+
+/// Lists and completes the operations that clients have left unfinished.
+///
+/// Applications rarely need this trait, because clients and servers recover automatically.
+///
+/// # Contract
+///
+/// The contract of [`FileSystem`](crate::FileSystem#contract) applies. One client at a time executes
+/// a pending operation, so any number of clients may call these methods concurrently.
+#[async_trait]
+pub trait RecoveryControl: Send + Sync + fmt::Debug {
+    /// Returns the unfinished writes, pending store operations and reports of lost files, oldest
+    /// first.
+    async fn pending(&self) -> Result<Vec<PendingItem>>;
+
+    /// Completes all unfinished writes and pending store operations that no client is executing,
+    /// and returns a report that includes any failures. A rename that cannot be completed is rolled
+    /// back to the old path.
+    ///
+    /// If a client gave up an operation after a request that got no response, the store may still
+    /// execute that request. This waits up to `pending_wait` for such requests to expire (see P5 in
+    /// `docs/semantics.md`).
+    async fn settle_pending(&self) -> Result<PendingReport>;
+
+    /// Removes reports of files that a rename could not move ([`PendingKind::LostFile`]) from the
+    /// pending list. Call it after they have been shown to the user. Items that are no longer
+    /// listed, or have changed, are ignored.
+    async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()>;
+
+    /// Returns this client's identity for [`revoke_sessions`](Self::revoke_sessions).
+    fn lease_holder(&self) -> LeaseHolder;
+
+    /// Ends the metadata sessions of a client whose process has exited, without waiting for their
+    /// leases to expire. Returns the exited client's unfinished writes and store operations. The
+    /// calling client finishes them in the background, after waiting `late_request` so that the
+    /// store can no longer execute the exited client's requests (guarantee P5).
+    ///
+    /// The caller must be certain that the process has exited. A process that is still running
+    /// could send a request that overwrites or deletes newer data. Fails if the metadata service is
+    /// unavailable.
+    async fn revoke_sessions(&self, exited: LeaseHolder) -> Result<Vec<PendingItem>>;
+}

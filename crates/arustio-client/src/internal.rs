@@ -1,0 +1,31 @@
+//! The parts of the client that other Arustio crates and their tests use.
+//!
+//! Nothing in this module is part of the public API, and any release may change it.
+
+pub mod bandwidth_limiter {
+    pub use crate::bandwidth_limiter::*;
+}
+
+pub mod block {
+    pub use crate::block::*;
+}
+
+pub mod entropy {
+    pub use crate::entropy::*;
+}
+
+pub mod metadata {
+    pub use crate::metadata::*;
+}
+
+pub mod mount_table {
+    pub use crate::mount_table::*;
+}
+
+pub mod net {
+    pub use crate::net::*;
+}
+
+pub mod token {
+    pub use crate::token::*;
+}
