@@ -7,7 +7,7 @@
 //!
 //! The mount table lists an overlay's layers as they were spelled when it was mounted. They may be
 //! relative, or may have been renamed since. They can therefore prove an overlap but never rule one out,
-//! and a mirror that an overlay could affect must be forced.
+//! and a mirror that crosses the boundary of an overlay must be forced.
 
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ struct Location {
 #[derive(Debug)]
 struct Overlay {
     mount_point: PathBuf,
-    /// Whether the side is inside the overlay, rather than above its mount point.
+    /// Whether all of the side is in the overlay: it is below the mount point, and no other mount is.
     contains_side: bool,
 }
 
@@ -44,6 +44,27 @@ impl Location {
         self.store == other.store
             && (self.path.starts_with(&other.path) || other.path.starts_with(&self.path))
     }
+}
+
+/// Returns an overlay that `locations` use, unless `others` are inside the same one. In that case,
+/// comparing their paths is enough.
+fn unshared_overlay<'a>(locations: &'a [Location], others: &[Location]) -> Option<&'a Overlay> {
+    let is_inside = |location: &Location| {
+        location
+            .overlay
+            .as_ref()
+            .is_some_and(|overlay| overlay.contains_side)
+    };
+    let is_shared = |location: &Location| {
+        is_inside(location)
+            && others
+                .iter()
+                .any(|other| other.store == location.store && is_inside(other))
+    };
+    locations
+        .iter()
+        .filter(|location| !is_shared(location))
+        .find_map(|location| location.overlay.as_ref())
 }
 
 /// Checks that the source of a mirror shares no data with its target, even through different
@@ -87,9 +108,8 @@ impl OverlapCheck {
                 return Err(copy_error(ErrorKind::InvalidArgument, source, message));
             }
         }
-        let overlay = self
-            .unverified_overlay(&locations, &self.target_locations)
-            .or_else(|| self.unverified_overlay(&self.target_locations, &locations));
+        let overlay = unshared_overlay(&locations, &self.target_locations)
+            .or_else(|| unshared_overlay(&self.target_locations, &locations));
         match overlay {
             Some(overlay) if !self.force => {
                 let message = format!(
@@ -102,35 +122,6 @@ impl OverlapCheck {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Returns an overlay among `locations` that could have a layer among `others`.
-    fn unverified_overlay<'a>(
-        &self,
-        locations: &'a [Location],
-        others: &[Location],
-    ) -> Option<&'a Overlay> {
-        // A layer can be in the namespace if the host has a FUSE mount of it.
-        let mut table = self.table.get()?.iter();
-        let could_be_layer = others.iter().any(|other| other.store.is_empty())
-            || table.any(|mount| mount.namespace_path().is_some());
-        let is_inside = |location: &Location| {
-            location
-                .overlay
-                .as_ref()
-                .is_some_and(|overlay| overlay.contains_side)
-        };
-        // Two sides inside the same overlay have already been compared by their paths.
-        let is_shared = |location: &Location| {
-            is_inside(location)
-                && others
-                    .iter()
-                    .any(|other| other.store == location.store && is_inside(other))
-        };
-        locations
-            .iter()
-            .filter(|location| could_be_layer && !is_shared(location))
-            .find_map(|location| location.overlay.as_ref())
     }
 
     fn table(&self, place: &TreePath) -> Result<&[SystemMount]> {
@@ -200,7 +191,12 @@ impl OverlapCheck {
                 let overlay =
                     (mount.fs_type == "overlay" && !is_root(&mount.device)).then(|| Overlay {
                         mount_point: mount.path.clone(),
-                        contains_side: path.starts_with(&mount.path),
+                        contains_side: path.starts_with(&mount.path)
+                            && table
+                                .iter()
+                                .filter(|other| other.path.starts_with(&mount.path))
+                                .count()
+                                == 1,
                     });
                 all_locations.push(Location {
                     label: format!("{} on {store}", inner.display()),

@@ -532,6 +532,17 @@ fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
         let (from, to) = (local("disk/merged/d"), local("disk/copy"));
         cluster.cli(&["fs", "mirror", "--delete", "--force", &from, &to]);
         assert!(disk.0.join("copy/sub/f").exists());
+
+        // Both paths are in the overlay, but the source is a bind mount of a layer.
+        fs::create_dir(disk.0.join("merged/bound")).unwrap();
+        let bound = SmallDisk(disk.0.join("merged/bound"));
+        rustix::mount::mount_bind(disk.0.join("renamed/d/sub"), &bound.0).unwrap();
+        let done = mirror(&local("disk/merged/bound"), &local("disk/merged/d"));
+        assert!(
+            done.code != 0 && done.stderr.contains("--force"),
+            "{done:?}"
+        );
+        assert!(disk.0.join("merged/d/sub/f").exists());
     });
 }
 
