@@ -297,7 +297,8 @@ impl UfsOptions {
             "false" | "no" | "off" | "0" => Ok(Some(false)),
             _ => Err(ConfigError::InvalidOption {
                 key,
-                reason: format!("expected true or false, not {value:?}"),
+                // Do not echo the value: it may be a list of options that includes a secret.
+                reason: "expected true or false; repeat -o for each option".to_owned(),
             }),
         }
     }

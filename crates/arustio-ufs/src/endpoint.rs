@@ -1,7 +1,7 @@
 //! Validates a mount's endpoint and region. They are untrusted input and determine where requests
 //! are sent.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use crate::config::UfsOptions;
 use crate::error::ConfigError;
@@ -21,6 +21,9 @@ pub(crate) fn checked_region(region: &str) -> Result<String, ConfigError> {
     }
 }
 
+/// The IPv6 address of the EC2 instance metadata service, which is outside the link-local range.
+const EC2_METADATA_V6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+
 /// Returns whether `host` is a link-local IP address. Cloud metadata services use such addresses to
 /// issue credentials to any process on the machine.
 fn is_link_local(host: &str) -> bool {
@@ -29,7 +32,9 @@ fn is_link_local(host: &str) -> bool {
         Ok(IpAddr::V4(address)) => address.is_link_local(),
         Ok(IpAddr::V6(address)) => {
             let inner = address.to_ipv4_mapped();
-            address.is_unicast_link_local() || inner.is_some_and(|inner| inner.is_link_local())
+            address == EC2_METADATA_V6
+                || address.is_unicast_link_local()
+                || inner.is_some_and(|inner| inner.is_link_local())
         }
         Err(_) => false,
     }
@@ -76,7 +81,7 @@ pub(crate) fn checked_endpoint(endpoint: &str) -> Result<String, ConfigError> {
         Some(_) if url.host_str().is_some_and(is_link_local) => {
             reject("link-local addresses are not allowed")
         }
-        Some(_) if uri.path() == "/" && uri.query().is_none() => {
+        Some(_) if uri.path() == "/" && uri.query().is_none() && url.fragment().is_none() => {
             Ok(with_scheme.trim_end_matches('/').to_owned())
         }
         Some(_) => reject("specify the scheme, host and port only; the bucket belongs in the URI"),

@@ -273,8 +273,10 @@ struct Hint<'a>(&'a UfsError);
 impl fmt::Display for Hint<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            UfsError::Unreachable { endpoint, .. } => {
-                write!(f, ". Is it running? From this machine try: curl {endpoint}")
+            UfsError::Unreachable { what, .. } if what.contains("certificate") => f.write_str(
+                ". If a private authority issued the certificate, set SSL_CERT_FILE to its CA certificate",
+            ),
+            UfsError::Unreachable { endpoint, .. } => { write!(f, ". Is it running? From this machine try: curl {endpoint}")
             }
             UfsError::ProxyUnreachable { variable, .. } => write!(
                 f,

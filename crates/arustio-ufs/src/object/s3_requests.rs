@@ -136,6 +136,18 @@ impl BucketClient {
 
     async fn sign(&self, request: &mut HttpRequest, body: Option<&[u8]>) -> Result<(), Fault> {
         let credential = self.credential_chain.credentials().await?;
+        // The signer panics if a key ID or token is not a valid header value.
+        let mut sent = credential.token.iter().chain([&credential.key_id]);
+        if sent.any(|text| {
+            !text
+                .bytes()
+                .all(|byte| byte.is_ascii_graphic() || byte == b' ')
+        }) {
+            return Err(Fault::NoCredentials(
+                "the access key ID or the session token contains a line break or another character \
+                 that is not printable ASCII".to_owned(),
+            ));
+        }
         let authorizer = AwsAuthorizer::new(&credential, "s3", &self.region)
             .with_sign_payload(body.is_some())
             .with_request_payer(self.request_payer);

@@ -90,6 +90,18 @@ impl S3Settings {
                 reason: "it is disabled, but the endpoint is http://".to_owned(),
             });
         }
+        // The bucket name becomes part of the host, which can make a valid endpoint invalid or
+        // link-local. The request signer panics on an invalid URL.
+        if !settings.path_style && checked_endpoint(&settings.bucket_url()).is_err() {
+            return Err(ConfigError::InvalidOption {
+                key: "path_style",
+                reason: format!(
+                    "the bucket name and the endpoint do not form a usable host name ({}); set \
+                     path_style=true",
+                    settings.authority()
+                ),
+            });
+        }
         Ok(settings)
     }
 
@@ -354,6 +366,8 @@ mod tests {
             ("http://999.0.0.1", "not a valid URL"),
             ("http://h:9000,region=x", "repeat -o"),
             ("http://0xa9fea9fe", "link-local"),
+            ("http://[fd00:ec2::254]", "link-local"),
+            ("http://h:9000#x", "host and port only"),
         ] {
             let message = error(&[("endpoint", endpoint)]);
             assert!(message.contains(expected), "{message}");
@@ -363,6 +377,15 @@ mod tests {
                 .contains("set both access_key_id and secret_access_key")
         );
         assert!(error(&[("path_style", "maybe")]).contains("true or false"));
+        let subdomain_of_ip = [
+            ("endpoint", "http://127.0.0.1:9000"),
+            ("path_style", "false"),
+        ];
+        assert!(error(&subdomain_of_ip).contains("set path_style=true"));
+        let options = [("endpoint", "http://254"), ("path_style", "false")];
+        let request = OpenRequest::parse("s3://169.254.169", options, Environment::default());
+        assert!(S3Settings::new(&request.unwrap()).is_err());
+        assert!(!error(&[("path_style", "true,secret_access_key=hidden")]).contains("hidden"));
         let both = [("endpoint", "http://h"), ("allow_http", "false")];
         assert!(error(&both).contains("endpoint is http://"));
         assert!(error(&[("region", "evil.example/")]).contains("letters, digits"));
