@@ -149,7 +149,7 @@ pub(crate) async fn fs(
             report,
             path,
             target: None,
-        } => sync::sync(fs, &mut out, &path, recursive, report).await,
+        } => sync::sync(fs, &mut out, &path, recursive, report, global.quiet).await,
         FsCommand::Sync { .. } => Err(sync::use_mirror_error()),
         FsCommand::Pending { settle: false } => sync::pending(fs, &mut out).await,
         FsCommand::Pending { settle: true } => sync::settle(fs, &mut out).await,

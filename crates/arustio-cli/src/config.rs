@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use arustio_client::{ByteSize, ClientConfig, FsError};
 use arustio_types::ErrorKind;
-use arustio_types::redact::redact_url;
+use arustio_types::redact::{redact_toml_error, redact_url};
 
 use crate::args::Global;
 
@@ -112,15 +112,7 @@ fn read(path: &Path) -> Result<ClientConfig, FsError> {
 /// Returns the TOML parser's error message, with a suggestion if an unknown key resembles a known
 /// one.
 fn explain(error: &toml::de::Error) -> String {
-    // Omit the quoted line and any quoted string value, which may be a secret.
-    let text = error.to_string();
-    let lines: Vec<_> = text.lines().filter(|line| !line.contains(" |")).collect();
-    let mut text = lines.join("\n").trim_end().to_owned();
-    if let Some((before, rest)) = text.split_once("invalid type: string \"")
-        && let Some((_, expected)) = rest.rsplit_once("\", expected")
-    {
-        text = format!("{before}invalid type: string, expected{expected}");
-    }
+    let text = redact_toml_error(&error.to_string());
     let mut quoted = error.message().split('`').skip(1).step_by(2);
     let unknown = quoted
         .next()
@@ -141,9 +133,10 @@ fn check_address(address: &str) -> Result<(), FsError> {
     let port = address
         .rsplit_once(':')
         .map(|(_, port)| port.parse::<u16>());
-    if matches!(port, Some(Ok(_))) {
+    if matches!(port, Some(Ok(_))) && !address.contains('@') {
         return Ok(());
     }
+    let address = redact_url(address);
     let message =
         format!("invalid address {address:?}: expected host:port, such as 127.0.0.1:7411");
     Err(FsError::new(ErrorKind::InvalidArgument, message))

@@ -11,6 +11,7 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::redact::redact_url;
 use arustio_types::{FsPath, InodeId};
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream};
@@ -206,8 +207,10 @@ impl FileSystem for Client {
         moved.map_err(|error| {
             let error = error.at(from);
             let subject = error.path().and_then(|path| FsPath::new(path).ok());
-            let is_destination =
-                subject.is_some_and(|path| to.starts_with(&path) && !from.starts_with(&path));
+            let is_destination = subject.is_some_and(|path| {
+                path != *from
+                    && (path == *to || (to.starts_with(&path) && !from.starts_with(&path)))
+            });
             error.during(if is_destination { "move to" } else { "move" })
         })
     }
@@ -243,7 +246,7 @@ impl FileSystem for Client {
 impl MountControl for Client {
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome> {
         self.check_open()?;
-        let (uri, path) = (request.uri.clone(), request.path.clone());
+        let (uri, path) = (redact_url(&request.uri), request.path.clone());
         let mounted = self.namespace.mount(request).await;
         mounted.map_err(|error| error.at_text(&format!("{uri} at {path}")).during("mount"))
     }
@@ -257,7 +260,7 @@ impl MountControl for Client {
 
     async fn check_mount(&self, request: MountRequest) -> Result<MountCheck> {
         self.check_open()?;
-        let uri = request.uri.clone();
+        let uri = redact_url(&request.uri);
         let checked = self.namespace.check_mount(request).await;
         checked.map_err(|error| error.at_text(&uri).during("check"))
     }

@@ -297,8 +297,14 @@ pub struct InvalidPath {
 
 impl InvalidPath {
     fn new(path: &str, component: &str, fault: PathFault) -> Self {
+        // A store URI that was passed instead of a path may contain credentials.
+        let is_uri = !path.starts_with('/') && path.contains("://");
         Self {
-            path: shorten(path),
+            path: if is_uri {
+                shorten(&crate::redact::redact_url(path))
+            } else {
+                shorten(path)
+            },
             component: shorten(component),
             fault,
         }

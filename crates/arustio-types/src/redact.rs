@@ -1,4 +1,4 @@
-//! Removes secrets from URLs before they are displayed.
+//! Removes secrets from URLs and parser errors before they are displayed.
 
 /// Returns `text` with the parts of a URL that may hold a secret replaced by `REDACTED`: everything
 /// before an `@`, and the query. The scheme is optional, and the text need not be a valid URL.
@@ -16,4 +16,17 @@ pub fn redact_url(text: &str) -> String {
         Some((_, host)) => format!("{scheme}REDACTED@{host}{query}"),
         None => format!("{scheme}{address}{query}"),
     }
+}
+
+/// Returns the text of a TOML parser's error without the quoted line and without a quoted string
+/// value, since either may hold a secret. The line and column numbers remain.
+pub fn redact_toml_error(text: &str) -> String {
+    let lines: Vec<_> = text.lines().filter(|line| !line.contains(" |")).collect();
+    let text = lines.join("\n").trim_end().to_owned();
+    if let Some((before, rest)) = text.split_once("invalid type: string \"")
+        && let Some((_, expected)) = rest.rsplit_once("\", expected")
+    {
+        return format!("{before}invalid type: string, expected{expected}");
+    }
+    text
 }

@@ -235,7 +235,10 @@ fn details(out: &mut Output, entry: &MountEntry) -> Result<(), FsError> {
         ))?;
     }
     if let Some(bound) = &spec.bound_to {
-        out.line(&format!("    bound to {}", printable(bound)))?;
+        out.line(&format!(
+            "    usable only on host or process: {}",
+            printable(bound)
+        ))?;
     }
     if matches!(spec.credential, Credential::Provider) {
         out.line(

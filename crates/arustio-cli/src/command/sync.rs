@@ -22,6 +22,7 @@ pub(crate) async fn sync(
     path: &OsStr,
     recursive: bool,
     report: bool,
+    quiet: bool,
 ) -> Result<u8, FsError> {
     let path = fs_path(path)?;
     if report {
@@ -36,9 +37,9 @@ pub(crate) async fn sync(
                 out.line(&format!("{}\t{}", printable(&finding.key), finding.reason))?;
             }
         }
-        if is_empty && !out.is_json() {
+        if is_empty && !quiet && !out.is_json() {
             eprintln!(
-                "every object key under {} is a valid path",
+                "no invalid keys in the store of {} (mounts below it were not checked)",
                 printable(path.as_str())
             );
         }

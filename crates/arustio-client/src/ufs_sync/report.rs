@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use arustio_types::FsPath;
 use arustio_types::meta::QueryResponse;
+use arustio_types::{ErrorKind, FsPath};
 use arustio_ufs::key::{KeyFault, classify_key};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use super::{UfsSync, unmounted_error};
+use super::UfsSync;
 use crate::error::{FsError, Result};
 use crate::fs::SyncFinding;
 use crate::metadata::unexpected;
@@ -28,10 +28,11 @@ impl UfsSync {
                 QueryResponse::Absent(absent) => absent.mount,
                 other => return Err(unexpected("querying a path", &other)),
             };
-            let mounted = self
-                .mounts
-                .mounted(mount.ok_or_else(|| unmounted_error(&path))?)
-                .await?;
+            let mount = mount.ok_or_else(|| {
+                let message = "it is not in any store; give a path in a mount";
+                FsError::on(ErrorKind::InvalidArgument, &path, message)
+            })?;
+            let mounted = self.mounts.mounted(mount).await?;
             findings(mounted, path)
         };
         futures::stream::once(start).try_flatten().boxed()

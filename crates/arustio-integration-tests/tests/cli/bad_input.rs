@@ -26,6 +26,33 @@ async fn invalid_mounts_are_rejected_with_the_reason() {
 }
 
 #[tokio::test]
+async fn c1_malformed_credentials_cause_no_panic_and_are_not_printed() {
+    let env = TestEnv::start().await;
+    let endpoint = format!("endpoint={}", env.s3.endpoint());
+    let uri = "s3://user:hidden@test-bucket";
+    let mount = |key_id, token| {
+        let options = [endpoint.as_str(), key_id, token, "secret_access_key=hidden"];
+        let mut args = vec!["fs", "mount", "/data", "s3://test-bucket"];
+        args.extend(options.into_iter().flat_map(|option| ["-o", option]));
+        args
+    };
+    for (args, expected) in [
+        (mount("access_key_id=a\rb", "session_token=t"), "line break"),
+        (mount("access_key_id=a", "session_token=t\nu"), "line break"),
+        (vec!["fs", "mount", "/data", uri], "REDACTED"),
+        (vec!["fs", "mount", "--check", "/data", uri], "REDACTED"),
+        (vec!["fs", "ls", uri], "REDACTED"),
+        (vec!["fs", "cp", uri, "/data/f"], "REDACTED"),
+    ] {
+        let output = env.run(&args).await;
+        assert!(
+            output.stderr.contains(expected) && !output.stderr.contains("hidden"),
+            "{output:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn bad_key_endpoint_option_or_scheme_gives_an_actionable_error() {
     let env = TestEnv::start().await;
     let endpoint = format!("endpoint={}", env.s3.endpoint());

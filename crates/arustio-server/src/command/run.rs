@@ -54,6 +54,8 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     let env = environment();
     let loaded = config::load(args, &env)?;
     if args.print_config {
+        // A store URI with credentials is invalid, and must not be printed.
+        loaded.config.recovery.parsed_stores()?;
         print_stdout(&config::print(&loaded)?)?;
         return Ok(ExitCode::SUCCESS);
     }

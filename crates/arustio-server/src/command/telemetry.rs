@@ -3,7 +3,7 @@
 //! Only the binary installs these. A server that is embedded in a test or another application logs
 //! through the existing subscriber.
 
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
 use crate::config::{LogConfig, LogFormat};
@@ -16,10 +16,11 @@ use crate::error::ServerError;
 ///
 /// Fails if the filter is invalid or a subscriber is already installed.
 pub fn install(config: &LogConfig, filter: Option<&String>) -> Result<(), ServerError> {
+    let filter = filter.filter(|text| !text.trim().is_empty());
     let text = filter.unwrap_or(&config.filter);
-    let filter: Targets = text.parse().map_err(|error| ServerError::Setting {
+    let filter = parse_filter(text).map_err(|reason| ServerError::Setting {
         setting: "log.filter (or ARUSTIO_LOG)".to_owned(),
-        reason: format!("{text:?} is not a valid log filter: {error}"),
+        reason: format!("{text:?} is not a valid log filter: {reason}"),
     })?;
     let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     let layer = match config.format {
@@ -33,6 +34,30 @@ pub fn install(config: &LogConfig, filter: Option<&String>) -> Result<(), Server
     Ok(())
 }
 
+/// Parses a log filter. [`Targets`] takes any unknown word for a module name, so a misspelled level
+/// would hide all messages. A word without a level must therefore look like a module.
+fn parse_filter(text: &str) -> Result<Targets, String> {
+    let directives: Vec<&str> = text
+        .split(',')
+        .map(str::trim)
+        .filter(|part| !part.is_empty())
+        .collect();
+    let is_misspelled = |word: &&&str| {
+        !word.contains(['=', '_', ':'])
+            && **word != "arustio"
+            && word.parse::<LevelFilter>().is_err()
+    };
+    if let Some(word) = directives.iter().find(is_misspelled) {
+        return Err(format!(
+            "{word:?} is not a level; use error, warn, info, debug, trace or MODULE=LEVEL"
+        ));
+    }
+    directives
+        .join(",")
+        .parse()
+        .map_err(|error| format!("{error}"))
+}
+
 /// Installs a hook that logs any panic and aborts the process, because a partially working metadata
 /// node is worse than a dead one.
 fn abort_on_panic() {
@@ -42,4 +67,21 @@ fn abort_on_panic() {
         previous_hook(panic);
         std::process::abort();
     }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_typo_in_the_filter_does_not_hide_warnings() {
+        assert!(parse_filter("warning").unwrap_err().contains("not a level"));
+        for text in ["info,", "warn, arustio_meta=debug", "arustio_server"] {
+            let filter = parse_filter(text).unwrap();
+            assert!(
+                filter.would_enable("arustio_server", &tracing::Level::WARN),
+                "{text}"
+            );
+        }
+    }
 }

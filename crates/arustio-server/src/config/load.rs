@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use arustio_types::redact::redact_toml_error;
 use serde::Serialize;
 use toml::{Table, Value};
 
@@ -340,7 +341,7 @@ fn deserialize(table: Table, source: &str) -> Result<ServerConfig, ServerError> 
 
 /// Returns the parser's error message. For an unknown key, appends the closest known key.
 fn error_with_suggestion(error: &toml::de::Error) -> String {
-    let text = error.to_string().trim_end().to_owned();
+    let text = redact_toml_error(&error.to_string());
     match suggestion(error.message()) {
         Some(closest) => format!("{text}\ndid you mean `{closest}`?"),
         None => text,

@@ -67,6 +67,17 @@ fn flags_override_the_environment_which_overrides_the_file() {
 }
 
 #[test]
+fn c1_a_file_error_gives_the_line_number_but_not_the_line() {
+    let (_dir, path) = with_file("secret_access_key = 'hidden'\n");
+    let flags = args(&["--config", path.to_str().unwrap()]);
+    let error = load(&flags, &env(&[])).unwrap_err().to_string();
+    assert!(
+        error.contains("line 1") && !error.contains("hidden"),
+        "{error}"
+    );
+}
+
+#[test]
 fn an_unknown_key_error_names_the_source_and_suggests_a_key() {
     let (_dir, path) = with_file("[server]\nlitsen = '127.0.0.1:1'\n");
     let flags = args(&["--config", path.to_str().unwrap()]);

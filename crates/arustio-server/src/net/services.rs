@@ -256,7 +256,7 @@ fn wrong_member_error(own: NodeId, member: u64) -> Failure {
 }
 
 fn stopping_error() -> Failure {
-    Failure::new(ErrorKind::Unavailable, "this metadata server is stopping")
+    Failure::new(ErrorKind::Unavailable, "the metadata server is stopping")
 }
 
 #[cfg(test)]
