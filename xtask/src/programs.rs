@@ -34,7 +34,7 @@ pub(crate) struct Demo {
     /// Use less data, for a faster run
     #[arg(long)]
     small: bool,
-    /// The S3 server to use: the built-in one or MinIO
+    /// The S3 server to use: the built-in one, with 30 ms of latency, or MinIO, with none
     #[arg(long, value_enum)]
     s3: Option<S3>,
     /// Leave the servers running, and print how to connect to them

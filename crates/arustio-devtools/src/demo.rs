@@ -2,21 +2,31 @@
 //!
 //! [`run`] starts an S3 server and `arustio-server`, and mounts a bucket and a local directory. It
 //! then uses the CLI to write and list files and to read them with a cold and a warm cache, and
-//! verifies their checksums. Each step is one row of the table printed at the end. The first step
-//! that fails ends the run with an error.
+//! verifies their checksums. Each step is one row of a table. A second table compares the reads
+//! with downloading the same data directly from the store.
+//!
+//! The first step that fails ends the run with an error. Times and request counts are only
+//! reported, never checked.
 
+mod comparison;
 pub(crate) mod data;
+mod direct;
 mod table;
 
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use arustio_testkit::processes::{self, ACCESS_KEY, ArustioCommand, Process, S3Choice, SECRET_KEY};
+use arustio_testkit::processes::{
+    self, ACCESS_KEY, ArustioCommand, Process, ProcessHost, RunningS3, S3Choice, SECRET_KEY,
+    StoreLink,
+};
 use object_store::ObjectStoreExt;
 use object_store::path::Path as ObjectPath;
 use serde_json::Value;
-use table::{Row, Table};
+
+use self::comparison::{Comparison, Download};
+use self::table::{Row, Table};
 
 /// Options for the demo.
 #[derive(Debug, Clone)]
@@ -32,17 +42,36 @@ pub struct DemoOptions {
 }
 
 const BUCKET: &str = "demo-bucket";
+/// The latency that the built-in S3 server adds to every response, which is typical of a cloud
+/// object store.
+const STORE_LATENCY: Duration = Duration::from_millis(30);
+/// The number of small files that are downloaded concurrently, both directly and through Arustio.
+const CONCURRENT_FILES: usize = 16;
 
 /// The demo's running servers, CLI and temporary directory.
 struct Fixture {
     dir: tempfile::TempDir,
     cli: ArustioCommand,
-    endpoint: String,
+    store: RunningS3,
     s3: Process,
     server: Process,
 }
 
-/// Runs the demo and prints a table of results.
+/// The SHA-256 checksums of the generated data.
+struct Checksums {
+    big: String,
+    tree: String,
+}
+
+/// How a download reaches the data.
+#[derive(Clone, Copy)]
+enum Route {
+    Direct,
+    /// Through the CLI. The string describes the state of the cache.
+    Arustio(&'static str),
+}
+
+/// Runs the demo and prints its results.
 ///
 /// Cancel safe: dropping the future kills the processes that it started and deletes its temporary
 /// directory.
@@ -51,6 +80,7 @@ pub async fn run(options: DemoOptions) -> Result<()> {
     let mut table = Table::default();
     let result = run_steps(&fixture, &options, &mut table).await;
     println!("{table}");
+    let result = result.map(|comparison| println!("\n{comparison}"));
     if options.keep && result.is_ok() {
         return fixture.leave_running();
     }
@@ -65,8 +95,8 @@ impl Fixture {
             .tempdir()
             .context("cannot create a temporary directory")?;
         let s3_data = dir.path().join("s3");
-        let (s3, endpoint) =
-            processes::start_s3(options.s3, &options.bin_dir, &s3_data, BUCKET).await?;
+        let (s3, store) = start_store(options, &s3_data).await?;
+        let endpoint = &store.endpoint;
         let (server, address) =
             processes::start_server(&options.bin_dir, &dir.path().join("server")).await?;
         eprintln!(
@@ -77,7 +107,7 @@ impl Fixture {
         Ok(Self {
             dir,
             cli,
-            endpoint,
+            store,
             s3,
             server,
         })
@@ -91,10 +121,11 @@ impl Fixture {
         let Self {
             dir,
             cli,
-            endpoint,
+            store,
             s3,
             server,
         } = self;
+        let endpoint = store.endpoint;
         let pids = [s3.detach(), server.detach()];
         println!("The servers are still running. To connect:");
         println!("  export ARUSTIO_SERVER={}", cli.server());
@@ -122,8 +153,30 @@ impl Fixture {
     }
 }
 
-/// Generates the test data and runs the demo's steps in order.
-async fn run_steps(fixture: &Fixture, options: &DemoOptions, table: &mut Table) -> Result<()> {
+async fn start_store(options: &DemoOptions, data: &Path) -> Result<(Process, RunningS3)> {
+    match options.s3 {
+        S3Choice::Builtin => {
+            let link = StoreLink {
+                delay: STORE_LATENCY,
+                bytes_per_second: None,
+            };
+            let (s3, endpoints) =
+                processes::start_builtin_s3(&options.bin_dir, BUCKET, link).await?;
+            Ok((s3, endpoints.into()))
+        }
+        S3Choice::Minio => {
+            let host = ProcessHost::loopback();
+            processes::start_s3_in(&host, options.s3, &options.bin_dir, data, BUCKET).await
+        }
+    }
+}
+
+/// Generates the test data, runs the demo's steps in order, and returns the comparison of reads.
+async fn run_steps(
+    fixture: &Fixture,
+    options: &DemoOptions,
+    table: &mut Table,
+) -> Result<Comparison> {
     let (big_bytes, files) = if options.small {
         (64 << 20, 300)
     } else {
@@ -135,19 +188,38 @@ async fn run_steps(fixture: &Fixture, options: &DemoOptions, table: &mut Table) 
     );
     let big = fixture.path("big.bin");
     let tree = fixture.path("tree");
-    let big_checksum = data::write_big(&big, big_bytes, 42)?;
-    let tree_checksum = data::write_tree(&tree, files, 43)?;
+    let checksums = Checksums {
+        big: data::write_big(&big, big_bytes, 42)?,
+        tree: data::write_tree(&tree, files, 43)?,
+    };
 
     mount(fixture, table).await?;
     write(fixture, table, &big, &tree).await?;
     read_external_object(fixture, table).await?;
-    read(fixture, table, &big_checksum, &tree_checksum).await?;
-    copy_to_local_mount(fixture, table, &tree_checksum).await?;
-    rename_and_remove(fixture, table).await
+    let direct = download(fixture, table, Route::Direct, &checksums).await?;
+    let cold = download(fixture, table, Route::Arustio("cold cache"), &checksums).await?;
+    let warm = download(fixture, table, Route::Arustio("warm cache"), &checksums).await?;
+    copy_to_local_mount(fixture, table, &checksums.tree).await?;
+    rename_and_remove(fixture, table).await?;
+
+    let store = match options.s3 {
+        S3Choice::Builtin => format!("a store with {} ms of latency", STORE_LATENCY.as_millis()),
+        S3Choice::Minio => "MinIO, with no added latency".to_owned(),
+    };
+    let title = format!(
+        "Reading {files} small files ({CONCURRENT_FILES} at a time) and one file of {} from {store}:",
+        format_bytes(big_bytes)
+    );
+    Ok(Comparison {
+        title,
+        direct,
+        cold,
+        warm,
+    })
 }
 
 async fn mount(fixture: &Fixture, table: &mut Table) -> Result<()> {
-    let endpoint = format!("endpoint={}", fixture.endpoint);
+    let endpoint = format!("endpoint={}", fixture.store.endpoint);
     let uri = format!("s3a://{BUCKET}");
     let access = format!("access_key_id={ACCESS_KEY}");
     let secret = format!("secret_access_key={SECRET_KEY}");
@@ -170,18 +242,15 @@ async fn write(fixture: &Fixture, table: &mut Table, big: &Path, tree: &Path) ->
     step(fixture, table, "write large file to S3", &command).await?;
     let command = ["fs", "copy-from-local", "-r", tree, "/data/tree"];
     step(fixture, table, "write small files to S3", &command).await?;
-    step(
-        fixture,
-        table,
-        "list all files",
-        &["fs", "ls", "-R", "/data"],
-    )
-    .await
+    let command = ["fs", "ls", "-R", "/data"];
+    step(fixture, table, "list all files", &command)
+        .await
+        .map(drop)
 }
 
 /// Writes an object directly to the bucket, and checks that Arustio can read it after a sync.
 async fn read_external_object(fixture: &Fixture, table: &mut Table) -> Result<()> {
-    let store = processes::bucket(&fixture.endpoint, BUCKET)?;
+    let store = processes::bucket(&fixture.store.endpoint, BUCKET)?;
     let key = ObjectPath::from("from-outside/hello.txt");
     let content = b"written to the bucket by another client\n".to_vec();
     store.put(&key, content.clone().into()).await?;
@@ -203,36 +272,61 @@ async fn read_external_object(fixture: &Fixture, table: &mut Table) -> Result<()
     Ok(())
 }
 
-async fn read(
+/// Downloads the large file and the small files to the local disk, and verifies them.
+async fn download(
     fixture: &Fixture,
     table: &mut Table,
-    big_checksum: &str,
-    tree_checksum: &str,
-) -> Result<()> {
-    for (label, tree_label, round) in [
-        (
-            "read large file (cold cache)",
-            "read small files (cold cache)",
-            "cold",
-        ),
-        (
-            "read large file (warm cache)",
-            "read small files (warm cache)",
-            "warm",
-        ),
-    ] {
-        let target = fixture.path(&format!("big-{round}.bin"));
-        let command = ["fs", "copy-to-local", "/data/big.bin", path_str(&target)];
-        step(fixture, table, label, &command).await?;
-        verify_checksum(&data::file_checksum(&target)?, big_checksum, label)?;
-        std::fs::remove_file(&target)?;
-        let target = fixture.path(&format!("tree-{round}"));
-        let command = ["fs", "copy-to-local", "-r", "/data/tree", path_str(&target)];
-        step(fixture, table, tree_label, &command).await?;
-        verify_checksum(&data::tree_checksum(&target)?, tree_checksum, tree_label)?;
-        std::fs::remove_dir_all(&target)?;
-    }
-    Ok(())
+    route: Route,
+    checksums: &Checksums,
+) -> Result<Download> {
+    let (big, tree) = (fixture.path("big-copy.bin"), fixture.path("tree-copy"));
+    let name = match route {
+        Route::Direct => "direct",
+        Route::Arustio(cache) => cache,
+    };
+    let big_label = format!("read large file ({name})");
+    let tree_label = format!("read small files ({name})");
+    let before = fixture.store.requests().await?;
+    let (large_file, small_files) = match route {
+        Route::Direct => {
+            let store = processes::bucket(&fixture.store.endpoint, BUCKET)?;
+            let read_big = direct::download_file(&store, "big.bin", &big);
+            let read_tree = direct::download_tree(&store, "tree", &tree, CONCURRENT_FILES);
+            (
+                direct_step(table, &big_label, read_big).await?,
+                direct_step(table, &tree_label, read_tree).await?,
+            )
+        }
+        Route::Arustio(_) => {
+            let threads = format!("--threads={CONCURRENT_FILES}");
+            let read_big = ["fs", "copy-to-local", "/data/big.bin", path_str(&big)];
+            let read_tree = [
+                "fs",
+                "copy-to-local",
+                "-r",
+                &threads,
+                "/data/tree",
+                path_str(&tree),
+            ];
+            (
+                step(fixture, table, &big_label, &read_big).await?,
+                step(fixture, table, &tree_label, &read_tree).await?,
+            )
+        }
+    };
+    let after = fixture.store.requests().await?;
+    verify_checksum(&data::file_checksum(&big)?, &checksums.big, &big_label)?;
+    verify_checksum(&data::tree_checksum(&tree)?, &checksums.tree, &tree_label)?;
+    std::fs::remove_file(&big)?;
+    std::fs::remove_dir_all(&tree)?;
+    let requests = before
+        .zip(after)
+        .map(|(before, after)| after.since(&before).total());
+    Ok(Download {
+        small_files,
+        large_file,
+        requests,
+    })
 }
 
 async fn copy_to_local_mount(
@@ -260,14 +354,34 @@ async fn rename_and_remove(fixture: &Fixture, table: &mut Table) -> Result<()> {
     Ok(())
 }
 
-/// Runs one CLI command and adds a row with its duration to the table.
-async fn step(fixture: &Fixture, table: &mut Table, label: &str, command: &[&str]) -> Result<()> {
+/// Runs one CLI command and adds a row with its duration to the table. Returns the duration.
+async fn step(
+    fixture: &Fixture,
+    table: &mut Table,
+    label: &str,
+    command: &[&str],
+) -> Result<Duration> {
     let started = Instant::now();
     let result = fixture.cli.run(command).await;
     let elapsed = started.elapsed();
     let summary = result.with_context(|| format!("step {label:?} failed"))?;
     table.add(Row::timed(label, elapsed).summary(summary.as_ref().unwrap_or(&Value::Null)));
-    Ok(())
+    Ok(elapsed)
+}
+
+/// Runs a step that bypasses Arustio and adds a row with its duration to the table. Returns the
+/// duration.
+async fn direct_step(
+    table: &mut Table,
+    label: &str,
+    work: impl Future<Output = Result<()>>,
+) -> Result<Duration> {
+    let started = Instant::now();
+    work.await
+        .with_context(|| format!("step {label:?} failed"))?;
+    let elapsed = started.elapsed();
+    table.add(Row::timed(label, elapsed));
+    Ok(elapsed)
 }
 
 fn verify_checksum(actual: &str, expected: &str, what: &str) -> Result<()> {

@@ -193,11 +193,7 @@ pub async fn start_s3_in(
         S3Choice::Builtin => {
             let (s3, endpoints) =
                 start_builtin(host, bin_dir, bucket, StoreLink::default()).await?;
-            let store = RunningS3 {
-                endpoint: endpoints.endpoint,
-                counter: CounterSource::Builtin(endpoints.stats),
-            };
-            Ok((s3, store))
+            Ok((s3, endpoints.into()))
         }
         S3Choice::Minio => {
             let (s3, endpoint) = start_minio(host, data, bucket).await?;
@@ -218,6 +214,15 @@ pub struct BuiltinS3Endpoints {
     pub endpoint: String,
     /// The base URL of the statistics endpoint (`GET /stats`).
     pub stats: String,
+}
+
+impl From<BuiltinS3Endpoints> for RunningS3 {
+    fn from(endpoints: BuiltinS3Endpoints) -> Self {
+        Self {
+            endpoint: endpoints.endpoint,
+            counter: CounterSource::Builtin(endpoints.stats),
+        }
+    }
 }
 
 /// The simulated network between the built-in S3 server and its clients. The default has no added

@@ -20,7 +20,7 @@ struct Args {
     /// Use less data: one 64 MiB file and 300 small files
     #[arg(long)]
     small: bool,
-    /// S3 server to use
+    /// S3 server to use; only the built-in one adds 30 ms of latency
     #[arg(long, value_enum, default_value = "builtin")]
     s3: S3Choice,
     /// Leave the servers running afterward and print how to connect to them
