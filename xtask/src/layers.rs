@@ -6,6 +6,8 @@
 //! of all packages), and the source lines that refer to an external package.
 //!
 //! The rules in [`check`] are pure functions from facts to findings. They never build anything.
+//!
+//! The command also checks that every integration test target belongs to a crate.
 
 mod check;
 mod facts;
@@ -16,12 +18,14 @@ use std::time::Instant;
 use anyhow::{Result, bail};
 
 use crate::shell::human_time;
+use crate::{crate_tests, workspace};
 
 pub(crate) fn run() -> Result<()> {
     let start = Instant::now();
     let table = table::read()?;
     let facts = facts::gather(&table)?;
-    let findings = check::all(&table, &facts);
+    let mut findings = check::all(&table, &facts);
+    findings.extend(crate_tests::check(&workspace::members()?)?);
     for finding in &findings {
         eprintln!("layers: {finding}");
     }

@@ -14,6 +14,7 @@ mod catalog;
 mod chaos;
 mod charts;
 mod ci;
+mod crate_tests;
 mod e2e;
 mod install;
 mod layers;
@@ -60,7 +61,7 @@ enum Command {
     Cluster(programs::Cluster),
     /// Test the Compose files in deploy/ with a real Docker daemon
     Containers(programs::Containers),
-    /// Build and run all tests
+    /// Build and run all tests, or those of one crate
     Test(suite::Test),
     /// Regenerate the pages in docs/reference from the code
     Docs,
@@ -84,7 +85,7 @@ enum Command {
     Spelling,
     /// Check the metadata and contents of the packages that would be published
     Package,
-    /// Check the dependencies against xtask/layers.toml
+    /// Check the dependencies against xtask/layers.toml, and that every test belongs to a crate
     Layers,
 }
 

@@ -20,6 +20,7 @@ pub(crate) struct Cmd {
     shown_env: Vec<(String, String)>,
     quiet_env: Vec<(String, OsString)>,
     stdin: Option<PathBuf>,
+    current_dir: Option<PathBuf>,
 }
 
 impl Cmd {
@@ -30,6 +31,7 @@ impl Cmd {
             shown_env: Vec::new(),
             quiet_env: Vec::new(),
             stdin: None,
+            current_dir: None,
         }
     }
 
@@ -75,12 +77,21 @@ impl Cmd {
         self
     }
 
+    /// Runs the command in the directory `dir`.
+    pub(crate) fn current_dir(mut self, dir: &Path) -> Self {
+        self.current_dir = Some(dir.to_owned());
+        self
+    }
+
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command
             .args(&self.args)
             .envs(self.shown_env.iter().map(|(name, value)| (name, value)))
             .envs(self.quiet_env.iter().map(|(name, value)| (name, value)));
+        if let Some(dir) = &self.current_dir {
+            command.current_dir(dir);
+        }
         for (name, _) in std::env::vars_os().filter(|(name, _)| is_cargo_package_var(name)) {
             command.env_remove(name);
         }
@@ -136,6 +147,9 @@ impl Cmd {
 /// Formats the command as it would be typed in a shell.
 impl fmt::Display for Cmd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(dir) = &self.current_dir {
+            write!(f, "cd {} && ", quoted(&dir.to_string_lossy()))?;
+        }
         for (name, value) in &self.shown_env {
             write!(f, "{name}={} ", quoted(value))?;
         }

@@ -7,23 +7,32 @@ use std::time::Instant;
 use anyhow::Result;
 use clap::Args;
 
+use crate::crate_tests;
 use crate::progress;
 use crate::setup::{self, BuildEnv};
 use crate::shell::{Cmd, human_time};
 
-/// Build and run all tests.
+/// Build and run all tests, or those of one crate.
 #[derive(Debug, Args)]
 pub(crate) struct Test {
     /// Run only the tests whose name contains this string
     filter: Option<String>,
+    /// Run only the tests of this crate, including the integration tests that cover it
+    #[arg(short, long, value_name = "CRATE")]
+    package: Option<String>,
 }
 
 impl Test {
     pub(crate) fn run(&self) -> Result<()> {
         let start = Instant::now();
-        let env = setup::ensure_build_tools()?;
-        for phase in phases().into_iter().chain([doc_tests()]) {
-            phase.run(self.filter.as_deref(), &env)?;
+        let filter = self.filter.as_deref();
+        if let Some(package) = &self.package {
+            crate_tests::run(package, filter)?;
+        } else {
+            let env = setup::ensure_build_tools()?;
+            for phase in phases().into_iter().chain([doc_tests()]) {
+                phase.run(filter, &env)?;
+            }
         }
         println!("test: all tests passed in {}", human_time(start.elapsed()));
         Ok(())
