@@ -23,13 +23,13 @@ struct Arguments {
     #[arg(long, default_value = "127.0.0.1:0")]
     listen: SocketAddr,
     /// Access key ID that clients must use.
-    #[arg(long, env = "ARUSTIO_S3_ACCESS_KEY", default_value = "test")]
+    #[arg(long, env = "FAKE_S3_ACCESS_KEY", default_value = "test")]
     access_key: String,
     /// Secret access key. Prefer the environment variable, because arguments are visible to other
     /// users.
     #[arg(
         long,
-        env = "ARUSTIO_S3_SECRET_KEY",
+        env = "FAKE_S3_SECRET_KEY",
         default_value = "test-secret",
         hide_env_values = true
     )]
