@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 
 use arustio_client::tree::TreeRunner;
-use arustio_client::{Client, FileSystem as _, FsError};
+use arustio_client::{Client, FsError};
 use arustio_types::ErrorKind;
 use arustio_types::meta::command::AttributeChange;
 

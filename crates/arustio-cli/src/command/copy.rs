@@ -12,7 +12,7 @@ use arustio_client::tree::pattern::Filter;
 use arustio_client::tree::place::TreePath;
 use arustio_client::tree::plan::TreeTarget;
 use arustio_client::tree::{TreeEvent, TreeRunner, TreeSummary};
-use arustio_client::{Client, FileSystem as _, FsError, RenameOptions};
+use arustio_client::{Client, FsError, RenameOptions};
 use serde_json::json;
 
 use super::batch::{exit_code, expand_args};
