@@ -13,18 +13,15 @@ use arustio_types::meta::command::Principal;
 use arustio_types::{SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, UfsRegistry};
 use arustio_ufs::uri::UfsUri;
-use tokio::sync::Semaphore;
 
 use crate::block::framed::fd_passing;
 use crate::block::local::boot_id;
 use crate::block::{BlockClient, FramedBlocks, LocalBlocks};
 use crate::cache::BlockCache;
-use crate::client::Client;
+use crate::client::{Client, Services};
 use crate::commands::CommandRunner;
 use crate::config::{ClientConfig, Verify};
-use crate::effects::abandoned::{MAX_BACKGROUND_CLEANUPS, sweep_orphans};
-use crate::effects::pending::recover_abandoned_work;
-use crate::effects::{EffectRunner, InFlightEffects, WaitNotifier};
+use crate::effects::{EffectRunner, WaitNotifier, WaitPolicy};
 use crate::entropy::Entropy;
 use crate::error::Result;
 use crate::metadata::epoch::ViewEpochHint;
@@ -35,11 +32,8 @@ use crate::namespace::NamespaceOps;
 use crate::read::ReadPath;
 use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
-use crate::ufs_sync::freshness::FreshnessCache;
-use crate::ufs_sync::links::LinkChecks;
-use crate::usage_reporter::report_usage;
-use crate::write::WritePath;
-use crate::write::commit_group::CommitGroup;
+use crate::usage_reporter::{UsageCounters, report_usage};
+use crate::write::{WriteDependencies, WritePath};
 
 /// Connects to the metadata service at `host:port` and returns a client with default settings.
 ///
@@ -238,9 +232,15 @@ impl Builder {
             request_timeout: config.request_timeout,
             late_request: config.late_request,
         });
+        let usage = Arc::new(UsageCounters::default());
+        tasks.background(report_usage(
+            Arc::downgrade(&usage),
+            Arc::downgrade(&metadata),
+        ));
         let cache = Arc::new(BlockCache::new(
             blocks,
             Arc::clone(&metadata),
+            Arc::clone(&usage),
             tasks.clone(),
             &config.read,
         ));
@@ -248,6 +248,7 @@ impl Builder {
             Arc::clone(&metadata),
             config.session_ttl,
             tasks.clone(),
+            Arc::clone(&usage),
             StoreAccess {
                 registry,
                 environment: self.environment,
@@ -255,77 +256,74 @@ impl Builder {
                 trusted_stores: self.trusted_stores,
             },
         ));
-        let ufs_sync = Arc::new(UfsSync {
-            metadata: Arc::clone(&metadata),
-            sessions: sessions.clone(),
-            mounts: Arc::clone(&mounts),
-            cache: Arc::clone(&cache),
-            freshness: FreshnessCache::default(),
-            link_checks: LinkChecks::default(),
-            tasks: tasks.clone(),
-            entropy: Arc::clone(&entropy),
-            config: config.sync.clone(),
-        });
-        let effects = Arc::new(EffectRunner {
-            metadata: Arc::clone(&metadata),
-            sessions: sessions.clone(),
-            mounts: Arc::clone(&mounts),
-            cache: Arc::clone(&cache),
-            running: InFlightEffects::default(),
-            notice: self.notice,
-            tasks: tasks.clone(),
-            entropy: Arc::clone(&entropy),
-            pending_wait: config.pending_wait,
-            busy_timeout: config.busy_timeout.unwrap_or(config.pending_wait),
-            store_timeout: config.store_timeout,
-            cleanup_permits: Arc::new(Semaphore::new(MAX_BACKGROUND_CLEANUPS)),
-        });
-        let failed_commands = sessions.failed_commands();
-        tasks.background(sweep_orphans(Arc::downgrade(&effects), failed_commands));
-        tasks.background(recover_abandoned_work(Arc::downgrade(&effects)));
-        let counters = Arc::downgrade(&mounts.usage_counters);
-        tasks.background(report_usage(counters, Arc::downgrade(&metadata)));
-        let commands = CommandRunner {
-            sessions: sessions.clone(),
-            ufs_sync: Arc::clone(&ufs_sync),
-            effects: Arc::clone(&effects),
-        };
-        let namespace = Arc::new(NamespaceOps {
-            metadata: Arc::clone(&metadata),
-            mounts: Arc::clone(&mounts),
-            cache: Arc::clone(&cache),
-            ufs_sync: Arc::clone(&ufs_sync),
-            effects: Arc::clone(&effects),
+        let ufs_sync = Arc::new(UfsSync::new(
+            Arc::clone(&metadata),
+            sessions.clone(),
+            Arc::clone(&mounts),
+            Arc::clone(&cache),
+            tasks.clone(),
+            Arc::clone(&entropy),
+            config.sync.clone(),
+        ));
+        let effects = EffectRunner::start(
+            Arc::clone(&metadata),
+            sessions.clone(),
+            Arc::clone(&mounts),
+            Arc::clone(&cache),
+            tasks.clone(),
+            Arc::clone(&entropy),
+            WaitPolicy::new(&config, self.notice),
+        );
+        let commands = CommandRunner::new(
+            sessions.clone(),
+            Arc::clone(&ufs_sync),
+            Arc::clone(&effects),
+            Arc::clone(&mounts),
+            config.sync.max_rounds,
+        );
+        let namespace = Arc::new(NamespaceOps::new(
+            Arc::clone(&metadata),
+            Arc::clone(&mounts),
+            Arc::clone(&cache),
+            Arc::clone(&ufs_sync),
+            Arc::clone(&effects),
             commands,
-            entropy: Arc::clone(&entropy),
-        });
-        let read = ReadPath {
+            Arc::clone(&entropy),
+        ));
+        let read = ReadPath::new(
+            Arc::clone(&namespace),
+            Arc::clone(&metadata),
+            Arc::clone(&ufs_sync),
+            Arc::clone(&mounts),
+            Arc::clone(&cache),
+            tasks.clone(),
+            config.read.clone(),
+        );
+        let dependencies = WriteDependencies {
             namespace: Arc::clone(&namespace),
-            mounts: Arc::clone(&mounts),
+            metadata: Arc::clone(&metadata),
+            sessions: sessions.clone(),
+            mounts,
             cache: Arc::clone(&cache),
+            ufs_sync: Arc::clone(&ufs_sync),
+            effects: Arc::clone(&effects),
+            clock: self.clock,
+            entropy,
             tasks: tasks.clone(),
-            config: config.read.clone(),
-            consecutive_misses: 0.into(),
         };
-        let write = WritePath {
-            namespace: Arc::clone(&namespace),
+        Ok(Client::new(Services {
+            namespace,
+            read: Arc::new(read),
+            write: Arc::new(WritePath::new(dependencies, &config)),
             metadata,
             sessions,
-            mounts,
             cache,
             ufs_sync,
             effects,
-            clock: self.clock,
-            entropy,
-            commits: CommitGroup::default(),
+            usage,
             tasks,
-            config,
-        };
-        Ok(Client {
-            namespace,
-            read: Arc::new(read),
-            write: Arc::new(write),
-        })
+            fill_linger: config.read.fill_linger,
+        }))
     }
 }
 

@@ -1,32 +1,37 @@
 //! The client's interface to the shared block cache: which node serves a block, and how blocks get
 //! there.
 //!
-//! [`BlockCache`] holds no data itself. It selects a node for each block ([`selection`]), sends a
-//! hedged read if that node is slow ([`hedge`]), and fills the cache in the background for other
-//! readers ([`fill`]). A failure here costs time but never data, because reads can always fall back
-//! to the store (R4).
+//! [`BlockCache`] holds no data itself. It selects a node for each block ([`selection`]), sends it
+//! requests and tracks its health ([`requests`]), sends a hedged read if it is slow ([`hedge`]), and
+//! fills the cache in the background for other readers ([`fill`]). A failure here costs time but
+//! never data, because reads can always fall back to the store (R4).
 
 pub(crate) mod fill;
 pub(crate) mod fill_demand;
 pub(crate) mod hedge;
 mod location;
-pub(crate) mod selection;
+mod requests;
+mod selection;
 mod usage;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use arustio_types::cluster::ClusterView;
+use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
+use arustio_types::{BlockKey, NodeId};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
-use crate::block::{BlockClient, BlockExtent, BlockSelector};
+use crate::block::{BlockClient, BlockExtent, BlockLease, BlockSelector, NodeWrite};
 use crate::budget::Budget;
 use crate::config::ReadConfig;
 use crate::error::Result;
 use crate::metadata::MetadataClient;
 use crate::tasks::ClientTasks;
-use fill::Filler;
-use hedge::Hedges;
+use crate::usage_reporter::UsageCounters;
+use fill::{Filler, Lease};
+use hedge::{HedgeStats, Hedges};
 use selection::NodeSelector;
 
 /// The timeout for removing all cached blocks of a mount, as a multiple of the `read.node_timeout`
@@ -36,17 +41,18 @@ const MOUNT_REMOVAL_TIMEOUT_FACTOR: u32 = 10;
 /// The cache formed by all block nodes of a cluster.
 #[derive(Debug)]
 pub(crate) struct BlockCache {
-    pub(crate) nodes: Arc<dyn BlockClient>,
-    pub(crate) selection: Arc<NodeSelector>,
-    pub(crate) hedges: Hedges,
-    pub(crate) filler: Filler,
+    nodes: Arc<dyn BlockClient>,
+    selection: Arc<NodeSelector>,
+    hedges: Hedges,
+    filler: Filler,
     /// Limits the bytes that all readers of this client may prefetch (read-ahead).
     ///
     /// Readers never wait for this budget. When it is exhausted, prefetching stops, and only the
     /// range that a reader needs next is fetched over the limit. Readers that depend on each other
     /// therefore cannot deadlock.
-    pub(crate) prefetch_budget: Budget,
+    prefetch_budget: Budget,
     metadata: Arc<dyn MetadataClient>,
+    usage: Arc<UsageCounters>,
     config: ReadConfig,
     next_lane: AtomicU32,
 }
@@ -55,6 +61,7 @@ impl BlockCache {
     pub(crate) fn new(
         nodes: Arc<dyn BlockClient>,
         metadata: Arc<dyn MetadataClient>,
+        usage: Arc<UsageCounters>,
         tasks: ClientTasks,
         config: &ReadConfig,
     ) -> Self {
@@ -73,6 +80,7 @@ impl BlockCache {
             filler,
             prefetch_budget: Budget::new(config.buffer.get()),
             metadata,
+            usage,
             config: config.clone(),
             next_lane: AtomicU32::new(0),
         }
@@ -88,6 +96,82 @@ impl BlockCache {
     /// streams that share a connection and to serve them in rotation.
     pub(crate) fn next_lane(&self) -> u32 {
         self.next_lane.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Returns the highest-ranked usable node for the block `key`, or `None` if there is none. The
+    /// caller must send it a request, which may be the probe of a node that failed earlier.
+    pub(crate) fn choose_node<'a>(
+        &self,
+        view: &'a ClusterView,
+        key: &BlockKey,
+    ) -> Option<&'a NodeInfo> {
+        self.selection.choose(view, key, Instant::now())
+    }
+
+    /// Returns the `replicas` highest-ranked usable nodes for the block `key`. The caller must send
+    /// each a request, which may be the probe of a node that failed earlier.
+    pub(crate) fn write_targets<'a>(
+        &self,
+        view: &'a ClusterView,
+        key: &BlockKey,
+        replicas: usize,
+    ) -> Vec<&'a NodeInfo> {
+        self.selection
+            .write_targets(view, key, replicas, Instant::now())
+    }
+
+    /// Returns the other nodes that may have the block `key` after a cache miss on `first`. Call
+    /// [`admit_request`](Self::admit_request) before contacting one.
+    pub(crate) fn fallback_nodes<'a>(
+        &self,
+        view: &'a ClusterView,
+        key: &BlockKey,
+        first: Option<NodeId>,
+    ) -> Vec<&'a NodeInfo> {
+        self.selection
+            .fallback_nodes(view, key, first, self.config.replicas)
+    }
+
+    /// Returns whether a request may be sent to `node`, which is not the case for some time after
+    /// it has failed.
+    pub(crate) fn admit_request(&self, node: NodeId) -> bool {
+        self.selection.admit_request(node, Instant::now())
+    }
+
+    /// Reserves buffer memory for prefetching `bytes`. Returns `None` if all of it is in use.
+    pub(crate) fn try_reserve_prefetch(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        self.prefetch_budget.try_acquire(bytes)
+    }
+
+    /// Counts `bytes` that were read from the cache, for this client's usage reports.
+    pub(crate) fn record_hit(&self, bytes: u64) {
+        self.usage.record_cache_read(bytes);
+    }
+
+    /// Returns the cumulative counters of block requests and hedged reads.
+    pub(crate) fn hedge_stats(&self) -> HedgeStats {
+        self.hedges.stats()
+    }
+
+    /// Sends `write` to its block's owners in the background. Returns `false` if it was dropped.
+    pub(crate) fn try_fill(&self, write: NodeWrite) -> bool {
+        self.filler.try_fill(write).is_some()
+    }
+
+    /// Returns the handle with which to fill, renew or end a fill lease that `node` has granted.
+    pub(crate) fn track_lease(&self, node: &NodeInfo, granted: &BlockLease) -> Arc<Lease> {
+        self.filler.track_lease(node, granted)
+    }
+
+    /// Returns a handle with which a writer caches the blocks that it writes, or `None` if this
+    /// client does not use the cache.
+    pub(crate) fn write_through(&self) -> Option<Filler> {
+        self.config.cache.then(|| self.filler.clone())
+    }
+
+    /// Hints to the nodes that these blocks belong to removed files and should be evicted first.
+    pub(crate) fn mark_blocks_obsolete(&self, blocks: impl IntoIterator<Item = BlockExtent>) {
+        self.filler.mark_obsolete(blocks);
     }
 
     /// Hints to the nodes that `file` was removed or replaced, so that they evict its blocks first.

@@ -6,6 +6,7 @@
 mod files;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
@@ -19,7 +20,9 @@ use futures::{StreamExt as _, TryStreamExt as _};
 
 pub use self::files::ReadDir;
 use crate::block::BlockSelector;
+use crate::cache::BlockCache;
 use crate::cache::hedge::HedgeStats;
+use crate::effects::EffectRunner;
 use crate::effects::pending::RecoveryScanState;
 use crate::error::Result;
 use crate::fs::{
@@ -29,8 +32,13 @@ use crate::fs::{
     PendingItem, PendingReport, RecoveryControl, RenameOptions, RenameSummary, StatOptions,
     SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
 };
+use crate::metadata::MetadataClient;
+use crate::metadata::session::Sessions;
 use crate::namespace::{NamespaceOps, SyncPolicy};
 use crate::read::{ReadPath, load};
+use crate::tasks::ClientTasks;
+use crate::ufs_sync::UfsSync;
+use crate::usage_reporter::UsageCounters;
 use crate::write::WritePath;
 
 /// The maximum number of files per cache usage query to the block nodes, when `free` evicts files
@@ -53,12 +61,33 @@ const MAX_FILES_PER_BATCH: usize = 256;
 /// clone, and all clones share the same session and connections.
 #[derive(Debug, Clone)]
 pub struct Client {
+    services: Arc<Services>,
+}
+
+/// The services that a [`Client`] delegates to.
+#[derive(Debug)]
+pub(crate) struct Services {
     pub(crate) namespace: Arc<NamespaceOps>,
     pub(crate) read: Arc<ReadPath>,
     pub(crate) write: Arc<WritePath>,
+    pub(crate) metadata: Arc<dyn MetadataClient>,
+    pub(crate) sessions: Sessions,
+    pub(crate) cache: Arc<BlockCache>,
+    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(crate) effects: Arc<EffectRunner>,
+    pub(crate) usage: Arc<UsageCounters>,
+    pub(crate) tasks: ClientTasks,
+    /// How long `close` waits for data that is still being sent to the cache.
+    pub(crate) fill_linger: Duration,
 }
 
 impl Client {
+    pub(crate) fn new(services: Services) -> Self {
+        Self {
+            services: Arc::new(services),
+        }
+    }
+
     /// Shuts down this client and all of its clones: waits for dropped writers to be aborted, waits
     /// up to `read.fill_linger` for cache fills, and closes the session.
     ///
@@ -70,13 +99,12 @@ impl Client {
     /// # Errors
     /// Currently never fails: a session that cannot be closed expires after `session_ttl`.
     pub async fn close(&self) -> Result<()> {
-        self.write.tasks.wait_for_required().await;
-        self.write.tasks.stop(self.read.config.fill_linger).await;
-        self.write.sessions.close().await;
-        self.read
-            .mounts
-            .usage_counters
-            .report_final(&*self.namespace.metadata)
+        self.services.tasks.wait_for_required().await;
+        self.services.tasks.stop(self.services.fill_linger).await;
+        self.services.sessions.close().await;
+        self.services
+            .usage
+            .report_final(&*self.services.metadata)
             .await;
         Ok(())
     }
@@ -96,19 +124,19 @@ impl Client {
         limit: usize,
     ) -> Result<PendingReport> {
         self.check_open()?;
-        self.write.effects.run_pending(rounds, limit).await
+        self.services.effects.run_pending(rounds, limit).await
     }
 
     /// Returns how many times this client has retried a metadata request, because a server did not
     /// respond or the leader had to be discovered. Callers notice these retries only as latency.
     pub fn metadata_retries(&self) -> u64 {
-        self.namespace.metadata.retry_count()
+        self.services.metadata.retry_count()
     }
 
     /// Returns the counters of block node requests and hedged reads, summed over all readers of
     /// this client. They are meant to be exported as metrics.
     pub fn hedge_stats(&self) -> HedgeStats {
-        self.read.cache.hedges.stats()
+        self.services.cache.hedge_stats()
     }
 }
 
@@ -116,7 +144,7 @@ impl Client {
 impl FileSystem for Client {
     async fn open_with(&self, path: &FsPath, options: OpenOptions) -> Result<Box<dyn FileReader>> {
         self.check_open()?;
-        let opened = self.read.open(path, options).await;
+        let opened = self.services.read.open(path, options).await;
         let reader = opened.map_err(|error| error.at(path).during("open"))?;
         Ok(Box::new(reader))
     }
@@ -127,7 +155,7 @@ impl FileSystem for Client {
         options: CreateOptions,
     ) -> Result<Box<dyn FileWriter>> {
         self.check_open()?;
-        let created = self.write.create(path, options).await;
+        let created = self.services.write.create(path, options).await;
         let writer = created.map_err(|error| error.at(path).during("create"))?;
         Ok(Box::new(writer))
     }
@@ -139,7 +167,7 @@ impl FileSystem for Client {
         options: CreateOptions,
     ) -> Result<FileStatus> {
         self.check_open()?;
-        let created = self.write.symlink(target, path, options).await;
+        let created = self.services.write.symlink(target, path, options).await;
         created.map_err(|error| error.at(path).during("link"))
     }
 
@@ -152,7 +180,7 @@ impl FileSystem for Client {
         } else {
             SyncPolicy::IfExpired
         };
-        let (namespace, guards) = (&self.namespace, &options.guards);
+        let (namespace, guards) = (&self.services.namespace, &options.guards);
         let status = if options.resolve_link {
             namespace.stat_resolved(path, freshness, guards).await
         } else {
@@ -163,7 +191,7 @@ impl FileSystem for Client {
 
     async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
         self.check_open()?;
-        let status = self.namespace.locate(directory).await;
+        let status = self.services.namespace.locate(directory).await;
         status.map_err(|error| error.during("locate a directory"))
     }
 
@@ -171,23 +199,24 @@ impl FileSystem for Client {
         if let Err(error) = self.check_open() {
             return stream::iter([Err(error)]).boxed();
         }
-        self.namespace.list(path.clone(), options)
+        self.services.namespace.list(path.clone(), options)
     }
 
     async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {
         self.check_open()?;
-        let usage = self.namespace.usage(path, options).await;
+        let usage = self.services.namespace.usage(path, options).await;
         usage.map_err(|error| error.at(path).during("compute the usage of"))
     }
 
     async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
         self.check_open()?;
-        let (namespace, dir) = (Arc::clone(&self.namespace), path.clone());
+        let (namespace, dir) = (Arc::clone(&self.services.namespace), path.clone());
+        let mut retry = self.services.effects.store_retry();
         let task = async move {
             let mkdir = || namespace.mkdir(&dir, options.clone());
-            namespace.effects.store_retry().run(mkdir).await
+            retry.run(mkdir).await
         };
-        let created = self.write.tasks.run_to_completion(task).await;
+        let created = self.services.tasks.run_to_completion(task).await;
         created.map_err(|error| error.at(path).during("create directory"))
     }
 
@@ -198,12 +227,17 @@ impl FileSystem for Client {
         options: RenameOptions,
     ) -> Result<RenameSummary> {
         self.check_open()?;
-        let (namespace, old, new) = (Arc::clone(&self.namespace), from.clone(), to.clone());
+        let (namespace, old, new) = (
+            Arc::clone(&self.services.namespace),
+            from.clone(),
+            to.clone(),
+        );
+        let mut retry = self.services.effects.store_retry();
         let task = async move {
             let rename = || namespace.rename(&old, &new, options.clone());
-            namespace.effects.store_retry().run(rename).await
+            retry.run(rename).await
         };
-        let moved = self.write.tasks.run_to_completion(task).await;
+        let moved = self.services.tasks.run_to_completion(task).await;
         moved.map_err(|error| {
             let error = error.at(from);
             let subject = error.path().and_then(|path| FsPath::new(path).ok());
@@ -217,12 +251,13 @@ impl FileSystem for Client {
 
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary> {
         self.check_open()?;
-        let (namespace, name) = (Arc::clone(&self.namespace), path.clone());
+        let (namespace, name) = (Arc::clone(&self.services.namespace), path.clone());
+        let mut retry = self.services.effects.store_retry();
         let task = async move {
             let delete = || namespace.delete(&name, options.clone());
-            namespace.effects.store_retry().run(delete).await
+            retry.run(delete).await
         };
-        let removed = self.write.tasks.run_to_completion(task).await;
+        let removed = self.services.tasks.run_to_completion(task).await;
         removed.map_err(|error| error.at(path).during("remove"))
     }
 
@@ -235,6 +270,7 @@ impl FileSystem for Client {
     ) -> Result<FileStatus> {
         self.check_open()?;
         let changed = self
+            .services
             .namespace
             .set_attributes(path, change, expected, guards)
             .await;
@@ -247,51 +283,51 @@ impl MountControl for Client {
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome> {
         self.check_open()?;
         let (uri, path) = (redact_url(&request.uri), request.path.clone());
-        let mounted = self.namespace.mount(request).await;
+        let mounted = self.services.namespace.mount(request).await;
         mounted.map_err(|error| error.at_text(&format!("{uri} at {path}")).during("mount"))
     }
 
     async fn update_mount(&self, request: MountRequest) -> Result<MountOutcome> {
         self.check_open()?;
         let path = request.path.clone();
-        let updated = self.namespace.update_mount(request).await;
+        let updated = self.services.namespace.update_mount(request).await;
         updated.map_err(|error| error.at(&path).during("update mount"))
     }
 
     async fn check_mount(&self, request: MountRequest) -> Result<MountCheck> {
         self.check_open()?;
         let uri = redact_url(&request.uri);
-        let checked = self.namespace.check_mount(request).await;
+        let checked = self.services.namespace.check_mount(request).await;
         checked.map_err(|error| error.at_text(&uri).during("check"))
     }
 
     async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary> {
         self.check_open()?;
-        let unmounted = self.namespace.unmount(path, force).await;
+        let unmounted = self.services.namespace.unmount(path, force).await;
         unmounted.map_err(|error| error.at(path).during("unmount"))
     }
 
     async fn mounts(&self) -> Result<Vec<MountEntry>> {
         self.check_open()?;
-        let mounts = self.namespace.mounts().await;
+        let mounts = self.services.namespace.mounts().await;
         mounts.map_err(|error| error.during("list mounts"))
     }
 
     async fn conf(&self, path: &FsPath) -> Result<PathConfView> {
         self.check_open()?;
-        let conf = self.namespace.metadata.path_conf(path).await;
+        let conf = self.services.metadata.path_conf(path).await;
         conf.map_err(|error| error.at(path).during("read settings of"))
     }
 
     async fn set_conf(&self, path: &FsPath, set: PathConf, unset: Vec<String>) -> Result<()> {
         self.check_open()?;
-        let changed = self.namespace.set_conf(path, set, unset).await;
+        let changed = self.services.namespace.set_conf(path, set, unset).await;
         changed.map_err(|error| error.at(path).during("change settings of"))
     }
 
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
         self.check_open()?;
-        let synced = self.namespace.sync(path, options).await;
+        let synced = self.services.namespace.sync(path, options).await;
         synced.map_err(|error| error.at(path).during("sync"))
     }
 
@@ -300,7 +336,7 @@ impl MountControl for Client {
             return stream::iter([Err(error)]).boxed();
         }
         let root = path.clone();
-        Arc::clone(&self.namespace.ufs_sync)
+        Arc::clone(&self.services.ufs_sync)
             .sync_report(path.clone())
             .map_err(move |error| error.at(&root).during("list the unusable keys under"))
             .boxed()
@@ -317,7 +353,7 @@ impl CacheControl for Client {
         if let Err(error) = self.check_open() {
             return stream::iter([Err(error)]).boxed();
         }
-        load::load(Arc::clone(&self.read), paths, options)
+        load::load(Arc::clone(&self.services.read), paths, options)
     }
 
     async fn free(&self, path: &FsPath) -> Result<FreeSummary> {
@@ -328,14 +364,18 @@ impl CacheControl for Client {
 
     async fn cached_bytes(&self, files: &[FileStatus]) -> Result<Vec<Option<u64>>> {
         self.check_open()?;
-        Ok(self.read.cache.cached_bytes(files).await)
+        Ok(self.services.cache.cached_bytes(files).await)
     }
 
     async fn location(&self, path: &FsPath) -> Result<FileLocation> {
         self.check_open()?;
         let lookup = async {
-            let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
-            self.read.cache.location(status).await
+            let status = self
+                .services
+                .namespace
+                .stat(path, SyncPolicy::IfExpired)
+                .await?;
+            self.services.cache.location(status).await
         };
         lookup
             .await
@@ -347,7 +387,7 @@ impl CacheControl for Client {
 impl RecoveryControl for Client {
     async fn pending(&self) -> Result<Vec<PendingItem>> {
         self.check_open()?;
-        let items = self.write.effects.pending_items().await;
+        let items = self.services.effects.pending_items().await;
         let items = items.map_err(|error| error.during("list pending operations"))?;
         Ok(items
             .into_iter()
@@ -357,40 +397,45 @@ impl RecoveryControl for Client {
 
     async fn settle_pending(&self) -> Result<PendingReport> {
         self.check_open()?;
-        let report = self.write.effects.settle_pending().await;
+        let report = self.services.effects.settle_pending().await;
         report.map_err(|error| error.during("complete pending operations"))
     }
 
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {
         self.check_open()?;
-        let dismissed = self.write.effects.dismiss_lost_files(lost).await;
+        let dismissed = self.services.effects.dismiss_lost_files(lost).await;
         dismissed.map_err(|error| error.during("dismiss the reports of lost files"))
     }
 
     fn lease_holder(&self) -> LeaseHolder {
-        self.write.sessions.holder()
+        self.services.sessions.holder()
     }
 
     async fn revoke_sessions(&self, exited: LeaseHolder) -> Result<Vec<PendingItem>> {
         self.check_open()?;
-        let revoked = self.write.effects.revoke_sessions(exited).await;
+        let revoked = self.services.effects.revoke_sessions(exited).await;
         revoked.map_err(|error| error.during("end the sessions of an exited client"))
     }
 }
 
 impl Client {
     fn check_open(&self) -> Result<()> {
-        self.write.tasks.check_open()
+        self.services.tasks.check_open()
     }
 
     async fn free_blocks(&self, path: &FsPath) -> Result<FreeSummary> {
-        let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
+        let status = self
+            .services
+            .namespace
+            .stat(path, SyncPolicy::IfExpired)
+            .await?;
         let recursive = ListOptions {
             recursive: true,
             ..ListOptions::default()
         };
         let mut summary = FreeSummary::default();
         let mut entries = self
+            .services
             .namespace
             .list(path.clone(), recursive)
             .ready_chunks(MAX_FILES_PER_BATCH);
@@ -398,21 +443,25 @@ impl Client {
             let batch = batch.into_iter().collect::<Result<Vec<_>>>()?;
             let files: Vec<FileStatus> = batch.into_iter().filter(|e| !e.is_dir()).collect();
             summary.files += files.len() as u64;
-            let cached = self.read.cache.cached_bytes(&files).await;
+            let cached = self.services.cache.cached_bytes(&files).await;
             summary.bytes += cached.into_iter().flatten().sum::<u64>();
             if !status.mount_point {
                 self.evict_files(&files, &mut summary).await;
             }
         }
         if let Some(mount) = status.mount.filter(|_| status.mount_point) {
-            summary.unreachable = self.read.cache.remove(BlockSelector::Mount(mount)).await;
+            summary.unreachable = self
+                .services
+                .cache
+                .remove(BlockSelector::Mount(mount))
+                .await;
         }
         Ok(summary)
     }
 
     async fn evict_files(&self, files: &[FileStatus], summary: &mut FreeSummary) {
         for content in files.iter().filter_map(FileStatus::content_id) {
-            let removed = self.read.cache.remove(BlockSelector::Content(content));
+            let removed = self.services.cache.remove(BlockSelector::Content(content));
             summary.unreachable = summary.unreachable.max(removed.await);
         }
     }

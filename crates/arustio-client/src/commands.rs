@@ -17,6 +17,7 @@ use crate::effects::EffectRunner;
 use crate::effects::pending::PendingWait;
 use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
+use crate::mounts::MountTable;
 use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::tree::SyncDepth;
 
@@ -26,9 +27,12 @@ use crate::ufs_sync::tree::SyncDepth;
 /// over.
 #[derive(Debug)]
 pub(crate) struct CommandRunner {
-    pub(crate) sessions: Sessions,
-    pub(crate) ufs_sync: Arc<UfsSync>,
-    pub(crate) effects: Arc<EffectRunner>,
+    sessions: Sessions,
+    ufs_sync: Arc<UfsSync>,
+    effects: Arc<EffectRunner>,
+    mounts: Arc<MountTable>,
+    /// The maximum number of syncs of the same path for one command (`sync.max_rounds`).
+    max_rounds: usize,
 }
 
 /// The final outcome of a command.
@@ -45,6 +49,23 @@ pub(crate) struct ExecutedCommand {
 }
 
 impl CommandRunner {
+    /// Creates a runner that syncs the same path at most `max_rounds` times for one command.
+    pub(crate) fn new(
+        sessions: Sessions,
+        ufs_sync: Arc<UfsSync>,
+        effects: Arc<EffectRunner>,
+        mounts: Arc<MountTable>,
+        max_rounds: usize,
+    ) -> Self {
+        Self {
+            sessions,
+            ufs_sync,
+            effects,
+            mounts,
+            max_rounds,
+        }
+    }
+
     /// Submits a command to the metadata service, retrying until its outcome is final. A rejection
     /// is returned as an error.
     ///
@@ -83,7 +104,7 @@ impl CommandRunner {
             let (outcome, session) = self.sessions.propose(command).await?;
             match outcome {
                 Outcome::NeedsSync { dir, name } => {
-                    proofs.count_request(&dir, name.as_deref(), self.ufs_sync.config.max_rounds)?;
+                    proofs.count_request(&dir, name.as_deref(), self.max_rounds)?;
                     match name {
                         Some(name) => {
                             let proof = self.ufs_sync.prove_name(&dir, &name).await;
@@ -98,7 +119,7 @@ impl CommandRunner {
                             {
                                 let len =
                                     (len + to.as_str().len()).saturating_sub(from.as_str().len());
-                                let mounted = self.ufs_sync.mounts.mounted(mount).await?;
+                                let mounted = self.mounts.mounted(mount).await?;
                                 let checked = mounted.entry.spec.check_key_len(&to, len);
                                 checked.map_err(FsError::from_rejection)?;
                             }

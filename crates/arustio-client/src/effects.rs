@@ -18,13 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::SessionId;
-use arustio_types::meta::command::PendingOp;
+use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::{Command, Outcome};
 use arustio_ufs::Written;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use crate::cache::BlockCache;
+use crate::config::ClientConfig;
 use crate::entropy::Entropy;
 use crate::error::Result;
 use crate::metadata::MetadataClient;
@@ -33,6 +34,8 @@ use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::store_retry::StoreRetry;
 use crate::tasks::ClientTasks;
+use abandoned::{MAX_BACKGROUND_CLEANUPS, sweep_orphans};
+use pending::recover_abandoned_work;
 
 /// The maximum deadline of a mutating store request that transfers little or no data.
 pub(crate) const SMALL_REQUEST_DEADLINE: Duration = Duration::from_secs(20);
@@ -57,26 +60,43 @@ pub(crate) fn has_attempt_in_doubt(result: &arustio_ufs::Result<Written>) -> boo
 /// application can show it to the user.
 pub type WaitNotifier = Arc<dyn Fn(&str) + Send + Sync>;
 
+/// How long a client's operations wait and retry, and how they report a wait.
+pub(crate) struct WaitPolicy {
+    /// How long a command waits for an unfinished write or store change on the same keys.
+    pending_wait: Duration,
+    /// How long a command waits for another client's unfinished write to the same path.
+    busy_timeout: Duration,
+    /// How long an operation retries while the store fails.
+    store_timeout: Option<Duration>,
+    notice: WaitNotifier,
+}
+
+impl WaitPolicy {
+    /// Creates the policy that `config` specifies. Waits are reported to `notice`.
+    pub(crate) fn new(config: &ClientConfig, notice: WaitNotifier) -> Self {
+        Self {
+            pending_wait: config.pending_wait,
+            busy_timeout: config.busy_timeout.unwrap_or(config.pending_wait),
+            store_timeout: config.store_timeout,
+            notice,
+        }
+    }
+}
+
 /// Executes effects (recorded changes that the object store still needs, such as deleting objects),
 /// and completes the writes and effects that other clients left unfinished.
 pub(crate) struct EffectRunner {
-    pub(crate) metadata: Arc<dyn MetadataClient>,
-    pub(crate) sessions: Sessions,
-    pub(crate) mounts: Arc<MountTable>,
-    pub(crate) cache: Arc<BlockCache>,
-    pub(crate) running: InFlightEffects,
-    pub(crate) notice: WaitNotifier,
-    pub(crate) tasks: ClientTasks,
-    pub(crate) entropy: Arc<Entropy>,
-    /// How long a command waits for an unfinished write or store change on the same keys.
-    pub(crate) pending_wait: Duration,
-    /// How long a command waits for another client's unfinished write to the same path.
-    pub(crate) busy_timeout: Duration,
-    /// How long an operation retries while the store fails.
-    pub(crate) store_timeout: Option<Duration>,
+    metadata: Arc<dyn MetadataClient>,
+    sessions: Sessions,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    running: InFlightEffects,
+    tasks: ClientTasks,
+    entropy: Arc<Entropy>,
+    waits: WaitPolicy,
     /// Limits background cleanup: one permit per abandoned write or store change that is being
     /// retried.
-    pub(crate) cleanup_permits: Arc<Semaphore>,
+    cleanup_permits: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for EffectRunner {
@@ -171,10 +191,47 @@ impl Drop for RunningGuard {
 }
 
 impl EffectRunner {
+    /// Creates a runner, and starts the background tasks that complete abandoned operations. They
+    /// stop when the runner is dropped or `tasks` is stopped.
+    pub(crate) fn start(
+        metadata: Arc<dyn MetadataClient>,
+        sessions: Sessions,
+        mounts: Arc<MountTable>,
+        cache: Arc<BlockCache>,
+        tasks: ClientTasks,
+        entropy: Arc<Entropy>,
+        waits: WaitPolicy,
+    ) -> Arc<Self> {
+        let failed_commands = sessions.failed_commands();
+        let runner = Arc::new(Self {
+            metadata,
+            sessions,
+            mounts,
+            cache,
+            running: InFlightEffects::default(),
+            tasks,
+            entropy,
+            waits,
+            cleanup_permits: Arc::new(Semaphore::new(MAX_BACKGROUND_CLEANUPS)),
+        });
+        let tasks = &runner.tasks;
+        tasks.background(sweep_orphans(Arc::downgrade(&runner), failed_commands));
+        tasks.background(recover_abandoned_work(Arc::downgrade(&runner)));
+        runner
+    }
+
+    /// Returns whether `blocker` is a write that may still commit. A write of another client whose
+    /// lease has expired does not count, because it is recovered first.
+    pub(crate) fn is_live_write(&self, blocker: &PendingOn) -> bool {
+        let own_writer = self.running.is_writer(blocker.pending_op);
+        matches!(blocker.pending_op, PendingOp::Intent(_))
+            && own_writer.unwrap_or(!blocker.claimable_in.is_zero())
+    }
+
     /// Returns the state with which a new operation retries failed store requests, for up to
     /// `store_timeout`.
     pub(crate) fn store_retry(&self) -> StoreRetry {
-        StoreRetry::new(self.store_timeout, Arc::clone(&self.entropy))
+        StoreRetry::new(self.waits.store_timeout, Arc::clone(&self.entropy))
     }
 
     /// Records in the metadata service that a store request got no response and may still be
@@ -211,7 +268,7 @@ impl EffectRunner {
     ) -> Result<()> {
         let recorded = self.record_in_doubt(session, pending_op, sent).await;
         let seconds = self.sessions.time_until_expiry(sent).as_secs() + 1;
-        (self.notice)(&format!(
+        (self.waits.notice)(&format!(
             "waiting for a request on {target} that got no response, at most {seconds} s"
         ));
         tokio::time::sleep_until(self.sessions.expires_at(sent)).await;

@@ -60,11 +60,11 @@ pub(crate) struct MountTable {
     /// A recovery service sets this, because it finishes operations that other clients started.
     trusted_stores: Option<Vec<UfsUri>>,
     /// This machine's host name, to which `file://` mounts are bound.
-    pub(crate) host: String,
+    host: String,
     /// A text that identifies this process, to which `mem://` mounts are bound.
-    pub(crate) process: String,
+    process: String,
     open: Mutex<HashMap<MountId, (Instant, Arc<OpenedMount>)>>,
-    pub(crate) usage_counters: Arc<UsageCounters>,
+    usage_counters: Arc<UsageCounters>,
 }
 
 /// A mount and its open store.
@@ -93,6 +93,7 @@ impl MountTable {
         metadata: Arc<dyn MetadataClient>,
         revalidate_after: Duration,
         tasks: ClientTasks,
+        usage_counters: Arc<UsageCounters>,
         access: StoreAccess,
     ) -> Self {
         let system = rustix::system::uname();
@@ -108,7 +109,17 @@ impl MountTable {
             overrides: access.overrides,
             trusted_stores: access.trusted_stores,
             open: Mutex::default(),
-            usage_counters: Arc::default(),
+            usage_counters,
+        }
+    }
+
+    /// Returns the host or process to which a mount with this `scheme` is bound if this client
+    /// creates it, or `None` if its URI refers to the same data everywhere (guarantee U8).
+    pub(crate) fn binding(&self, scheme: Scheme) -> Option<&str> {
+        match scheme {
+            Scheme::File => Some(&self.host),
+            Scheme::Mem => Some(&self.process),
+            Scheme::S3 | Scheme::Gcs | Scheme::Azure => None,
         }
     }
 
@@ -201,10 +212,8 @@ impl MountTable {
     /// Fails with `Unsupported` if a `file://` or `mem://` mount is bound to another host or
     /// process, where the same URI refers to different data (guarantee U8).
     fn check_host_binding(&self, uri: &UfsUri, spec: &MountSpec) -> Result<()> {
-        let local_id = match uri.scheme() {
-            Scheme::File => &self.host,
-            Scheme::Mem => &self.process,
-            Scheme::S3 | Scheme::Gcs | Scheme::Azure => return Ok(()),
+        let Some(local_id) = self.binding(uri.scheme()) else {
+            return Ok(());
         };
         match &spec.bound_to {
             Some(bound) if bound != local_id => Err(FsError::on(

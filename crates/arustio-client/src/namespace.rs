@@ -74,16 +74,37 @@ enum Presence {
 /// The client's namespace operations: stat, list, mkdir, rename, delete, mount and usage.
 #[derive(Debug)]
 pub(crate) struct NamespaceOps {
-    pub(crate) metadata: Arc<dyn MetadataClient>,
-    pub(crate) mounts: Arc<MountTable>,
-    pub(crate) cache: Arc<BlockCache>,
-    pub(crate) ufs_sync: Arc<UfsSync>,
-    pub(crate) effects: Arc<EffectRunner>,
-    pub(crate) commands: CommandRunner,
-    pub(crate) entropy: Arc<Entropy>,
+    metadata: Arc<dyn MetadataClient>,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    ufs_sync: Arc<UfsSync>,
+    effects: Arc<EffectRunner>,
+    commands: CommandRunner,
+    entropy: Arc<Entropy>,
 }
 
 impl NamespaceOps {
+    /// Creates the namespace operations of a client.
+    pub(crate) fn new(
+        metadata: Arc<dyn MetadataClient>,
+        mounts: Arc<MountTable>,
+        cache: Arc<BlockCache>,
+        ufs_sync: Arc<UfsSync>,
+        effects: Arc<EffectRunner>,
+        commands: CommandRunner,
+        entropy: Arc<Entropy>,
+    ) -> Self {
+        Self {
+            metadata,
+            mounts,
+            cache,
+            ufs_sync,
+            effects,
+            commands,
+            entropy,
+        }
+    }
+
     /// Returns the status of `path`, syncing with the store as `sync_policy` requires.
     pub(crate) async fn stat(&self, path: &FsPath, sync_policy: SyncPolicy) -> Result<FileStatus> {
         self.stat_guarded(path, sync_policy, &[]).await
@@ -119,7 +140,7 @@ impl NamespaceOps {
         let mut synced_by_peer = None;
         let mut blocker_checked = false;
         for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
-            let generation = self.ufs_sync.freshness.generation();
+            let generation = self.ufs_sync.generation();
             let response = match self.metadata.query_stat_guarded(path, guards).await {
                 Err(error)
                     if !blocker_checked
@@ -157,7 +178,7 @@ impl NamespaceOps {
                             // If the store was checked, it was checked by path. The directory may
                             // have moved away before that, together with the missing object.
                             if !guards.is_empty()
-                                && self.ufs_sync.freshness.generation() != generation
+                                && self.ufs_sync.generation() != generation
                                 && let QueryResponse::Status(status) =
                                     self.metadata.query_stat_guarded(path, guards).await?
                             {
@@ -184,7 +205,7 @@ impl NamespaceOps {
         guards: &[Guard],
     ) -> Result<FileStatus> {
         let mut status = self.stat_guarded(path, sync_policy, guards).await?;
-        self.ufs_sync.link_checks.count_lookup(path);
+        self.ufs_sync.count_link_lookup(path);
         for _ in 0..MAX_LINK_CHECKS {
             if !status.maybe_link {
                 break;
@@ -638,7 +659,7 @@ impl NamespaceOps {
         self.commands
             .execute(SyncDepth::Entries, build_command)
             .await?;
-        self.ufs_sync.freshness.clear();
+        self.ufs_sync.invalidate_all();
         Ok(())
     }
 

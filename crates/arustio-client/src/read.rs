@@ -29,18 +29,46 @@ use std::sync::atomic::AtomicU64;
 
 use crate::cache::BlockCache;
 use crate::config::ReadConfig;
+use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
 use crate::namespace::NamespaceOps;
 use crate::tasks::ClientTasks;
+use crate::ufs_sync::UfsSync;
 
 /// Opens files and reads their data from block nodes or from the store.
 #[derive(Debug)]
 pub(crate) struct ReadPath {
-    pub(crate) namespace: Arc<NamespaceOps>,
-    pub(crate) mounts: Arc<MountTable>,
-    pub(crate) cache: Arc<BlockCache>,
-    pub(crate) tasks: ClientTasks,
-    pub(crate) config: ReadConfig,
+    namespace: Arc<NamespaceOps>,
+    metadata: Arc<dyn MetadataClient>,
+    ufs_sync: Arc<UfsSync>,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    tasks: ClientTasks,
+    config: ReadConfig,
     /// The number of block cache misses since the last cache hit.
-    pub(crate) consecutive_misses: AtomicU64,
+    consecutive_misses: AtomicU64,
+}
+
+impl ReadPath {
+    /// Creates the read path of a client.
+    pub(crate) fn new(
+        namespace: Arc<NamespaceOps>,
+        metadata: Arc<dyn MetadataClient>,
+        ufs_sync: Arc<UfsSync>,
+        mounts: Arc<MountTable>,
+        cache: Arc<BlockCache>,
+        tasks: ClientTasks,
+        config: ReadConfig,
+    ) -> Self {
+        Self {
+            namespace,
+            metadata,
+            ufs_sync,
+            mounts,
+            cache,
+            tasks,
+            config,
+            consecutive_misses: AtomicU64::new(0),
+        }
+    }
 }

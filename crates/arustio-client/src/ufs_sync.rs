@@ -19,7 +19,7 @@
 
 mod bulk_lookup;
 mod free_path;
-pub(crate) mod freshness;
+mod freshness;
 pub(crate) mod links;
 pub(crate) mod listing;
 mod lock;
@@ -64,15 +64,15 @@ const UNLIMITED_AGE: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// Refreshes the namespace's metadata from the stores, on behalf of the other parts of the client.
 #[derive(Debug)]
 pub(crate) struct UfsSync {
-    pub(crate) metadata: Arc<dyn MetadataClient>,
-    pub(crate) sessions: Sessions,
-    pub(crate) mounts: Arc<MountTable>,
-    pub(crate) cache: Arc<BlockCache>,
-    pub(crate) freshness: FreshnessCache,
-    pub(crate) link_checks: LinkChecks,
-    pub(crate) tasks: ClientTasks,
-    pub(crate) entropy: Arc<Entropy>,
-    pub(crate) config: SyncConfig,
+    metadata: Arc<dyn MetadataClient>,
+    sessions: Sessions,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    freshness: FreshnessCache,
+    link_checks: LinkChecks,
+    tasks: ClientTasks,
+    entropy: Arc<Entropy>,
+    config: SyncConfig,
 }
 
 /// A directory that is about to be synced, or that contains the entry to be synced.
@@ -117,6 +117,52 @@ pub(crate) enum SyncOutcome {
 }
 
 impl UfsSync {
+    /// Creates the sync service of a client, which has not synced anything yet.
+    pub(crate) fn new(
+        metadata: Arc<dyn MetadataClient>,
+        sessions: Sessions,
+        mounts: Arc<MountTable>,
+        cache: Arc<BlockCache>,
+        tasks: ClientTasks,
+        entropy: Arc<Entropy>,
+        config: SyncConfig,
+    ) -> Self {
+        Self {
+            metadata,
+            sessions,
+            mounts,
+            cache,
+            tasks,
+            entropy,
+            config,
+            freshness: FreshnessCache::default(),
+            link_checks: LinkChecks::default(),
+        }
+    }
+
+    /// Returns a counter that increases whenever this client records a sync. A caller compares two
+    /// values to determine whether a sync may have outdated its query.
+    pub(crate) fn generation(&self) -> u64 {
+        self.freshness.generation()
+    }
+
+    /// Drops all records of recent syncs and all cached settings. Call it after a change of
+    /// settings or mounts.
+    pub(crate) fn invalidate_all(&self) {
+        self.freshness.clear();
+    }
+
+    /// Returns whether this client has listed the store directory `prefix` completely within
+    /// `max_age`.
+    pub(crate) fn listed_within(&self, mount: MountId, prefix: &str, max_age: Duration) -> bool {
+        self.freshness.listed_within(mount, prefix, max_age)
+    }
+
+    /// Counts a lookup of `path` that has to distinguish symbolic links from files.
+    pub(crate) fn count_link_lookup(&self, path: &FsPath) {
+        self.link_checks.count_lookup(path);
+    }
+
     /// Revalidates an existing entry against the store if its metadata is older than
     /// `sync.interval`, or if `force` is set (guarantee R3).
     pub(crate) async fn refresh(&self, status: &FileStatus, force: bool) -> Result<SyncOutcome> {

@@ -10,13 +10,14 @@
 //! the intent stays until it has expired (P5).
 
 pub(crate) mod commit;
-pub(crate) mod commit_group;
+mod commit_group;
 pub(crate) mod sequential;
 pub(crate) mod tee;
 pub(crate) mod upload;
 pub(crate) mod writer;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CreateMode, PendingOn, PendingOp, Proof, WriteGrant,
@@ -29,7 +30,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::cache::BlockCache;
-use crate::config::ClientConfig;
+use crate::config::{ClientConfig, WriteConfig};
 use crate::effects::abandoned::IntentGuard;
 use crate::effects::{EffectRunner, SentRequest};
 use crate::entropy::Entropy;
@@ -48,28 +49,28 @@ use writer::Writer;
 /// progress) has been created.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
-    pub(crate) write_path: Arc<WritePath>,
-    pub(crate) session: SessionId,
-    pub(crate) mounted: Arc<OpenedMount>,
-    pub(crate) path: FsPath,
-    pub(crate) grant: WriteGrant,
-    pub(crate) write_id: WriteId,
-    pub(crate) started: Instant,
+    write_path: Arc<WritePath>,
+    session: SessionId,
+    mounted: Arc<OpenedMount>,
+    path: FsPath,
+    grant: WriteGrant,
+    write_id: WriteId,
+    started: Instant,
     /// The expected length of the file in bytes, if the caller specified it.
-    pub(crate) length: Option<u64>,
+    length: Option<u64>,
     /// The file that this write replaces, if known.
-    pub(crate) replaced: Option<FileStatus>,
+    replaced: Option<FileStatus>,
     /// `true` if the caller named the file version that this write replaces
     /// (`CreateOptions::replaces`). Only then can the caller declare parts of the data as unchanged
     /// from that version.
-    pub(crate) is_edit: bool,
+    is_edit: bool,
     /// The modification time to record, or `None` for the time of the commit.
-    pub(crate) modified: Option<Timestamp>,
+    modified: Option<Timestamp>,
     /// The link target, if the file is a symbolic link.
-    pub(crate) target: Option<String>,
+    target: Option<String>,
     /// Ownership of the intent, the metadata record of this write. While it is held, other tasks of
     /// this client wait instead of recovering the write as abandoned.
-    pub(crate) intent: IntentGuard,
+    intent: IntentGuard,
 }
 
 impl PendingWrite {
@@ -134,6 +135,24 @@ fn take_front(buffers: &mut Vec<Bytes>, mut remaining: u64) -> Vec<Bytes> {
 /// Writes files to their store, and records the start (the intent) and the commit of each write in
 /// the namespace.
 pub(crate) struct WritePath {
+    namespace: Arc<NamespaceOps>,
+    metadata: Arc<dyn MetadataClient>,
+    sessions: Sessions,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    ufs_sync: Arc<UfsSync>,
+    effects: Arc<EffectRunner>,
+    clock: Arc<dyn WallClock>,
+    entropy: Arc<Entropy>,
+    commits: CommitGroup,
+    tasks: ClientTasks,
+    config: WriteConfig,
+    /// How long a commit waits for the block nodes to acknowledge the blocks that were sent to them.
+    cache_timeout: Duration,
+}
+
+/// The services that a [`WritePath`] uses.
+pub(crate) struct WriteDependencies {
     pub(crate) namespace: Arc<NamespaceOps>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) sessions: Sessions,
@@ -143,9 +162,7 @@ pub(crate) struct WritePath {
     pub(crate) effects: Arc<EffectRunner>,
     pub(crate) clock: Arc<dyn WallClock>,
     pub(crate) entropy: Arc<Entropy>,
-    pub(crate) commits: CommitGroup,
     pub(crate) tasks: ClientTasks,
-    pub(crate) config: ClientConfig,
 }
 
 impl std::fmt::Debug for WritePath {
@@ -157,6 +174,25 @@ impl std::fmt::Debug for WritePath {
 }
 
 impl WritePath {
+    /// Creates the write path of a client.
+    pub(crate) fn new(services: WriteDependencies, config: &ClientConfig) -> Self {
+        Self {
+            namespace: services.namespace,
+            metadata: services.metadata,
+            sessions: services.sessions,
+            mounts: services.mounts,
+            cache: services.cache,
+            ufs_sync: services.ufs_sync,
+            effects: services.effects,
+            clock: services.clock,
+            entropy: services.entropy,
+            tasks: services.tasks,
+            commits: CommitGroup::default(),
+            config: config.write.clone(),
+            cache_timeout: config.read.node_timeout,
+        }
+    }
+
     /// Records the intent for a new write (the metadata record that it is in progress) and returns
     /// its writer. This runs to completion even if the caller is canceled, in which case the
     /// dropped writer aborts the write.
@@ -303,14 +339,8 @@ impl WritePath {
                 ..begin.clone()
             })
         };
-        // A writer whose lease has expired does not count: its intent is recovered first.
         let has_live_writer = |blocker: &PendingOn| {
-            let own_writer = self.effects.running.is_writer(blocker.pending_op);
-            let is_being_written = own_writer.unwrap_or(!blocker.claimable_in.is_zero());
-            options.no_wait
-                && matches!(blocker.pending_op, PendingOp::Intent(_))
-                && blocker.on == path.as_str()
-                && is_being_written
+            options.no_wait && blocker.on == path.as_str() && self.effects.is_live_write(blocker)
         };
         let response = self
             .namespace

@@ -162,7 +162,7 @@ pub(crate) struct Filler {
 }
 
 impl Filler {
-    pub(crate) fn new(
+    pub(super) fn new(
         metadata: Arc<dyn MetadataClient>,
         blocks: Arc<dyn BlockClient>,
         selector: Arc<NodeSelector>,
@@ -180,12 +180,6 @@ impl Filler {
             timeout: MIN_FILL_TIMEOUT.max(read.node_timeout),
             enabled: read.cache,
         }
-    }
-
-    /// Returns whether this client sends data to the block nodes to be cached (the `read.cache`
-    /// setting).
-    pub(crate) fn enabled(&self) -> bool {
-        self.enabled
     }
 
     /// Sends `write` in the background to the nodes that are assigned to cache its block, without

@@ -643,7 +643,7 @@ impl EffectExecutor {
                 self.delete_all_with_retry(&same_depth, &mut rejected)
                     .await?;
             }
-            self.runner.cache.filler.mark_obsolete(cached);
+            self.runner.cache.mark_blocks_obsolete(cached);
             self.delete_empty_dirs(dirs).await?;
             if last_page {
                 // No batch follows, so the service can free these entries lazily.

@@ -186,9 +186,9 @@ impl PendingWait {
             && !blocker.claimable_in.is_zero()
             && !runner.running.contains(blocker.pending_op);
         let (timeout, waited) = if is_other_writer {
-            (runner.busy_timeout, self.blocked_by_writers)
+            (runner.waits.busy_timeout, self.blocked_by_writers)
         } else {
-            (runner.pending_wait, self.started.elapsed())
+            (runner.waits.pending_wait, self.started.elapsed())
         };
         let time_left = timeout.saturating_sub(waited);
         if time_left.is_zero() {
@@ -212,7 +212,7 @@ impl PendingWait {
                 "waiting for {} on {}, at most {seconds} s",
                 blocker.what, blocker.on
             );
-            (runner.notice)(&line);
+            (runner.waits.notice)(&line);
         }
         let wait = POLL_BACKOFF.delay(self.waits).min(time_left);
         self.waits += 1;
@@ -329,7 +329,7 @@ impl EffectRunner {
         let (blocked, wait) = self.settle_items(items, &mut report).await;
         if !blocked.is_empty() {
             let seconds = wait.as_secs() + 1;
-            (self.notice)(&format!(
+            (self.waits.notice)(&format!(
                 "waiting {seconds} s for requests that got no response to expire"
             ));
             tokio::time::sleep(clock_skew::extend_for_skew(wait)).await;
@@ -357,7 +357,7 @@ impl EffectRunner {
                 // Any longer wait is the lease of a client that has claimed the operation since the
                 // listing.
                 let wait = time_left.min(work.in_doubt_for);
-                if work.holder.get() == 0 && !wait.is_zero() && wait <= self.pending_wait {
+                if work.holder.get() == 0 && !wait.is_zero() && wait <= self.waits.pending_wait {
                     max_wait = max_wait.max(wait);
                     blocked.push(work);
                 }

@@ -376,21 +376,16 @@ impl<'a> Lister<'a> {
         };
         let mounted = self.namespace.mounts.mounted(mount).await?;
         let prefix = mounted.directory_key(&dir.path)?;
-        let freshness = &self.namespace.ufs_sync.freshness;
+        let ufs_sync = &self.namespace.ufs_sync;
         // If it is not loaded, the cached listing may be of an earlier directory at the same path.
-        if dir.loaded && freshness.listed_within(mount, prefix.as_str(), max_age) {
+        if dir.loaded && ufs_sync.listed_within(mount, prefix.as_str(), max_age) {
             return Ok(None);
         }
         let target = SyncTarget {
             dir: dir.inode,
             name: None,
         };
-        let Some(lock) = self
-            .namespace
-            .ufs_sync
-            .acquire_lock(target, max_age)
-            .await?
-        else {
+        let Some(lock) = ufs_sync.acquire_lock(target, max_age).await? else {
             return Ok(None);
         };
         lock.yield_while(&self.paused);

@@ -15,7 +15,6 @@ use arustio_types::{ErrorKind, FsPath};
 use arustio_ufs::key::directory_key;
 use arustio_ufs::probe::{StoreComparison, StorePair, check_list_permission, probe};
 use arustio_ufs::registry::OpenRequest;
-use arustio_ufs::uri::Scheme;
 
 use super::NamespaceOps;
 use crate::block::BlockSelector;
@@ -82,7 +81,7 @@ impl NamespaceOps {
             .capabilities;
         let outcome = self.record_mount(Command::UpdateMount(spec)).await?;
         self.mounts.invalidate(outcome.entry.id);
-        self.ufs_sync.freshness.clear();
+        self.ufs_sync.invalidate_all();
         Ok(outcome)
     }
 
@@ -143,7 +142,7 @@ impl NamespaceOps {
             other => return Err(unexpected("unmounting", &other)),
         };
         self.mounts.invalidate(mount);
-        self.ufs_sync.freshness.clear();
+        self.ufs_sync.invalidate_all();
         // Best effort: leftover blocks can never be mistaken for other content.
         self.cache.remove(BlockSelector::Mount(mount)).await;
         Ok(UnmountSummary { abandoned })
@@ -157,11 +156,7 @@ impl NamespaceOps {
 
     fn spec(&self, request: &MountRequest, open_request: &OpenRequest) -> MountSpec {
         let secret = &open_request.options.secret;
-        let bound_to = match open_request.uri.scheme() {
-            Scheme::File => Some(self.mounts.host.clone()),
-            Scheme::Mem => Some(self.mounts.process.clone()),
-            Scheme::S3 | Scheme::Gcs | Scheme::Azure => None,
-        };
+        let bound_to = self.mounts.binding(open_request.uri.scheme());
         MountSpec {
             path: request.path.clone(),
             uri: open_request.uri.to_string(),
@@ -173,7 +168,7 @@ impl NamespaceOps {
             },
             readonly: request.readonly,
             capabilities: MountCapabilities::default(),
-            bound_to,
+            bound_to: bound_to.map(str::to_owned),
         }
     }
 

@@ -77,10 +77,7 @@ impl Fetcher {
         let config = &self.read_path.config;
         let is_end_aligned = range.end.is_multiple_of(CHUNK) || range.end == self.content.length();
         let is_chunk_aligned = range.start.is_multiple_of(CHUNK) && is_end_aligned;
-        is_chunk_aligned
-            && config.cache
-            && !config.fill_wait.is_zero()
-            && self.read_path.cache.filler.enabled()
+        is_chunk_aligned && config.cache && !config.fill_wait.is_zero()
     }
 }
 
@@ -350,11 +347,7 @@ impl Fetcher {
             bypass: Some(CacheBypassReason::Unsupported),
             ..LeaseResult::default()
         };
-        let Some(node) = read_path
-            .cache
-            .selection
-            .choose(&view, &key, Instant::now())
-        else {
+        let Some(node) = read_path.cache.choose_node(&view, &key) else {
             return Some(no_node());
         };
         let request = ReadOrLeaseRequest {
@@ -376,7 +369,7 @@ impl Fetcher {
             bytes: part.bytes,
         });
         let guards = leases.into_iter().map(|lease| FillLeaseGuard {
-            lease: read_path.cache.filler.track_lease(node, &lease),
+            lease: read_path.cache.track_lease(node, &lease),
             range: start + lease.range.start..start + lease.range.end,
             sent: false,
         });
@@ -396,16 +389,14 @@ impl Fetcher {
         request: ReadOrLeaseRequest,
         timeout: Duration,
     ) -> Result<ReadOrLeaseResponse, NodeError> {
-        let (cache, key) = (&self.read_path.cache, request.key);
-        let result = cache.nodes.read_or_lease(node, request, timeout).await;
-        match &result {
-            Ok(result) => {
-                cache.selection.record_success(node.id);
-                self.record_cached_parts(&result.parts);
-            }
-            Err(error) => self.handle_node_error(node, key, error).await,
-        }
-        result
+        let result = self
+            .read_path
+            .cache
+            .read_or_lease(node, request, timeout)
+            .await;
+        let response = self.count_corruption(result)?;
+        self.record_cached_parts(&response.parts);
+        Ok(response)
     }
 }
 

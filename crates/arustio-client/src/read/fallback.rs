@@ -12,7 +12,6 @@ use std::time::Duration;
 use arustio_types::NodeId;
 use arustio_types::cluster::ClusterView;
 use futures::TryStreamExt as _;
-use tokio::time::Instant;
 
 use super::fetch::Fetcher;
 use super::open_content::Counters;
@@ -74,26 +73,17 @@ impl Fetcher {
         owner: Option<NodeId>,
         request: &BlockRead,
     ) -> Vec<BlockPart> {
-        let (selector, config) = (&self.read_path.cache.selection, &self.read_path.config);
-        for node in selector.fallback_nodes(view, &request.key, owner, config.replicas) {
-            if !selector.admit_request(node.id, Instant::now()) {
+        let cache = &self.read_path.cache;
+        for node in cache.fallback_nodes(view, &request.key, owner) {
+            if !cache.admit_request(node.id) {
                 continue;
             }
-            let response =
-                self.read_path
-                    .cache
-                    .nodes
-                    .read(node, request.clone(), config.node_timeout);
-            match response.await {
-                Ok(parts) => {
-                    selector.record_success(node.id);
-                    if !parts.is_empty() {
-                        self.record_cached_parts(&parts);
-                        self.copy_to_owners(request, &parts);
-                        return parts;
-                    }
-                }
-                Err(error) => self.handle_node_error(node, request.key, &error).await,
+            let result = cache.read(node, request.clone()).await;
+            let parts = self.count_corruption(result).unwrap_or_default();
+            if !parts.is_empty() {
+                self.record_cached_parts(&parts);
+                self.copy_to_owners(request, &parts);
+                return parts;
             }
         }
         Vec::new()
@@ -133,7 +123,7 @@ impl Fetcher {
         }
         for mut run in runs {
             run.checksum = checksum(&run.pieces);
-            self.record_fill(self.read_path.cache.filler.try_fill(run).is_some());
+            self.record_fill(self.read_path.cache.try_fill(run));
         }
     }
 }

@@ -11,7 +11,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arustio_types::block::slices;
-use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, Classify, ErrorKind};
 use arustio_ufs::{UfsError, UfsReadOptions};
 use bytes::{Buf as _, Bytes};
@@ -23,7 +22,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep_until};
 
 use super::open_content::{Counters, OpenContent};
-use crate::block::{BlockPart, BlockRead, BlockSelector, NodeError, NodeWrite, PartSink};
+use crate::block::{BlockPart, BlockRead, NodeError, NodeWrite, PartSink};
 use crate::cache::fill::checksum;
 use crate::error::{FsError, Result};
 use crate::read::ReadPath;
@@ -64,11 +63,11 @@ impl Piece {
 /// Fetches byte ranges of one fixed version of a file on behalf of one file handle.
 #[derive(Debug, Clone)]
 pub(crate) struct Fetcher {
-    pub(crate) read_path: Arc<ReadPath>,
-    pub(crate) content: Arc<OpenContent>,
-    pub(crate) counters: Arc<Counters>,
+    pub(super) read_path: Arc<ReadPath>,
+    pub(super) content: Arc<OpenContent>,
+    pub(super) counters: Arc<Counters>,
     /// The state of the stream that this fetcher serves, or `None` for a random read.
-    pub(crate) stream: Option<StreamState>,
+    pub(super) stream: Option<StreamState>,
 }
 
 /// State shared by all range fetches of one stream.
@@ -101,31 +100,6 @@ impl StreamState {
                 return;
             }
             sleep_until(until).await;
-        }
-    }
-}
-
-/// The data that a node returned for one block read.
-#[derive(Debug, Default)]
-struct NodeReadResult {
-    bytes: u64,
-    /// The received parts of the block, except those that were already forwarded to the caller as
-    /// they arrived.
-    parts: Vec<BlockPart>,
-}
-
-impl NodeReadResult {
-    fn from_parts(parts: Vec<BlockPart>) -> Self {
-        Self {
-            bytes: parts.iter().map(|part| part.bytes.len() as u64).sum(),
-            parts,
-        }
-    }
-
-    fn from_streamed(bytes: u64) -> Self {
-        Self {
-            bytes,
-            parts: Vec::new(),
         }
     }
 }
@@ -215,50 +189,29 @@ impl Fetcher {
         range: Range<u64>,
         sink: Option<&PartSink>,
     ) -> Vec<BlockPart> {
-        let Ok(view) = self.read_path.cache.view().await else {
+        let cache = &self.read_path.cache;
+        let Ok(view) = cache.view().await else {
             return Vec::new();
         };
-        let node_selector = &self.read_path.cache.selection;
         let request = BlockRead {
             key,
             range,
             epoch: view.epoch,
             lane: self.stream.as_ref().map(|stream_state| stream_state.lane),
         };
-        let Some(node) = node_selector.choose(&view, &key, Instant::now()) else {
+        let Some(node) = cache.choose_node(&view, &key) else {
             return Box::pin(self.read_from_fallback_nodes(&view, None, &request)).await;
         };
-        let fallback_nodes = || {
-            node_selector.fallback_nodes(&view, &key, Some(node.id), self.read_path.config.replicas)
-        };
-        if self.is_likely_cold() && fallback_nodes().is_empty() {
+        if self.is_likely_cold() && cache.fallback_nodes(&view, &key, Some(node.id)).is_empty() {
             return Vec::new();
         }
-        let timeout = self.read_path.config.node_timeout;
-        let primary = self.read_from(node, &request, timeout, sink);
-        let hedges = &self.read_path.cache.hedges;
-        let is_hit = |result: &NodeReadResult| result.bytes > 0;
-        // Boxed because the future is large and rarely needed.
-        let backup = || {
-            let backup = self.read_backup(&view, node.id, &request);
-            Box::pin(async move { backup.await.map(NodeReadResult::from_parts) })
-        };
-        let raced = hedges.race(node.id, self.min_hedge_delay(), primary, is_hit, backup);
+        let backup = || self.read_backup(&view, node.id, &request);
+        let raced = cache.read_hedged(node, &request, sink, self.min_hedge_delay(), backup);
         let raced = raced.await;
-        let result = match raced.primary {
-            Some(Ok(result)) => {
-                node_selector.record_success(node.id);
-                result
-            }
-            Some(Err(error)) => {
-                self.handle_node_error(node, key, &error).await;
-                NodeReadResult::default()
-            }
-            None => {
-                node_selector.record_lost_hedge(node.id, Instant::now());
-                NodeReadResult::default()
-            }
-        };
+        let result = raced
+            .primary
+            .and_then(|result| self.count_corruption(result).ok());
+        let result = result.unwrap_or_default();
         if let Some(backup_result) = raced.backup {
             Counters::add(&self.counters.hedges_won, 1);
             return backup_result.parts;
@@ -286,52 +239,12 @@ impl Fetcher {
             && read_path.consecutive_misses.load(Ordering::Relaxed) >= MISSES_BEFORE_SKIPPING_LOOKUP
     }
 
-    async fn read_from(
-        &self,
-        node: &NodeInfo,
-        request: &BlockRead,
-        timeout: Duration,
-        sink: Option<&PartSink>,
-    ) -> Result<NodeReadResult, NodeError> {
-        let (blocks, request) = (&self.read_path.cache.nodes, request.clone());
-        match sink {
-            None => blocks
-                .read(node, request, timeout)
-                .await
-                .map(NodeReadResult::from_parts),
-            Some(sink) => {
-                let sink = Arc::clone(sink);
-                let read = blocks.read_into(node, request, timeout, sink).await;
-                read.map(NodeReadResult::from_streamed)
-            }
-        }
-    }
-
-    /// Handles a failed node request. Removes a corrupt block from the node, and records any other
-    /// error as a node failure.
-    pub(super) async fn handle_node_error(
-        &self,
-        node: &NodeInfo,
-        key: BlockKey,
-        error: &NodeError,
-    ) {
-        tracing::debug!(%error, "a request to a block node failed");
-        let node_selector = &self.read_path.cache.selection;
-        if matches!(error, NodeError::Corrupt { .. }) {
+    /// Counts a corrupt block in this handle's statistics if `result` reports one. Returns `result`.
+    pub(super) fn count_corruption<T>(&self, result: Result<T, NodeError>) -> Result<T, NodeError> {
+        if matches!(result, Err(NodeError::Corrupt { .. })) {
             Counters::add(&self.counters.corrupt_blocks, 1);
-            let selector = BlockSelector::Block(key);
-            let timeout = self.read_path.config.node_timeout;
-            // Best effort: the node's own checks will also find the corrupt block.
-            let _ = self
-                .read_path
-                .cache
-                .nodes
-                .remove(node, selector, timeout)
-                .await;
-            node_selector.record_success(node.id);
-        } else {
-            node_selector.record_failure(node.id, Instant::now());
         }
+        result
     }
 
     pub(super) fn record_cached_parts(&self, parts: &[BlockPart]) {
@@ -346,10 +259,7 @@ impl Fetcher {
                 .store(0, Ordering::Relaxed);
         }
         Counters::add(&self.counters.cache_bytes, bytes);
-        self.read_path
-            .mounts
-            .usage_counters
-            .record_cache_read(bytes);
+        self.read_path.cache.record_hit(bytes);
     }
 
     /// Streams `range` from the store without a fill lease, so without coordinating with other
@@ -409,7 +319,7 @@ impl Fetcher {
             self.record_symlink().await;
         }
         Ok(StoreRangeReader {
-            cacheable: self.read_path.cache.filler.enabled() && !read.entry.recently_modified,
+            cacheable: self.read_path.config.cache && !read.entry.recently_modified,
             position: range.start,
             range,
             body: read.body,
@@ -424,7 +334,7 @@ impl Fetcher {
         let (Some(dir), Some(name)) = (path.parent(), path.name()) else {
             return;
         };
-        let ufs_sync = &self.read_path.namespace.ufs_sync;
+        let ufs_sync = &self.read_path.ufs_sync;
         if let Err(error) = ufs_sync.prove_name(&dir, name).await {
             // The next reader retries.
             tracing::debug!(%path, %error, "failed to record a symbolic link in the namespace");
@@ -435,7 +345,7 @@ impl Fetcher {
         let Some(write) = self.to_node_write(block_piece) else {
             return;
         };
-        self.record_fill(self.read_path.cache.filler.try_fill(write).is_some());
+        self.record_fill(self.read_path.cache.try_fill(write));
     }
 
     pub(super) fn record_fill(&self, accepted: bool) {

@@ -27,14 +27,14 @@ const MAX_RENAME_POLLS: u32 = 10;
 /// One immutable version of a file's content, and its location in the store.
 #[derive(Debug)]
 pub(crate) struct OpenContent {
-    pub(crate) status: Arc<FileStatus>,
-    pub(crate) mounted: Arc<OpenedMount>,
-    pub(crate) content_id: ContentId,
+    pub(super) status: Arc<FileStatus>,
+    pub(super) mounted: Arc<OpenedMount>,
+    pub(super) content_id: ContentId,
     /// The object that holds the content. It changes when a rename moves the object.
     source: Mutex<Source>,
-    pub(crate) block_size: BlockSize,
+    pub(super) block_size: BlockSize,
     /// Tracks whether other readers are waiting for data that this handle fetches.
-    pub(crate) fill_demand: Arc<FillDemand>,
+    pub(super) fill_demand: Arc<FillDemand>,
 }
 
 impl OpenContent {
@@ -74,7 +74,7 @@ impl OpenContent {
     pub(crate) async fn follow_rename(&self, read_path: &ReadPath, old_source: &Source) -> bool {
         let path = &self.status.path;
         for attempt in 0..MAX_RENAME_POLLS {
-            let current = match read_path.namespace.metadata.query_stat(path).await {
+            let current = match read_path.metadata.query_stat(path).await {
                 Ok(QueryResponse::Status(current))
                     if current.content_id() == Some(self.content_id) =>
                 {
@@ -116,14 +116,14 @@ impl OpenContent {
 /// The read statistics of one file handle.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    pub(crate) cache_bytes: AtomicU64,
-    pub(crate) ufs_bytes: AtomicU64,
-    pub(crate) ufs_requests: AtomicU64,
-    pub(crate) fills: AtomicU64,
-    pub(crate) fills_dropped: AtomicU64,
-    pub(crate) corrupt_blocks: AtomicU64,
-    pub(crate) hedges: AtomicU64,
-    pub(crate) hedges_won: AtomicU64,
+    pub(super) cache_bytes: AtomicU64,
+    pub(super) ufs_bytes: AtomicU64,
+    pub(super) ufs_requests: AtomicU64,
+    pub(super) fills: AtomicU64,
+    pub(super) fills_dropped: AtomicU64,
+    pub(super) corrupt_blocks: AtomicU64,
+    pub(super) hedges: AtomicU64,
+    pub(super) hedges_won: AtomicU64,
 }
 
 impl Counters {

@@ -74,7 +74,7 @@ pub(crate) struct Reader(Arc<Handle>);
 /// The state that a reader shares with its streams.
 #[derive(Debug)]
 pub(crate) struct Handle {
-    pub(crate) read_path: Arc<ReadPath>,
+    pub(super) read_path: Arc<ReadPath>,
     pinned: Mutex<Pinned>,
     /// Serializes reopening, so that all reads that failed with `Stale` share one lookup of the
     /// current version.
@@ -209,12 +209,7 @@ impl Handle {
             .get()
             .max(fetcher.content.block_size.bytes().min(MAX_PREFETCH_BYTES));
         let permit = is_sequential
-            .then(|| {
-                self.read_path
-                    .cache
-                    .prefetch_budget
-                    .try_acquire(prefetch_bytes)
-            })
+            .then(|| self.read_path.cache.try_reserve_prefetch(prefetch_bytes))
             .flatten();
         let alignment = match permit {
             Some(_) => prefetch_bytes,

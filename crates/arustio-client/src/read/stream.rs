@@ -125,8 +125,7 @@ impl PrefetchStream {
                 .handle
                 .read_path
                 .cache
-                .prefetch_budget
-                .try_acquire(range.end - range.start);
+                .try_reserve_prefetch(range.end - range.start);
             if permit.is_none() && !self.active.is_empty() {
                 return;
             }

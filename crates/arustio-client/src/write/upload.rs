@@ -242,7 +242,7 @@ impl MultipartUpload {
         {
             self.join_one().await?;
         }
-        let config = &write.write_path.config.write;
+        let config = &write.write_path.config;
         let budget_bytes = config.in_flight.max(config.buffer).get();
         let budget = write
             .mounted

@@ -97,10 +97,9 @@ impl WriteBuffer {
 impl Writer {
     pub(crate) fn new(write: PendingWrite) -> Self {
         let grant = &write.grant;
-        let cached =
-            grant.write_type == WriteType::CacheThrough && write.write_path.config.read.cache;
-        let tee = cached.then(|| {
-            let filler = write.write_path.cache.filler.clone();
+        let filler = write.write_path.cache.write_through();
+        let filler = filler.filter(|_| grant.write_type == WriteType::CacheThrough);
+        let tee = filler.map(|filler| {
             Tee::new(
                 filler,
                 grant.content,
@@ -240,7 +239,7 @@ impl WriteState {
     /// Returns the size of the next part in bytes, which is also the largest object that is written
     /// with a single request.
     fn next_part_size(&self) -> u64 {
-        let config = &self.write.write_path.config.write;
+        let config = &self.write.write_path.config;
         let capabilities = self.write.mounted.ufs.capabilities();
         let sizes = PartSizes {
             configured: config.part.get().max(capabilities.min_part),
@@ -266,7 +265,7 @@ impl WriteState {
         let offset = self.stats.bytes - self.buffer.bytes;
         let unchanged_at = (offset >= self.changed_end).then_some(offset);
         let payload = self.buffer.take(part_size);
-        let config = &self.write.write_path.config.write;
+        let config = &self.write.write_path.config;
         // The part that is being filled counts toward the buffer limit too.
         let max_buffered = config.buffer.get().saturating_sub(part_size);
         let parallel = config.parallel;
@@ -331,7 +330,7 @@ impl WriteState {
                     .await
                     .map_err(maybe_committed)?;
                 if let Some(tee) = &mut self.tee {
-                    let wait = self.write.write_path.config.read.node_timeout;
+                    let wait = self.write.write_path.cache_timeout;
                     let finished = tokio::time::timeout(wait, tee.finish()).await;
                     self.stats.cached_blocks = finished.unwrap_or(0);
                 }

@@ -1,15 +1,16 @@
 //! Loads one file: finds its missing blocks, copies blocks between nodes, and verifies the result.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use arustio_types::cluster::{ClusterView, NodeInfo};
-use arustio_types::{BlockKey, ErrorKind, EvictionHint};
+use arustio_types::{BlockKey, ErrorKind};
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
-use tokio::time::{Duration, Instant};
 
 use super::{COPY_CHUNK_BYTES, LoadJob};
 use crate::block::{BlockExtent, BlockPart, BlockRead, BlockWriteResult, NodeWrite};
+use crate::cache::BlockCache;
 use crate::cache::fill::checksum;
 use crate::error::{FsError, Result};
 use crate::read::fetch::Fetcher;
@@ -138,8 +139,8 @@ impl Loader<'_> {
     /// Returns those of `blocks` that are missing or incomplete on at least one node that should
     /// hold them.
     async fn find_missing(&self, blocks: &[BlockKey]) -> Result<Vec<MissingBlock>> {
-        let read_path = &self.job.read_path;
-        let view = read_path.cache.view().await?;
+        let cache = &self.job.read_path.cache;
+        let view = cache.view().await?;
         let single_block_extent = |key: &BlockKey| BlockExtent {
             content: key.content,
             size: key.size,
@@ -150,7 +151,7 @@ impl Loader<'_> {
         let counts = view
             .nodes
             .iter()
-            .map(|node| self.cached_bytes_on(node, &extents));
+            .map(|node| cache.retain_on(node, &extents));
         let counts = join_all(counts).await;
         let mut missing_blocks = Vec::new();
         for (index, key) in blocks.iter().enumerate() {
@@ -161,12 +162,7 @@ impl Loader<'_> {
                 let count = counted.find_map(|(_, counts)| counts.get(index).copied());
                 count.is_some_and(|bytes| bytes >= range.end - range.start)
             };
-            let now = Instant::now();
-            let targets =
-                read_path
-                    .cache
-                    .selection
-                    .write_targets(&view, key, self.job.replicas, now);
+            let targets = cache.write_targets(&view, key, self.job.replicas);
             let lacking = targets.iter().filter(|node| !has_whole_block(node));
             let lacking: Vec<NodeInfo> = lacking.map(|node| (*node).clone()).collect();
             if lacking.is_empty() && !targets.is_empty() {
@@ -184,39 +180,6 @@ impl Loader<'_> {
             });
         }
         Ok(missing_blocks)
-    }
-
-    /// Returns the bytes that `node` has cached of each extent, and hints that it should retain
-    /// them. The result is empty if the node is unavailable.
-    async fn cached_bytes_on(&self, node: &NodeInfo, extents: &[BlockExtent]) -> Vec<u64> {
-        let read_path = &self.job.read_path;
-        if !read_path
-            .cache
-            .selection
-            .admit_request(node.id, Instant::now())
-        {
-            return Vec::new();
-        }
-        let timeout = read_path.config.node_timeout;
-        match read_path
-            .cache
-            .nodes
-            .cached_bytes(node, extents, Some(EvictionHint::Wanted), timeout)
-            .await
-        {
-            Ok(counts) => {
-                read_path.cache.selection.record_success(node.id);
-                counts
-            }
-            Err(error) => {
-                tracing::debug!(%error, "failed to query a block node for its cached bytes");
-                read_path
-                    .cache
-                    .selection
-                    .record_failure(node.id, Instant::now());
-                Vec::new()
-            }
-        }
     }
 
     /// Copies the blocks that some node already has. Returns those that must be fetched from the
@@ -298,14 +261,9 @@ impl Loader<'_> {
             epoch: 0,
             lane: None,
         };
-        let blocks = &self.job.read_path.cache.nodes;
-        let mut parts = match blocks.read_checked(node, request, LOAD_NODE_TIMEOUT).await {
-            Ok(parts) => parts,
-            Err(error) => {
-                self.fetcher.handle_node_error(node, key, &error).await;
-                return None;
-            }
-        };
+        let cache = &self.job.read_path.cache;
+        let result = cache.read_checked(node, request, LOAD_NODE_TIMEOUT).await;
+        let mut parts = self.fetcher.count_corruption(result).ok()?;
         parts.sort_by_key(|part| part.offset);
         let mut next_offset = wanted.start;
         for part in &parts {
@@ -320,7 +278,7 @@ impl Loader<'_> {
     /// Writes data to the cache of `node` without first acquiring a fill lease (the right to fetch
     /// that range for the node).
     pub(super) async fn write_to_node(&self, node: &NodeInfo, write: NodeWrite) -> Result<()> {
-        write_to_node(&self.job.read_path, node, write, None).await
+        write_to_node(&self.job.read_path.cache, node, write, None).await
     }
 
     /// Verifies the file's version against the store and its cached blocks against their checksums.
@@ -377,8 +335,8 @@ impl Loader<'_> {
     }
 
     async fn check_block(&self, view: &ClusterView, key: BlockKey) -> Result<Option<BlockKey>> {
-        let selector = &self.job.read_path.cache.selection;
-        let targets = selector.write_targets(view, &key, self.job.replicas, Instant::now());
+        let cache = &self.job.read_path.cache;
+        let targets = cache.write_targets(view, &key, self.job.replicas);
         for node in &targets {
             for chunk in plan::segments(self.range(&key), COPY_CHUNK_BYTES, COPY_CHUNK_BYTES) {
                 let _permit = self.job.reserve_buffer(chunk.end - chunk.start).await?;
@@ -411,33 +369,13 @@ impl Loader<'_> {
 /// Writes data to the cache of `node`. `lease` identifies the fill lease (the right to fetch that
 /// range for the node), if one is held. Fails unless the node acknowledges that it has the data.
 pub(super) async fn write_to_node(
-    read_path: &crate::read::ReadPath,
+    cache: &BlockCache,
     node: &NodeInfo,
     write: NodeWrite,
     lease: Option<u64>,
 ) -> Result<()> {
-    let stored = match lease {
-        Some(lease) => {
-            let filled = read_path
-                .cache
-                .nodes
-                .fill(node, lease, write, LOAD_NODE_TIMEOUT)
-                .await;
-            filled.map(|filled| filled.write_result)
-        }
-        None => {
-            read_path
-                .cache
-                .nodes
-                .write(node, write, LOAD_NODE_TIMEOUT)
-                .await
-        }
-    };
-    match stored {
-        Ok(BlockWriteResult::Stored | BlockWriteResult::AlreadyPresent) => {
-            read_path.cache.selection.record_success(node.id);
-            Ok(())
-        }
+    match cache.write(node, write, lease, LOAD_NODE_TIMEOUT).await {
+        Ok(BlockWriteResult::Stored | BlockWriteResult::AlreadyPresent) => Ok(()),
         Ok(BlockWriteResult::Rejected(reason)) => {
             let message = format!(
                 "the block node at {} rejected a block: {reason}",
@@ -452,12 +390,6 @@ pub(super) async fn write_to_node(
             );
             Err(FsError::new(ErrorKind::Timeout, message))
         }
-        Err(error) => {
-            read_path
-                .cache
-                .selection
-                .record_failure(node.id, Instant::now());
-            Err(FsError::caused_by(error))
-        }
+        Err(error) => Err(FsError::caused_by(error)),
     }
 }

@@ -196,11 +196,7 @@ impl Loader<'_> {
     ) -> Result<(Vec<NodeInfo>, ReadOrLeaseResponse)> {
         let read_path = &self.job.read_path;
         let replicas = self.job.replicas;
-        let targets =
-            read_path
-                .cache
-                .selection
-                .write_targets(view, &block.key, replicas, Instant::now());
+        let targets = read_path.cache.write_targets(view, &block.key, replicas);
         let targets: Vec<NodeInfo> = targets.into_iter().cloned().collect();
         let (Some(node), Some(missing)) = (targets.first(), block.missing.first()) else {
             let message = "no block node is responding; see: arustio admin node list";
@@ -278,13 +274,13 @@ impl Loader<'_> {
         lease: Option<BlockLease>,
     ) -> Option<FillTask> {
         let (node, replica_nodes) = targets.split_first()?;
-        let filler = &self.job.read_path.cache.filler;
+        let cache = &self.job.read_path.cache;
         Some(FillTask {
             node: node.clone(),
             replica_nodes: replica_nodes.to_vec(),
             unacknowledged: range.end - range.start,
             range,
-            lease: lease.map(|lease| filler.track_lease(node, &lease)),
+            lease: lease.map(|lease| cache.track_lease(node, &lease)),
         })
     }
 
@@ -403,16 +399,16 @@ impl Loader<'_> {
         };
         let range = offset..offset + write.len();
         let permit = self.job.reserve_buffer(write.len()).await?;
-        let read_path = Arc::clone(&self.job.read_path);
+        let cache = Arc::clone(&self.job.read_path.cache);
         let (node, replica_nodes) = (task.node.clone(), task.replica_nodes.clone());
         let lease = task.lease.as_ref().map(|lease| lease.id);
         sending.spawn(async move {
             let replica_writes = replica_nodes
                 .iter()
-                .map(|node| write_to_node(&read_path, node, NodeWrite::clone(&write), None));
+                .map(|node| write_to_node(&cache, node, NodeWrite::clone(&write), None));
             let replica_writes = join_all(replica_writes);
             let (result, replica_writes) = tokio::join!(
-                write_to_node(&read_path, &node, write.clone(), lease),
+                write_to_node(&cache, &node, write.clone(), lease),
                 replica_writes
             );
             drop(permit);

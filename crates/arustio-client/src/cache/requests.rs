@@ -1,0 +1,182 @@
+//! Sends requests to single block nodes, and updates each node's health from the result.
+//!
+//! Callers select a node and interpret its response, but never record a success or a failure
+//! themselves.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_types::cluster::NodeInfo;
+use arustio_types::{BlockKey, EvictionHint};
+use tokio::time::Instant;
+
+use super::BlockCache;
+use super::hedge::HedgedResult;
+use crate::block::{
+    BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError, NodeWrite,
+    PartSink, ReadOrLeaseRequest, ReadOrLeaseResponse,
+};
+
+/// The data that a hedged read of one block returned.
+#[derive(Debug, Default)]
+pub(crate) struct NodeReadResult {
+    /// The number of bytes received.
+    pub(crate) bytes: u64,
+    /// The received parts of the block, except those that were already forwarded to the caller as
+    /// they arrived.
+    pub(crate) parts: Vec<BlockPart>,
+}
+
+impl NodeReadResult {
+    fn from_parts(parts: Vec<BlockPart>) -> Self {
+        Self {
+            bytes: parts.iter().map(|part| part.bytes.len() as u64).sum(),
+            parts,
+        }
+    }
+}
+
+impl BlockCache {
+    /// Returns the parts of a block range that `node` has cached.
+    pub(crate) async fn read(
+        &self,
+        node: &NodeInfo,
+        request: BlockRead,
+    ) -> Result<Vec<BlockPart>, NodeError> {
+        let key = request.key;
+        let result = self
+            .nodes
+            .read(node, request, self.config.node_timeout)
+            .await;
+        self.record_read(node, key, result).await
+    }
+
+    /// Reads like [`read`](Self::read), but always verifies the data against its checksums.
+    pub(crate) async fn read_checked(
+        &self,
+        node: &NodeInfo,
+        request: BlockRead,
+        timeout: Duration,
+    ) -> Result<Vec<BlockPart>, NodeError> {
+        let key = request.key;
+        let result = self.nodes.read_checked(node, request, timeout).await;
+        self.record_read(node, key, result).await
+    }
+
+    /// Reads a block range from `node`, and races it against `backup` if the node is slow and at
+    /// least `min_delay` has passed. With a `sink`, the node's data is passed to it as it arrives.
+    pub(crate) async fn read_hedged<B>(
+        &self,
+        node: &NodeInfo,
+        request: &BlockRead,
+        sink: Option<&PartSink>,
+        min_delay: Duration,
+        backup: impl FnOnce() -> B,
+    ) -> HedgedResult<NodeReadResult, NodeError>
+    where
+        B: Future<Output = Option<Vec<BlockPart>>>,
+    {
+        let primary = async {
+            let (request, timeout) = (request.clone(), self.config.node_timeout);
+            let Some(sink) = sink.map(Arc::clone) else {
+                let parts = self.nodes.read(node, request, timeout).await;
+                return parts.map(NodeReadResult::from_parts);
+            };
+            let bytes = self.nodes.read_into(node, request, timeout, sink).await?;
+            let parts = Vec::new();
+            Ok(NodeReadResult { bytes, parts })
+        };
+        // Boxed because the future is large and rarely needed.
+        let backup = || {
+            let backup = backup();
+            Box::pin(async move { backup.await.map(NodeReadResult::from_parts) })
+        };
+        let is_hit = |result: &NodeReadResult| result.bytes > 0;
+        let mut raced = self
+            .hedges
+            .race(node.id, min_delay, primary, is_hit, backup)
+            .await;
+        match raced.primary {
+            Some(result) => raced.primary = Some(self.record_read(node, request.key, result).await),
+            None => self.selection.record_lost_hedge(node.id, Instant::now()),
+        }
+        raced
+    }
+
+    /// Requests a block range from `node`, or fill leases on the parts that it does not have.
+    pub(crate) async fn read_or_lease(
+        &self,
+        node: &NodeInfo,
+        request: ReadOrLeaseRequest,
+        timeout: Duration,
+    ) -> Result<ReadOrLeaseResponse, NodeError> {
+        let key = request.key;
+        let result = self.nodes.read_or_lease(node, request, timeout).await;
+        self.record_read(node, key, result).await
+    }
+
+    /// Writes data to `node`, under the fill lease `lease` if there is one, and returns its
+    /// response.
+    pub(crate) async fn write(
+        &self,
+        node: &NodeInfo,
+        write: NodeWrite,
+        lease: Option<u64>,
+        timeout: Duration,
+    ) -> Result<BlockWriteResult, NodeError> {
+        let result = match lease {
+            Some(lease) => {
+                let filled = self.nodes.fill(node, lease, write, timeout).await;
+                filled.map(|filled| filled.write_result)
+            }
+            None => self.nodes.write(node, write, timeout).await,
+        };
+        self.record_health(node, result)
+    }
+
+    /// Hints that `node` should retain `extents`, and returns how many bytes of each it has cached.
+    /// The result is empty if the node is unavailable.
+    pub(crate) async fn retain_on(&self, node: &NodeInfo, extents: &[BlockExtent]) -> Vec<u64> {
+        if !self.admit_request(node.id) {
+            return Vec::new();
+        }
+        let (hint, timeout) = (Some(EvictionHint::Wanted), self.config.node_timeout);
+        let counts = self.nodes.cached_bytes(node, extents, hint, timeout).await;
+        self.record_health(node, counts).unwrap_or_default()
+    }
+
+    /// Records the result of a read of the block `key`, and returns it. A corrupt block is removed
+    /// from the node, and does not count as a failure of the node.
+    async fn record_read<T>(
+        &self,
+        node: &NodeInfo,
+        key: BlockKey,
+        result: Result<T, NodeError>,
+    ) -> Result<T, NodeError> {
+        let Err(error @ NodeError::Corrupt { .. }) = &result else {
+            return self.record_health(node, result);
+        };
+        tracing::debug!(%error, "a block node returned a corrupt block");
+        let (block, timeout) = (BlockSelector::Block(key), self.config.node_timeout);
+        // Best effort: the node's own checks will also find the corrupt block.
+        let _ = self.nodes.remove(node, block, timeout).await;
+        self.selection.record_success(node.id);
+        result
+    }
+
+    /// Records whether a request to `node` succeeded, and returns its result.
+    fn record_health<T>(
+        &self,
+        node: &NodeInfo,
+        result: Result<T, NodeError>,
+    ) -> Result<T, NodeError> {
+        match &result {
+            Ok(_) => self.selection.record_success(node.id),
+            Err(error) => {
+                tracing::debug!(%error, "a request to a block node failed");
+                self.selection.record_failure(node.id, Instant::now());
+            }
+        }
+        result
+    }
+}
