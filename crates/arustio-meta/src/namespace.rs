@@ -156,9 +156,8 @@ impl Namespace {
         })
     }
 
-    /// Overrides the per-command work limits and behavior flags with `limits`, regardless of which
-    /// version of the rules (feature level) the cluster runs. All members of a Raft group must use
-    /// the same limits.
+    /// Overrides the per-command work limits with `limits`, at every feature level. All members of
+    /// a Raft group must use the same limits.
     pub fn with_limits(self, limits: Limits) -> Self {
         self.with_limits_by_level(vec![limits; Limits::BY_LEVEL.len()])
     }

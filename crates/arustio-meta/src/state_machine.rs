@@ -56,7 +56,7 @@ impl ReplicatedTime {
 pub struct FeatureLevel(u32);
 
 impl FeatureLevel {
-    /// The level of the first release, which is also assumed for a member that does not report one.
+    /// The level at which a new group starts, and that every member supports.
     pub const FIRST: Self = Self(1);
 
     /// Creates a level from its number. 0 is treated as the first level.

@@ -230,8 +230,6 @@ impl EffectRunner {
         };
         let revoked = match self.sessions.propose(revoke).await?.0 {
             Outcome::SessionsRevoked(sessions) => sessions,
-            // Below feature level 8, the leases run until they expire.
-            Outcome::Done => return Ok(Vec::new()),
             other => return Err(unexpected("revoking sessions", &other)),
         };
         let mut inherited = Vec::new();

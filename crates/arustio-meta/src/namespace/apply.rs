@@ -121,11 +121,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
         Command::RevokeSessions {
             client,
             in_doubt_for: at_most,
-        } if ctx.limits.revokes_sessions => {
-            session::revoke(txn, *client, pending_ops::in_doubt_deadline(ctx, *at_most))
-        }
-        // Servers of earlier releases decode it as a renewal.
-        Command::RevokeSessions { .. } => session::renew(txn, ctx.time, ctx.session),
+        } => session::revoke(txn, *client, pending_ops::in_doubt_deadline(ctx, *at_most)),
         Command::Mount(spec) => mount_table::mount(txn, ctx, spec),
         Command::UpdateMount(spec) => mount_table::update(txn, spec),
         Command::Unmount { path, force } => mount_table::unmount(txn, ctx, path, *force),
@@ -201,9 +197,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
             expected,
             ..
         } => inode::set_attributes(txn, ctx, path, change, expected),
-        Command::SetConf { path, set, unset } => {
-            settings::change(txn, path, set, unset, &ctx.limits)
-        }
+        Command::SetConf { path, set, unset } => settings::change(txn, path, set, unset),
         Command::Merge(request) => merge::merge(txn, ctx, request),
         Command::Claim { pending_op } => pending_ops::claim(txn, ctx, *pending_op),
         Command::CopyCompleted { effect, version } => {

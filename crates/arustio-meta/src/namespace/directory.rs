@@ -71,10 +71,7 @@ fn mkdir_missing(
     }
     let count = missing.names.len();
     let mut created_dirs = create_missing(txn, ctx, missing, count, &loaded)?;
-    if let Some(dir) = created_dirs
-        .last_mut()
-        .filter(|_| ctx.limits.attributes_on_create)
-    {
+    if let Some(dir) = created_dirs.last_mut() {
         // The stored record has the parent pointer.
         dir.inode = txn.linked_inode(dir.id)?;
         inode::change_attributes(dir.inode.attributes_mut(), request.attributes, request.path)?;

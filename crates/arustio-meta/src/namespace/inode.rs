@@ -269,7 +269,7 @@ pub(crate) fn set_attributes(
     let conf = settings::effective(txn, path)?;
     // Compare with what clients see, which for a symbolic link is not the stored mode.
     let current = status(&resolved, &conf, ctx.incarnation);
-    if ctx.limits.protects_permissions && !is_expected(&current, expected) {
+    if !is_expected(&current, expected) {
         let message = "another client has changed the attributes; read them again and retry";
         return Err(Rejection::on(ErrorKind::Conflict, path, message).into());
     }

@@ -218,9 +218,6 @@ pub(crate) fn record_upload(
 /// rejects the commit with `Conflict`.
 pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, request: &CommitWrite) -> Step<Outcome> {
     let mut intent = pending_ops::held_intent(txn, ctx, request.intent)?;
-    if intent.published && !ctx.limits.publishes_on_merge {
-        return committed_outcome(txn, ctx, &intent.path);
-    }
     let current = resolve::find(txn, &intent.path)?;
     let mut as_written = None;
     if intent.published {
@@ -307,15 +304,13 @@ pub(crate) fn publish_stored(
         in_doubt: None,
     };
     let attributes = publish(txn, ctx, &commit, &intent, current)?;
-    if ctx.limits.keeps_later_attributes {
-        // `amend` compares the file with these.
-        intent.attributes = AttributeChange {
-            mode: Some(attributes.mode),
-            owner: Some(attributes.owner),
-            group: Some(attributes.group),
-            modified: Some(attributes.modified),
-        };
-    }
+    // `amend` compares the file with these.
+    intent.attributes = AttributeChange {
+        mode: Some(attributes.mode),
+        owner: Some(attributes.owner),
+        group: Some(attributes.group),
+        modified: Some(attributes.modified),
+    };
     intent.published = true;
     pending_ops::put_intent(txn, &intent);
     Ok(true)
@@ -420,10 +415,8 @@ fn publish(
     let (id, file_id, mut attributes) = match old {
         Some(old) => {
             let mut attributes = old.inode.attributes().clone();
-            if ctx.limits.protects_permissions {
-                // The owner has not granted these privileges to the new contents.
-                attributes.mode = mode_without_privileges(attributes.mode);
-            }
+            // The owner has not granted these privileges to the new contents.
+            attributes.mode = mode_without_privileges(attributes.mode);
             inode::change_attributes(&mut attributes, &intent.attributes, &intent.path)?;
             inode::advance_ctime(&mut attributes, ctx.now);
             (
@@ -441,23 +434,17 @@ fn publish(
         }
     };
     attributes.modified = request.modified;
-    if ctx.limits.attributes_on_create {
-        let mut with_requested = attributes.clone();
-        // The store already has the object, so the file must appear. If the requested attributes
-        // are invalid they are ignored, which the returned status shows.
-        if inode::change_attributes(&mut with_requested, &request.attributes, &intent.path).is_ok()
-        {
-            attributes = with_requested;
-        }
+    let mut with_requested = attributes.clone();
+    // The store already has the object, so the file must appear. If the requested attributes
+    // are invalid they are ignored, which the returned status shows.
+    if inode::change_attributes(&mut with_requested, &request.attributes, &intent.path).is_ok() {
+        attributes = with_requested;
     }
     let mut file = FileRecord {
         content: Some(intent.content),
         id: (file_id != id.into()).then_some(file_id),
         block_size: BlockSize::from_log2(intent.block_size_log2),
-        target: request
-            .target
-            .clone()
-            .filter(|_| ctx.limits.supports_symlinks),
+        target: request.target.clone(),
         ..inode::persisted_file(attributes.clone(), request.length, request.version.clone())
     };
     let parent = directory::ensure_parent(txn, ctx, &intent.path)?;

@@ -81,7 +81,7 @@ struct MergeState<'m> {
 
 /// Merges one page of a store's listing into a directory, and reports what was changed or skipped.
 pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<Outcome> {
-    let links_only = ctx.limits.link_merges && request.range == KeyRange::none();
+    let links_only = request.range == KeyRange::none();
     validate(request, links_only)?;
     let Some((dir, mount_ctx)) = listed_directory(txn, request)? else {
         let moved_on = MergeReport {
@@ -96,12 +96,7 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
     }
     let (known, range) =
         entries_in_range(txn, &dir, &request.range, ctx.limits.max_merged_entries)?;
-    let mut listed = group_by_name(
-        &dir.path,
-        &request.entries,
-        &range,
-        ctx.limits.supports_symlinks,
-    );
+    let mut listed = group_by_name(&dir.path, &request.entries, &range);
     let seen = if ctx.mutations.has(Mutation::MergeWithoutIndexes) {
         LogIndex::new(u64::MAX)
     } else {
@@ -124,7 +119,7 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
         ctx,
         entries_changed: false,
     };
-    if work.has_pending_ops && ctx.limits.publishes_on_merge {
+    if work.has_pending_ops {
         work.publish_overwrites(txn, &request.entries, &known)?;
     }
     for (name, entry) in known {
@@ -144,7 +139,7 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
 /// Records the results of `HEAD` requests for files that may be symbolic links. A result applies
 /// only to the object version that it describes, so a stale one changes nothing (guarantee L2).
 fn record_links(txn: &mut Txn<'_>, dir: &ResolvedPath, entries: &[MergeEntry]) -> Read<()> {
-    for (name, found) in group_by_name(&dir.path, entries, &KeyRange::all(), true) {
+    for (name, found) in group_by_name(&dir.path, entries, &KeyRange::all()) {
         let (Some(found), Some(entry)) = (found.file, txn.dentry(dir.id, &name)?) else {
             continue;
         };
@@ -239,12 +234,11 @@ fn entries_in_range(
 }
 
 /// Groups the listed entries in `range` by name, because a file and a directory with the same name
-/// have different keys. If `links` is `false`, symbolic links are treated as regular files.
+/// have different keys.
 fn group_by_name(
     dir: &FsPath,
     entries: &[MergeEntry],
     range: &KeyRange,
-    links: bool,
 ) -> BTreeMap<String, ListedEntry> {
     let mut found: BTreeMap<String, ListedEntry> = BTreeMap::new();
     for entry in entries {
@@ -268,8 +262,8 @@ fn group_by_name(
                     size: *size,
                     version: version.clone(),
                     modified: *modified,
-                    target: target.clone().filter(|_| links),
-                    maybe_link: links && *listed && fits_link && target.is_none(),
+                    target: target.clone(),
+                    maybe_link: *listed && fits_link && target.is_none(),
                 });
             }
             MergeKind::Directory { marker } => slot.dir = Some(marker.clone()),
@@ -589,7 +583,7 @@ impl MergeState<'_> {
     /// Returns `true` if a write or store operation is pending under the directory `name`. The
     /// store may then list the directory only because of objects that are about to leave it.
     fn has_pending_ops_below(&self, txn: &Txn<'_>, name: &str) -> Read<bool> {
-        if !self.has_pending_ops || !self.ctx.limits.pending_ops_hide_new_dirs {
+        if !self.has_pending_ops {
             return Ok(false);
         }
         Ok(pending_ops::first_below(txn, &self.mount_ctx, &self.path(name)?)?.is_some())
@@ -598,11 +592,7 @@ impl MergeState<'_> {
     /// Returns the log index to record as the creation point of a directory that this store listing
     /// discovered. Listings that started before that index cannot add entries to the directory.
     fn new_dir_index(&self) -> LogIndex {
-        if self.ctx.limits.dates_dirs_by_sync {
-            self.seen.min(self.ctx.log_index)
-        } else {
-            self.ctx.log_index
-        }
+        self.seen.min(self.ctx.log_index)
     }
 
     fn add_dir(

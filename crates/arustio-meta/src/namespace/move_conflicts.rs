@@ -29,21 +29,12 @@ struct MovingTree {
 
 impl MovingTree {
     /// Returns the directory move in progress whose source or destination contains `path`, if any.
-    /// Always returns `None` if the cluster runs an older version of the rules, in which a moving
-    /// directory cannot be modified.
-    fn enclosing(
-        txn: &Txn<'_>,
-        ctx: &Context,
-        mount_ctx: &MountContext,
-        path: &FsPath,
-    ) -> Read<Option<Self>> {
+    fn enclosing(txn: &Txn<'_>, mount_ctx: &MountContext, path: &FsPath) -> Read<Option<Self>> {
         let Some(PendingOp::Effect(id)) = pending_ops::enclosing_tree_effect(txn, mount_ctx, path)?
         else {
             return Ok(None);
         };
-        let effect = txn
-            .effect(id)?
-            .filter(|_| ctx.limits.allows_changes_during_moves);
+        let effect = txn.effect(id)?;
         Ok(effect.and_then(|effect| match effect.kind.clone() {
             EffectKind::RenameTree(tree) => Some(Self { effect, tree }),
             _ => None,
@@ -89,7 +80,7 @@ fn await_own_keys(
     let Some(pending_op) = pending_ops::covering_path(txn, mount_ctx, path)? else {
         return Ok(None);
     };
-    match MovingTree::enclosing(txn, ctx, mount_ctx, path)? {
+    match MovingTree::enclosing(txn, mount_ctx, path)? {
         Some(moving) if pending_op == PendingOp::Effect(moving.effect.id) => Ok(Some(moving)),
         _ => Err(pending_ops::pending_outcome(txn, ctx, pending_op)?.into()),
     }
@@ -131,13 +122,13 @@ pub(crate) fn await_creatable(
         return Ok(Loaded::Complete);
     };
     permission::check_writable(mount_ctx, path)?;
-    mount_ctx.check_key_len(ctx, path, kind)?;
+    mount_ctx.check_key_len(path, kind)?;
     // A new directory can share its prefix with objects that have not moved away yet, but they
     // would hide a new file (U3).
-    let is_leaving = pending_departure(txn, ctx, mount_ctx, &first_missing(missing)?)?.is_some();
+    let is_leaving = pending_departure(txn, mount_ctx, &first_missing(missing)?)?.is_some();
     if is_leaving
         && kind == FileKind::File
-        && let Some(pending_op) = pending_departure(txn, ctx, mount_ctx, path)?
+        && let Some(pending_op) = pending_departure(txn, mount_ctx, path)?
     {
         return Err(pending_ops::pending_outcome(txn, ctx, pending_op)?.into());
     }
@@ -169,7 +160,7 @@ pub(crate) fn confirm_missing(
     };
     permission::check_writable(mount_ctx, path)?;
     // Do not request a sync where its result would not be trusted (L2).
-    let mut is_hidden = pending_departure(txn, ctx, mount_ctx, &first_missing(missing)?)?.is_some();
+    let mut is_hidden = pending_departure(txn, mount_ctx, &first_missing(missing)?)?.is_some();
     let mut prefix_path = missing.dir.path.clone();
     for name in &missing.names {
         prefix_path = resolve::path_in(&prefix_path, name)?;
@@ -192,7 +183,7 @@ pub(crate) fn await_empty_dir(
     path: &FsPath,
 ) -> Step<()> {
     pending_ops::await_below(txn, ctx, mount_ctx, path)?;
-    if let Some(pending_op) = pending_departure(txn, ctx, mount_ctx, path)? {
+    if let Some(pending_op) = pending_departure(txn, mount_ctx, path)? {
         return Err(pending_ops::pending_outcome(txn, ctx, pending_op)?.into());
     }
     match mount_ctx.path_of(&mount_ctx.current_dir_key(path)) {
@@ -206,14 +197,10 @@ pub(crate) fn await_empty_dir(
 /// such operation.
 fn pending_departure(
     txn: &Txn<'_>,
-    ctx: &Context,
     mount_ctx: &MountContext,
     path: &FsPath,
 ) -> Read<Option<PendingOp>> {
-    if !ctx.limits.allows_changes_during_moves {
-        return Ok(None);
-    }
-    if let Some(moving) = MovingTree::enclosing(txn, ctx, mount_ctx, path)?
+    if let Some(moving) = MovingTree::enclosing(txn, mount_ctx, path)?
         && let Some(twin) = moving.resolve_at_new_path(txn, path)?
         && twin.path != *path
         && twin.dir().is_some()

@@ -75,9 +75,6 @@ pub(crate) fn report_lost_file(
     reason: &str,
 ) -> Read<()> {
     let limit = ctx.limits.max_lost_files;
-    if limit == 0 {
-        return Ok(());
-    }
     let reports = txn.keys(Family::Effects, &key::lost_files(mount), limit)?;
     if let Some(id) = reports
         .get(limit - 1)
@@ -440,7 +437,7 @@ pub(crate) fn record_in_doubt(
         PendingOp::Intent(id) => {
             let mut intent = held_intent(txn, ctx, id)?;
             intent.in_doubt_until = intent.in_doubt_until.max(until);
-            if release && ctx.limits.releases_intents {
+            if release {
                 intent.holder = SessionId::new(0);
             }
             put_intent(txn, &intent);

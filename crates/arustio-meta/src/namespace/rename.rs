@@ -72,7 +72,7 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs<'_>)
     }
     let target = resolve_target(txn, ctx, request, &source)?;
     if let (Some(mount_ctx), Some(_)) = (&source.mount_ctx, source.dir()) {
-        mount_ctx.check_key_len(ctx, request.to, FileKind::Directory)?;
+        mount_ctx.check_key_len(request.to, FileKind::Directory)?;
         pending_ops::await_name(txn, ctx, mount_ctx, request.to)?;
         pending_ops::await_below(txn, ctx, mount_ctx, request.from)?;
         pending_ops::await_below(txn, ctx, mount_ctx, request.to)?;
@@ -211,9 +211,7 @@ fn move_file(
         let replaced = target.replaced.as_ref().and_then(ResolvedPath::file);
         // If the move is undone, the entry returns to the path of its object. That differs from
         // `request.from` if an enclosing directory move has not reached the object yet.
-        let object_path = mount_ctx
-            .path_of(&object.key)
-            .filter(|_| ctx.limits.allows_changes_during_moves);
+        let object_path = mount_ctx.path_of(&object.key);
         let kind = EffectKind::Rename {
             from: object.key,
             version: object.version,
@@ -419,7 +417,7 @@ fn pin_source(
     let kind = resolved
         .dir()
         .map_or(FileKind::File, |_| FileKind::Directory);
-    mount_ctx.check_key_len(ctx, &new_path, kind)?;
+    mount_ctx.check_key_len(&new_path, kind)?;
     let mut inode = resolved.inode.clone();
     let (source, to) = match &mut inode {
         InodeRecord::File(file) => {
@@ -441,9 +439,7 @@ fn pin_source(
         return Ok(None);
     };
     // The object was created at the new path, or it has been moved early.
-    if ctx.limits.allows_changes_during_moves
-        && (source.key == to || pending_ops::has_effect(txn, mount_ctx.id(), &to)?)
-    {
+    if source.key == to || pending_ops::has_effect(txn, mount_ctx.id(), &to)? {
         return Ok(None);
     }
     txn.put_inode(resolved.id, &inode);

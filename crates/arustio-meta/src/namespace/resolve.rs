@@ -12,7 +12,7 @@ use arustio_types::meta::mount::MountEntry;
 use arustio_types::path::MAX_PATH;
 use arustio_types::{ErrorKind, FileId, FsPath, InodeId, LogIndex, MountId, UfsKey};
 
-use super::txn::{Context, Read, Step, Txn};
+use super::txn::{Read, Step, Txn};
 use crate::engine::record::{DentryRecord, DirRecord, FileRecord, InodeRecord};
 use crate::error::StateMachineError;
 
@@ -107,15 +107,7 @@ impl MountContext {
 
     /// Rejects a path whose object key is too long for the store, because store operations on it
     /// could never complete.
-    pub(crate) fn check_key_len(
-        &self,
-        ctx: &Context,
-        path: &FsPath,
-        kind: FileKind,
-    ) -> Result<(), Rejection> {
-        if !ctx.limits.checks_key_length {
-            return Ok(());
-        }
+    pub(crate) fn check_key_len(&self, path: &FsPath, kind: FileKind) -> Result<(), Rejection> {
         let len = self.relative(path).len() + usize::from(kind == FileKind::Directory);
         self.entry.spec.check_key_len(path, len)
     }

@@ -6,9 +6,8 @@
 use arustio_types::ErrorKind;
 use arustio_types::FsPath;
 use arustio_types::meta::command::{Outcome, Rejection};
-use arustio_types::meta::setting::{Origin, PathConf, SettingError};
+use arustio_types::meta::setting::{Origin, PathConf};
 
-use super::limits::Limits;
 use super::txn::{Read, Step, Txn};
 use crate::engine::Family;
 
@@ -67,13 +66,11 @@ pub(crate) fn change(
     path: &FsPath,
     set: &PathConf,
     unset: &[String],
-    limits: &Limits,
 ) -> Step<Outcome> {
     let mut conf = set.inherit_from(&own(txn, path)?);
-    conf.names_ttl = conf.names_ttl.filter(|_| limits.supports_names_ttl);
     for key in unset {
         conf.unset(key)
-            .map_err(|error| setting_rejection(path, error))?;
+            .map_err(|error| Rejection::on(ErrorKind::InvalidArgument, path, error.to_string()))?;
     }
     let record_key = path.as_str().as_bytes().to_vec();
     if conf.is_empty() {
@@ -82,19 +79,6 @@ pub(crate) fn change(
         txn.put(Family::Settings, record_key, &conf)
     }
     Ok(Outcome::Done)
-}
-
-/// Converts a setting error to a rejection. For an unknown key, the message lists only the settings
-/// of the first release, because Raft members that run different releases must produce identical
-/// responses.
-fn setting_rejection(path: &FsPath, error: SettingError) -> Rejection {
-    let message = match error {
-        SettingError::Key(key) => {
-            format!("unknown setting {key:?}; known are block.size, sync.interval and write.type")
-        }
-        SettingError::Value { .. } => error.to_string(),
-    };
-    Rejection::on(ErrorKind::InvalidArgument, path, message)
 }
 
 /// Deletes the settings of every path strictly under `path`.

@@ -18,7 +18,7 @@ fn transcript_dir() -> PathBuf {
 /// actual responses.
 ///
 /// A `---` line starts over with an empty namespace. `--- tiny` also selects very small per-command
-/// work limits, and `--- level 3` selects version 3 of the rules for applying commands.
+/// work limits.
 fn replay(text: &str) -> String {
     let mut world = World::default();
     let mut actual = String::new();
@@ -28,14 +28,6 @@ fn replay(text: &str) -> String {
         if let Some(limits) = line.strip_prefix("---") {
             world = World::with(match limits.trim() {
                 "tiny" => Limits::TINY,
-                "level 3" => Limits::BY_LEVEL[2],
-                "level 4" => Limits::BY_LEVEL[3],
-                "level 6" => Limits::BY_LEVEL[5],
-                "level 7" => Limits::BY_LEVEL[6],
-                "tiny, level 5" => Limits {
-                    allows_changes_during_moves: false,
-                    ..Limits::TINY
-                },
                 _ => Limits::SERVER,
             });
         } else if !line.trim().is_empty() && !line.starts_with('#') {

@@ -3,7 +3,6 @@
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use arustio_meta::namespace::limits::Limits;
 use arustio_meta::store::{MetadataStore as _, RaftRole};
 use arustio_server::{Engine, Role, Server, ServerConfig, data_dir};
 
@@ -54,22 +53,13 @@ impl TestCluster {
         self.servers.push(server);
     }
 
-    /// Starts all servers, and waits until they are ready and all use the newest version of the
-    /// state machine's behavior. Each member reports the version that it supports only after it is
-    /// ready, so the Raft membership would otherwise still change after this call.
+    /// Starts all servers, and waits until they are ready.
     pub async fn start_all(&mut self) {
         for server in &mut self.servers {
             server.open().await.unwrap();
         }
         for server in &mut self.servers {
             server.ready().await.unwrap();
-        }
-        for server in &self.servers {
-            eventually(async || match server.metadata().membership().level {
-                Limits::NEWEST => Ok(()),
-                older => Err(format!("{} follows {older:?}", server.address())),
-            })
-            .await;
         }
     }
 

@@ -152,7 +152,7 @@ fn move_batch(
         tree_rename.after = Some(node.relative.clone());
         let old = tree_rename.old_path.join_relative(&node.relative);
         let new = tree_rename.new_path.join_relative(&node.relative);
-        if !new.is_ok_and(|new| mount_ctx.check_key_len(ctx, &new, node.kind).is_ok()) {
+        if !new.is_ok_and(|new| mount_ctx.check_key_len(&new, node.kind).is_ok()) {
             drop_unmovable(txn, ctx, &node)?;
             if let (FileKind::File, Ok(old)) = (node.kind, old) {
                 let paths = (old, tree_rename.new_path.clone());
@@ -187,8 +187,7 @@ fn await_dir_emptied(
     mount_ctx: &MountContext,
     rename_effect: &EffectKind,
 ) -> Step<()> {
-    if ctx.limits.allows_changes_during_moves
-        && mount_ctx.directories_are_real()
+    if mount_ctx.directories_are_real()
         && let EffectKind::Rename { from, .. } = rename_effect
         && from.as_str().ends_with('/')
     {
