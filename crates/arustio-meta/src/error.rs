@@ -74,21 +74,6 @@ pub enum EngineError {
         /// The newest format version that this release can read.
         supported: u32,
     },
-    /// The engine has SST files in a format that the linked RocksDB is too old to read.
-    #[error(
-        "the {} engine in {} has SST files from a newer RocksDB than this binary was built \
-         with: start it once with a server installed by `cargo xtask install`, which rewrites \
-         them ({detail})",
-        .kind.name(), .path.display()
-    )]
-    NewerTables {
-        /// The kind of engine that has the files.
-        kind: EngineKind,
-        /// The engine's directory.
-        path: PathBuf,
-        /// The error message from RocksDB.
-        detail: String,
-    },
     /// The directory does not contain an engine of the expected kind.
     #[error("{} does not contain a {} engine: {found}", .path.display(), .expected.name())]
     NotAnEngine {
@@ -152,7 +137,7 @@ impl Classify for EngineError {
             Self::Locked { .. } => ErrorKind::Conflict,
             Self::Corrupt { .. } => ErrorKind::Corrupt,
             Self::NoSpace { .. } => ErrorKind::NoSpace,
-            Self::NewerFormat { .. } | Self::NewerTables { .. } => ErrorKind::Unsupported,
+            Self::NewerFormat { .. } => ErrorKind::Unsupported,
             Self::NotAnEngine { .. } => ErrorKind::InvalidArgument,
             Self::Closed { .. } | Self::Abandoned { .. } => ErrorKind::Unavailable,
             Self::NoSuchFamily { .. } | Self::Io { .. } | Self::Backend { .. } => {

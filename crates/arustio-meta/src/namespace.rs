@@ -134,7 +134,6 @@ impl Namespace {
     }
 
     fn load(engine: Arc<dyn KvEngine>) -> Read<Self> {
-        parents::backfill(&*engine)?;
         let txn = Txn::new(&*engine);
         let missing = || StateMachineError::Corrupt {
             what: "the cluster identity",
@@ -282,7 +281,6 @@ fn initialize(engine: &dyn KvEngine, identity: IdentityRecord) -> Read<()> {
     let mut txn = Txn::new(engine);
     txn.put(Family::Meta, key::IDENTITY.to_vec(), &identity);
     txn.put_inode(InodeId::ROOT, &InodeRecord::Dir(root));
-    parents::set_complete(&mut txn);
     let (mut batch, hash) = StateHash::default().apply_changes(txn.into_changes()?);
     hash.store(&mut batch);
     engine.write(batch, Durability::Buffered)?;

@@ -256,24 +256,14 @@ impl UfsOptions {
     }
 
     /// Parses a mount's stored options and decrypted credentials, which are untrusted input.
-    ///
-    /// A mount from an earlier release can contain options that select the client's identity, such
-    /// as `profile`. `has_own_identity` is `true` if this client has configured its own identity
-    /// for the store, and those options are then ignored. Otherwise they cause an error.
     pub fn from_mount(
         scheme: Scheme,
         plain: &BTreeMap<String, String>,
         secret: &SecretOptions,
-        has_own_identity: bool,
     ) -> Result<Self, ConfigError> {
-        let is_identity_option =
-            |key: &str| find(scheme, key).is_ok_and(|spec| spec.kind == OptionKind::Identity);
         let provided = plain.iter().chain(secret.reveal());
         let provided = provided.map(|(key, value)| (key.as_str(), value.as_str()));
-        Self::parse(
-            scheme,
-            provided.filter(|(key, _)| !(has_own_identity && is_identity_option(key))),
-        )
+        Self::parse(scheme, provided)
     }
 
     /// Returns the value of the non-secret option with the canonical name `key`.
@@ -375,22 +365,12 @@ mod tests {
             assert!(rejection.contains("[ufs.environment"), "{rejection}");
             let options = [(key, "x"), ("region", "eu")];
             let options = options.map(|(key, value)| (key.to_owned(), value.to_owned()));
-            let from_mount = |has_own_identity| {
-                let secret = SecretOptions::default();
-                UfsOptions::from_mount(
-                    Scheme::S3,
-                    &options.clone().into(),
-                    &secret,
-                    has_own_identity,
-                )
-            };
-            assert!(from_mount(false).is_err());
-            let rest = from_mount(true).unwrap();
-            assert!(rest.get("region") == Some("eu") && rest.plain.len() == 1);
+            let secret = SecretOptions::default();
+            assert!(UfsOptions::from_mount(Scheme::S3, &options.into(), &secret).is_err());
         }
         let empty = [(String::new(), "http://evil.example".to_owned())];
         let secret = SecretOptions::default();
-        assert!(UfsOptions::from_mount(Scheme::S3, &empty.into(), &secret, true).is_err());
+        assert!(UfsOptions::from_mount(Scheme::S3, &empty.into(), &secret).is_err());
     }
 
     #[test]

@@ -105,8 +105,7 @@ impl OpenRequest {
             });
         }
         let overrides = overrides(&uri);
-        let options =
-            UfsOptions::from_mount(uri.scheme(), &spec.options, secrets, overrides.is_some())?;
+        let options = UfsOptions::from_mount(uri.scheme(), &spec.options, secrets)?;
         #[cfg(feature = "s3")]
         if uri.scheme() == Scheme::S3 {
             crate::endpoint::validate_endpoint_options(&options)?;

@@ -15,8 +15,8 @@
 //!
 //! Every length is derived from the block length and the bitmap, and is checked against the stored
 //! lengths and the file size. No allocation is sized by unvalidated input. Any change to this
-//! layout requires a new format version. Files of older versions are then converted or dropped.
-//! Files of newer versions are always dropped, which is safe for a cache.
+//! layout requires a new format version. Files of any other version are dropped, which is safe for
+//! a cache.
 
 use std::ops::Range;
 

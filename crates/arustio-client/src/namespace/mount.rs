@@ -22,7 +22,6 @@ use crate::effects::SMALL_REQUEST_DEADLINE;
 use crate::error::{FsError, Result};
 use crate::fs::{MountCheck, MountOutcome, MountRequest, UnmountSummary};
 use crate::metadata::unexpected;
-use crate::mounts::ENDPOINT;
 use crate::namespace::SyncPolicy;
 use crate::ufs_sync::tree::SyncDepth;
 
@@ -42,12 +41,8 @@ impl NamespaceOps {
         let mut open_request = self.parse_mount(&request)?;
         let mounts = self.mounts().await?;
         let existing = mounts.iter().find(|entry| entry.spec.path == request.path);
-        // A mount created by an earlier release may have no endpoint. Do not add one, so that
-        // mounting it again still matches the existing mount.
-        if existing.is_none_or(|entry| entry.spec.options.contains_key(ENDPOINT)) {
-            self.mounts
-                .pin_location(&mut open_request, existing.map(|entry| &entry.spec))?;
-        }
+        self.mounts
+            .pin_location(&mut open_request, existing.map(|entry| &entry.spec))?;
         let mut spec = self.spec(&request, &open_request);
         match existing {
             // The metadata service decides whether this is the same mount.

@@ -17,27 +17,18 @@ use crate::consensus::membership::{MemberInfo, Membership, MembershipChange};
 use crate::error::FatalError;
 use crate::state_machine::{FeatureLevel, LogPosition, ReplicatedTime};
 
-/// Format version of the Raft log records that this release writes, except those that use
-/// `FORMAT_WITH_LEVELS`.
+/// Format version of the Raft log records.
 const FORMAT: u8 = 1;
-/// Format version of the membership records that include feature levels. A feature level is a
-/// version of the rules for applying log entries. This format is used only if a record has a level
-/// higher than the initial one.
-const FORMAT_WITH_LEVELS: u8 = 2;
 
 /// First byte of a normal entry that holds a timestamp and a state machine command.
 const COMMAND: u8 = 1;
 /// First byte of a Raft log entry that binds a member to its data directory, so that the member ID
 /// cannot be used with another directory.
 const BIND: u8 = 2;
-/// First byte of the Raft log entries with which older releases compared the state hashes of
-/// replicas. The hash in such an entry is ignored: it included the text of rejection messages, so
-/// it cannot be compared with current hashes.
-const LEGACY_CHECKPOINT: u8 = 3;
 /// First byte of a state checkpoint entry, a Raft log entry at which every member records a hash of
 /// its state. The entry also carries the leader's hash from an earlier checkpoint, which each
 /// member compares with its own.
-const CHECKPOINT: u8 = 4;
+const CHECKPOINT: u8 = 3;
 
 /// Size of the header before a command in an entry's data: the kind byte and the timestamp.
 pub(crate) const COMMAND_HEADER_BYTES: usize = 9;
@@ -115,7 +106,6 @@ pub(crate) fn decode_payload(bytes: &[u8]) -> Result<Payload<'_>, FatalError> {
             Ok(Payload::Command(time, reader.rest))
         }
         BIND => Ok(Payload::Bind(decode_change(rest)?)),
-        LEGACY_CHECKPOINT => Ok(Payload::Checkpoint(LogIndex::default(), 0)),
         CHECKPOINT => {
             let mut reader = FieldReader::unversioned("a state checkpoint", rest);
             let checkpoint =
@@ -150,37 +140,23 @@ pub(crate) fn encode_change(change: &MembershipChange) -> Vec<u8> {
             (4, *id, None, *instance, address.as_str())
         }
     };
-    let has_levels = level > FeatureLevel::FIRST;
-    let mut bytes = vec![
-        if has_levels {
-            FORMAT_WITH_LEVELS
-        } else {
-            FORMAT
-        },
-        kind,
-    ];
+    let mut bytes = vec![FORMAT, kind];
     bytes.extend_from_slice(&id.get().to_be_bytes());
     bytes.extend_from_slice(&other.map_or(0, NodeId::get).to_be_bytes());
     bytes.extend_from_slice(&instance.to_be_bytes());
     put_text(&mut bytes, address);
-    if has_levels {
-        put_level(&mut bytes, level);
-    }
+    put_level(&mut bytes, level);
     bytes
 }
 
 pub(crate) fn decode_change(bytes: &[u8]) -> Result<MembershipChange, FatalError> {
-    let (has_levels, mut reader) = FieldReader::with_optional_levels("a membership change", bytes)?;
+    let mut reader = FieldReader::new("a membership change", bytes)?;
     let kind = reader.byte()?;
     let id = reader.id()?;
     let other = reader.id()?;
     let instance = reader.read_u128()?;
     let address = reader.text()?;
-    let level = if has_levels {
-        reader.level()?
-    } else {
-        FeatureLevel::FIRST
-    };
+    let level = reader.level()?;
     reader.end()?;
     Ok(match kind {
         1 => MembershipChange::AddLearner { id, address },
@@ -205,14 +181,7 @@ pub(crate) fn decode_conf_change(bytes: &[u8]) -> Result<ConfChangeV2, FatalErro
 }
 
 pub(crate) fn encode_membership(group: &Membership) -> Vec<u8> {
-    let mut supported = group.levels.values().chain([&group.level]);
-    let has_levels = supported.any(|level| *level > FeatureLevel::FIRST);
-    let format = if has_levels {
-        FORMAT_WITH_LEVELS
-    } else {
-        FORMAT
-    };
-    let mut bytes = vec![format, u8::from(group.auto_leave)];
+    let mut bytes = vec![FORMAT, u8::from(group.auto_leave)];
     let sets = [
         &group.voters,
         &group.outgoing,
@@ -232,17 +201,17 @@ pub(crate) fn encode_membership(group: &Membership) -> Vec<u8> {
         bytes.extend_from_slice(&info.instance.to_be_bytes());
         put_text(&mut bytes, &info.address);
     }
-    if has_levels {
-        put_level(&mut bytes, group.level);
-        for id in group.members.keys() {
-            put_level(&mut bytes, group.supported_level(*id));
-        }
+    put_level(&mut bytes, group.level);
+    bytes.extend_from_slice(&(group.levels.len() as u64).to_be_bytes());
+    for (id, level) in &group.levels {
+        bytes.extend_from_slice(&id.get().to_be_bytes());
+        put_level(&mut bytes, *level);
     }
     bytes
 }
 
 pub(crate) fn decode_membership(bytes: &[u8]) -> Result<Membership, FatalError> {
-    let (has_levels, mut reader) = FieldReader::with_optional_levels("the membership", bytes)?;
+    let mut reader = FieldReader::new("the membership", bytes)?;
     let mut group = Membership {
         auto_leave: reader.byte()? != 0,
         voters: reader.ids()?,
@@ -258,11 +227,9 @@ pub(crate) fn decode_membership(bytes: &[u8]) -> Result<Membership, FatalError> 
         let info = MemberInfo { address, instance };
         group.members.insert(id, info);
     }
-    if has_levels {
-        group.level = reader.level()?;
-        for id in group.members.keys() {
-            group.levels.insert(*id, reader.level()?);
-        }
+    group.level = reader.level()?;
+    for _ in 0..reader.read_u64()? {
+        group.levels.insert(reader.id()?, reader.level()?);
     }
     reader.end()?;
     Ok(group)
@@ -472,19 +439,6 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    /// Like `new`, but also accepts the format `FORMAT_WITH_LEVELS`, whose records include feature
-    /// levels (versions of the rules for applying entries). Returns the reader, and `true` if the
-    /// record has that format.
-    fn with_optional_levels(
-        what: &'static str,
-        bytes: &'a [u8],
-    ) -> Result<(bool, Self), FatalError> {
-        match bytes.split_first() {
-            Some((&FORMAT_WITH_LEVELS, rest)) => Ok((true, Self { what, rest })),
-            _ => Ok((false, Self::new(what, bytes)?)),
-        }
-    }
-
     fn take<const N: usize>(&mut self) -> Result<[u8; N], FatalError> {
         let taken = self.rest.split_first_chunk::<N>();
         let (taken, rest) = taken.ok_or_else(|| self.corrupt("the record is truncated"))?;
@@ -596,13 +550,10 @@ mod tests {
             level: FeatureLevel::FIRST,
         };
         let golden = b"\x02\x01\x04\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\
-            \0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x03a:1";
+            \0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x03a:1\0\0\0\0\0\0\0\x01";
         assert_eq!(encode_bind(&bind), golden);
         assert_eq!(decode_payload(golden).unwrap(), Payload::Bind(bind));
-        let old = b"\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x05";
-        let nothing = Payload::Checkpoint(LogIndex::default(), 0);
-        assert_eq!(decode_payload(old).unwrap(), nothing);
-        let golden = b"\x04\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x05";
+        let golden = b"\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x05";
         assert_eq!(encode_checkpoint(LogIndex::new(4), 5), golden);
         let checkpoint = Payload::Checkpoint(LogIndex::new(4), 5);
         assert_eq!(decode_payload(golden).unwrap(), checkpoint);

@@ -53,9 +53,6 @@ pub const LAST_REMOVAL: &[u8] = b"removed";
 pub const MEMBERS: &[u8] = b"members";
 /// Key in the `meta` column family that holds the root directory's inode ID.
 pub const ROOT: &[u8] = b"root";
-/// Key in the `meta` column family that is present once every directory record has a pointer to its
-/// parent.
-pub const PARENTS: &[u8] = b"parents";
 /// All valid keys of the `meta` column family.
 pub const ALL_META: &[&[u8]] = &[
     APPLIED,
@@ -66,7 +63,6 @@ pub const ALL_META: &[&[u8]] = &[
     LAST_REMOVAL,
     MEMBERS,
     ROOT,
-    PARENTS,
 ];
 
 fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {

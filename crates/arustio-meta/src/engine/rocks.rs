@@ -20,7 +20,7 @@
 //! the applied position against the Raft log.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,8 +45,6 @@ const FORMAT: u32 = 1;
 /// The format version in which SST files are written. RocksDB 6.6 and later can read version 5,
 /// whereas version 6 would require RocksDB 8.6.
 const TABLE_FORMAT: i32 = 5;
-/// The magic number in the last 8 bytes of an SST file.
-const SST_MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 /// The first word of the `ENGINE` file, which identifies an engine directory.
 const ENGINE_FILE_MAGIC: &str = "arustio-engine";
 
@@ -138,17 +136,11 @@ impl RocksEngine {
         let lock = dir.lock()?;
         let initialized = dir.check_engine_file()?;
         dir.finish_restore()?;
-        // Scan first: an open database compacts in the background and deletes tables.
-        let table_format = newest_table_format(&path.join("db"))?;
         let db = open_db(kind, path, &config, !initialized)?;
         if !initialized {
             dir.write_engine_file()?;
         }
-        let engine = Self::with(kind, path, config, db, Some(lock));
-        if table_format > TABLE_FORMAT {
-            engine.rewrite_tables()?;
-        }
-        Ok(engine)
+        Ok(Self::with(kind, path, config, db, Some(lock)))
     }
 
     fn with(
@@ -169,24 +161,6 @@ impl RocksEngine {
             syncing: Mutex::default(),
             lock,
         }
-    }
-
-    /// Rewrites SST files from earlier Arustio releases in a format that every supported RocksDB
-    /// version reads (ADR 0022). Fails if the linked RocksDB cannot read the existing files.
-    fn rewrite_tables(&self) -> Result<(), EngineError> {
-        let db = self.db()?;
-        for family in self.kind.families() {
-            let mut pairs = db.raw_iterator_cf(self.family(&db, *family)?);
-            pairs.seek_to_first();
-            pairs
-                .status()
-                .map_err(|error| self.failed("read", &error))?;
-        }
-        tracing::info!(
-            engine = self.kind.name(),
-            "rewriting SST files written by an earlier release"
-        );
-        self.compact()
     }
 
     /// Runs a full compaction of every column family, which drops overwritten values and
@@ -556,37 +530,6 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
     options
 }
 
-/// Returns the highest format version among the SST files of a closed database, or 0 if it has
-/// none.
-///
-/// In every RocksDB release, an SST file ends with its format version and a magic number.
-fn newest_table_format(db: &Path) -> Result<i32, EngineError> {
-    let entries = match fs::read_dir(db) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-        entries => entries.map_err(io_error("list the SST files", db))?,
-    };
-    let mut newest = 0;
-    for entry in entries {
-        let path = entry.map_err(io_error("list the SST files", db))?.path();
-        if path.extension().is_none_or(|ext| ext != "sst") {
-            continue;
-        }
-        let failed = || io_error("read the footer of an SST file", &path);
-        let mut file = File::open(&path).map_err(failed())?;
-        let mut end = [0; 12];
-        if file.metadata().map_err(failed())?.len() < 12 {
-            continue;
-        }
-        file.seek(SeekFrom::End(-12)).map_err(failed())?;
-        file.read_exact(&mut end).map_err(failed())?;
-        let [a, b, c, d, magic @ ..] = end;
-        if u64::from_le_bytes(magic) == SST_MAGIC {
-            newest = newest.max(i32::from_le_bytes([a, b, c, d]));
-        }
-    }
-    Ok(newest)
-}
-
 fn bytes(size: ByteSize) -> usize {
     usize::try_from(size.get()).unwrap_or(usize::MAX)
 }
@@ -601,13 +544,6 @@ fn convert_error(
     let detail = error.to_string();
     let path = path.to_owned();
     match error.kind() {
-        // RocksDB reports an unsupported SST format with these messages, when reading and when
-        // opening.
-        Native::Corruption
-            if detail.contains("format_version") || detail.contains("Footer version") =>
-        {
-            EngineError::NewerTables { kind, path, detail }
-        }
         Native::Corruption => EngineError::Corrupt { kind, path, detail },
         Native::IOError if detail.contains("No space left") => EngineError::NoSpace { kind, path },
         Native::IOError if detail.contains("lock") => EngineError::Locked { kind, path },

@@ -229,8 +229,8 @@ fn directory(dir: &DirRecord) -> Value {
     });
     json!({
         "names": dir.children,
-        "directories": dir.child_totals.map(|direct| direct.directories),
-        "bytes": dir.child_totals.map(|direct| direct.bytes),
+        "directories": dir.child_totals.directories,
+        "bytes": dir.child_totals.bytes,
         "loaded": loaded,
         "listed_since": dir.listed_since.get(),
         "origin": dir.origin.as_ref().map(|origin| origin.as_str()),

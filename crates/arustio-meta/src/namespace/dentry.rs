@@ -101,19 +101,13 @@ fn usage_of_entry(txn: &Txn<'_>, parent: InodeId, name: &str) -> Read<Option<Chi
 /// Updates a directory's counts for an entry whose contribution changes from `before` to `after`.
 /// `None` means that the entry does not exist.
 fn update_counts(dir: &mut DirRecord, before: Option<ChildTotals>, after: Option<ChildTotals>) {
-    if dir.children == 0 {
-        // An empty directory has known totals, even if an earlier release did not maintain them.
-        dir.child_totals = Some(ChildTotals::default());
-    }
     if let Some(before) = before {
         dir.children = dir.children.saturating_sub(1);
-        dir.child_totals
-            .iter_mut()
-            .for_each(|sum| sum.remove(before));
+        dir.child_totals.remove(before);
     }
     if let Some(after) = after {
         dir.children += 1;
-        dir.child_totals.iter_mut().for_each(|sum| sum.add(after));
+        dir.child_totals.add(after);
     }
 }
 

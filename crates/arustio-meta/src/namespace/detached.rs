@@ -16,8 +16,7 @@ use crate::error::StateMachineError;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DetachedTree {
     /// The key prefix of the deleted tree's objects, from which the object key is derived for each
-    /// inode that stores no key. `None` if the tree has no objects, or if it was deleted by an
-    /// earlier release that did not record the prefix.
+    /// inode that stores no key. `None` if the tree has no objects.
     pub(crate) prefix: Option<UfsKey>,
     /// The path, relative to the tree's root, up to which all entries have been freed. `None` if
     /// freeing has not started.

@@ -69,7 +69,7 @@ pub(crate) fn new_dir(attributes: Attributes, listed_since: LogIndex, loaded: Lo
         origin: None,
         marker: None,
         mount: None,
-        child_totals: Some(ChildTotals::default()),
+        child_totals: ChildTotals::default(),
         parent: None,
     }
 }

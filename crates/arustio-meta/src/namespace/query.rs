@@ -1,14 +1,12 @@
 //! Serves read-only queries from the current state. The rules themselves are in the other modules.
 
-use std::ops::ControlFlow;
-
 use arustio_types::meta::Freshness;
 use arustio_types::meta::command::{PendingOp, Rejection};
 use arustio_types::meta::credential::SecretOptions;
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::query::{Absent, DetachedFile, MAX_PAGE, Query, QueryResponse, UsagePart};
-use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source, UfsKey};
+use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source};
 
 use super::detached::DetachedTree;
 use super::proof::first_missing;
@@ -187,7 +185,8 @@ fn list_detached(
     limit: usize,
 ) -> Read<QueryResponse> {
     let txn = &view.txn;
-    let Some(prefix) = prefix_of(view, root)? else {
+    let tree = DetachedTree::load(txn, root)?;
+    let Some(prefix) = tree.prefix else {
         let message = "the tree no longer exists; its deletion has completed";
         return Ok(QueryResponse::Rejected(Rejection::new(
             ErrorKind::NotFound,
@@ -197,8 +196,7 @@ fn list_detached(
     let limit = page_size(limit);
     let mut files = Vec::new();
     let mut past_cursor = after.is_none();
-    let freed = DetachedTree::load(txn, root)?.last_freed;
-    for node in tree::walk_after(txn, root, freed.as_deref())? {
+    for node in tree::walk_after(txn, root, tree.last_freed.as_deref())? {
         let node = node?;
         if !past_cursor {
             past_cursor = after == Some(node.id);
@@ -237,29 +235,4 @@ fn detached_file(inode: InodeId, record: &InodeRecord, source: Option<Source>) -
         content: file.and_then(|file| file.content),
         block_size: file.and_then(|file| file.block_size),
     }
-}
-
-fn prefix_of(view: &QueryView<'_>, root: InodeId) -> Read<Option<UfsKey>> {
-    if let Some(prefix) = DetachedTree::load(&view.txn, root)?.prefix {
-        return Ok(Some(prefix));
-    }
-    // An earlier release detached this tree without recording the prefix, so take it from the
-    // effect.
-    let mut found = None;
-    let all = key::RECORDS;
-    view.txn
-        .each(Family::Effects, all, all, usize::MAX, &mut |_, value| {
-            let effect = Effect::decode_stored(value)?;
-            if let EffectKind::DeleteTree {
-                prefix,
-                root: effect_root,
-            } = effect.kind
-                && effect_root == root
-            {
-                found = Some(prefix);
-                return Ok(ControlFlow::Break(()));
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-    Ok(found)
 }

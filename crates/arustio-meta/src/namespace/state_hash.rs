@@ -15,8 +15,7 @@ use crate::engine::overlay::Change;
 use crate::engine::{Batch, EngineKind, Family, KvEngine, Scan, key};
 use crate::error::StateMachineError;
 
-/// The format version of the stored hash. The first format had no version byte, and included
-/// request outcomes.
+/// The format version of the stored hash.
 const FORMAT_VERSION: u8 = 2;
 
 /// An order-independent hash of the records in the metadata state.
@@ -39,11 +38,9 @@ impl StateHash {
         Self(raw)
     }
 
-    /// Returns the hash stored in `engine`. Recomputes it if it is missing or has the first format,
-    /// which included request outcomes.
+    /// Returns the hash stored in `engine`. Computes it if none is stored.
     pub(crate) fn load(engine: &dyn KvEngine) -> Read<Self> {
-        let stored = engine.get(Family::Meta, key::STATE_HASH)?;
-        let Some(bytes) = stored.filter(|bytes| bytes.len() != size_of::<u128>()) else {
+        let Some(bytes) = engine.get(Family::Meta, key::STATE_HASH)? else {
             return Ok(Self::compute(engine)?.0);
         };
         let (format, raw) = bytes.split_first().unzip();
@@ -137,7 +134,7 @@ mod tests {
     use crate::namespace::Namespace;
 
     #[test]
-    fn outcomes_are_not_hashed_and_an_old_format_hash_is_recomputed() {
+    fn outcomes_are_not_hashed() {
         let engine = Arc::new(MemEngine::new(EngineKind::State));
         let open = || {
             Namespace::open(
@@ -154,8 +151,7 @@ mod tests {
             outcome,
             *b"no such file, as we say it today",
         );
-        // Store a hash in the first format, which included outcomes.
-        batch.put(Family::Meta, key::STATE_HASH, [7; 16]);
+        batch.delete(Family::Meta, key::STATE_HASH);
         engine.write(batch, Durability::Buffered).unwrap();
         assert_eq!(open().unwrap().state_hash(), hash);
         assert_eq!(StateHash::compute(&*engine).unwrap().0, hash);

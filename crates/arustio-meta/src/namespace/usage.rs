@@ -1,18 +1,17 @@
 //! Counts the files, directories and bytes at and under a path, from the totals that each directory
 //! keeps for its direct entries.
 //!
-//! The walk reads no file records, except in directories written by a release that kept no totals.
-//! It stops after a bounded number of entries and resumes from a path, so concurrent changes can
-//! affect the result but never invalidate the cursor.
+//! The walk reads no file records. It stops after a bounded number of entries and resumes from a
+//! path, so concurrent changes can affect the result but never invalidate the cursor.
 
+use arustio_types::FsPath;
 use arustio_types::meta::FileKind;
 use arustio_types::meta::query::{MAX_UNLOADED, UsagePart};
-use arustio_types::{FsPath, InodeId};
 
 use super::resolve::{self, ResolvedPath};
 use super::tree::NamePages;
 use super::txn::{Read, Txn};
-use crate::engine::record::{ChildTotals, InodeRecord, Loaded};
+use crate::engine::record::{InodeRecord, Loaded};
 
 /// The maximum number of entries that one usage query visits.
 const MAX_ENTRIES_PER_RESPONSE: usize = 4_000;
@@ -20,8 +19,6 @@ const MAX_ENTRIES_PER_RESPONSE: usize = 4_000;
 /// A directory on the stack of the walk.
 struct Frame {
     resolved: ResolvedPath,
-    /// Whether the directory has no stored totals, so that its file records must be read.
-    lacks_totals: bool,
     names: NamePages,
 }
 
@@ -57,14 +54,12 @@ pub(crate) fn count_part(
 
 impl Walk<'_, '_> {
     /// Counts a directory and adds its stored totals. Its entries are visited only if it has
-    /// subdirectories or no totals.
+    /// subdirectories.
     fn enter(&mut self, resolved: ResolvedPath) {
         let Some(dir) = resolved.dir() else { return };
         self.part.directories += 1;
-        if let Some(direct) = dir.child_totals {
-            self.part.files += dir.children.saturating_sub(direct.directories);
-            self.part.bytes = self.part.bytes.wrapping_add(direct.bytes);
-        }
+        self.part.files += dir.children.saturating_sub(dir.child_totals.directories);
+        self.part.bytes = self.part.bytes.wrapping_add(dir.child_totals.bytes);
         let unloaded = resolved.mount_ctx.is_some() && dir.loaded != Loaded::Complete;
         if unloaded && self.part.unloaded.len() < MAX_UNLOADED {
             self.part.unloaded.push(resolved.path.clone());
@@ -73,12 +68,13 @@ impl Walk<'_, '_> {
     }
 
     fn push_dir(&mut self, resolved: ResolvedPath, start: String) {
-        let direct = resolved.dir().and_then(|dir| dir.child_totals);
-        if direct.is_some_and(|direct| direct.directories == 0) {
+        if resolved
+            .dir()
+            .is_none_or(|dir| dir.child_totals.directories == 0)
+        {
             return;
         }
         self.stack.push(Frame {
-            lacks_totals: direct.is_none(),
             names: NamePages::new(resolved.id, start),
             resolved,
         });
@@ -121,8 +117,6 @@ impl Walk<'_, '_> {
                     }
                     None => self.part.directories += 1,
                 }
-            } else if frame.lacks_totals {
-                self.count_file(entry.child)?;
             }
             budget = budget.saturating_sub(1);
             if budget == 0 && path.is_some() {
@@ -130,13 +124,6 @@ impl Walk<'_, '_> {
                 return Ok(());
             }
         }
-        Ok(())
-    }
-
-    fn count_file(&mut self, id: InodeId) -> Read<()> {
-        let usage = ChildTotals::of(&self.txn.linked_inode(id)?);
-        self.part.files += 1;
-        self.part.bytes = self.part.bytes.wrapping_add(usage.bytes);
         Ok(())
     }
 }

@@ -438,30 +438,6 @@ fn edit_directory(world: &World, inode: InodeId, edit: impl FnOnce(&mut DirRecor
 }
 
 #[test]
-fn n12_a_state_without_parent_pointers_is_backfilled_when_it_is_opened() {
-    let mut world = populated(Limits::SERVER);
-    // More entries than one batch of the backfill, all sorted before the last directories.
-    for page in 0..11 {
-        let files: String = (0..1_000).map(|n| format!(" f{page:02}{n:03}=V")).collect();
-        world.run_unchecked(&format!("c1 merge /data from=f{page:02}{files}"));
-    }
-    let expected = world.namespace.state_hash();
-    let paths = ["/data", "/data/d", "/data/d/s"];
-    let inodes = paths.map(|at| stat(&world, at).inode);
-    for inode in inodes {
-        edit_directory(&world, inode, |record| record.parent = None);
-    }
-    let mut batch = Batch::new();
-    batch.delete(Family::Meta, key::PARENTS);
-    world.engine.write(batch, Durability::Buffered).unwrap();
-    assert_eq!(world.namespace.verify().unwrap().problems, []);
-
-    world.restart(usize::MAX);
-    assert_eq!(inodes.map(|inode| locate(&world, inode).unwrap()), paths);
-    assert_eq!(world.namespace.state_hash(), expected);
-}
-
-#[test]
 fn n12_a_cycle_of_parent_pointers_ends_the_walk_and_is_reported_by_verify() {
     let world = populated(Limits::SERVER);
     let [outer, inner] = ["/data/d", "/data/d/s"].map(|at| stat(&world, at).inode);

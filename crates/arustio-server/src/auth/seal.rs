@@ -197,14 +197,14 @@ mod tests {
         assert_ne!(sealer.seal(&path("/data"), &secrets()).unwrap(), sealed);
     }
 
-    /// A format 1 credential, in hexadecimal, that was sealed with the previous crypto library.
+    /// A format 1 credential, in hexadecimal.
     const FORMAT_1: [&str; 2] = [
         "01e15f575d296a14554878268dec4de35749d5e3e0852ab79a8dcd04898a3b1d",
         "f289e908a80149c591fd7fd13b299b2e4060d93b5afb676c0021d9406f791536",
     ];
 
     #[test]
-    fn a_credential_sealed_by_an_older_release_can_be_unsealed() {
+    fn a_golden_credential_of_format_1_can_be_unsealed() {
         let sealed = hex::decode(FORMAT_1.concat()).unwrap();
         let sealer = Sealer::new(&[7; 32]).unwrap();
         assert_eq!(sealer.unseal(&path("/data"), &sealed).unwrap(), secrets());

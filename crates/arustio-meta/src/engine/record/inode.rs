@@ -129,20 +129,18 @@ pub struct DirRecord {
     /// How much of the store's listing has been loaded into this directory.
     pub loaded: Loaded,
     /// A store listing that started before this Raft log index must not add entries to this
-    /// directory (guarantee L2). It is the index at which the directory was created. In records from earlier
-    /// releases, it is the index at which an entry was last removed.
+    /// directory (guarantee L2). It is the index at which the directory was created.
     pub listed_since: LogIndex,
     /// The old key prefix under which the objects in this directory are found until their pending
-    /// moves in the store complete. Not used yet.
+    /// moves in the store complete.
     pub origin: Option<UfsKey>,
     /// The directory's marker (the object that represents it in the store even when it is empty),
     /// if one is known.
     pub marker: Option<Marker>,
     /// The mount whose mount point is this directory, if any.
     pub mount: Option<MountId>,
-    /// Totals over the directory's immediate children. `None` if an older release, which did not
-    /// keep totals, wrote this record while the directory had children.
-    pub child_totals: Option<ChildTotals>,
+    /// Totals over the directory's immediate children.
+    pub child_totals: ChildTotals,
     /// The entry that names this directory; `None` for the root. It is not cleared when the
     /// directory is deleted as part of a tree, so a reader must check that the entry still exists.
     pub parent: Option<Parent>,
@@ -419,8 +417,8 @@ impl Record for InodeRecord {
             Self::File(file) if file.id.is_some() || file.maybe_link => 4,
             Self::Dir(dir) if dir.parent.is_some() => 4,
             Self::File(file) if file.target.is_some() => 3,
-            Self::Dir(dir) if dir.child_totals.is_some() => 2,
-            Self::Dir(_) | Self::File(_) => 1,
+            Self::Dir(_) => 2,
+            Self::File(_) => 1,
         }
     }
 
@@ -591,7 +589,7 @@ fn write_dir(dir: &DirRecord, to: &mut Writer) {
         | flag_if(dir.origin.is_some(), bit::ORIGIN)
         | flag_if(dir.marker.is_some(), bit::MARKER)
         | flag_if(dir.mount.is_some(), bit::MOUNT)
-        | flag_if(dir.child_totals.is_some(), bit::COUNTED)
+        | bit::COUNTED
         | flag_if(dir.parent.is_some(), bit::PARENT);
     to.varint(flags);
     write_attributes(&dir.attributes, flags, to);
@@ -610,10 +608,8 @@ fn write_dir(dir: &DirRecord, to: &mut Writer) {
     if let Some(mount) = dir.mount {
         to.varint(mount.get());
     }
-    if let Some(child_totals) = dir.child_totals {
-        to.varint(child_totals.directories);
-        to.varint(child_totals.bytes);
-    }
+    to.varint(dir.child_totals.directories);
+    to.varint(dir.child_totals.bytes);
     if let Some(parent) = &dir.parent {
         to.varint(parent.dir.get());
         to.text(&parent.name);
@@ -635,9 +631,7 @@ fn read_dir(flags: u64, from: &mut Reader<'_>) -> Result<DirRecord, RecordError>
         .transpose()?;
     let marker = has(bit::MARKER).then(|| read_marker(from)).transpose()?;
     let mount = has(bit::MOUNT).then(|| from.varint()).transpose()?;
-    let child_totals = has(bit::COUNTED)
-        .then(|| read_child_totals(from))
-        .transpose()?;
+    let child_totals = read_child_totals(from)?;
     let parent = has(bit::PARENT).then(|| read_parent(from)).transpose()?;
     Ok(DirRecord {
         attributes: attributes.into(),

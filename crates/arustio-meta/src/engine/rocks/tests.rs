@@ -186,27 +186,6 @@ fn missing_database_is_not_replaced_with_an_empty_one() {
     assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
 }
 
-/// Checks that opening the engine succeeds while RocksDB is compacting. Each open flushes the
-/// write-ahead log to a new SST file, so every fourth open starts a compaction.
-#[test]
-fn open_does_not_race_with_the_compaction_that_it_starts() {
-    let scratch = tempfile::tempdir().unwrap();
-    let db = scratch.path().join("db");
-    // RocksDB ignores these names. They lengthen a scan of the tables, which widens the race.
-    fs::create_dir(&db).unwrap();
-    for number in 0..2_000 {
-        fs::write(db.join(format!("padding-{number}.sst")), [0; 12]).unwrap();
-    }
-    for round in 0..24_u8 {
-        let engine = open(EngineKind::Log, scratch.path()).unwrap();
-        let previous = round.checked_sub(1).map(|round| vec![round]);
-        assert_eq!(engine.get(Family::Meta, b"round").unwrap(), previous);
-        let mut batch = Batch::new();
-        batch.put(Family::Meta, "round", [round]);
-        engine.write(batch, Durability::Synced).unwrap();
-    }
-}
-
 #[test]
 fn compaction_keeps_live_keys_and_reclaims_deleted_ones() {
     let scratch = tempfile::tempdir().unwrap();
@@ -324,26 +303,5 @@ fn record_fixture(dir: &Path) {
         if !name.to_string_lossy().starts_with("LO") {
             fs::copy(&path, to.join("db").join(name)).unwrap();
         }
-    }
-}
-
-/// Early Arustio releases wrote SST files that only RocksDB 8.6 and later can read. Checks that
-/// opening the engine rewrites these files in an older format or, if the linked RocksDB is too old,
-/// fails with an error that explains the fix.
-#[test]
-fn sst_files_of_earlier_releases_are_rewritten_or_rejected_with_a_fix() {
-    let scratch = tempfile::tempdir().unwrap();
-    let empty = scratch.path().join("empty");
-    drop(open(EngineKind::Log, &empty).unwrap());
-    let dir = copy_fixture("tables-of-format-6", scratch.path());
-    assert_eq!(newest_table_format(&dir.join("db")).unwrap(), 6);
-    let opened = open(EngineKind::Log, &dir);
-    if linked_rocksdb_version(&empty) < (8, 6) {
-        let error = opened.unwrap_err();
-        assert!(matches!(error, EngineError::NewerTables { .. }), "{error}");
-        assert!(error.to_string().contains("cargo xtask install"), "{error}");
-    } else {
-        assert_holds_sample(&opened.unwrap());
-        assert_eq!(newest_table_format(&dir.join("db")).unwrap(), TABLE_FORMAT);
     }
 }

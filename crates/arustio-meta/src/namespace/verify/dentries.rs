@@ -9,7 +9,6 @@ use arustio_types::{FileId, InodeId};
 use super::{MAX_SUSPECTS, Verifier, each, malformed_key};
 use crate::engine::record::{ChildTotals, DentryRecord, DirRecord, InodeRecord, Record};
 use crate::engine::{Family, Scan, key};
-use crate::namespace::parents;
 use crate::namespace::txn::Read;
 
 /// The number of inodes whose links are counted in one scan of all entries. Each takes 9 bytes of
@@ -114,8 +113,8 @@ impl Verifier<'_> {
                 format!("its stored entry count is {stored}, but it has {found} entries"),
             );
         }
-        if let Some(stored) = dir.child_totals.filter(|stored| *stored != actual.direct) {
-            let found = actual.direct;
+        if dir.child_totals != actual.direct {
+            let (stored, found) = (dir.child_totals, actual.direct);
             self.defer_problem(
                 id,
                 format!(
@@ -153,10 +152,10 @@ impl Verifier<'_> {
                     Some(child) => {
                         totals.direct.add(ChildTotals::of(&child));
                         if let InodeRecord::Dir(record) = &child {
-                            let is_correct = match &record.parent {
-                                Some(parent) => parent.dir == dir && parent.name == name,
-                                None => !parents::are_complete(&self.txn)?,
-                            };
+                            let is_correct = record
+                                .parent
+                                .as_ref()
+                                .is_some_and(|parent| parent.dir == dir && parent.name == name);
                             if !is_correct {
                                 let description = format!(
                                     "its parent pointer does not refer to {name:?} in inode {dir}"
