@@ -13,10 +13,6 @@ use crate::args::Global;
 /// The maximum edit distance at which a known key is suggested for an unknown one.
 const MAX_SUGGESTION_DISTANCE: usize = 3;
 
-/// A setting from the previous release that no longer has any effect. This release accepts it with
-/// a warning; the next one will reject it.
-const DEPRECATED_KEY: &str = "transport";
-
 /// The maximum total size of the cached blocks that the client keeps memory-mapped during a command
 /// that reads each block only once.
 const ONE_PASS_MAPPED_BYTES: ByteSize = ByteSize::mib(32);
@@ -95,17 +91,6 @@ fn read(path: &Path) -> Result<ClientConfig, FsError> {
             .at_text(&path.to_string_lossy())
     };
     let text = std::fs::read_to_string(path).map_err(|e| reject(e.to_string()))?;
-    let mut table: toml::Table = text.parse().map_err(|e| reject(explain(&e)))?;
-    if table.remove(DEPRECATED_KEY).is_some() {
-        let path = path.display();
-        eprintln!(
-            "warning: {path} sets {DEPRECATED_KEY}, which is deprecated and ignored; \
-                   block data always uses the frame protocol"
-        );
-        // Deserialize the table, because the text still has the deprecated key. Errors then have no
-        // line number.
-        return table.try_into().map_err(|e| reject(explain(&e)));
-    }
     toml::from_str(&text).map_err(|e| reject(explain(&e)))
 }
 
@@ -258,19 +243,5 @@ mod tests {
             error.to_string().contains("did you mean `addresses`?"),
             "{error}"
         );
-    }
-
-    #[test]
-    fn deprecated_transport_setting_is_still_accepted() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("config.toml");
-        let with = |lines: &str| {
-            std::fs::write(&path, lines).unwrap();
-            read(&path)
-        };
-        let config = with("transport = \"grpc\"\naddresses = [\"n:1\"]\n").unwrap();
-        assert_eq!(config.addresses, ["n:1"]);
-        let rejected = with("transport = \"grpc\"\naddress = []\n").unwrap_err();
-        assert!(rejected.to_string().contains("did you mean `addresses`?"));
     }
 }

@@ -59,9 +59,6 @@ pub struct BenchRead {
     /// until --total is reached
     #[arg(long, conflicts_with = "no_cache")]
     pub cold: bool,
-    /// Deprecated and ignored: block data always uses the frame protocol
-    #[arg(long, hide = true)]
-    pub transport: Option<String>,
     /// Read from a block node on this host through shared file descriptors instead of a socket
     /// [default: the local.enabled setting]
     #[arg(long, conflicts_with = "no_local")]

@@ -179,12 +179,6 @@ impl TryFrom<BenchRead> for data::ReadPlan {
     type Error = FsError;
 
     fn try_from(args: BenchRead) -> Result<Self, FsError> {
-        if args.transport.is_some() {
-            eprintln!(
-                "warning: --transport is deprecated and ignored; block data always uses the \
-                 frame protocol"
-            );
-        }
         Ok(Self {
             path: fs_path(&args.path)?,
             request: size(&args.request)?,

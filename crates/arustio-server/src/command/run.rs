@@ -63,9 +63,6 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
         return health::run(loaded.config.health_address()?, *ready);
     }
     telemetry::install(&loaded.config.log, env.get("ARUSTIO_LOG"))?;
-    for warning in &loaded.warnings {
-        tracing::warn!("{warning}");
-    }
     let checked = loaded.config.validate()?;
     if let Some(ServerCommand::Metadata { verb }) = &args.command {
         return offline::run(verb, &checked.data_dir);

@@ -20,35 +20,6 @@ const PREFIX: &str = "ARUSTIO_";
 /// Maximum edit distance at which a known key is suggested for a misspelled one.
 const MAX_SUGGESTION_DISTANCE: usize = 3;
 
-/// Settings of the previous release that no longer have any effect, each with an explanation. This
-/// release accepts them with a warning; the next one will reject them as unknown keys.
-const REMOVED_SETTINGS: [(&str, &str); 6] = [
-    (
-        "block.disk.eviction",
-        "the eviction policy is no longer configurable",
-    ),
-    (
-        "block.memory.eviction",
-        "the eviction policy is no longer configurable",
-    ),
-    (
-        "block.fetch.concurrency",
-        "block nodes never read from a store",
-    ),
-    (
-        "block.fetch.min_fetch",
-        "use the client setting `read.min_fetch` instead",
-    ),
-    (
-        "frames.enabled",
-        "block data always uses the frame protocol",
-    ),
-    (
-        "grpc.block_chunk",
-        "block data always uses the frame protocol",
-    ),
-];
-
 /// The merged settings, with the source of each one.
 #[derive(Debug, Clone)]
 pub struct LoadedConfig {
@@ -56,8 +27,6 @@ pub struct LoadedConfig {
     pub config: ServerConfig,
     /// The file, environment variable or flag that provided each setting.
     pub sources: Sources,
-    /// One warning for each removed setting that was specified and ignored.
-    pub warnings: Vec<String>,
 }
 
 /// The source of each setting, by dotted key. A setting without an entry has its default value.
@@ -81,13 +50,12 @@ impl Sources {
 pub fn load(args: &Args, env: &BTreeMap<String, String>) -> Result<LoadedConfig, ServerError> {
     let mut sources = Sources::default();
     let mut merged = Table::new();
-    let mut warnings = Vec::new();
     if let Some(path) = find_config_file(args, env) {
-        let table = read_file(&path, &mut warnings)?;
+        let table = read_file(&path)?;
         record_source(&mut sources, &table, &format!("file {}", path.display()));
         merge_into(&mut merged, table);
     }
-    for (name, table) in from_env(env, &mut warnings)? {
+    for (name, table) in from_env(env)? {
         record_source(&mut sources, &table, &format!("environment {name}"));
         merge_into(&mut merged, table);
     }
@@ -103,11 +71,7 @@ pub fn load(args: &Args, env: &BTreeMap<String, String>) -> Result<LoadedConfig,
     if config.frames.socket.is_none() {
         config.frames.socket = short_socket_path(&config, env);
     }
-    Ok(LoadedConfig {
-        config,
-        sources,
-        warnings,
-    })
+    Ok(LoadedConfig { config, sources })
 }
 
 /// Returns the file given with `--config`, or else the first default configuration file that
@@ -158,68 +122,28 @@ fn use_free_http_port(config: &mut ServerConfig, sources: &mut Sources) {
     }
 }
 
-/// Drops the settings listed in `REMOVED_SETTINGS` from `table` and adds a warning for each one
-/// found. `source` names the origin of `table` in the warnings.
-fn drop_removed_settings(table: &mut Table, source: &str, warnings: &mut Vec<String>) {
-    for (key, explanation) in REMOVED_SETTINGS {
-        if remove_key(table, key).is_some() {
-            warnings.push(format!(
-                "{source} sets {key}, which has been removed and is ignored: {explanation}"
-            ));
-        }
-    }
-}
-
-/// Removes a dotted key from `table` and returns its value. Also removes sections that become
-/// empty.
-fn remove_key(table: &mut Table, key: &str) -> Option<Value> {
-    let Some((first, rest)) = key.split_once('.') else {
-        return table.remove(key);
-    };
-    let section = table.get_mut(first)?.as_table_mut()?;
-    let value = remove_key(section, rest)?;
-    if section.is_empty() {
-        table.remove(first);
-    }
-    Some(value)
-}
-
-fn read_file(path: &Path, warnings: &mut Vec<String>) -> Result<Table, ServerError> {
+fn read_file(path: &Path) -> Result<Table, ServerError> {
     let file_error = |reason: String| ServerError::ConfigFile {
         path: path.to_owned(),
         reason,
     };
     let text = std::fs::read_to_string(path).map_err(|error| file_error(error.to_string()))?;
-    let mut table: Table = text
-        .parse()
-        .map_err(|error| file_error(error_with_suggestion(&error)))?;
-    let previous_warnings = warnings.len();
-    drop_removed_settings(&mut table, &path.display().to_string(), warnings);
-    let checked = if warnings.len() == previous_warnings {
-        toml::from_str(&text)
-    } else {
-        // The text still contains removed keys, so validate the table instead. Errors then have no
-        // line number.
-        Value::Table(table.clone()).try_into()
-    };
-    let _: ServerConfig = checked.map_err(|error| file_error(error_with_suggestion(&error)))?;
-    Ok(table)
+    let toml_error = |error| file_error(error_with_suggestion(&error));
+    // Validate the text instead of the table, so that errors have a line number.
+    toml::from_str::<ServerConfig>(&text).map_err(toml_error)?;
+    text.parse().map_err(toml_error)
 }
 
 /// Parses the configuration variables in `env`. Returns a separate table for each variable name, so
 /// that an error can name the variable.
-fn from_env(
-    env: &BTreeMap<String, String>,
-    warnings: &mut Vec<String>,
-) -> Result<Vec<(String, Table)>, ServerError> {
+fn from_env(env: &BTreeMap<String, String>) -> Result<Vec<(String, Table)>, ServerError> {
     let mut found = Vec::new();
     for (name, text) in env {
         let Some(key) = name.strip_prefix(PREFIX).filter(|key| key.contains("__")) else {
             continue;
         };
         let keys: Vec<String> = key.split("__").map(str::to_ascii_lowercase).collect();
-        let mut table = parse_setting(&keys, text);
-        drop_removed_settings(&mut table, name, warnings);
+        let table = parse_setting(&keys, text);
         deserialize(table.clone(), &format!("environment variable {name}"))?;
         found.push((name.clone(), table));
     }

@@ -92,26 +92,6 @@ fn an_unknown_key_error_names_the_source_and_suggests_a_key() {
 }
 
 #[test]
-fn a_removed_setting_is_accepted_with_a_warning() {
-    let text =
-        "[block.fetch]\nmin_fetch = \"1MiB\"\n[block.memory]\neviction = \"lru\"\nmemfd = false";
-    let (_dir, path) = with_file(text);
-    let flags = args(&["--config", path.to_str().unwrap()]);
-    let env = env(&[("ARUSTIO_BLOCK__DISK__EVICTION", "fifo")]);
-    let loaded = load(&flags, &env).unwrap();
-    assert!(!loaded.config.block.memory.memfd);
-    let warnings = loaded.warnings.join("\n");
-    for part in [
-        "server.toml sets block.memory.eviction",
-        "read.min_fetch",
-        "ARUSTIO_BLOCK__DISK__EVICTION",
-    ] {
-        assert!(warnings.contains(part), "{part}: {warnings}");
-    }
-    assert_eq!(loaded.warnings.len(), 3);
-}
-
-#[test]
 fn an_invalid_value_error_names_the_source() {
     let wrong = env(&[("ARUSTIO_GRPC__WINDOW", "many")]);
     let error = load(&args(&[]), &wrong).unwrap_err().to_string();
