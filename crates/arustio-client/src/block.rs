@@ -92,9 +92,6 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
     /// Returns the number of bytes that `node` has cached for each of `extents` (ranges of
     /// consecutive blocks). If `hint` is set, the node also applies that eviction hint to the
     /// blocks, on a best-effort basis.
-    ///
-    /// A node that runs an earlier release supports only extents that start at block 0. For any
-    /// other extent, the result is 0 bytes.
     async fn cached_bytes(
         &self,
         node: &NodeInfo,

@@ -20,18 +20,9 @@ pub(super) const COUNT_LEN: usize = 8;
 /// Encoded size in bytes of one lease in a `YouFill` response. Each lease assigns the client to
 /// fetch one uncached byte range from the object store.
 pub(super) const GRANT_LEN: usize = 24;
-/// Handshake feature bit: the sender supports fill leases, which let one client fetch a missing
-/// range from the store while the others wait.
-pub const LEASES: u32 = 1;
-/// Handshake feature bit: the block ranges in a `Stat` query can start at any block of a file
-/// ([`BlockExtent::first`]). Without this bit, the node supports only ranges that start at the
-/// first block.
-pub const RUNS: u32 = 2;
 /// Handshake feature bit: the node accepts the data of a write in a memfd instead of the payload.
 /// The node sets this bit only for peers that are allowed to send memfds.
 pub const FILES: u32 = 4;
-/// Feature bit: the node supports `Cancel` requests.
-pub const CANCELS: u32 = 8;
 /// Size in bytes of the payload of a `Pass` response, which shares a block's file descriptor. The
 /// payload is the block's checksum.
 pub(super) const PASS_RESPONSE_LEN: usize = 4;
@@ -64,8 +55,7 @@ impl Versions {
 pub struct Hello {
     /// The protocol versions that the sender supports.
     pub versions: Versions,
-    /// The sender's feature bits: [`LEASES`], [`RUNS`], [`FILES`] and [`CANCELS`]. Unknown bits are
-    /// ignored.
+    /// The sender's feature bits, of which only [`FILES`] is defined. Unknown bits are ignored.
     pub features: u32,
     /// The cluster that the sender belongs to.
     pub cluster: ClusterId,
@@ -83,7 +73,7 @@ impl Default for Hello {
     fn default() -> Self {
         Self {
             versions: Versions::SUPPORTED,
-            features: LEASES | RUNS | CANCELS,
+            features: 0,
             cluster: ClusterId::default(),
             incarnation: Incarnation::default(),
             node: NodeId::default(),

@@ -118,14 +118,13 @@ impl FramedBlocks {
         pool
     }
 
-    /// Sends a request to `node` over TCP. Returns `None` if the node lacks a protocol feature that
-    /// the request needs.
+    /// Sends a request to `node` over TCP.
     async fn request(
         &self,
         node: &NodeInfo,
         request: FrameRequest,
         timeout: Duration,
-    ) -> Result<Option<FrameResponse>, NodeError> {
+    ) -> Result<FrameResponse, NodeError> {
         let Some(address) = node.data.frames.clone() else {
             return Err(unreachable(
                 node,
@@ -137,15 +136,14 @@ impl FramedBlocks {
     }
 
     /// Sends a request to `endpoint`, and retries once if the connection is lost. The retry is safe
-    /// because all requests are idempotent. Returns `None` if the node lacks a protocol feature
-    /// that the request needs.
+    /// because all requests are idempotent.
     async fn request_at(
         &self,
         endpoint: NodeEndpoint,
         node: &NodeInfo,
         request: FrameRequest,
         timeout: Duration,
-    ) -> Result<Option<FrameResponse>, NodeError> {
+    ) -> Result<FrameResponse, NodeError> {
         let started = Instant::now();
         let deadline = started + timeout;
         let address = endpoint.to_string();
@@ -157,13 +155,10 @@ impl FramedBlocks {
                 address: address.clone(),
                 cause,
             })?;
-            if !connection.supports(request.required_features) {
-                return Ok(None);
-            }
             match tokio::time::timeout_at(deadline, connection.request(&request, deadline)).await {
                 Ok(Ok(response)) => {
                     self.epoch.observe(response.header.epoch);
-                    return Ok(Some(response));
+                    return Ok(response);
                 }
                 Ok(Err(error)) => last_error = Some(error),
                 Err(_) => {
@@ -203,10 +198,6 @@ fn rejected(node: &NodeInfo, cause: impl Into<String>) -> NodeError {
         address: address(node),
         cause: cause.into(),
     }
-}
-
-fn unsupported_request(node: &NodeInfo) -> NodeError {
-    rejected(node, "the node does not support this request")
 }
 
 /// Builds the wire request for a block read.
@@ -299,7 +290,6 @@ fn read_or_lease_request(request: &ReadOrLeaseRequest) -> Option<FrameRequest> {
     header.millis = millis.unwrap_or(u32::MAX).max(1);
     Some(FrameRequest {
         expected_range: request.range.clone(),
-        required_features: body::LEASES,
         ..FrameRequest::new(header)
     })
 }
@@ -324,7 +314,6 @@ fn parse_lease_response(
         Status::Busy => result.bypass = Some(CacheBypassReason::Busy),
         Status::Stale => result.bypass = Some(CacheBypassReason::Stale),
         Status::Rejected => result.bypass = Some(CacheBypassReason::Uncacheable),
-        Status::Unsupported => result.bypass = Some(CacheBypassReason::Unsupported),
         _ => return Err(response_error(node, &response)),
     }
     result.parts = response.parts;
@@ -375,7 +364,6 @@ impl BlockClient for FramedBlocks {
         timeout: Duration,
     ) -> Result<Vec<BlockPart>, NodeError> {
         let response = self.request(node, read_request(&request), timeout).await?;
-        let response = response.ok_or_else(|| unsupported_request(node))?;
         Ok(check_read_response(node, &request, response)?.parts)
     }
 
@@ -391,7 +379,6 @@ impl BlockClient for FramedBlocks {
             ..read_request(&request)
         };
         let response = self.request(node, frame, timeout).await?;
-        let response = response.ok_or_else(|| unsupported_request(node))?;
         Ok(check_read_response(node, &request, response)?.streamed_bytes)
     }
 
@@ -407,7 +394,7 @@ impl BlockClient for FramedBlocks {
             ));
         };
         let response = self.send_write(node, &write, request, timeout).await?;
-        parse_write_response(node, &response.ok_or_else(|| unsupported_request(node))?)
+        parse_write_response(node, &response)
     }
 
     async fn read_or_lease(
@@ -419,10 +406,8 @@ impl BlockClient for FramedBlocks {
         let Some(frame) = read_or_lease_request(&request) else {
             return Ok(ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported));
         };
-        match self.request(node, frame, timeout).await? {
-            Some(response) => parse_lease_response(node, &request, response),
-            None => Ok(ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported)),
-        }
+        let response = self.request(node, frame, timeout).await?;
+        parse_lease_response(node, &request, response)
     }
 
     async fn fill(
@@ -438,10 +423,7 @@ impl BlockClient for FramedBlocks {
             return Ok(without_waiters(stored));
         };
         request.header.epoch = lease;
-        request.required_features = body::LEASES;
-        let Some(response) = self.send_write(node, &write, request, timeout).await? else {
-            return Ok(without_waiters(BlockWriteResult::LeaseLost));
-        };
+        let response = self.send_write(node, &write, request, timeout).await?;
         Ok(BlockFillResult {
             write_result: parse_write_response(node, &response)?,
             has_waiters: response.header.flags.has(Flags::AWAITED),
@@ -463,13 +445,9 @@ impl BlockClient for FramedBlocks {
             LeaseAction::Stale => Status::Stale,
             LeaseAction::Uncacheable => Status::Rejected,
         };
-        let request = FrameRequest {
-            required_features: body::LEASES,
-            ..FrameRequest::new(header)
-        };
-        let Some(response) = self.request(node, request, timeout).await? else {
-            return Ok(false);
-        };
+        let response = self
+            .request(node, FrameRequest::new(header), timeout)
+            .await?;
         match response.header.status {
             Status::Ok => Ok(true),
             Status::Miss => Ok(false),
@@ -516,7 +494,6 @@ impl BlockClient for FramedBlocks {
         let response = self
             .request(node, FrameRequest::new(header), timeout)
             .await?;
-        let response = response.ok_or_else(|| unsupported_request(node))?;
         match response.header.status {
             Status::Ok => Ok(response.header.length),
             _ => Err(response_error(node, &response)),
@@ -535,7 +512,6 @@ impl BlockClient for FramedBlocks {
         let endpoint = NodeEndpoint::Unix(path);
         let request = FrameRequest::new(Header::request(FrameOperation::Pass, 0).with_key(&key));
         let response = self.request_at(endpoint, node, request, timeout).await?;
-        let response = response.ok_or_else(|| unsupported_request(node))?;
         match response.header.status {
             Status::Ok => parse_shared_file(node, &key, response).map(Some),
             Status::Miss => Ok(None),
@@ -595,28 +571,11 @@ impl FramedBlocks {
             Some(EvictionHint::Wanted) => Flags::WANTED,
             Some(EvictionHint::Unwanted) => Flags::UNWANTED,
         };
-        let has_nonzero_start = extents.iter().any(|extent| extent.first > 0);
         let request = FrameRequest {
             payload: vec![Bytes::from(payload)],
-            required_features: if has_nonzero_start { body::RUNS } else { 0 },
             ..FrameRequest::new(header)
         };
-        let response = match self.request(node, request, timeout).await? {
-            Some(response) => response,
-            None if has_nonzero_start => {
-                // An older node can only count from block 0. Retry with every extent that starts
-                // elsewhere made empty, so that it is reported as not cached.
-                let from_block_zero = |extent: &BlockExtent| BlockExtent {
-                    first: 0,
-                    blocks: if extent.first > 0 { 0 } else { extent.blocks },
-                    ..*extent
-                };
-                let supported_extents: Vec<_> = extents.iter().map(from_block_zero).collect();
-                return Box::pin(self.count_cached_bytes(node, &supported_extents, hint, timeout))
-                    .await;
-            }
-            None => return Err(unsupported_request(node)),
-        };
+        let response = self.request(node, request, timeout).await?;
         if response.header.status != Status::Ok {
             return Err(response_error(node, &response));
         }

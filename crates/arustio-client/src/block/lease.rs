@@ -81,8 +81,7 @@ impl ReadOrLeaseResponse {
 /// into the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheBypassReason {
-    /// The node does not support fill leases, which let one reader fetch a missing range while the
-    /// others wait.
+    /// No fill lease can be requested, for example because no node is available.
     Unsupported,
     /// The node has no capacity for another reader to fetch data into its cache.
     Busy,

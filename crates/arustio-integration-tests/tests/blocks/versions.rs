@@ -1,7 +1,7 @@
 //! Compatibility tests between releases: unknown versions, operations and flags are handled
 //! gracefully.
 
-use arustio_proto::frame::body::{self, Hello, Versions};
+use arustio_proto::frame::body::{Hello, Versions};
 use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_TOKEN_LEN, Status};
 use arustio_testkit::test_cluster::TestServer;
 use arustio_types::{ClusterId, ErrorKind};
@@ -131,35 +131,20 @@ async fn advertised_features(server: &TestServer, peer_hello: Hello) -> u32 {
     ));
     let (response, payload) = peer.request(read(&key(1, 0), 0, 10)).await.unwrap();
     assert_eq!((response.status, payload.len()), (Status::Ok, 10));
-    // A `Stat` request in the format that predates block runs, where every extent starts at block
-    // 0.
-    let mut list = key(1, 0).content.get().to_le_bytes().to_vec();
-    list.extend(3_u64.to_le_bytes());
-    list.extend(u64::from(key(1, 0).size.log2()).to_le_bytes());
-    let request = Header::request(FrameOperation::Stat, 0).with_payload(&list);
-    let (response, payload) = peer.request((request, list)).await.unwrap();
-    assert_eq!(response.status, Status::Ok);
-    assert_eq!(body::decode_counts(&payload), Ok(vec![70_000]));
     assert!(peer.responds_to_ping().await);
     node_hello.features
 }
 
 #[tokio::test]
-async fn older_and_newer_clients_are_served_and_get_the_nodes_features() {
+async fn current_and_newer_clients_are_served_and_get_the_nodes_features() {
     let mut server = start(|_| ()).await;
-    let known = Hello::default().features;
-    assert_eq!(
-        known & (body::LEASES | body::RUNS),
-        body::LEASES | body::RUNS
-    );
-    for features in [0, body::LEASES, u32::MAX] {
-        let newest = if features == u32::MAX { 9 } else { 1 };
+    for (features, newest) in [(0, 1), (u32::MAX, 9)] {
         let peer_hello = Hello {
             features,
             versions: Versions { oldest: 1, newest },
             ..Hello::default()
         };
-        assert_eq!(advertised_features(&server, peer_hello).await, known);
+        assert_eq!(advertised_features(&server, peer_hello).await, 0);
     }
     server.stop().await;
 }

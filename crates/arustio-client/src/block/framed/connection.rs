@@ -75,9 +75,6 @@ pub(super) struct FrameRequest {
     /// The ID of the sequential stream that the request belongs to, if any. Requests with the same
     /// ID share a connection, so that their responses arrive in order.
     pub(super) lane: Option<u32>,
-    /// The protocol features that the node must support, as the feature bits of the `Hello`
-    /// handshake message.
-    pub(super) required_features: u32,
 }
 
 impl FrameRequest {
@@ -89,7 +86,6 @@ impl FrameRequest {
             expected_range: 0..0,
             sink: None,
             lane: None,
-            required_features: 0,
         }
     }
 }
@@ -275,9 +271,9 @@ impl Connection {
         self.shared.in_flight.lock().entries.len()
     }
 
-    /// Returns whether the node supports all of `required_features`.
-    pub(super) fn supports(&self, required_features: u32) -> bool {
-        self.features & required_features == required_features
+    /// Returns whether the node accepts the data of a write in a memfd on this connection.
+    pub(super) fn accepts_memfds(&self) -> bool {
+        self.features & body::FILES != 0
     }
 
     /// Returns whether the connection can still be used for requests.
@@ -325,8 +321,7 @@ impl Connection {
         if sent.is_err() {
             shared.close("the connection is closed");
         }
-        guard.cancel_on_drop =
-            header.operation == FrameOperation::Read && self.supports(body::CANCELS);
+        guard.cancel_on_drop = header.operation == FrameOperation::Read;
         response_rx.await.map_err(|_| shared.close_reason())
     }
 

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_proto::frame::{Flags, Header, Status, body};
+use arustio_proto::frame::{Flags, Header, Status};
 use arustio_types::cgroup;
 use arustio_types::cluster::NodeInfo;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -70,14 +70,14 @@ impl FramedBlocks {
         write: &NodeWrite,
         request: FrameRequest,
         timeout: Duration,
-    ) -> Result<Option<FrameResponse>, NodeError> {
+    ) -> Result<FrameResponse, NodeError> {
         let deadline = Instant::now() + timeout;
         if let Some(socket) = self.fd_passing_socket(node, write) {
             let endpoint = NodeEndpoint::Unix(socket);
             let response = self
                 .send_as_file(endpoint, node, write, &request, deadline)
                 .await?;
-            if response.is_some() {
+            if let Some(response) = response {
                 return Ok(response);
             }
         }
@@ -109,7 +109,7 @@ impl FramedBlocks {
     ) -> Result<Option<FrameResponse>, NodeError> {
         let pool = self.pool(endpoint.clone());
         match pool.connection(node.id, None, deadline).await {
-            Ok(connection) if connection.supports(body::FILES) => {}
+            Ok(connection) if connection.accepts_memfds() => {}
             Ok(_) | Err(_) => return Ok(None),
         }
         let Some(file) = write_to_memfd(write).await else {
@@ -123,14 +123,13 @@ impl FramedBlocks {
             },
             payload: Vec::new(),
             file: Some(Arc::new(file)),
-            required_features: request.required_features | body::FILES,
             ..request.clone()
         };
         match self
             .request_at(endpoint, node, request, time_left(deadline))
             .await
         {
-            Ok(response) => Ok(response.filter(|it| it.header.status != Status::Unsupported)),
+            Ok(response) => Ok(Some(response).filter(|it| it.header.status != Status::Unsupported)),
             Err(NodeError::Unreachable { .. }) => Ok(None),
             Err(error) => Err(error),
         }

@@ -471,46 +471,6 @@ fn lease_request(range: std::ops::Range<u64>) -> ReadOrLeaseRequest {
 }
 
 #[tokio::test]
-async fn lease_requests_are_not_sent_to_a_node_without_lease_support() {
-    let (listener, node) = listen().await;
-    let client = client();
-    let server_side = async {
-        let mut peer = Peer::new(listener.accept().await.unwrap().0);
-        peer.handshake(Hello {
-            features: 0,
-            ..Hello::default()
-        })
-        .await;
-        // The first request that reaches the node is the plain read.
-        let request = peer.receiver.next_request().await;
-        assert_eq!(
-            (request.operation, request.flags),
-            (FrameOperation::Read, Flags::NONE)
-        );
-        peer.send_part(&request, 0, b"abcd", false).await;
-        peer
-    };
-    let client_side = async {
-        let response = client
-            .read_or_lease(&node, lease_request(0..32 << 10), TEST_TIMEOUT)
-            .await;
-        assert_eq!(
-            response.unwrap(),
-            ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported)
-        );
-        assert!(
-            !client
-                .update_lease(&node, 1, LeaseAction::Renew, TEST_TIMEOUT)
-                .await
-                .unwrap()
-        );
-        let parts = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
-        assert_eq!(offsets_and_bytes(&parts), [(0, &b"abcd"[..])]);
-    };
-    tokio::join!(server_side, client_side);
-}
-
-#[tokio::test]
 async fn response_carries_parts_and_leases_and_invalid_leases_are_rejected() {
     let (listener, node) = listen().await;
     let client = client();
@@ -586,44 +546,6 @@ async fn r4_corrupt_parts_of_a_lease_response_are_never_returned() {
     tokio::join!(server_side, client_side);
 }
 
-#[tokio::test]
-async fn older_node_is_only_queried_for_extents_that_start_at_block_zero() {
-    let (listener, node) = listen().await;
-    let client = client();
-    let server_side = async {
-        let mut peer = Peer::new(listener.accept().await.unwrap().0);
-        peer.handshake(Hello {
-            features: body::LEASES,
-            ..Hello::default()
-        })
-        .await;
-        let header = peer.receiver.header().await.unwrap().unwrap();
-        let request = Header::decode(&header).unwrap();
-        assert_eq!(request.operation, FrameOperation::Stat);
-        let payload = peer.receiver.payload(&request, || {}).await.unwrap();
-        let extents = body::decode_extents(&payload.bytes).unwrap();
-        let requested: Vec<_> = extents.iter().map(|e| (e.first, e.blocks)).collect();
-        assert_eq!(requested, [(0, 3), (0, 0)]);
-        let counted = Header::response(FrameOperation::Stat, request.request_id, Status::Ok);
-        peer.send_frame(counted, &body::encode_counts(&[7, 0]))
-            .await;
-        peer
-    };
-    let key = read(0..1).key;
-    let run = |first, blocks| BlockExtent {
-        content: key.content,
-        size: key.size,
-        first,
-        blocks,
-    };
-    let extents = [run(0, 3), run(5, 2)];
-    let (counts, _peer) = tokio::join!(
-        client.cached_bytes(&node, &extents, None, TEST_TIMEOUT),
-        server_side
-    );
-    assert_eq!(counts.unwrap(), [7, 0]);
-}
-
 /// Polls `request_future` until `receiver` signals that the node has received the request, and then
 /// drops it.
 async fn cancel_once_received<T>(
@@ -681,33 +603,6 @@ async fn dropped_and_timed_out_reads_are_canceled_at_the_node() {
         let short = Duration::from_millis(20);
         let late = client.read(&node, read(0..4), short).await;
         assert!(matches!(late, Err(NodeError::Timeout { .. })));
-    };
-    let (_peer, ()) = tokio::join!(server_side, client_side);
-}
-
-#[tokio::test]
-async fn cancel_is_not_sent_to_an_older_node() {
-    let (listener, node) = listen().await;
-    let client = client();
-    let (sender, receiver) = tokio::sync::oneshot::channel();
-    let server_side = async {
-        let mut peer = Peer::new(listener.accept().await.unwrap().0);
-        peer.handshake(Hello {
-            features: body::LEASES | body::RUNS,
-            ..Hello::default()
-        })
-        .await;
-        peer.receiver.next_request().await;
-        sender.send(()).unwrap();
-        let next = peer.receiver.next_request().await;
-        assert_eq!(next.operation, FrameOperation::Read);
-        peer.send_part(&next, 0, b"fine", false).await;
-        peer
-    };
-    let client_side = async {
-        cancel_once_received(client.read(&node, read(0..8), TEST_TIMEOUT), receiver).await;
-        let fine = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
-        assert_eq!(offsets_and_bytes(&fine), [(0, &b"fine"[..])]);
     };
     let (_peer, ()) = tokio::join!(server_side, client_side);
 }

@@ -299,14 +299,13 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             self.reject(header, ErrorKind::Conflict, message)?;
             return Ok(false);
         }
-        let known = Hello::default().features;
         // A peer with no protocol version in common detects that from this response and
         // disconnects.
         let server_hello = Hello {
             features: if self.accepts_memfds() {
-                known | body::FILES
+                body::FILES
             } else {
-                known
+                0
             },
             cluster,
             incarnation,

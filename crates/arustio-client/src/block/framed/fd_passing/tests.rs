@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use arustio_frames::{BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf};
 use arustio_proto::frame::FrameOperation;
-use arustio_proto::frame::body::Hello;
+use arustio_proto::frame::body::{self, Hello};
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::{BlockKey, BlockSize, ContentId, MountId, NodeId};
 use bytes::Bytes;
@@ -141,7 +141,7 @@ async fn complete_block_is_passed_as_a_file_with_exactly_its_bytes() {
     let (node, client) = (Node::start().await, client());
     let info = node.info();
     let server_side = async {
-        let mut peer = node.accept_local(body::FILES | body::LEASES).await;
+        let mut peer = node.accept_local(body::FILES).await;
         for operation in [FrameOperation::Write, FrameOperation::Fill] {
             let request = peer.respond(Status::Ok).await;
             assert_eq!(request.operation, operation);
@@ -206,11 +206,11 @@ async fn falls_back_to_a_payload_if_the_node_does_not_support_files() {
     let (node, client) = (Node::start().await, client());
     let info = node.info();
     let server_side = async {
-        let older = node.accept_local(body::LEASES | body::RUNS).await;
+        let local = node.accept_local(0).await;
         let mut peer = node.accept().await;
         let request = peer.respond(Status::Ok).await;
         assert_eq!(u64::from(request.payload_length), LENGTH);
-        (older, peer)
+        (local, peer)
     };
     let client_side = async {
         let stored = client
