@@ -52,11 +52,6 @@ pub const MAX_REQUESTS_PER_BATCH: usize = 64;
 
 /// The newest format version of commands and outcomes that this release can read and write.
 pub const COMMAND_FORMAT: u32 = 2;
-/// The oldest format version of encoded commands and outcomes, which every release can read.
-///
-/// A command is encoded in the oldest format that supports it, so that Raft members running the
-/// previous release keep working until a newer command is used.
-const FIRST_FORMAT: u32 = 1;
 /// Maximum size of an encoded command or log entry, in bytes.
 pub const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// Maximum size of an encoded outcome or query response, in bytes.

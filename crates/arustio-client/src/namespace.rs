@@ -331,15 +331,8 @@ impl NamespaceOps {
         }
         match executed {
             (Outcome::DirectoryCreated { status, effects }, session) => {
-                // An existing directory keeps its attributes. A new one in a mount has a marker
-                // effect.
-                let created = !options.exist_ok || !effects.is_empty();
                 self.effects.execute(effects, session).await?;
-                if created {
-                    self.ensure_attributes(status, options.attributes).await
-                } else {
-                    Ok(status)
-                }
+                Ok(status)
             }
             (other, _) => Err(unexpected("creating a directory", &other)),
         }
@@ -609,9 +602,9 @@ impl NamespaceOps {
         }
     }
 
-    /// Sets any of the `requested` attributes that a newly created entry lacks, and returns its
-    /// status. Normally the creating command has already set them. A second command is needed only
-    /// if a metadata server runs an older release that does not support this.
+    /// Sets any of the `requested` attributes that a newly written file lacks, and returns its
+    /// status. A commit ignores invalid attributes, because its file must appear in any case. The
+    /// second command reports why they are invalid.
     pub(crate) async fn ensure_attributes(
         self: &Arc<Self>,
         status: FileStatus,

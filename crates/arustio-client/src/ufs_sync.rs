@@ -251,7 +251,7 @@ impl UfsSync {
         let max_age = if force {
             Duration::ZERO
         } else {
-            self.max_age_of_absence(absent, &path).await?
+            max_age_of_absence(absent)
         };
         let mounted = self.mounts.mounted(mount).await?;
         mounted.check_key_len(&path)?;
@@ -495,16 +495,6 @@ impl UfsSync {
         }
     }
 
-    /// Returns how long the namespace's response that the path `missing` does not exist may be
-    /// trusted without checking the store. Uses the sync interval in `absent` if there is one.
-    async fn max_age_of_absence(&self, absent: &Absent, missing: &FsPath) -> Result<Duration> {
-        let age = match absent.interval {
-            Some(interval) => interval_to_max_age(interval),
-            None => self.max_age(missing).await?,
-        };
-        Ok(age.unwrap_or(UNLIMITED_AGE))
-    }
-
     /// Probes the store for the entry `name`, and updates the namespace if the result differs from
     /// `known`, the namespace's status of that entry. `started` is when the sync began.
     async fn probe_and_merge(
@@ -563,6 +553,11 @@ impl UfsSync {
             });
         }
     }
+}
+
+/// Returns how long the response `absent` may be trusted without checking the store.
+fn max_age_of_absence(absent: &Absent) -> Duration {
+    interval_to_max_age(absent.interval).unwrap_or(UNLIMITED_AGE)
 }
 
 /// Converts a sync interval to a maximum metadata age. `None` means no limit.

@@ -15,7 +15,7 @@ use super::field::{
 };
 use super::mount::{optional_write_type, write_type_code};
 use super::node::{decode_endpoints, decode_node_change, encode_endpoints, encode_node_change};
-use super::{COMMAND_FORMAT, ConvertError, FIRST_FORMAT, check_command_format};
+use super::{COMMAND_FORMAT, ConvertError, check_command_format};
 use crate::meta::v1 as wire;
 
 /// Maximum number of settings that one `SetConf` command can reset to their inherited values.
@@ -26,17 +26,9 @@ const MAX_FREED_INODES: usize = 10 * MAX_MERGE_ENTRIES;
 impl From<&Command> for wire::Command {
     fn from(command: &Command) -> Self {
         Self {
-            format: min_format(command),
+            format: COMMAND_FORMAT,
             kind: Some(to_wire(command)),
         }
-    }
-}
-
-/// Returns the oldest format version that can encode `command`.
-fn min_format(command: &Command) -> u32 {
-    match command {
-        Command::ChangeNode { .. } => COMMAND_FORMAT,
-        _ => FIRST_FORMAT,
     }
 }
 
@@ -47,15 +39,13 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             nonce: bits(*nonce),
             ttl: millis(*ttl),
         }),
-        Command::KeepSession => Kind::KeepSession(wire::KeepSession { revoke: None }),
+        Command::KeepSession => Kind::KeepSession(wire::KeepSession {}),
         Command::RevokeSessions {
             client,
             in_doubt_for: at_most,
-        } => Kind::KeepSession(wire::KeepSession {
-            revoke: Some(wire::RevokeSessions {
-                client: client.get(),
-                at_most: millis(*at_most),
-            }),
+        } => Kind::RevokeSessions(wire::RevokeSessions {
+            client: client.get(),
+            at_most: millis(*at_most),
         }),
         Command::CloseSession => Kind::CloseSession(wire::CloseSession {}),
         Command::Mount(spec) => Kind::Mount(spec.into()),
@@ -207,12 +197,10 @@ impl TryFrom<wire::Command> for Command {
                 nonce: required_bits(open.nonce, "open_session.nonce")?,
                 ttl: required_duration(open.ttl, "open_session.ttl")?,
             },
-            Kind::KeepSession(keep) => match keep.revoke {
-                None => Self::KeepSession,
-                Some(revoke) => Self::RevokeSessions {
-                    client: ClientId::new(revoke.client),
-                    in_doubt_for: required_duration(revoke.at_most, "revoke_sessions.at_most")?,
-                },
+            Kind::KeepSession(_) => Self::KeepSession,
+            Kind::RevokeSessions(revoke) => Self::RevokeSessions {
+                client: ClientId::new(revoke.client),
+                in_doubt_for: required_duration(revoke.at_most, "revoke_sessions.at_most")?,
             },
             Kind::CloseSession(_) => Self::CloseSession,
             Kind::Mount(spec) => Self::Mount(spec.try_into()?),
@@ -311,8 +299,7 @@ impl TryFrom<wire::Command> for Command {
     }
 }
 
-/// Encodes an attribute change. Returns `None` if it changes nothing, so that the message is
-/// encoded exactly as in releases that lack this field.
+/// Encodes an attribute change. Returns `None` if it changes nothing.
 pub(super) fn encode_attribute_change(change: &AttributeChange) -> Option<wire::AttributeChange> {
     (*change != AttributeChange::default()).then(|| wire::AttributeChange {
         mode: change.mode,

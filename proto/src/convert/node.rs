@@ -9,8 +9,7 @@ use super::field::{MAX_TEXT_LEN, bits, message, optional_text, required, require
 use crate::common::v1 as wire;
 use crate::meta::v1 as meta;
 
-/// Encodes the endpoints on which a block node transfers data. Returns `None` if none is set, so
-/// that the message is encoded exactly as in releases that lack this field.
+/// Encodes the endpoints on which a block node transfers data. Returns `None` if none is set.
 pub(super) fn encode_endpoints(data: &DataEndpoints) -> Option<wire::DataEndpoints> {
     (*data != DataEndpoints::default()).then(|| wire::DataEndpoints {
         frames: data.frames.clone(),
@@ -60,16 +59,14 @@ pub fn decode_node_change(message: meta::ChangeNode) -> Result<Command, ConvertE
     })
 }
 
-/// Converts a block node's description to its protobuf message. If the node is being drained,
-/// `weight` is sent as 0, so that older clients that do not support draining also avoid the node.
 impl From<&NodeInfo> for meta::NodeInfo {
     fn from(node: &NodeInfo) -> Self {
         Self {
             id: node.id.get(),
             address: node.address.clone(),
-            weight: if node.draining { 0 } else { node.weight },
+            weight: node.weight,
             data: encode_endpoints(&node.data),
-            draining_weight: node.draining.then_some(node.weight),
+            draining: node.draining,
         }
     }
 }
@@ -80,8 +77,8 @@ impl TryFrom<meta::NodeInfo> for NodeInfo {
         Ok(Self {
             id: NodeId::new(node.id),
             address: text(node.address, MAX_TEXT_LEN, "node.address")?,
-            weight: node.draining_weight.unwrap_or(node.weight),
-            draining: node.draining_weight.is_some(),
+            weight: node.weight,
+            draining: node.draining,
             data: decode_endpoints(node.data)?,
         })
     }

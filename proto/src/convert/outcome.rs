@@ -9,7 +9,7 @@ use super::field::{
     messages, millis, optional, optional_text, path, required, required_duration, text, texts,
 };
 use super::mount::{write_type, write_type_code};
-use super::{ConvertError, FIRST_FORMAT, check_command_format};
+use super::{COMMAND_FORMAT, ConvertError, check_command_format};
 use crate::meta::v1 as wire;
 
 impl From<&Outcome> for wire::Outcome {
@@ -64,7 +64,7 @@ impl From<&Outcome> for wire::Outcome {
             Outcome::SessionExpired => Kind::SessionExpired(wire::SessionExpired {}),
         };
         Self {
-            format: FIRST_FORMAT,
+            format: COMMAND_FORMAT,
             kind: Some(kind),
         }
     }

@@ -158,7 +158,7 @@ impl From<&Absent> for wire::Absent {
             mount: absent.mount.map(MountId::get),
             name: absent.name.clone(),
             position: absent.position.get(),
-            interval: absent.interval.as_ref().map(Into::into),
+            interval: Some((&absent.interval).into()),
         }
     }
 }
@@ -172,7 +172,7 @@ impl TryFrom<wire::Absent> for Absent {
             mount: absent.mount.map(MountId::new),
             name: text(absent.name, MAX_TEXT_LEN, "absent.name")?,
             position: LogIndex::new(absent.position),
-            interval: absent.interval.map(TryInto::try_into).transpose()?,
+            interval: message(absent.interval, "absent.interval")?,
         })
     }
 }

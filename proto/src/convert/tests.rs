@@ -157,9 +157,7 @@ fn debug_output_does_not_contain_secrets() {
 fn newer_command_format_is_rejected() {
     let newer = wire::Command {
         format: COMMAND_FORMAT + 1,
-        kind: Some(wire::command::Kind::KeepSession(wire::KeepSession {
-            revoke: None,
-        })),
+        kind: Some(wire::command::Kind::KeepSession(wire::KeepSession {})),
     };
     let error = decode_command(&newer.encode_to_vec()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported);

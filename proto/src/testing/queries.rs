@@ -116,7 +116,7 @@ fn page_entry(
 fn namespace_response() -> impl Strategy<Value = QueryResponse> {
     let absent = (path(), inode(), of(mount_id()), NAME, index(), path_conf()).prop_map(
         |(dir, dir_inode, mount, name, position, conf)| Absent {
-            interval: conf.sync_interval,
+            interval: conf.effective_sync_interval(),
             dir,
             dir_inode,
             mount,

@@ -572,12 +572,10 @@ impl LeaderRouter {
                     discovery.leader = Some(server);
                     return discovery;
                 }
-                Ok(wire::HelloResponse {
-                    leader, forwards, ..
-                }) => {
+                Ok(wire::HelloResponse { leader, .. }) => {
                     deadline = deadline.min(Instant::now() + DISCOVERY_GRACE_PERIOD);
                     discovery.followers.push(server.clone());
-                    if forwards && !leader.is_empty() {
+                    if !leader.is_empty() {
                         discovery.relays.push(server.clone());
                     }
                     let hinted = || {

@@ -54,7 +54,7 @@ impl UfsSync {
     async fn is_known_free(&self, path: &FsPath, absent: &Absent) -> Option<bool> {
         let mounted = self.mounts.mounted(absent.mount?).await.ok()?;
         let key = mounted.file_key(path).ok()?;
-        let max_age = self.max_age_of_absence(absent, path).await.ok()?;
+        let max_age = super::max_age_of_absence(absent);
         self.freshness.record_created(mounted.id(), key.as_str());
         Some(self.freshness.is_free(mounted.id(), key.as_str(), max_age))
     }
@@ -66,7 +66,7 @@ impl UfsSync {
         let mounted = self.mounts.mounted(mount).await?;
         mounted.check_key_len(path)?;
         let (key, prefix) = (mounted.file_key(missing)?, mounted.directory_key(missing)?);
-        let max_age = self.max_age_of_absence(absent, missing).await?;
+        let max_age = super::max_age_of_absence(absent);
         let is_known = || self.freshness.is_free(mount, key.as_str(), max_age);
         if is_known() {
             return Ok(true);

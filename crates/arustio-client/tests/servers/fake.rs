@@ -54,8 +54,8 @@ pub(crate) struct SharedLog {
     request_count: watch::Sender<u32>,
     /// The sequence numbers of commands that are rejected with `NoSpace`.
     pub(crate) rejected_sequences: Vec<u64>,
-    /// How many of the additional commands in a batched request are applied. Zero simulates an
-    /// older server that does not support batching.
+    /// How many of the additional commands in a batched request are applied. The server
+    /// does not respond to the others, as if their outcomes were unknown.
     pub(crate) batch_limit: usize,
     /// The address of the server that handled each query, in order.
     pub(crate) query_servers: Vec<String>,

@@ -11,7 +11,7 @@ use arustio_client::internal::metadata::{
     ClusterIdentity, CommandReply, MetadataClient, RemoteMetadata,
 };
 use arustio_client::types::cluster::ClusterView;
-use arustio_client::types::meta::command::{AttributeChange, Principal};
+use arustio_client::types::meta::command::Principal;
 use arustio_client::types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_client::types::meta::{
     Command, Consistency, Outcome, Query, QueryResponse, RequestContext,
@@ -78,24 +78,6 @@ pub(crate) async fn client_with_hook(
 ) -> Client {
     let (config, link) = (cluster.client_config(), MetadataLink::default());
     connect(config, link, Box::new(hook)).await.unwrap()
-}
-
-/// Returns a client like [`client_with_hook`] that drops the file attributes from the commands that
-/// carry them. This simulates a metadata group in which one server runs an older release that
-/// ignores those attributes.
-pub(crate) async fn client_of_mixed_version_group(
-    cluster: &TestCluster,
-    hook: impl Fn(&Command) + Send + Sync + 'static,
-) -> Client {
-    let config = cluster.client_config();
-    let metadata = InterceptedMetadata {
-        loses_attributes: true,
-        ..InterceptedMetadata::new(&config, MetadataLink::default(), Box::new(hook))
-    };
-    let builder = Builder::isolated()
-        .config(config)
-        .metadata(Arc::new(metadata));
-    builder.connect().await.unwrap()
 }
 
 /// Describes a metadata command that fails once, because either the request or its response is
@@ -280,21 +262,9 @@ struct InterceptedMetadata {
     /// If set, this list of live block nodes is returned instead of the list from the metadata
     /// service.
     view: Option<Arc<ClusterView>>,
-    loses_attributes: bool,
     /// Describes the command or response to drop, if any. Cleared after the first matching command,
     /// so the loss happens only once.
     loss: Mutex<Option<CommandLoss>>,
-}
-
-/// Removes the file attributes from `command`. An older release ignores them when it decodes the
-/// command.
-fn without_attributes(mut command: Command) -> Command {
-    match &mut command {
-        Command::CommitWrite(commit) => commit.attributes = AttributeChange::default(),
-        Command::Mkdir { attributes, .. } => *attributes = AttributeChange::default(),
-        _ => {}
-    }
-    command
 }
 
 impl InterceptedMetadata {
@@ -306,7 +276,6 @@ impl InterceptedMetadata {
             link,
             hook,
             view: None,
-            loses_attributes: false,
             loss: Mutex::new(None),
         }
     }
@@ -336,12 +305,7 @@ impl MetadataClient for InterceptedMetadata {
             self.inner.propose(context, command).await?;
             return Err(FsError::new(ErrorKind::Unknown, "the response was lost"));
         }
-        let proposed = if self.loses_attributes {
-            let command = without_attributes(command.clone());
-            self.inner.propose(context, &command).await?
-        } else {
-            self.inner.propose(context, command).await?
-        };
+        let proposed = self.inner.propose(context, command).await?;
         // These outcomes only request a sync or a wait, so nothing was applied.
         if !matches!(
             proposed.outcome,

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::clients::{
-    FileSystemExt as _, KillableClient, PausingClient, assert_fails, client_of_mixed_version_group,
+    FileSystemExt as _, KillableClient, PausingClient, assert_fails, client_with_hook,
     counted_client,
 };
 
@@ -311,13 +311,16 @@ async fn n12_attributes_that_follow_a_commit_are_not_applied_to_the_next_version
             tokio::task::block_in_place(rewrite).unwrap();
         }
     };
-    // This client's commit loses its attributes, so it sends them in a second command.
-    let fs = client_of_mixed_version_group(&cluster, rewrite_after_commit).await;
+    // The commit ignores the invalid attributes, so the client sends them in a second command.
+    let fs = client_with_hook(&cluster, rewrite_after_commit).await;
     let mut writer = fs
         .create_with(&p("/data/f"), CreateOptions::default())
         .await
         .unwrap();
-    writer.set_attributes(mode(0o666));
+    writer.set_attributes(AttributeChange {
+        owner: Some("x".repeat(256)),
+        ..mode(0o666)
+    });
     writer.commit().await.unwrap();
     assert_eq!(stat(&other, "/data/f").await.mode, 0o644);
 }

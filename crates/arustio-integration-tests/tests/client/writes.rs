@@ -16,10 +16,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use bytes::Bytes;
 
-use crate::clients::{
-    FileSystemExt as _, assert_fails, client_of_mixed_version_group, client_with_hook,
-    counted_client,
-};
+use crate::clients::{FileSystemExt as _, assert_fails, client_with_hook, counted_client};
 
 const MIB: usize = 1 << 20;
 
@@ -163,43 +160,37 @@ async fn w2_no_wait_create_fails_immediately_if_the_path_is_being_written() {
 #[tokio::test]
 async fn w1_attributes_are_sent_with_the_command_that_creates_the_entry() {
     let (cluster, _) = TestCluster::mounted().await;
-    for (older, changes) in [(false, 0), (true, 2)] {
-        let sent = Arc::new(AtomicUsize::new(0));
-        let count = Arc::clone(&sent);
-        let hook = move |command: &Command| {
-            let changes = matches!(command, Command::SetAttributes { .. });
-            count.fetch_add(usize::from(changes), Ordering::Relaxed);
-        };
-        let fs = if older {
-            client_of_mixed_version_group(&cluster, hook).await
-        } else {
-            client_with_hook(&cluster, hook).await
-        };
-        let attributes = |mode| AttributeChange {
-            mode: Some(mode),
-            owner: Some("ann".to_owned()),
-            ..AttributeChange::default()
-        };
-        let dir = p(&format!("/data/{older}"));
-        let options = MkdirOptions::new().attributes(attributes(0o700));
-        let created = fs.mkdir(&dir, options).await.unwrap();
-        let file = dir.join("f").unwrap();
-        let mut writer = fs
-            .create_with(&file, CreateOptions::default())
+    let sent = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&sent);
+    let hook = move |command: &Command| {
+        let changes = matches!(command, Command::SetAttributes { .. });
+        count.fetch_add(usize::from(changes), Ordering::Relaxed);
+    };
+    let fs = client_with_hook(&cluster, hook).await;
+    let attributes = |mode| AttributeChange {
+        mode: Some(mode),
+        owner: Some("ann".to_owned()),
+        ..AttributeChange::default()
+    };
+    let dir = p("/data/d");
+    let options = MkdirOptions::new().attributes(attributes(0o700));
+    let created = fs.mkdir(&dir, options).await.unwrap();
+    let file = dir.join("f").unwrap();
+    let mut writer = fs
+        .create_with(&file, CreateOptions::default())
+        .await
+        .unwrap();
+    writer.set_attributes(attributes(0o600));
+    let written = writer.commit().await.unwrap().status;
+    for (returned, mode) in [(created, 0o700), (written, 0o600)] {
+        let found = fs
+            .stat(&returned.path, StatOptions::default())
             .await
             .unwrap();
-        writer.set_attributes(attributes(0o600));
-        let written = writer.commit().await.unwrap().status;
-        for (returned, mode) in [(created, 0o700), (written, 0o600)] {
-            let found = fs
-                .stat(&returned.path, StatOptions::default())
-                .await
-                .unwrap();
-            assert_eq!((returned.mode, returned.owner.as_str()), (mode, "ann"));
-            assert_eq!((found.mode, found.owner.as_str()), (mode, "ann"));
-        }
-        assert_eq!(sent.load(Ordering::Relaxed), changes, "older: {older}");
+        assert_eq!((returned.mode, returned.owner.as_str()), (mode, "ann"));
+        assert_eq!((found.mode, found.owner.as_str()), (mode, "ann"));
     }
+    assert_eq!(sent.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]

@@ -103,7 +103,7 @@ pub(super) fn absent_response(view: &QueryView<'_>, missing: &MissingPath) -> Re
         mount: missing.dir.mount_ctx.as_ref().map(MountContext::id),
         name: missing.name().to_owned(),
         position: view.applied.position.index,
-        interval: Some(conf.effective_sync_interval()),
+        interval: conf.effective_sync_interval(),
     }))
 }
 

@@ -200,8 +200,8 @@ pub struct Absent {
     /// changes.
     pub position: LogIndex,
     /// If the path is also missing in the store, how long the client is allowed to cache that
-    /// negative result. `None` if the server did not report an interval.
-    pub interval: Option<SyncInterval>,
+    /// negative result.
+    pub interval: SyncInterval,
 }
 
 /// One page of a directory listing.

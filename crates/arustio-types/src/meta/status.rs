@@ -144,8 +144,7 @@ pub struct Freshness {
     /// server's monotonic clock. `None` if the server has no record of a refresh.
     pub age: Option<Duration>,
     /// The inode of the parent directory. A client needs it to request the lock for refreshing this
-    /// entry from the store. `None` for the root, and in responses from servers of earlier
-    /// releases.
+    /// entry from the store. `None` for the root.
     pub dir: Option<InodeId>,
     /// How long a FUSE mount may cache the entry (`names.ttl`).
     pub names_ttl: Duration,

@@ -191,7 +191,6 @@ impl MetadataNode {
             applied: status.applied.get(),
             is_leader: status.role == RaftRole::Leader,
             leader: leader.unwrap_or_default().to_owned(),
-            forwards: true,
         }
     }
 
