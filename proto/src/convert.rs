@@ -5,8 +5,8 @@
 //! encoding, which is the same on the wire and in the Raft log:
 //!
 //! - The encoding is a protobuf message whose first field is a format version. A decoder rejects
-//!   versions above [`COMMAND_FORMAT`] ([`ConvertError::NewerFormat`]), because skipping an unknown
-//!   field would apply a different command.
+//!   versions other than [`COMMAND_FORMAT`] ([`ConvertError::UnsupportedFormat`]), because skipping
+//!   an unknown field would apply a different command.
 //! - The encoding is deterministic: maps are ordered, and equal values produce equal bytes.
 //! - [`encode_command`], [`encode_entry`] and [`decode_command`] reject plaintext credentials. Only
 //!   the two `..._with_secrets` functions allow them, for the request from a client to the server
@@ -50,8 +50,9 @@ pub use page::{PACKED_FORMAT, packed_format, plain_page};
 /// in the request's `more` field.
 pub const MAX_REQUESTS_PER_BATCH: usize = 64;
 
-/// The newest format version of commands and outcomes that this release can read and write.
-pub const COMMAND_FORMAT: u32 = 2;
+/// The format version of commands and outcomes that this release reads and writes. Development
+/// versions used 1 and 2.
+pub const COMMAND_FORMAT: u32 = 3;
 /// Maximum size of an encoded command or log entry, in bytes.
 pub const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// Maximum size of an encoded outcome or query response, in bytes.
@@ -68,17 +69,17 @@ pub enum ConvertError {
         /// The protobuf decoding error.
         source: prost::DecodeError,
     },
-    /// The message was encoded by a newer release, in a format that this one cannot read.
+    /// The message has a format that this release cannot read.
     #[error(
-        "{what} has format {found}, but this release only supports formats up to \
-             {supported}: upgrade this side of the connection"
+        "{what} has format {found}, but this release uses format {supported}: install the same \
+         release on clients and servers"
     )]
-    NewerFormat {
+    UnsupportedFormat {
         /// A description of the message.
         what: &'static str,
         /// The message's format version.
         found: u32,
-        /// The newest format version that this release supports.
+        /// The format version that this release uses.
         supported: u32,
     },
     /// A required field is missing, or holds a variant unknown to this release.
@@ -132,7 +133,7 @@ impl Classify for ConvertError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Path { .. } => ErrorKind::InvalidPath,
-            Self::NewerFormat { .. } => ErrorKind::Unsupported,
+            Self::UnsupportedFormat { .. } => ErrorKind::Unsupported,
             Self::Decode { .. } => ErrorKind::InvalidArgument,
             Self::Missing { .. } => ErrorKind::InvalidArgument,
             Self::TooLong { .. } => ErrorKind::InvalidArgument,
@@ -157,7 +158,7 @@ pub fn encode_command_with_secrets(command: &Command) -> Vec<u8> {
     wire::Command::from(command).encode_to_vec()
 }
 
-/// Decodes the output of [`encode_command`]. Fails if the bytes are malformed, use a newer format,
+/// Decodes the output of [`encode_command`]. Fails if the bytes are malformed, use another format,
 /// or contain a plaintext credential.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, ConvertError> {
     let command = decode_command_with_secrets(bytes)?;
@@ -166,7 +167,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, ConvertError> {
 }
 
 /// Decodes a command without rejecting plaintext credentials. The server uses this for client
-/// requests and then encrypts the credential. Fails if the bytes are malformed or use a newer
+/// requests and then encrypts the credential. Fails if the bytes are malformed or use another
 /// format.
 pub fn decode_command_with_secrets(bytes: &[u8]) -> Result<Command, ConvertError> {
     decode::<wire::Command>(bytes, MAX_COMMAND_BYTES, "a command")?.try_into()
@@ -183,7 +184,7 @@ pub fn encode_entry(context: &RequestContext, command: &Command) -> Result<Vec<u
     Ok(record.encode_to_vec())
 }
 
-/// Decodes the output of [`encode_entry`]. Fails if the bytes are malformed, use a newer format, or
+/// Decodes the output of [`encode_entry`]. Fails if the bytes are malformed, use another format, or
 /// contain a plaintext credential.
 pub fn decode_entry(bytes: &[u8]) -> Result<(RequestContext, Command), ConvertError> {
     let record: wire::LogRecord = decode(bytes, MAX_COMMAND_BYTES, "a log entry")?;
@@ -197,7 +198,7 @@ pub fn encode_outcome(outcome: &Outcome) -> Vec<u8> {
     wire::Outcome::from(outcome).encode_to_vec()
 }
 
-/// Decodes the output of [`encode_outcome`]. Fails if the bytes are malformed or use a newer
+/// Decodes the output of [`encode_outcome`]. Fails if the bytes are malformed or use another
 /// format.
 pub fn decode_outcome(bytes: &[u8]) -> Result<Outcome, ConvertError> {
     decode::<wire::Outcome>(bytes, MAX_OUTCOME_BYTES, "an outcome")?.try_into()
@@ -212,16 +213,24 @@ fn decode<M: Message + Default>(
     M::decode(bytes).map_err(|source| ConvertError::Decode { what, source })
 }
 
-fn check_command_format(found: u32, what: &'static str) -> Result<(), ConvertError> {
-    check_format(COMMAND_FORMAT, found, what)
+/// Checks the command format that a peer reports in its `Hello`. A newer peer is accepted, because
+/// only it knows whether it still supports this release. So is 0, which reports no format.
+///
+/// # Errors
+/// Fails if `peer`, such as "the client", is an unreleased development version.
+pub fn check_peer_format(found: u32, peer: &'static str) -> Result<(), ConvertError> {
+    match found {
+        1..COMMAND_FORMAT => check_command_format(found, peer),
+        _ => Ok(()),
+    }
 }
 
-fn check_format(supported: u32, found: u32, what: &'static str) -> Result<(), ConvertError> {
-    if found > supported {
-        return Err(ConvertError::NewerFormat {
+fn check_command_format(found: u32, what: &'static str) -> Result<(), ConvertError> {
+    if found != COMMAND_FORMAT {
+        return Err(ConvertError::UnsupportedFormat {
             what,
             found,
-            supported,
+            supported: COMMAND_FORMAT,
         });
     }
     Ok(())

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Integers are big-endian. Backups are written and read as a stream, with one frame in memory at a
-//! time. A file that is truncated, modified or written by a newer release is rejected before any of
-//! its contents are trusted.
+//! time. A file that is truncated, modified or in another format is rejected before any of its
+//! contents are trusted.
 //!
 //! A backup contains all replicated state except what belongs to a running Raft group: its
 //! membership, its sessions with their recorded outcomes, and credentials. For credentials, it
@@ -26,7 +26,7 @@ use arustio_types::{Classify, ClusterId, ErrorKind, Incarnation, MountId, Timest
 
 use crate::engine::record::{IdentityRecord, Reader, Record, RecordError, SessionRecord, Writer};
 use crate::engine::{EngineError, Family, KvEngine, KvEngineExt as _, Scan, key};
-use crate::error::{FatalError, StateMachineError};
+use crate::error::{FatalError, StateMachineError, format_advice};
 use crate::namespace::StateHash;
 use crate::namespace::txn::Txn;
 use crate::state_machine::Applied;
@@ -76,12 +76,12 @@ pub enum BackupError {
          metadata backup` or `arustio-server metadata backup`"
     )]
     NotABackup,
-    /// The backup was written by a newer release, in a format that this one cannot read.
+    /// The backup has a format that this release cannot read.
     #[error(
-        "the backup has format {found}, but this release reads only up to format {supported}: \
-         restore it with the release that wrote it, or a newer one"
+        "the backup has format {found}, but this release reads format {supported}: {}",
+        format_advice(*.found, *.supported)
     )]
-    NewerFormat {
+    UnsupportedFormat {
         /// The format version of the file.
         found: u32,
         /// The newest format version that this release can read.
@@ -132,7 +132,7 @@ impl Classify for BackupError {
         match self {
             Self::Io { .. } => ErrorKind::Internal,
             Self::NotABackup => ErrorKind::InvalidArgument,
-            Self::NewerFormat { .. } => ErrorKind::Unsupported,
+            Self::UnsupportedFormat { .. } => ErrorKind::Unsupported,
             Self::Truncated { .. } | Self::Damaged { .. } => ErrorKind::Corrupt,
             Self::NotEmpty { .. } => ErrorKind::AlreadyExists,
             Self::Engine(error) => error.kind(),

@@ -24,6 +24,17 @@ const REPLACE: &str = "if this server is in a Raft group, replace it: remove it 
                        directory; if it is a single server, restore it from a backup \
                        (arustio-server metadata restore)";
 
+/// Returns what to do about stored data in the format `found`, if this release reads `supported`.
+pub fn format_advice(found: u32, supported: u32) -> &'static str {
+    if found > supported {
+        "a newer release wrote it; use that release or a later one"
+    } else {
+        "an unreleased development version wrote it, and it cannot be converted. The files in the \
+         stores are not affected: start a new cluster with empty data directories, and mount the \
+         stores again"
+    }
+}
+
 /// A failure of a key/value engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
@@ -58,13 +69,12 @@ pub enum EngineError {
         /// The engine's directory.
         path: PathBuf,
     },
-    /// The engine's directory was written by a newer release, in a format that this one cannot
-    /// read.
+    /// The engine's directory has a format that this release cannot read.
     #[error(
-        "the {} engine in {} has format {found}, but this release reads only up to format \
-         {supported}: use the release that wrote it", .kind.name(), .path.display()
+        "the {} engine in {} has format {found}, but this release reads format {supported}: {}",
+        .kind.name(), .path.display(), format_advice(*.found, *.supported)
     )]
-    NewerFormat {
+    UnsupportedFormat {
         /// The kind of engine that was being opened.
         kind: EngineKind,
         /// The engine's directory.
@@ -137,7 +147,7 @@ impl Classify for EngineError {
             Self::Locked { .. } => ErrorKind::Conflict,
             Self::Corrupt { .. } => ErrorKind::Corrupt,
             Self::NoSpace { .. } => ErrorKind::NoSpace,
-            Self::NewerFormat { .. } => ErrorKind::Unsupported,
+            Self::UnsupportedFormat { .. } => ErrorKind::Unsupported,
             Self::NotAnEngine { .. } => ErrorKind::InvalidArgument,
             Self::Closed { .. } | Self::Abandoned { .. } => ErrorKind::Unavailable,
             Self::NoSuchFamily { .. } | Self::Io { .. } | Self::Backend { .. } => {
@@ -164,12 +174,12 @@ pub enum StateMachineError {
     /// A background thread for flushing or syncing the state could not be started.
     #[error("cannot start a background thread for the state machine: {0}")]
     Thread(#[source] io::Error),
-    /// A committed command or stored record has a format that only a newer release can read.
+    /// A committed command or stored record has a format that this release cannot read.
     #[error(
-        "{what} has format {found}, but this release reads only up to format {supported}: \
-             upgrade this server"
+        "{what} has format {found}, but this release reads format {supported}: {}",
+        format_advice(*.found, *.supported)
     )]
-    NewerFormat {
+    UnsupportedFormat {
         /// A description of the data that was being decoded.
         what: &'static str,
         /// The format version of the data.
@@ -185,7 +195,7 @@ impl Classify for StateMachineError {
             Self::Engine(error) => error.kind(),
             Self::Thread(_) => ErrorKind::Internal,
             Self::Corrupt { .. } => ErrorKind::Corrupt,
-            Self::NewerFormat { .. } => ErrorKind::Unsupported,
+            Self::UnsupportedFormat { .. } => ErrorKind::Unsupported,
         }
     }
 }

@@ -171,11 +171,11 @@ impl Namespace {
     }
 
     /// Returns the limits of a feature level (a version of the rules for applying commands). Fails
-    /// with `NewerFormat` if this release does not support the level.
+    /// with `UnsupportedFormat` if this release does not support the level.
     fn limits_for(&self, level: FeatureLevel) -> Read<Limits> {
         let known_levels = u32::try_from(self.limits_by_level.len()).unwrap_or(u32::MAX);
         let index = usize::try_from(level.get() - 1).unwrap_or(usize::MAX);
-        let newer = || StateMachineError::NewerFormat {
+        let newer = || StateMachineError::UnsupportedFormat {
             what: "a log entry with the feature level of a newer release",
             found: level.get(),
             supported: known_levels,
@@ -258,11 +258,11 @@ impl Namespace {
 
 fn decode_error(error: ConvertError) -> StateMachineError {
     match error {
-        ConvertError::NewerFormat {
+        ConvertError::UnsupportedFormat {
             what,
             found,
             supported,
-        } => StateMachineError::NewerFormat {
+        } => StateMachineError::UnsupportedFormat {
             what,
             found,
             supported,

@@ -359,10 +359,10 @@ fn a_backup_with_any_flipped_bit_is_rejected() {
 fn newer_formats_and_non_backup_files_are_rejected_with_advice() {
     let (bytes, _) = write_backup(&*populated_world().engine);
     let mut newer = bytes.clone();
-    newer[11] = 2;
+    newer[11] = 3;
     let error = expect_rejected(&newer);
     assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert!(error.to_string().contains("format 2"), "{error}");
+    assert!(error.to_string().contains("format 3"), "{error}");
     let error = expect_rejected(b"{\"not\": \"a backup\"}");
     assert!(
         error.to_string().contains("admin metadata backup"),
@@ -384,12 +384,21 @@ fn restore_does_not_overwrite_existing_state() {
     );
 }
 
-/// Checks that a backup in the first format version can still be restored. The backup is a golden
-/// file with the exact bytes that the first release would have written.
+/// The file was written by the last development version that used format 1.
 #[test]
-fn a_backup_of_the_first_format_is_still_read_and_restored() {
+fn a_backup_of_a_development_version_is_rejected_with_advice() {
+    let error = expect_rejected(include_bytes!("../testdata/backup/format1.backup"));
+    assert_eq!(error.kind(), ErrorKind::Unsupported);
+    let error = error.to_string();
+    assert!(error.contains("development version"), "{error}");
+    assert!(error.contains("mount the stores again"), "{error}");
+}
+
+/// Checks that a golden backup can be restored. The file must not change after a release.
+#[test]
+fn the_golden_backup_is_restored() {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/backup");
-    let path = dir.join("format1.backup");
+    let path = dir.join("format2.backup");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(&path, write_backup(&*populated_world().engine).0).unwrap();

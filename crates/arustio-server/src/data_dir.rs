@@ -34,8 +34,8 @@ use crate::auth::seal::Sealer;
 use crate::error::ServerError;
 use crate::metadata::bootstrap::BootstrapRecord;
 
-/// Version of the data directory's layout.
-const FORMAT_VERSION: u32 = 1;
+/// Version of the data directory's layout and contents. Development versions wrote 1.
+const FORMAT_VERSION: u32 = 2;
 /// Name of the subdirectory in which a restore from a backup builds the metadata databases before
 /// it moves them into place.
 const RESTORE_DIR_NAME: &str = "meta.restoring";
@@ -118,8 +118,8 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// Fails if another server holds the lock, if `node.json` is corrupt or was written by a newer
-    /// release, or on an I/O error.
+    /// Fails if another server holds the lock, if `node.json` is corrupt or has another format
+    /// version, or on an I/O error.
     pub fn open(path: &Path) -> Result<Self, ServerError> {
         create_private_dir(path)?;
         let path =
@@ -201,7 +201,7 @@ impl DataDir {
         }
         let member = NodeId::new(node.member);
         if initial_members.is_empty() {
-            // The file was written by a release that supported only one member.
+            // A cluster that was restored from a backup starts with this member only.
             initial_members.insert(member, MemberInfo::default());
         }
         let bootstrap = BootstrapRecord {
@@ -355,7 +355,7 @@ fn create_private_dir(path: &Path) -> Result<(), ServerError> {
 }
 
 /// Removes group and other permissions from a directory, so that metadata and cached data stay
-/// private. A directory that was copied or created by an older release may have such permissions.
+/// private. A directory that was copied may have such permissions.
 fn restrict_to_owner(path: &Path) {
     let restricted = fs::metadata(path).and_then(|metadata| {
         let mode = metadata.permissions().mode();
@@ -415,8 +415,8 @@ fn load_node_file(dir: &Path) -> Result<NodeFile, ServerError> {
         let reason = format!("cannot parse the file ({error}); restore it from a backup");
         ServerError::data_file(&path, reason)
     })?;
-    if node.format > FORMAT_VERSION {
-        return Err(ServerError::NewerData {
+    if node.format != FORMAT_VERSION {
+        return Err(ServerError::UnsupportedFormat {
             path: dir.to_owned(),
             found: node.format,
             supported: FORMAT_VERSION,
@@ -552,7 +552,7 @@ mod tests {
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         drop(DataDir::open(&path).unwrap());
         assert_eq!(mode(&path), 0o700);
-        // Simulate the permissions of an older release. The top directory keeps its mode, because
+        // Simulate the permissions of a copied directory. The top directory keeps its mode, because
         // the operator may have created it.
         for dir in [path.clone(), path.join("meta"), path.join("cache")] {
             fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
@@ -600,7 +600,7 @@ mod tests {
     }
 
     #[test]
-    fn a_legacy_data_dir_is_treated_as_a_single_node_cluster() {
+    fn a_data_dir_from_a_development_version_is_rejected_and_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let text = r#"{
   "format": 1,
@@ -610,12 +610,17 @@ mod tests {
   "instance": "000000000000000000000000000000ff"
 }"#;
         fs::write(dir.path().join("node.json"), text).unwrap();
-        let data = DataDir::open(dir.path()).unwrap();
-        assert_eq!(data.instance().unwrap(), 255);
-        let owner = data.owner().unwrap().unwrap();
-        assert!(owner.bootstrapped_single_node());
-        assert_eq!(owner.identity().cluster, ClusterId::new(42));
-        assert_eq!(owner.identity().member, NodeId::new(1));
+        let error = DataDir::open(dir.path()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported);
+        let error = error.to_string();
+        for part in ["format 1", "development version", "empty data directories"] {
+            assert!(error.contains(part), "{error}");
+        }
+        assert_eq!(
+            fs::read_to_string(dir.path().join("node.json")).unwrap(),
+            text
+        );
+        assert!(!dir.path().join("meta").exists());
     }
 
     #[test]
@@ -658,7 +663,7 @@ mod tests {
         drop(DataDir::open(dir.path()).unwrap());
         let path = dir.path().join("node.json");
         let text = fs::read_to_string(&path).unwrap();
-        fs::write(&path, text.replace("\"format\": 1", "\"format\": 9")).unwrap();
+        fs::write(&path, text.replace("\"format\": 2", "\"format\": 9")).unwrap();
         let error = DataDir::open(dir.path()).unwrap_err().to_string();
         assert!(error.contains("format 9"), "{error}");
     }

@@ -46,17 +46,17 @@ pub enum ServerError {
         /// Process ID of the other server, if it could be read from the lock file.
         pid: Option<u32>,
     },
-    /// The data directory was written by a newer release.
+    /// The data directory has a format that this release cannot read.
     #[error(
-        "the data directory {} has format {found}, but this release only supports formats up to \
-         {supported}; use the release that wrote it", .path.display()
+        "the data directory {} has format {found}, but this release reads format {supported}: {}",
+        .path.display(), arustio_meta::error::format_advice(*.found, *.supported)
     )]
-    NewerData {
+    UnsupportedFormat {
         /// Path of the data directory.
         path: PathBuf,
         /// The directory's format version.
         found: u32,
-        /// The newest format version that this release supports.
+        /// The format version that this release reads.
         supported: u32,
     },
     /// The data directory or a file in it is corrupt or otherwise unusable.
@@ -233,7 +233,7 @@ impl Classify for ServerError {
         match self {
             Self::ConfigFile { .. } | Self::Setting { .. } => ErrorKind::InvalidArgument,
             Self::InUse { .. } | Self::Rejected { .. } => ErrorKind::Conflict,
-            Self::NewerData { .. } => ErrorKind::Unsupported,
+            Self::UnsupportedFormat { .. } => ErrorKind::Unsupported,
             Self::DataFile { .. } => ErrorKind::Corrupt,
             Self::Io { .. } | Self::NoToken { .. } => ErrorKind::Internal,
             Self::Listen { .. } => ErrorKind::Unavailable,

@@ -13,6 +13,8 @@ use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::node::v1::HeartbeatRequest;
 use arustio_proto::node::v1::node_service_client::NodeServiceClient;
+use arustio_proto::raft::v1 as raft;
+use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
 use arustio_server::{Engine, Role, Server, ServerConfig, ServerError};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::credential::{Credential, SecretOptions};
@@ -176,42 +178,30 @@ async fn mkdir_and_stat_work_over_grpc() {
 }
 
 #[tokio::test]
-async fn an_older_client_receives_listings_in_the_unpacked_format() {
+async fn clients_and_peers_of_development_versions_are_rejected_with_advice() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
-    for dir in ["/a/b", "/a/c"] {
-        client.propose(&mkdir(dir)).await;
-    }
-    let mut pages = Vec::new();
-    for packed in [0, convert::PACKED_FORMAT] {
-        let list = meta::QueryList {
-            guards: Vec::new(),
-            path: "/a".to_owned(),
-            after: None,
-            limit: 10,
-            packed,
-        };
-        let request = meta::QueryRequest {
-            query: Some(meta::Query {
-                kind: Some(meta::query::Kind::List(list)),
-            }),
-            ..meta::QueryRequest::default()
-        };
-        let response = client.service.query(request).await.unwrap().into_inner();
-        let response = response.result.unwrap();
-        let is_packed = matches!(response.kind, Some(meta::query_result::Kind::PackedPage(_)));
-        assert_eq!(is_packed, packed > 0, "{response:?}");
-        let QueryResponse::Page(page) = QueryResponse::try_from(response).unwrap() else {
-            panic!("expected a listing page");
-        };
-        pages.push(page);
-    }
-    let [plain, packed] = pages.as_slice() else {
-        panic!("expected two pages");
+    let client_hello = meta::HelloRequest {
+        command_format: 2,
+        ..meta::HelloRequest::default()
     };
-    assert_eq!(plain.entries.len(), 2);
-    assert!(plain.entries.statuses().eq(packed.entries.statuses()));
+    let mut peer = RaftServiceClient::new(channel(&server).await);
+    let peer_hello = raft::HelloRequest {
+        protocol: 2,
+        ..raft::HelloRequest::default()
+    };
+    for status in [
+        client.service.hello(client_hello).await.unwrap_err(),
+        peer.hello(peer_hello).await.unwrap_err(),
+    ] {
+        let failure = Failure::from(&status);
+        assert_eq!(failure.kind, ErrorKind::Unsupported);
+        assert!(
+            failure.message.contains("install the same release"),
+            "{failure}"
+        );
+    }
     server.stop().await;
 }
 

@@ -1,6 +1,6 @@
 //! Golden tests, which ensure that every released format stays decodable.
 //!
-//! `testdata/format-1.txt` has one line per sample: its name, a tab, and its bytes in hexadecimal.
+//! `testdata/format-3.txt` has one line per sample: its name, a tab, and its bytes in hexadecimal.
 //! A released line must never change. A new format gets its own file, and the tests keep reading
 //! the old ones. Set `ARUSTIO_UPDATE_GOLDEN=1` to append missing samples to the newest file.
 
@@ -29,10 +29,10 @@ use arustio_types::{
 
 use super::*;
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format-1.txt");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format-3.txt");
 
 #[test]
-fn format_1_encoding_matches_the_golden_samples() {
+fn encoding_matches_the_golden_samples() {
     let mut text = std::fs::read_to_string(GOLDEN).unwrap_or_default();
     let mut missing = Vec::new();
     for (name, bytes) in samples() {

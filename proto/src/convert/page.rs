@@ -34,8 +34,8 @@ use arustio_types::{
 use prost::bytes::Buf;
 use prost::encoding::{decode_varint, encode_varint};
 
+use super::ConvertError;
 use super::field::{MAX_LIST_LEN, MAX_TEXT_LEN, check_length, key, list, message, optional_text};
-use super::{ConvertError, check_format};
 use crate::meta::v1 as wire;
 
 /// The newest version of the packed format (the compact encoding of a directory listing page) that
@@ -135,7 +135,6 @@ impl From<&Page> for wire::PackedPage {
 impl TryFrom<wire::PackedPage> for Page {
     type Error = ConvertError;
     fn try_from(page: wire::PackedPage) -> Result<Self, ConvertError> {
-        check_format(PACKED_FORMAT, page.format, "a directory page")?;
         let dir = message(page.dir, "page.dir")?;
         let derivation = page.derivation.map(|derivation| Derivation {
             incarnation: Incarnation::new(derivation.incarnation),

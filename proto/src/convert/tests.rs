@@ -154,20 +154,24 @@ fn debug_output_does_not_contain_secrets() {
 }
 
 #[test]
-fn newer_command_format_is_rejected() {
-    let newer = wire::Command {
-        format: COMMAND_FORMAT + 1,
-        kind: Some(wire::command::Kind::KeepSession(wire::KeepSession {})),
-    };
-    let error = decode_command(&newer.encode_to_vec()).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert!(error.to_string().contains("format 3"), "{error}");
+fn older_and_newer_command_formats_are_rejected() {
+    for format in [0, 1, 2, COMMAND_FORMAT + 1] {
+        let command = wire::Command {
+            format,
+            ..wire::Command::from(&Command::KeepSession)
+        };
+        let error = decode_command(&command.encode_to_vec()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported);
+        let error = error.to_string();
+        assert!(error.contains(&format!("has format {format}")), "{error}");
+        assert!(error.contains("install the same release"), "{error}");
+    }
 }
 
 #[test]
 fn unknown_command_variant_is_rejected() {
     // Field 2000, a length-delimited message, simulates a variant from a future release.
-    let bytes = [0x08, 0x01, 0x82, 0x7d, 0x00];
+    let bytes = [0x08, 0x03, 0x82, 0x7d, 0x00];
     assert_eq!(
         decode_command(&bytes),
         Err(ConvertError::Missing { field: "command" })
@@ -177,7 +181,7 @@ fn unknown_command_variant_is_rejected() {
 #[test]
 fn errors_for_bad_paths_and_long_strings_identify_the_field() {
     let unmount = |path: &str| wire::Command {
-        format: 1,
+        format: COMMAND_FORMAT,
         kind: Some(wire::command::Kind::Unmount(wire::Unmount {
             path: path.to_owned(),
             force: false,
@@ -187,7 +191,7 @@ fn errors_for_bad_paths_and_long_strings_identify_the_field() {
     assert_eq!(error.kind(), ErrorKind::InvalidPath);
     assert!(error.to_string().starts_with("unmount.path"), "{error}");
     let long = wire::Command {
-        format: 1,
+        format: COMMAND_FORMAT,
         kind: Some(wire::command::Kind::EffectFailed(wire::EffectFailed {
             effect: 1,
             error: "x".repeat(100_000),
@@ -200,17 +204,6 @@ fn errors_for_bad_paths_and_long_strings_identify_the_field() {
         decode_command(&huge),
         Err(ConvertError::TooLong { .. })
     ));
-}
-
-#[test]
-fn newer_packed_page_format_is_rejected() {
-    let page = wire::PackedPage {
-        format: PACKED_FORMAT + 1,
-        ..wire::PackedPage::default()
-    };
-    let error = Page::try_from(page).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert!(error.to_string().contains("upgrade this side"), "{error}");
 }
 
 #[test]

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_proto::convert::COMMAND_FORMAT;
+use arustio_proto::convert::{COMMAND_FORMAT, check_peer_format};
 use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::FORWARDED_TO_MEMBER;
 use arustio_proto::meta::v1 as wire;
@@ -630,12 +630,17 @@ impl LeaderRouter {
         (server, result)
     }
 
-    /// Records the role that `server` reported. Fails if it belongs to another cluster.
+    /// Records the role that `server` reported. Fails if it belongs to another cluster or runs a
+    /// development version.
     fn record_hello(
         &self,
         server: &str,
         hello: wire::HelloResponse,
     ) -> Result<wire::HelloResponse, FailedAttempt> {
+        check_peer_format(hello.command_format, "the server's protocol").map_err(|error| {
+            let (failure, unsent) = (Failure::of(&error), false);
+            FailedAttempt { failure, unsent }
+        })?;
         let cluster = ClusterId::new(hello.cluster.map(u128::from).unwrap_or_default());
         let incarnation = Incarnation::new(hello.incarnation);
         let mut servers = self.servers.lock();

@@ -69,6 +69,15 @@ async fn leader_is_found_at_any_position_in_the_address_list() {
 }
 
 #[tokio::test]
+async fn server_of_a_development_version_is_rejected_with_advice() {
+    let cluster = FakeCluster::start(1).await;
+    cluster.log.lock().command_format = 2;
+    let remote = client_within(cluster.addresses(), SHORT_TIMEOUT);
+    let error = remote.identity().await.unwrap_err().to_string();
+    assert!(error.contains("install the same release"), "{error}");
+}
+
+#[tokio::test]
 async fn leader_hint_to_an_unconfigured_server_is_followed() {
     let cluster = FakeCluster::start(3).await;
     let remote = client(vec![cluster.address(2)]);

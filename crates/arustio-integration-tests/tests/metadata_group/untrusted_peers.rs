@@ -43,7 +43,7 @@ async fn peer_that_impersonates_a_member_without_the_key_is_rejected() {
     });
     let mut client = connect(&address).await;
     let hello = raft::HelloRequest {
-        protocol: 2,
+        protocol: 3,
         member: cluster.servers[follower].member_id(),
         challenge: vec![7; 32].into(),
         ..raft::HelloRequest::default()

@@ -9,8 +9,8 @@ use crate::engine::record::{Reader, Record, RecordError, Writer};
 
 /// Magic bytes at the start of a backup file.
 pub(crate) const MAGIC: &[u8; 8] = b"ARUSTIOB";
-/// The backup format version that this release writes, and the newest that it reads.
-pub(crate) const FORMAT: u32 = 1;
+/// The backup format version that this release reads and writes. Development versions wrote 1.
+pub(crate) const FORMAT: u32 = 2;
 /// Maximum payload size of a frame (one checksummed section of a backup file), in bytes. The reader
 /// treats a larger length as corruption.
 const MAX_FRAME_BYTES: u32 = 16 << 20;
@@ -132,8 +132,8 @@ pub(crate) struct FrameReader<'r> {
 }
 
 impl<'r> FrameReader<'r> {
-    /// Reads the magic bytes and the format version. Fails if the file is not a backup or has a
-    /// newer format.
+    /// Reads the magic bytes and the format version. Fails if the file is not a backup or has
+    /// another format.
     pub(crate) fn begin(from: &'r mut dyn Read) -> Result<Self, BackupError> {
         let mut frames = Self {
             from,
@@ -150,9 +150,9 @@ impl<'r> FrameReader<'r> {
         frames.read_bytes(&mut format)?;
         let found = u32::from_be_bytes(format);
         match found {
-            1..=FORMAT => Ok(frames),
+            FORMAT => Ok(frames),
             0 => Err(frames.corruption_error("the format version is 0")),
-            _ => Err(BackupError::NewerFormat {
+            _ => Err(BackupError::UnsupportedFormat {
                 found,
                 supported: FORMAT,
             }),

@@ -61,7 +61,7 @@ pub struct Restored {
 /// Reads and verifies a whole backup without restoring it, and returns its summary.
 ///
 /// # Errors
-/// Fails if the file cannot be read, is not a backup, has a newer format, or is truncated or
+/// Fails if the file cannot be read, is not a backup, has another format, or is truncated or
 /// corrupt.
 pub fn check(from: &mut dyn Read) -> Result<BackupSummary, BackupError> {
     read(from, None)
@@ -110,7 +110,7 @@ fn read(
 
 fn decode_error(frames: &FrameReader<'_>, error: RecordError) -> BackupError {
     match error {
-        RecordError::Newer(found) => BackupError::NewerFormat {
+        RecordError::Newer(found) => BackupError::UnsupportedFormat {
             found: u32::from(found),
             supported: 1,
         },

@@ -101,7 +101,7 @@ fn decode_all<'a, T>(
 
 fn decode_error(what: &'static str, max_version: u8, error: RecordError) -> StateMachineError {
     match error {
-        RecordError::Newer(found) => StateMachineError::NewerFormat {
+        RecordError::Newer(found) => StateMachineError::UnsupportedFormat {
             what,
             found: u32::from(found),
             supported: u32::from(max_version),

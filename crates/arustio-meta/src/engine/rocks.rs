@@ -40,8 +40,9 @@ use super::{
     Batch, Direction, Durability, EngineError, EngineKind, Family, KvEngine, Op, Scan, Visit,
 };
 
-/// Format version of the engine directory, its column families and their tuning.
-const FORMAT: u32 = 1;
+/// Format version of the engine directory, its column families and their tuning. Development
+/// versions wrote 1.
+const FORMAT: u32 = 2;
 /// The format version in which SST files are written. RocksDB 6.6 and later can read version 5,
 /// whereas version 6 would require RocksDB 8.6.
 const TABLE_FORMAT: i32 = 5;
@@ -129,7 +130,7 @@ impl RocksEngine {
     ///
     /// # Errors
     /// Fails if another process has the directory locked, if it holds a different kind of engine or
-    /// a newer format, if the database is corrupt, or on an I/O error.
+    /// another format, if the database is corrupt, or on an I/O error.
     pub fn open(kind: EngineKind, path: &Path, config: RocksConfig) -> Result<Self, EngineError> {
         let dir = EngineDir { kind, path };
         dir.create()?;
@@ -613,7 +614,7 @@ impl EngineDir<'_> {
     }
 
     /// Returns `true` if the `ENGINE` file exists and `false` if it does not. Fails if it is
-    /// malformed, or specifies another kind of engine or a newer format.
+    /// malformed, or specifies another kind of engine or another format.
     fn check_engine_file(&self) -> Result<bool, EngineError> {
         let path = self.join("ENGINE");
         let text = match fs::read(&path) {
@@ -636,8 +637,8 @@ impl EngineDir<'_> {
         let format: u32 = format.parse().map_err(|_| {
             wrong_engine("the format version in its ENGINE file is not a number".to_owned())
         })?;
-        if format > FORMAT {
-            return Err(EngineError::NewerFormat {
+        if format != FORMAT {
+            return Err(EngineError::UnsupportedFormat {
                 kind: self.kind,
                 path: self.path.to_owned(),
                 found: format,

@@ -79,7 +79,7 @@ impl StateMachine for Register {
         let mut outcomes = Vec::with_capacity(entries.len());
         for entry in entries {
             if entry.level > self.supported_level {
-                return Err(StateMachineError::NewerFormat {
+                return Err(StateMachineError::UnsupportedFormat {
                     what: "an entry",
                     found: entry.level.get(),
                     supported: self.supported_level.get(),

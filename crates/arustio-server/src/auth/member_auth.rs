@@ -124,9 +124,7 @@ impl Caller {
         if self.is_member.load(Ordering::Acquire) {
             return Ok(());
         }
-        let message = "a metadata server must authenticate with the cluster key first. Older \
-                       releases do not support this: stop all metadata servers, install the \
-                       same release on all of them, and start them again";
+        let message = "a metadata server must authenticate with the cluster key first";
         Err(Failure::new(ErrorKind::Unauthenticated, message))
     }
 }

@@ -25,9 +25,8 @@ use crate::auth::member_auth::{Challenge, MemberKey, Side};
 use crate::auth::random::random;
 use crate::metadata::bootstrap::{BootstrapRecord, LocalMember, Members, PeerHello};
 
-/// The version of the server-to-server protocol. Version 2 added challenge-response authentication
-/// with the cluster key.
-pub(crate) const PROTOCOL_VERSION: u32 = 2;
+/// The version of the server-to-server protocol. Development versions used 1 and 2.
+pub(crate) const PROTOCOL_VERSION: u32 = 3;
 /// The ID of the Raft group. There is only one.
 pub(crate) const RAFT_GROUP_ID: u64 = 0;
 /// Timeout for connecting to another server. A connection plus a handshake gets twice this time.
@@ -148,6 +147,7 @@ impl PeerHandshake {
         };
         let mut client = RaftServiceClient::new(channel.clone());
         let response = client.hello(request).await?.into_inner();
+        check_protocol(response.protocol)?;
         // A different key is reported by the caller, which explains which file to copy.
         if response.key == self.me.key[..] {
             self.verify_response(&response, &own_challenge)?;
@@ -160,14 +160,6 @@ impl PeerHandshake {
         response: &wire::HelloResponse,
         own_challenge: &Challenge,
     ) -> Result<(), Failure> {
-        if response.protocol < PROTOCOL_VERSION {
-            let software: String = response.software.chars().take(64).collect();
-            let message = format!(
-                "the peer runs {software:?}, which cannot prove the cluster key: stop all \
-                 metadata servers, install the same release on all of them, and start them"
-            );
-            return Err(Failure::new(ErrorKind::Unavailable, message));
-        }
         let challenge = response.challenge.as_ref().try_into().ok();
         let proven = challenge.is_some_and(|challenge| {
             let key = &self.key;
@@ -213,6 +205,19 @@ impl PeerHandshake {
         };
         with_timeout(Duration::from_secs(10), call).await
     }
+}
+
+/// Rejects a peer that runs an unreleased development version. Both sides of a handshake call this,
+/// because such a peer accepts any newer version.
+pub(crate) fn check_protocol(found: u32) -> Result<(), Failure> {
+    if found >= PROTOCOL_VERSION {
+        return Ok(());
+    }
+    let message = format!(
+        "protocol {found} of a development version cannot form a cluster with protocol \
+         {PROTOCOL_VERSION}: install the same release on all metadata servers"
+    );
+    Err(Failure::new(ErrorKind::Unsupported, message))
 }
 
 /// Runs an exchange with another server, and fails with `Timeout` after `limit`.
@@ -428,26 +433,13 @@ mod tests {
     }
 
     #[test]
-    fn invalid_proof_and_older_release_produce_different_errors() {
+    fn a_replayed_proof_is_rejected() {
         let handshake = PeerHandshake::new(local_member(1), MemberKey::new(&[1; 32]));
         let own_challenge = [3; 32];
         let valid = handshake.hello_response(None, &own_challenge, &[2; 32]);
         handshake.verify_response(&valid, &own_challenge).unwrap();
         let replayed = handshake.verify_response(&valid, &[4; 32]).unwrap_err();
         assert_eq!(replayed.kind, ErrorKind::Unauthenticated);
-        let older = wire::HelloResponse {
-            protocol: 1,
-            software: "arustio-server 0.1.0".to_owned(),
-            ..wire::HelloResponse::default()
-        };
-        let error = handshake
-            .verify_response(&older, &own_challenge)
-            .unwrap_err();
-        assert_eq!(error.kind, ErrorKind::Unavailable);
-        assert!(
-            error.message.contains("install the same release on all"),
-            "{error}"
-        );
     }
 
     #[test]

@@ -47,16 +47,19 @@ fn directory_in_use_is_rejected() {
 }
 
 #[test]
-fn directory_of_another_kind_or_newer_format_is_rejected() {
+fn directory_of_another_kind_or_format_is_rejected() {
     let scratch = tempfile::tempdir().unwrap();
     create_with_one_key(scratch.path());
     let error = open(EngineKind::Log, scratch.path()).unwrap_err();
     assert!(matches!(error, EngineError::NotAnEngine { .. }), "{error}");
     let engine_file = scratch.path().join("ENGINE");
+    fs::write(&engine_file, "arustio-engine state format 1\n").unwrap();
+    let error = open(EngineKind::State, scratch.path()).unwrap_err();
+    assert!(error.to_string().contains("development version"), "{error}");
     fs::write(&engine_file, "arustio-engine state format 7\n").unwrap();
     let error = open(EngineKind::State, scratch.path()).unwrap_err();
     assert!(
-        matches!(error, EngineError::NewerFormat { found: 7, .. }),
+        matches!(error, EngineError::UnsupportedFormat { found: 7, .. }),
         "{error}"
     );
     fs::write(&engine_file, [0xff, 0]).unwrap();

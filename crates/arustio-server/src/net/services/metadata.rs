@@ -66,9 +66,13 @@ pub(crate) struct MetadataHandler {
 impl MetadataService for MetadataHandler {
     async fn hello(
         &self,
-        _: Request<wire::HelloRequest>,
+        request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
-        let work = async { Ok(self.node.get_or_unavailable()?.hello()) };
+        let work = async {
+            let format = request.get_ref().command_format;
+            convert::check_peer_format(format, "the client's protocol").map_err(failure)?;
+            Ok(self.node.get_or_unavailable()?.hello())
+        };
         handle_request(&self.metrics, "hello", work).await
     }
 

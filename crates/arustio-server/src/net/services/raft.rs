@@ -33,7 +33,7 @@ use crate::auth::member_auth::Caller;
 use crate::config::is_address;
 use crate::lifecycle::deferred::Deferred;
 use crate::lifecycle::tasks::blocking;
-use crate::metadata::handshake::{PeerHandshake, check_peer};
+use crate::metadata::handshake::{PeerHandshake, check_peer, check_protocol};
 use crate::metadata::node::MetadataNode;
 use crate::metadata::raft_transport::{IncomingSnapshot, SnapshotReceiver, free_space};
 use crate::metrics::Metrics;
@@ -62,6 +62,8 @@ impl RaftService for RaftHandler {
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
         let work = async {
+            // A peer that gets no challenge cannot authenticate, so it can send nothing else.
+            check_protocol(request.get_ref().protocol)?;
             let caller = caller(&request)?;
             let known = self.node.get().map(|metadata_node| {
                 // Read the status first, so that the membership is at least as new as its applied
