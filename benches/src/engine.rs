@@ -107,7 +107,7 @@ fn scan_inode_range(engine: &dyn KvEngine, directory: u64) -> Result<InodeRange>
     engine.scan(
         Family::Dentries,
         scan,
-        &mut |_, value| match DentryRecord::decode_stored(value) {
+        &mut |_, value| match DentryRecord::decode(value) {
             Ok(entry) => {
                 let child = entry.child.get();
                 inodes = (inodes.0.min(child), inodes.1.max(child));

@@ -8,8 +8,9 @@
 //!   end       once, last: record count, state hash, hash of all preceding bytes
 //! ```
 //!
-//! Integers are big-endian. Backups are written and read as a stream, with one frame in memory at a
-//! time. A file that is truncated, modified or in another format is rejected before any of its
+//! Integers are big-endian, and payloads are protobuf messages. Backups are written and read as a
+//! stream, with one frame in memory at a time.
+//! A file that is truncated, modified or in another format is rejected before any of its
 //! contents are trusted.
 //!
 //! A backup contains all replicated state except what belongs to a running Raft group: its
@@ -22,9 +23,13 @@ pub mod restore;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 
+use arustio_proto::common::v1::Bits128;
+use arustio_proto::convert::ConvertError;
 use arustio_types::{Classify, ClusterId, ErrorKind, Incarnation, MountId, Timestamp};
+use prost::Message as _;
 
-use crate::engine::record::{IdentityRecord, Reader, Record, RecordError, SessionRecord, Writer};
+use crate::engine::record::session::StoredApplied;
+use crate::engine::record::{IdentityRecord, Record, SessionRecord, required_bits};
 use crate::engine::{EngineError, Family, KvEngine, KvEngineExt as _, Scan, key};
 use crate::error::{FatalError, StateMachineError, format_advice};
 use crate::namespace::StateHash;
@@ -33,7 +38,7 @@ use crate::state_machine::Applied;
 
 pub use restore::{Restored, check, restore};
 
-use frame::{FrameKind, FrameWriter, Trailer};
+use frame::{FrameKind, FrameWriter, KeyValue, Trailer};
 
 /// Size, in bytes, at which the backup writer ends one frame (a checksummed section of the file) of
 /// records and starts the next.
@@ -43,7 +48,7 @@ const SOFTWARE: &str = concat!("arustio ", env!("CARGO_PKG_VERSION"));
 
 /// The column families that a backup contains, each with its ID in the file format. These IDs must
 /// never change.
-pub(crate) const FAMILIES: [(u8, Family); 9] = [
+pub(crate) const FAMILIES: [(u32, Family); 9] = [
     (1, Family::Dentries),
     (2, Family::Inodes),
     (3, Family::Mounts),
@@ -163,30 +168,54 @@ pub struct BackupHeader {
     pub credential_mounts: Vec<MountId>,
 }
 
+/// The stored message of a [`BackupHeader`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StoredBackupHeader {
+    #[prost(message, optional, tag = "1")]
+    cluster: Option<Bits128>,
+    #[prost(uint64, tag = "2")]
+    incarnation: u64,
+    #[prost(message, optional, tag = "3")]
+    applied: Option<StoredApplied>,
+    #[prost(sint64, tag = "4")]
+    created_at: i64,
+    #[prost(string, tag = "5")]
+    software: String,
+    #[prost(uint64, tag = "6")]
+    max_lease_ms: u64,
+    #[prost(uint64, repeated, tag = "7")]
+    credential_mounts: Vec<u64>,
+}
+
 impl Record for BackupHeader {
     const WHAT: &'static str = "the backup header";
+    type Message = StoredBackupHeader;
 
-    fn write(&self, to: &mut Writer) {
-        to.fixed128(self.cluster.get());
-        to.varint(self.incarnation.get());
-        self.applied.write(to);
-        to.signed(self.created_at.millis());
-        to.text(&self.software);
-        to.varint(self.max_lease_ms);
-        to.list(self.credential_mounts.iter(), |to, mount| {
-            to.varint(mount.get())
-        });
+    fn to_message(&self) -> StoredBackupHeader {
+        StoredBackupHeader {
+            cluster: Some(self.cluster.get().into()),
+            incarnation: self.incarnation.get(),
+            applied: Some(self.applied.to_message()),
+            created_at: self.created_at.millis(),
+            software: self.software.clone(),
+            max_lease_ms: self.max_lease_ms,
+            credential_mounts: self.credential_mounts.iter().map(|id| id.get()).collect(),
+        }
     }
 
-    fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
+    fn from_message(stored: StoredBackupHeader) -> Result<Self, ConvertError> {
         Ok(Self {
-            cluster: ClusterId::new(from.fixed128()?),
-            incarnation: Incarnation::new(from.varint()?),
-            applied: Applied::read(from, 1)?,
-            created_at: Timestamp::from_millis(from.signed()?),
-            software: from.text("the software version")?.to_owned(),
-            max_lease_ms: from.varint()?,
-            credential_mounts: from.list(|from| from.varint().map(MountId::new))?,
+            cluster: ClusterId::new(required_bits(stored.cluster, "cluster")?),
+            incarnation: Incarnation::new(stored.incarnation),
+            applied: Applied::from_message(stored.applied.unwrap_or_default())?,
+            created_at: Timestamp::from_millis(stored.created_at),
+            software: stored.software,
+            max_lease_ms: stored.max_lease_ms,
+            credential_mounts: stored
+                .credential_mounts
+                .into_iter()
+                .map(MountId::new)
+                .collect(),
         })
     }
 }
@@ -221,8 +250,8 @@ pub fn write(
     for (family_id, family) in FAMILIES {
         write_family(engine, family_id, family, &mut frames, &mut end)?;
     }
-    end.hash = frames.hash();
-    frames.frame(FrameKind::End, &end.encode())?;
+    end.hash = Some(frames.hash().into());
+    frames.frame(FrameKind::End, &end.encode_to_vec())?;
     Ok(BackupSummary {
         header,
         records: end.records,
@@ -241,7 +270,7 @@ fn build_header(engine: &dyn KvEngine, created_at: Timestamp) -> Result<BackupHe
     let mut max_lease_ms = 0;
     let all = key::RECORDS;
     txn.each(Family::Sessions, all, all, usize::MAX, &mut |_, value| {
-        max_lease_ms = max_lease_ms.max(SessionRecord::decode_stored(value)?.ttl);
+        max_lease_ms = max_lease_ms.max(SessionRecord::decode(value)?.ttl);
         Ok(ControlFlow::Continue(()))
     })?;
     let credential_mounts = txn.keys(Family::Credentials, &[], usize::MAX)?;
@@ -261,28 +290,31 @@ fn build_header(engine: &dyn KvEngine, created_at: Timestamp) -> Result<BackupHe
 
 fn write_family(
     engine: &dyn KvEngine,
-    family_id: u8,
+    family_id: u32,
     family: Family,
     frames: &mut FrameWriter<'_>,
     end: &mut Trailer,
 ) -> Result<(), BackupError> {
-    let mut frame = Writer::default();
+    let mut frame = Vec::new();
     engine.try_scan(family, Scan::all(), |record_key, value| {
         if family != Family::Meta || BACKED_UP_META_KEYS.contains(&record_key) {
-            frame.byte(family_id);
-            frame.bytes(record_key);
-            frame.bytes(value);
+            let record = KeyValue {
+                family: family_id,
+                key: record_key.to_vec(),
+                value: value.to_vec(),
+            };
+            frame.extend(record.encode_length_delimited_to_vec());
             end.add_record(family, record_key, value);
         }
         if frame.len() >= TARGET_FRAME_BYTES {
-            frames.frame(FrameKind::Records, &std::mem::take(&mut frame).into_bytes())?;
+            frames.frame(FrameKind::Records, &std::mem::take(&mut frame))?;
         }
         Ok::<_, BackupError>(ControlFlow::Continue(()))
     })?;
     if frame.is_empty() {
         Ok(())
     } else {
-        frames.frame(FrameKind::Records, &frame.into_bytes())
+        frames.frame(FrameKind::Records, &frame)
     }
 }
 
@@ -290,8 +322,8 @@ impl Trailer {
     /// Adds a key/value record to the backup's record count and to its hash of all records.
     fn add_record(&mut self, family: Family, record_key: &[u8], value: &[u8]) {
         self.records += 1;
-        let mut sum = StateHash::from_raw(self.state_hash);
+        let mut sum = StateHash::from_raw(self.state_hash.map_or(0, u128::from));
         sum.add(family, record_key, value);
-        self.state_hash = sum.get();
+        self.state_hash = Some(sum.get().into());
     }
 }

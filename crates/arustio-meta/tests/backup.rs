@@ -384,7 +384,7 @@ fn restore_does_not_overwrite_existing_state() {
     );
 }
 
-/// The file was written by the last development version that used format 1.
+/// The file was written by a development version.
 #[test]
 fn a_backup_of_a_development_version_is_rejected_with_advice() {
     let error = expect_rejected(include_bytes!("../testdata/backup/format1.backup"));

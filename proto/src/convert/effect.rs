@@ -1,15 +1,18 @@
 //! Protobuf conversions for pending operations (intents and effects) and sync proofs.
+//!
+//! The state machine also stores intents and effects as these messages, and cannot continue if it
+//! fails to decode one. The keys and error texts that it composes therefore have no length limit
+//! here.
 
 use arustio_types::meta::command::{PendingOp, Proof};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
-use arustio_types::{EffectId, FileId, InodeId, IntentId, LogIndex, MountId, SessionId};
+use arustio_types::{EffectId, FileId, InodeId, IntentId, LogIndex, MountId, SessionId, UfsKey};
 
 use super::ConvertError;
 use super::command::{decode_attribute_change, encode_attribute_change};
 use super::field::{
-    bits, content_id, key, narrow_to_u8, optional, optional_text, path, required, texts, version,
-    write_id,
+    bits, content_id, narrow_to_u8, optional, path, required, texts, version, write_id,
 };
 use crate::meta::v1 as wire;
 
@@ -87,7 +90,7 @@ impl TryFrom<wire::Intent> for Intent {
             id: IntentId::new(intent.id),
             mount: MountId::new(intent.mount),
             path: path(&intent.path, "intent.path")?,
-            key: key(&intent.key, "intent.key")?,
+            key: UfsKey::new(&intent.key),
             expected: optional(intent.expected)?,
             write_id: write_id(intent.write_id, "intent.write_id")?,
             content: content_id(intent.content, "intent.content")?,
@@ -130,7 +133,7 @@ impl TryFrom<wire::Effect> for Effect {
             in_doubt_until: effect.in_doubt_until,
             recorded_at: LogIndex::new(effect.recorded_at),
             recorded_time: effect.recorded_time,
-            last_error: optional_text(effect.last_error, "effect.last_error")?,
+            last_error: effect.last_error,
         })
     }
 }
@@ -201,17 +204,17 @@ impl TryFrom<wire::effect::Kind> for EffectKind {
         use wire::effect::Kind;
         Ok(match kind {
             Kind::Delete(delete) => Self::Delete {
-                key: key(&delete.key, "effect.delete.key")?,
+                key: UfsKey::new(&delete.key),
                 version: version(delete.version, "effect.delete.version")?,
             },
             Kind::DeleteTree(tree) => Self::DeleteTree {
-                prefix: key(&tree.prefix, "effect.delete_tree.prefix")?,
+                prefix: UfsKey::new(&tree.prefix),
                 root: InodeId::new(tree.root),
             },
             Kind::Rename(rename) => Self::Rename {
-                from: key(&rename.from, "effect.rename.from")?,
+                from: UfsKey::new(&rename.from),
                 version: version(rename.version, "effect.rename.version")?,
-                to: key(&rename.to, "effect.rename.to")?,
+                to: UfsKey::new(&rename.to),
                 expected: optional(rename.expected)?,
                 write_id: write_id(rename.write_id, "effect.rename.write_id")?,
                 inode: InodeId::new(rename.inode),
@@ -219,13 +222,13 @@ impl TryFrom<wire::effect::Kind> for EffectKind {
                 new_path: path(&rename.new_path, "effect.rename.new_path")?,
             },
             Kind::RenameTree(tree) => Self::RenameTree(TreeRename {
-                from: key(&tree.from, "effect.rename_tree.from")?,
-                to: key(&tree.to, "effect.rename_tree.to")?,
+                from: UfsKey::new(&tree.from),
+                to: UfsKey::new(&tree.to),
                 root: InodeId::new(tree.root),
                 write_id: write_id(tree.write_id, "effect.rename_tree.write_id")?,
                 old_path: path(&tree.old_path, "effect.rename_tree.old_path")?,
                 new_path: path(&tree.new_path, "effect.rename_tree.new_path")?,
-                after: optional_text(tree.after, "effect.rename_tree.after")?,
+                after: tree.after,
                 moved: tree.moved,
             }),
             Kind::LostFile(lost) => Self::LostFile {
@@ -234,7 +237,7 @@ impl TryFrom<wire::effect::Kind> for EffectKind {
                 others: lost.others,
             },
             Kind::PutMarker(marker) => Self::PutMarker {
-                key: key(&marker.key, "effect.put_marker.key")?,
+                key: UfsKey::new(&marker.key),
                 dir: InodeId::new(marker.dir),
                 write_id: write_id(marker.write_id, "effect.put_marker.write_id")?,
             },

@@ -2,10 +2,10 @@
 
 use std::io::{self, Read, Write};
 
+use arustio_proto::common::v1::Bits128;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::BackupError;
-use crate::engine::record::{Reader, Record, RecordError, Writer};
 
 /// Magic bytes at the start of a backup file.
 pub(crate) const MAGIC: &[u8; 8] = b"ARUSTIOB";
@@ -34,32 +34,28 @@ impl FrameKind {
 }
 
 /// The last section of a backup file: totals that the reader compares with what it has read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct Trailer {
+    #[prost(uint64, tag = "1")]
     pub(crate) records: u64,
     /// Order-independent hash of all records in the backup, computed in the same way as the hash
     /// that replicas use to compare their states.
-    pub(crate) state_hash: u128,
+    #[prost(message, optional, tag = "2")]
+    pub(crate) state_hash: Option<Bits128>,
     /// XXH3-128 hash of every byte of the backup file before the trailer's own section.
-    pub(crate) hash: u128,
+    #[prost(message, optional, tag = "3")]
+    pub(crate) hash: Option<Bits128>,
 }
 
-impl Record for Trailer {
-    const WHAT: &'static str = "the backup trailer";
-
-    fn write(&self, to: &mut Writer) {
-        to.varint(self.records);
-        to.fixed128(self.state_hash);
-        to.fixed128(self.hash);
-    }
-
-    fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
-        Ok(Self {
-            records: from.varint()?,
-            state_hash: from.fixed128()?,
-            hash: from.fixed128()?,
-        })
-    }
+/// One record of the state. A `Records` frame is a sequence of these, each prefixed by its length.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct KeyValue {
+    #[prost(uint32, tag = "1")]
+    pub(crate) family: u32,
+    #[prost(bytes, tag = "2")]
+    pub(crate) key: Vec<u8>,
+    #[prost(bytes, tag = "3")]
+    pub(crate) value: Vec<u8>,
 }
 
 fn checksum(kind: u8, payload: &[u8]) -> u32 {

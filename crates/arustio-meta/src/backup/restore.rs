@@ -25,11 +25,12 @@ use std::io::Read;
 use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
 use arustio_types::{FsPath, MountId};
+use prost::Message as _;
 
-use super::frame::{FrameKind, FrameReader, Trailer};
+use super::frame::{FrameKind, FrameReader, KeyValue, Trailer};
 use super::{BackupError, BackupHeader, BackupSummary, FAMILIES};
 use crate::consensus::{self, MemberIdentity};
-use crate::engine::record::{Counters, IdentityRecord, Reader, Record, RecordError};
+use crate::engine::record::{Counters, IdentityRecord, Record};
 use crate::engine::{Batch, Durability, Family, KvEngine, key};
 use crate::error::StateMachineError;
 use crate::inspect;
@@ -76,13 +77,14 @@ fn read(
     let (FrameKind::BackupHeader, payload) = frames.next()? else {
         return Err(frames.corruption_error("the header is missing"));
     };
-    let header = BackupHeader::decode(&payload).map_err(|error| decode_error(&frames, error))?;
+    let header = BackupHeader::decode(&payload)
+        .map_err(|error| frames.corruption_error(error.to_string()))?;
     if let Some(writer) = &mut into {
         writer.begin(&header);
     }
     let mut found = Trailer::default();
     loop {
-        found.hash = frames.hash();
+        found.hash = Some(frames.hash().into());
         let (kind, payload) = frames.next()?;
         match kind {
             FrameKind::BackupHeader => {
@@ -90,8 +92,8 @@ fn read(
             }
             FrameKind::Records => read_records(&frames, &payload, &mut found, into.as_deref_mut())?,
             FrameKind::End => {
-                let end =
-                    Trailer::decode(&payload).map_err(|error| decode_error(&frames, error))?;
+                let end = Trailer::decode(&payload[..])
+                    .map_err(|error| frames.corruption_error(error.to_string()))?;
                 if end != found {
                     return Err(
                         frames.corruption_error("the end frame does not match the data before it")
@@ -108,48 +110,31 @@ fn read(
     }
 }
 
-fn decode_error(frames: &FrameReader<'_>, error: RecordError) -> BackupError {
-    match error {
-        RecordError::Newer(found) => BackupError::UnsupportedFormat {
-            found: u32::from(found),
-            supported: 1,
-        },
-        other => frames.corruption_error(other.to_string()),
-    }
-}
-
 fn read_records(
     frames: &FrameReader<'_>,
-    payload: &[u8],
+    mut payload: &[u8],
     found: &mut Trailer,
     mut into: Option<&mut StateWriter<'_>>,
 ) -> Result<(), BackupError> {
-    let mut reader = Reader::new(payload);
-    let mut next = || -> Result<_, RecordError> {
-        Ok((
-            reader.byte()?,
-            reader.bytes()?,
-            reader.bytes()?,
-            reader.rest().is_empty(),
-        ))
-    };
-    loop {
-        let (family_id, record_key, value, last) =
-            next().map_err(|error| decode_error(frames, error))?;
+    while !payload.is_empty() {
+        let KeyValue {
+            family: family_id,
+            key,
+            value,
+        } = KeyValue::decode_length_delimited(&mut payload)
+            .map_err(|error| frames.corruption_error(error.to_string()))?;
         let known = FAMILIES.iter().find(|(own, _)| *own == family_id);
         let Some((_, family)) = known else {
             return Err(frames.corruption_error(format!(
                 "a record belongs to the unknown column family {family_id}"
             )));
         };
-        found.add_record(*family, record_key, value);
+        found.add_record(*family, &key, &value);
         if let Some(writer) = &mut into {
-            writer.record(*family, record_key, value)?;
-        }
-        if last {
-            return Ok(());
+            writer.record(*family, &key, &value)?;
         }
     }
+    Ok(())
 }
 
 /// Restores a backup into empty engines as a new cluster whose only member is `identity`. The
@@ -294,15 +279,15 @@ impl<'e> StateWriter<'e> {
         Ok(Some(match family {
             Family::Meta if record_key == key::IDENTITY => return Ok(None),
             Family::Meta if record_key == key::COUNTERS => {
-                advance_counters(Counters::decode_stored(value)?).encode()
+                Record::encode(&advance_counters(Record::decode(value)?))
             }
             Family::Intents if is_pending_op => {
-                let mut intent = Intent::decode_stored(value)?;
+                let mut intent = Intent::decode(value)?;
                 intent.in_doubt_until = intent.in_doubt_until.max(self.takeover_at);
                 intent.encode()
             }
             Family::Effects if is_pending_op => {
-                let mut effect = Effect::decode_stored(value)?;
+                let mut effect = Effect::decode(value)?;
                 effect.in_doubt_until = effect.in_doubt_until.max(self.takeover_at);
                 effect.encode()
             }

@@ -122,7 +122,7 @@ fn record_to_json(
     match family {
         Family::Dentries => dentry(record_key, value),
         Family::Inodes => inode(record_key, value),
-        Family::Mounts => MountEntry::decode_stored(value).map(|entry| mount(&entry)),
+        Family::Mounts => MountEntry::decode(value).map(|entry| mount(&entry)),
         Family::Credentials => {
             let state = match value {
                 [] => "missing",
@@ -133,13 +133,13 @@ fn record_to_json(
             )
         }
         Family::Intents => pending_op_or_index(record_key, value, |value| {
-            Intent::decode_stored(value).map(|i| intent(&i))
+            Intent::decode(value).map(|i| intent(&i))
         }),
         Family::Effects => pending_op_or_index(record_key, value, |value| {
-            Effect::decode_stored(value).map(|e| effect(&e))
+            Effect::decode(value).map(|e| effect(&e))
         }),
         Family::Settings => {
-            let conf = PathConf::decode_stored(value)?;
+            let conf = PathConf::decode(value)?;
             let entries = conf.entries().into_iter();
             let entries = entries.map(|(key, value)| (key.to_owned(), json!(value)));
             let path = std::str::from_utf8(record_key).map_err(|_| malformed_key())?;
@@ -174,7 +174,7 @@ fn version(version: &ObjectVersion) -> Value {
 }
 
 fn dentry(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
-    let entry = DentryRecord::decode_stored(value)?;
+    let entry = DentryRecord::decode(value)?;
     Ok(json!({
         "parent": key::parent_of_dentry(record_key).ok_or_else(malformed_key)?.get(),
         "name": key::name_of_dentry(record_key).ok_or_else(malformed_key)?,
@@ -185,7 +185,7 @@ fn dentry(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
 }
 
 fn inode(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
-    let record = InodeRecord::decode_stored(value)?;
+    let record = InodeRecord::decode(value)?;
     let mut object = match &record {
         InodeRecord::File(record) => file(record),
         InodeRecord::Dir(record) => directory(record),
@@ -208,7 +208,6 @@ fn file(file: &FileRecord) -> Value {
         "key": file.key.as_ref().map(|key| key.as_str()),
         "content": file.content.map(|content| content.to_string()),
         "block_size": file.block_size.map(|size| size.bytes()),
-        "persistence": file.persistence.name(),
         "target": file.target,
         "id": file.id.map(|id| id.get()),
         "maybe_link": file.maybe_link,
@@ -362,7 +361,7 @@ fn node(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
         let id = key::number(value).ok_or_else(malformed_key)?;
         return Ok(json!({"index_of": id, "key": hex(record_key)}));
     }
-    let node = NodeRecord::decode_stored(value)?;
+    let node = NodeRecord::decode(value)?;
     Ok(json!({
         "node": node.id.get(),
         "instance": format!("{:032x}", node.instance),
@@ -380,7 +379,7 @@ fn session(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> 
     Ok(
         match key::session_entry(record_key).ok_or_else(malformed_key)? {
             key::SessionEntry::Record(id) => {
-                let record = SessionRecord::decode_stored(value)?;
+                let record = SessionRecord::decode(value)?;
                 json!({
                     "session": id.get(),
                     "ttl": record.ttl,
@@ -405,7 +404,7 @@ fn session(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> 
 fn meta(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
     Ok(match record_key {
         key::APPLIED => {
-            let applied = Applied::decode_stored(value)?;
+            let applied = Applied::decode(value)?;
             json!({
                 "applied": applied.position.index.get(),
                 "term": applied.position.term,
@@ -413,7 +412,7 @@ fn meta(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
             })
         }
         key::COUNTERS => {
-            let next = Counters::decode_stored(value)?;
+            let next = Counters::decode(value)?;
             json!({
                 "next": {
                     "inode": next.inode,
@@ -427,7 +426,7 @@ fn meta(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
             })
         }
         key::IDENTITY => {
-            let identity = IdentityRecord::decode_stored(value)?;
+            let identity = IdentityRecord::decode(value)?;
             json!({
                 "cluster": identity.cluster.to_string(),
                 "incarnation": identity.incarnation.get(),

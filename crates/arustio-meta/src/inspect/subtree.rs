@@ -33,7 +33,7 @@ pub fn dump_subtree(
         mounts.map(|entry| (entry.id, entry.spec.path)).collect();
     let is_in_subtree = |other: &FsPath| other.starts_with(path);
     count += dump_family(engine, Family::Mounts, out, &mut |_, value| {
-        MountEntry::decode_stored(value).is_ok_and(|entry| is_in_subtree(&entry.spec.path))
+        MountEntry::decode(value).is_ok_and(|entry| is_in_subtree(&entry.spec.path))
     })?;
     count += dump_family(engine, Family::Settings, out, &mut |record_key, _| {
         let settings_path = std::str::from_utf8(record_key)
@@ -43,11 +43,11 @@ pub fn dump_subtree(
     })?;
     count += dump_family(engine, Family::Intents, out, &mut |record_key, value| {
         record_key.starts_with(key::RECORDS)
-            && Intent::decode_stored(value).is_ok_and(|intent| is_in_subtree(&intent.path))
+            && Intent::decode(value).is_ok_and(|intent| is_in_subtree(&intent.path))
     })?;
     count += dump_family(engine, Family::Effects, out, &mut |record_key, value| {
         record_key.starts_with(key::RECORDS)
-            && Effect::decode_stored(value)
+            && Effect::decode(value)
                 .is_ok_and(|effect| affected_paths(&effect, &mounts).iter().any(is_in_subtree))
     })?;
     out.flush().map_err(DumpError::Output)?;

@@ -87,7 +87,6 @@ pub(crate) fn persisted_file(
         key: None,
         content: None,
         block_size: None,
-        persistence: Persistence::Persisted,
         target: None,
         id: None,
         maybe_link: false,
@@ -208,7 +207,6 @@ pub(crate) fn status(
         InodeRecord::File(file) => {
             status.size = file.size;
             status.maybe_link = file.maybe_link;
-            status.persistence = file.persistence;
             status.target.clone_from(&file.target);
             status.block_size = file.block_size.unwrap_or(status.block_size);
             status.source =

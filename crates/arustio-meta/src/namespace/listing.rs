@@ -13,15 +13,14 @@ use arustio_types::meta::query::{MAX_LIST_ENTRIES, Page};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::status::{Content, FileKind, FileStatus, Persistence};
 use arustio_types::path::InvalidPath;
-use arustio_types::{FsPath, InodeId, UfsKey};
+use arustio_types::{ContentId, FileId, FsPath, InodeId, Timestamp};
 
 use super::query::{QueryView, absent_response};
 use super::resolve::{self, Resolution, ResolvedPath};
 use super::txn::Read;
 use super::{inode, settings};
-use crate::engine::record::{
-    AttributesView, DentryRecord, DirRecord, FileView, InodeRecord, InodeView, Loaded, Marker,
-};
+use crate::engine::record::inode::StoredInode;
+use crate::engine::record::{self, DentryRecord, InodeRecord, Record as _};
 use crate::error::StateMachineError;
 
 /// Returns one page of the listing of `path`: up to `limit` entries whose names sort after `after`.
@@ -45,10 +44,11 @@ pub(super) fn page(
     let records = PageRecords::read(view, &names)?;
     let dir = ListedDir::new(view, resolved)?;
     let mut entries = Entries::with_capacity(dir.shared(), names.rows.len());
+    let mut stored = StoredInode::default();
     for (index, row) in names.rows.iter().enumerate() {
         let name = names.text.get(row.name.clone()).unwrap_or_default();
-        let record = InodeView::decode_stored(records.get(index))?;
-        dir.push(&mut entries, name, &row.entry, record)?;
+        record::decode_into::<InodeRecord>(&mut stored, records.get(index))?;
+        dir.push(&mut entries, name, &row.entry, &stored)?;
     }
     let last = names.rows.last().filter(|_| names.rows.len() == limit);
     let next = last.and_then(|last| names.text.get(last.name.clone()));
@@ -159,21 +159,20 @@ impl<'v> ListedDir<'v> {
         entries: &mut Entries,
         name: &str,
         dentry: &DentryRecord,
-        record: InodeView<'_>,
+        stored: &StoredInode,
     ) -> Read<()> {
         if !resolve::has_path(&self.resolved.path, name) {
             return Ok(());
         }
-        let needs_resolving = match &record {
-            InodeView::File(_) => false,
-            InodeView::Dir(dir) => dir.mount.is_some() || dir.origin.is_some(),
-        };
+        let dir = stored.dir.as_ref();
+        let needs_resolving = dir.is_some_and(|dir| dir.mount.is_some() || dir.origin.is_some());
         if self.has_settings_below || needs_resolving {
-            return self.push_resolved(entries, name, dentry, record.into());
+            let record = InodeRecord::from_message(stored.clone());
+            let record = record.map_err(record::corrupt::<InodeRecord>)?;
+            return self.push_resolved(entries, name, dentry, record);
         }
-        entries
-            .push(&self.entry(name, dentry, &record))
-            .map_err(invalid_name)
+        let entry = self.entry(name, dentry, stored)?;
+        entries.push(&entry).map_err(invalid_name)
     }
 
     /// Builds a listing entry that inherits its mount, key prefix and settings from the directory.
@@ -181,81 +180,52 @@ impl<'v> ListedDir<'v> {
         &self,
         name: &'a str,
         dentry: &DentryRecord,
-        record: &'a InodeView<'a>,
-    ) -> Entry<'a> {
-        let (kind, attributes) = match record {
-            InodeView::File(file) => (FileKind::File, file.attributes),
-            InodeView::Dir(dir) => (FileKind::Directory, (&dir.attributes).into()),
+        stored: &'a StoredInode,
+    ) -> Read<Entry<'a>> {
+        let (mount_ctx, dir) = (self.resolved.mount_ctx.as_ref(), stored.dir.as_ref());
+        let block_size = stored
+            .block_size()
+            .map_err(record::corrupt::<InodeRecord>)?;
+        let identity = mount_ctx.and(stored.identity.as_deref());
+        let content = match mount_ctx {
+            Some(mount_ctx) if dir.is_none() => {
+                let explicit = stored.content.map(|bits| ContentId::new(bits.into()));
+                let incarnation = self.view.identity.incarnation;
+                inode::content(explicit, identity.is_some(), mount_ctx, incarnation)
+            }
+            _ => Content::None,
         };
-        let AttributesView {
-            mode,
-            owner,
-            group,
-            modified,
-            changed,
-        } = attributes;
-        let mut entry = Entry {
+        Ok(Entry {
             name,
             inode: dentry.child,
-            kind,
-            size: 0,
-            modified,
-            id: dentry.child.into(),
-            changed,
-            maybe_link: false,
-            target: None,
-            mode,
-            owner,
-            group,
-            content: Content::None,
-            block_size: self.status.block_size,
-            source: None,
+            kind: dir.map_or(FileKind::File, |_| FileKind::Directory),
+            size: stored.size,
+            modified: Timestamp::from_millis(stored.modified),
+            id: stored.id.map_or(dentry.child.into(), FileId::new),
+            changed: stored.changed(),
+            maybe_link: stored.maybe_link,
+            target: stored.target.as_deref(),
+            mode: stored
+                .target
+                .as_ref()
+                .map_or(stored.mode, |_| inode::LINK_MODE),
+            owner: &stored.owner,
+            group: &stored.group,
+            content,
+            block_size: block_size.unwrap_or(self.status.block_size),
+            source: identity.map(|identity| EntrySource {
+                key: stored.key.as_deref(),
+                identity,
+                version_id: stored.version_id.as_deref(),
+            }),
             persistence: Persistence::Persisted,
             mount: self.status.mount,
             mount_point: false,
-            loaded: false,
+            // Outside mounts there is nothing to load.
+            loaded: dir.is_some_and(|dir| mount_ctx.is_none() || dir.loaded),
             changed_at: dentry.changed_at,
             checked_at: None,
-        };
-        match record {
-            InodeView::File(file) => self.fill_file(&mut entry, file),
-            InodeView::Dir(dir) => self.fill_dir(&mut entry, dir),
-        }
-        entry
-    }
-
-    fn fill_file<'a>(&self, entry: &mut Entry<'a>, file: &FileView<'a>) {
-        entry.size = file.size;
-        entry.id = file.id.unwrap_or(entry.id);
-        entry.maybe_link = file.maybe_link;
-        entry.persistence = file.persistence;
-        entry.target = file.target;
-        if file.target.is_some() {
-            entry.mode = inode::LINK_MODE;
-        }
-        entry.block_size = file.block_size.unwrap_or(entry.block_size);
-        if let Some(mount_ctx) = &self.resolved.mount_ctx {
-            entry.source = file.version.map(|version| EntrySource {
-                key: file.key,
-                identity: version.identity,
-                version_id: version.version_id,
-            });
-            let incarnation = self.view.identity.incarnation;
-            entry.content =
-                inode::content(file.content, file.version.is_some(), mount_ctx, incarnation);
-        }
-    }
-
-    fn fill_dir<'a>(&self, entry: &mut Entry<'a>, dir: &'a DirRecord) {
-        let mount_ctx = self.resolved.mount_ctx.as_ref();
-        // Outside mounts there is nothing to load.
-        entry.loaded = mount_ctx.is_none() || dir.loaded == Loaded::Complete;
-        let marker = dir.marker.as_ref().filter(|_| mount_ctx.is_some());
-        entry.source = marker.map(|Marker { version, key }| EntrySource {
-            key: key.as_ref().map(UfsKey::as_str),
-            identity: version.identity.as_str(),
-            version_id: version.version_id.as_deref(),
-        });
+        })
     }
 
     /// Appends an entry that must be resolved individually, because its mount, key prefix or

@@ -128,7 +128,7 @@ impl<'e> Txn<'e> {
 
     pub(crate) fn get<R: Record>(&self, family: Family, record_key: &[u8]) -> Read<Option<R>> {
         let bytes = self.overlay.get(family, record_key)?;
-        bytes.map(|bytes| R::decode_stored(&bytes)).transpose()
+        bytes.map(|bytes| R::decode(&bytes)).transpose()
     }
 
     pub(crate) fn put<R: Record>(&mut self, family: Family, record_key: Vec<u8>, record: &R) {
@@ -205,7 +205,7 @@ impl<'e> Txn<'e> {
     ) -> Read<Vec<R>> {
         let mut found = Vec::new();
         self.each(family, prefix, start, limit, &mut |_, value| {
-            found.push(R::decode_stored(value)?);
+            found.push(R::decode(value)?);
             Ok(ControlFlow::Continue(()))
         })?;
         Ok(found)
@@ -346,7 +346,7 @@ impl<'e> Txn<'e> {
         let scan = Scan::range(&start, end.as_deref()).limit(limit);
         self.scan(Family::Dentries, scan, &mut |record_key, value| {
             let name = key::name_of_dentry(record_key).ok_or_else(|| unreadable_name(dir))?;
-            visit(name, DentryRecord::decode_stored(value)?);
+            visit(name, DentryRecord::decode(value)?);
             Ok(ControlFlow::Continue(()))
         })
     }

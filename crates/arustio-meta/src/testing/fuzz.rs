@@ -11,8 +11,7 @@ use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::setting::PathConf;
 
 use crate::engine::record::{
-    Counters, DentryRecord, IdentityRecord, InodeRecord, InodeView, NodeRecord, Record,
-    SessionRecord,
+    Counters, DentryRecord, IdentityRecord, InodeRecord, NodeRecord, Record, SessionRecord,
 };
 use crate::state_machine::Applied;
 
@@ -24,7 +23,7 @@ pub fn records(bytes: &[u8]) {
     };
     match kind {
         0 => record::<DentryRecord>(bytes),
-        1 => inode(bytes),
+        1 => record::<InodeRecord>(bytes),
         2 => record::<MountEntry>(bytes),
         3 => record::<PathConf>(bytes),
         4 => record::<NodeRecord>(bytes),
@@ -39,18 +38,9 @@ pub fn records(bytes: &[u8]) {
 }
 
 fn record<R: Record + PartialEq + Debug>(bytes: &[u8]) {
-    let decoded = R::decode(bytes);
-    assert_eq!(decoded.is_ok(), R::decode_stored(bytes).is_ok());
-    if let Ok(record) = decoded {
-        assert_eq!(R::decode(&record.encode()), Ok(record));
+    if let Ok(record) = R::decode(bytes) {
+        assert_eq!(R::decode(&record.encode()).ok(), Some(record));
     }
-}
-
-/// Checks that `InodeRecord` and `InodeView` decode `bytes` identically.
-fn inode(bytes: &[u8]) {
-    record::<InodeRecord>(bytes);
-    let viewed = InodeView::decode_stored(bytes).ok().map(InodeRecord::from);
-    assert_eq!(viewed, InodeRecord::decode(bytes).ok());
 }
 
 #[cfg(test)]

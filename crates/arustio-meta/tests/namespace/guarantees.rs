@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::world::World;
 use arustio_meta::engine::{
-    Batch, Durability, EngineKind, Family, KvEngine, KvEngineExt, MemEngine, Scan,
+    Batch, Durability, EngineKind, Family, KvEngine, KvEngineExt, MemEngine, Scan, key,
 };
 use arustio_meta::inspect;
 use arustio_meta::namespace::Namespace;
@@ -155,6 +155,21 @@ fn applying_a_batch_equals_applying_its_entries_one_by_one() {
     );
     assert_eq!(whole.state_hash(), single.state_hash());
     assert_eq!(whole.applied(), single.applied());
+}
+
+#[test]
+fn a_snapshot_of_a_development_version_is_rejected_with_advice() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = MemEngine::new(EngineKind::State);
+    let mut batch = Batch::new();
+    // Cluster 7, incarnation 1, in record format 1.
+    let identity = [&[1], &7_u128.to_be_bytes()[..], &[1]].concat();
+    batch.put(Family::Meta, key::IDENTITY, identity);
+    old.write(batch, Durability::Buffered).unwrap();
+    let copy = dir.path().join("copy");
+    old.checkpoint(&copy).unwrap();
+    let error = empty_namespace().install(&copy).unwrap_err();
+    assert!(error.to_string().contains("development version"), "{error}");
 }
 
 #[test]

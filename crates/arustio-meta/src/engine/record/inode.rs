@@ -5,14 +5,14 @@
 //! the derived value: the key during a pending rename, and the content id when a writer generated
 //! it.
 
+use arustio_proto::common::v1::Bits128;
+use arustio_proto::convert::ConvertError;
 use arustio_types::meta::FileKind;
-use arustio_types::meta::status::Persistence;
 use arustio_types::{
     BlockSize, ContentId, FileId, InodeId, LogIndex, MountId, ObjectVersion, Timestamp, UfsKey,
 };
 
-use super::{Reader, Record, RecordError, Writer};
-use crate::error::StateMachineError;
+use super::Record;
 
 /// A stored directory entry, which maps a name to an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,28 +26,38 @@ pub struct DentryRecord {
     pub changed_at: LogIndex,
 }
 
+/// The stored message of a [`DentryRecord`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StoredDentry {
+    #[prost(uint64, tag = "1")]
+    child: u64,
+    #[prost(uint64, tag = "2")]
+    changed_at: u64,
+    #[prost(bool, tag = "3")]
+    is_dir: bool,
+}
+
 impl Record for DentryRecord {
     const WHAT: &'static str = "a directory entry";
+    type Message = StoredDentry;
 
-    fn write(&self, to: &mut Writer) {
-        to.byte(match self.kind {
-            FileKind::File => 0,
-            FileKind::Directory => 1,
-        });
-        to.varint(self.child.get());
-        to.varint(self.changed_at.get());
+    fn to_message(&self) -> StoredDentry {
+        StoredDentry {
+            child: self.child.get(),
+            changed_at: self.changed_at.get(),
+            is_dir: self.kind == FileKind::Directory,
+        }
     }
 
-    fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
-        let kind = match from.byte()? {
-            0 => FileKind::File,
-            1 => FileKind::Directory,
-            _ => return Err(RecordError::Range("the kind of a directory entry")),
-        };
+    fn from_message(stored: StoredDentry) -> Result<Self, ConvertError> {
         Ok(Self {
-            kind,
-            child: InodeId::new(from.varint()?),
-            changed_at: LogIndex::new(from.varint()?),
+            child: InodeId::new(stored.child),
+            kind: if stored.is_dir {
+                FileKind::Directory
+            } else {
+                FileKind::File
+            },
+            changed_at: LogIndex::new(stored.changed_at),
         })
     }
 }
@@ -84,8 +94,6 @@ pub struct FileRecord {
     pub content: Option<ContentId>,
     /// The block size of the content, if its writer chose one.
     pub block_size: Option<BlockSize>,
-    /// Whether the file's data has been persisted to a store.
-    pub persistence: Persistence,
     /// The link target, if the file is a symbolic link.
     pub target: Option<String>,
     /// The file's ID as reported to clients, or `None` if that is the inode number.
@@ -236,433 +244,201 @@ impl InodeRecord {
     }
 }
 
-/// A borrowed view of an encoded inode, for scanning many inodes without allocating. Only files
-/// borrow their strings; directories are rare enough to be decoded in full.
-#[derive(Debug)]
-pub enum InodeView<'a> {
-    /// A file, borrowed from the encoded bytes.
-    File(FileView<'a>),
-    /// A fully decoded directory.
-    Dir(DirRecord),
+/// The stored message of an [`InodeRecord`]. It is flat, so that a listing can decode every file
+/// into the same message and reuse its strings.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StoredInode {
+    #[prost(sint64, tag = "1")]
+    pub(crate) modified: i64,
+    /// The ctime minus the mtime, in milliseconds.
+    #[prost(sint64, tag = "2")]
+    pub(crate) changed_offset: i64,
+    #[prost(uint32, tag = "3")]
+    pub(crate) mode: u32,
+    #[prost(string, tag = "4")]
+    pub(crate) owner: String,
+    #[prost(string, tag = "5")]
+    pub(crate) group: String,
+    #[prost(uint64, tag = "6")]
+    pub(crate) size: u64,
+    /// With the next two fields, a file's object or a directory's marker.
+    #[prost(string, optional, tag = "7")]
+    pub(crate) identity: Option<String>,
+    #[prost(string, optional, tag = "8")]
+    pub(crate) version_id: Option<String>,
+    #[prost(string, optional, tag = "9")]
+    pub(crate) key: Option<String>,
+    #[prost(message, optional, tag = "10")]
+    pub(crate) content: Option<Bits128>,
+    #[prost(uint32, optional, tag = "11")]
+    pub(crate) block_size_log2: Option<u32>,
+    #[prost(string, optional, tag = "12")]
+    pub(crate) target: Option<String>,
+    #[prost(uint64, optional, tag = "13")]
+    pub(crate) id: Option<u64>,
+    #[prost(bool, tag = "14")]
+    pub(crate) maybe_link: bool,
+    /// Present if the inode is a directory.
+    #[prost(message, optional, boxed, tag = "15")]
+    pub(crate) dir: Option<Box<StoredDir>>,
 }
 
-impl<'a> InodeView<'a> {
-    /// Decodes an inode that was read from the engine. A decoding failure is fatal for this
-    /// replica.
-    pub fn decode_stored(bytes: &'a [u8]) -> Result<Self, StateMachineError> {
-        let (what, max_version) = (InodeRecord::WHAT, InodeRecord::VERSION);
-        super::decode_all(bytes, max_version, |from, _| Self::read(from))
-            .map_err(|error| super::decode_error(what, max_version, error))
+/// The fields of a [`StoredInode`] that only a directory has.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StoredDir {
+    #[prost(uint64, tag = "1")]
+    pub(crate) children: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) child_directories: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) child_bytes: u64,
+    #[prost(bool, tag = "4")]
+    pub(crate) loaded: bool,
+    #[prost(string, optional, tag = "5")]
+    pub(crate) loaded_below: Option<String>,
+    #[prost(uint64, tag = "6")]
+    pub(crate) listed_since: u64,
+    #[prost(string, optional, tag = "7")]
+    pub(crate) origin: Option<String>,
+    #[prost(uint64, optional, tag = "8")]
+    pub(crate) mount: Option<u64>,
+    #[prost(uint64, optional, tag = "9")]
+    pub(crate) parent: Option<u64>,
+    #[prost(string, tag = "10")]
+    pub(crate) name: String,
+}
+
+impl StoredInode {
+    /// Returns the ctime.
+    pub(crate) fn changed(&self) -> Timestamp {
+        Timestamp::from_millis(self.modified.wrapping_add(self.changed_offset))
     }
 
-    fn read(from: &mut Reader<'a>) -> Result<Self, RecordError> {
-        let flags = from.varint()?;
-        match flags & bit::DIR {
-            0 => read_file(flags, from).map(Self::File),
-            _ => read_dir(flags, from).map(Self::Dir),
-        }
+    /// Returns the block size that the file's writer chose. Fails if it is out of range.
+    pub(crate) fn block_size(&self) -> Result<Option<BlockSize>, ConvertError> {
+        let parse = |log2: u32| {
+            let size = u8::try_from(log2).ok().and_then(BlockSize::from_log2);
+            size.ok_or(ConvertError::Value {
+                field: "block_size_log2",
+                value: log2.into(),
+            })
+        };
+        self.block_size_log2.map(parse).transpose()
     }
-}
-
-impl From<InodeView<'_>> for InodeRecord {
-    fn from(view: InodeView<'_>) -> Self {
-        match view {
-            InodeView::File(file) => Self::File(file.into()),
-            InodeView::Dir(dir) => Self::Dir(dir),
-        }
-    }
-}
-
-/// A [`FileRecord`] that borrows its strings from the encoded bytes.
-#[derive(Debug, Clone, Copy)]
-pub struct FileView<'a> {
-    /// The file's mode, owner, group and timestamps.
-    pub attributes: AttributesView<'a>,
-    /// The file's size in bytes.
-    pub size: u64,
-    /// The version of the object that holds the file's data, or `None` if the data is not in a
-    /// store.
-    pub version: Option<VersionView<'a>>,
-    /// The key of the object that holds the file's data, if it cannot be derived from the path.
-    pub key: Option<&'a str>,
-    /// The content id (under which this version's blocks are cached), if it differs from the one
-    /// derived from the object's key and version.
-    pub content: Option<ContentId>,
-    /// The block size of the content, if its writer chose one.
-    pub block_size: Option<BlockSize>,
-    /// Whether the file's data has been persisted to a store.
-    pub persistence: Persistence,
-    /// The link target, if the file is a symbolic link.
-    pub target: Option<&'a str>,
-    /// The file's ID as reported to clients, or `None` if that is the inode number.
-    pub id: Option<FileId>,
-    /// `true` if the file might be a symbolic link that has not been checked yet. This is set for
-    /// small files that are known only from a store listing, because listings do not identify
-    /// links.
-    pub maybe_link: bool,
-}
-
-impl From<FileView<'_>> for FileRecord {
-    fn from(view: FileView<'_>) -> Self {
-        Self {
-            attributes: view.attributes.into(),
-            size: view.size,
-            version: view.version.map(ObjectVersion::from),
-            key: view.key.map(UfsKey::new),
-            content: view.content,
-            block_size: view.block_size,
-            persistence: view.persistence,
-            target: view.target.map(str::to_owned),
-            id: view.id,
-            maybe_link: view.maybe_link,
-        }
-    }
-}
-
-/// [`Attributes`] with strings borrowed from the encoded bytes.
-#[derive(Debug, Clone, Copy)]
-pub struct AttributesView<'a> {
-    /// The POSIX permission bits.
-    pub mode: u32,
-    /// The owner's user name, or empty if unknown.
-    pub owner: &'a str,
-    /// The group name, or empty if unknown.
-    pub group: &'a str,
-    /// The time of the last change to the contents (mtime).
-    pub modified: Timestamp,
-    /// The ctime. Stored only if it differs from `modified`.
-    pub changed: Timestamp,
-}
-
-impl From<AttributesView<'_>> for Attributes {
-    fn from(view: AttributesView<'_>) -> Self {
-        Self {
-            mode: view.mode,
-            owner: view.owner.to_owned(),
-            group: view.group.to_owned(),
-            modified: view.modified,
-            changed: view.changed,
-        }
-    }
-}
-
-impl<'a> From<&'a Attributes> for AttributesView<'a> {
-    fn from(attributes: &'a Attributes) -> Self {
-        Self {
-            mode: attributes.mode,
-            owner: &attributes.owner,
-            group: &attributes.group,
-            modified: attributes.modified,
-            changed: attributes.changed,
-        }
-    }
-}
-
-/// An [`ObjectVersion`] that borrows its strings from the encoded bytes.
-#[derive(Debug, Clone, Copy)]
-pub struct VersionView<'a> {
-    /// The token that identifies the object's contents, such as its ETag.
-    pub identity: &'a str,
-    /// The store's version id for the object, if it has one.
-    pub version_id: Option<&'a str>,
-}
-
-impl From<VersionView<'_>> for ObjectVersion {
-    fn from(view: VersionView<'_>) -> Self {
-        Self {
-            version_id: view.version_id.map(str::to_owned),
-            ..Self::new(view.identity)
-        }
-    }
-}
-
-const DEFAULT_FILE_MODE: u32 = 0o644;
-const DEFAULT_DIR_MODE: u32 = 0o755;
-
-mod bit {
-    pub(super) const DIR: u64 = 1;
-    pub(super) const MODE: u64 = 1 << 1;
-    pub(super) const OWNER: u64 = 1 << 2;
-    pub(super) const GROUP: u64 = 1 << 3;
-    pub(super) const CHANGED: u64 = 1 << 10;
-    // Flags of file records.
-    pub(super) const VERSION: u64 = 1 << 4;
-    pub(super) const KEY: u64 = 1 << 5;
-    pub(super) const CONTENT: u64 = 1 << 6;
-    pub(super) const BLOCK_SIZE: u64 = 1 << 7;
-    pub(super) const UNPERSISTED: u64 = 1 << 8;
-    pub(super) const TARGET: u64 = 1 << 9;
-    pub(super) const ID: u64 = 1 << 11;
-    pub(super) const MAYBE_LINK: u64 = 1 << 12;
-    // Flags of directory records.
-    pub(super) const LOADED: u64 = 1 << 4;
-    pub(super) const BELOW: u64 = 1 << 5;
-    pub(super) const ORIGIN: u64 = 1 << 6;
-    pub(super) const MARKER: u64 = 1 << 7;
-    pub(super) const MOUNT: u64 = 1 << 8;
-    pub(super) const COUNTED: u64 = 1 << 9;
-    pub(super) const PARENT: u64 = 1 << 11;
 }
 
 impl Record for InodeRecord {
     const WHAT: &'static str = "an inode";
-    const VERSION: u8 = 4;
+    type Message = StoredInode;
 
-    /// Returns the oldest format version that can represent this inode. Format 2 added child totals
-    /// to directories, and format 3 added symbolic links. Format 4 added the ctime, file ids,
-    /// `maybe_link` and parent pointers.
-    fn version(&self) -> u8 {
+    fn to_message(&self) -> StoredInode {
+        let (version, key) = match self {
+            Self::File(file) => (file.version.as_ref(), file.key.as_ref()),
+            Self::Dir(DirRecord {
+                marker: Some(marker),
+                ..
+            }) => (Some(&marker.version), marker.key.as_ref()),
+            Self::Dir(_) => (None, None),
+        };
+        let attributes = self.attributes();
+        let modified = attributes.modified.millis();
+        let common = StoredInode {
+            modified,
+            changed_offset: attributes.changed.millis().wrapping_sub(modified),
+            mode: attributes.mode,
+            owner: attributes.owner.clone(),
+            group: attributes.group.clone(),
+            identity: version.map(|version| version.identity.as_str().to_owned()),
+            version_id: version.and_then(|version| version.version_id.clone()),
+            key: key.map(|key| key.as_str().to_owned()),
+            ..StoredInode::default()
+        };
         match self {
-            _ if self.attributes().changed != self.attributes().modified => 4,
-            Self::File(file) if file.id.is_some() || file.maybe_link => 4,
-            Self::Dir(dir) if dir.parent.is_some() => 4,
-            Self::File(file) if file.target.is_some() => 3,
-            Self::Dir(_) => 2,
-            Self::File(_) => 1,
+            Self::File(file) => StoredInode {
+                size: file.size,
+                content: file.content.map(|content| content.get().into()),
+                block_size_log2: file.block_size.map(|size| size.log2().into()),
+                target: file.target.clone(),
+                id: file.id.map(FileId::get),
+                maybe_link: file.maybe_link,
+                ..common
+            },
+            Self::Dir(dir) => StoredInode {
+                dir: Some(Box::new(dir.into())),
+                ..common
+            },
         }
     }
 
-    fn write(&self, to: &mut Writer) {
-        match self {
-            Self::File(file) => write_file(file, to),
-            Self::Dir(dir) => write_dir(dir, to),
+    fn from_message(stored: StoredInode) -> Result<Self, ConvertError> {
+        let block_size = stored.block_size()?;
+        let attributes = Attributes {
+            modified: Timestamp::from_millis(stored.modified),
+            changed: stored.changed(),
+            mode: stored.mode,
+            owner: stored.owner,
+            group: stored.group,
+        };
+        let version = stored.identity.map(|identity| ObjectVersion {
+            version_id: stored.version_id,
+            ..ObjectVersion::new(&identity)
+        });
+        let key = stored.key.as_deref().map(UfsKey::new);
+        let Some(dir) = stored.dir.map(|dir| *dir) else {
+            return Ok(Self::File(FileRecord {
+                attributes,
+                size: stored.size,
+                version,
+                key,
+                content: stored.content.map(|bits| ContentId::new(bits.into())),
+                block_size,
+                target: stored.target,
+                id: stored.id.map(FileId::new),
+                maybe_link: stored.maybe_link,
+            }));
+        };
+        let name = dir.name;
+        Ok(Self::Dir(DirRecord {
+            attributes,
+            children: dir.children,
+            loaded: if dir.loaded {
+                Loaded::Complete
+            } else {
+                dir.loaded_below.map_or(Loaded::None, Loaded::Below)
+            },
+            listed_since: LogIndex::new(dir.listed_since),
+            origin: dir.origin.as_deref().map(UfsKey::new),
+            marker: version.map(|version| Marker { version, key }),
+            mount: dir.mount.map(MountId::new),
+            child_totals: ChildTotals {
+                directories: dir.child_directories,
+                bytes: dir.child_bytes,
+            },
+            parent: dir.parent.map(|parent| Parent {
+                dir: InodeId::new(parent),
+                name,
+            }),
+        }))
+    }
+}
+
+impl From<&DirRecord> for StoredDir {
+    fn from(dir: &DirRecord) -> Self {
+        let parent = dir.parent.as_ref();
+        Self {
+            children: dir.children,
+            child_directories: dir.child_totals.directories,
+            child_bytes: dir.child_totals.bytes,
+            loaded: dir.loaded == Loaded::Complete,
+            loaded_below: match &dir.loaded {
+                Loaded::Below(bound) => Some(bound.clone()),
+                Loaded::None | Loaded::Complete => None,
+            },
+            listed_since: dir.listed_since.get(),
+            origin: dir.origin.as_ref().map(|key| key.as_str().to_owned()),
+            mount: dir.mount.map(MountId::get),
+            parent: parent.map(|parent| parent.dir.get()),
+            name: parent.map(|parent| parent.name.clone()).unwrap_or_default(),
         }
     }
-
-    fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
-        InodeView::read(from).map(Self::from)
-    }
-}
-
-fn flag_if(condition: bool, flag: u64) -> u64 {
-    if condition { flag } else { 0 }
-}
-
-fn attribute_flags(attributes: &Attributes, default_mode: u32) -> u64 {
-    flag_if(attributes.mode != default_mode, bit::MODE)
-        | flag_if(!attributes.owner.is_empty(), bit::OWNER)
-        | flag_if(!attributes.group.is_empty(), bit::GROUP)
-        | flag_if(attributes.changed != attributes.modified, bit::CHANGED)
-}
-
-fn write_attributes(attributes: &Attributes, flags: u64, to: &mut Writer) {
-    to.signed(attributes.modified.millis());
-    if flags & bit::CHANGED != 0 {
-        let changed = attributes.changed.millis();
-        to.signed(changed.wrapping_sub(attributes.modified.millis()));
-    }
-    if flags & bit::MODE != 0 {
-        to.varint(u64::from(attributes.mode));
-    }
-    if flags & bit::OWNER != 0 {
-        to.text(&attributes.owner);
-    }
-    if flags & bit::GROUP != 0 {
-        to.text(&attributes.group);
-    }
-}
-
-fn read_attributes<'a>(
-    flags: u64,
-    default_mode: u32,
-    from: &mut Reader<'a>,
-) -> Result<AttributesView<'a>, RecordError> {
-    let modified = Timestamp::from_millis(from.signed()?);
-    let changed = match flags & bit::CHANGED {
-        0 => modified,
-        _ => Timestamp::from_millis(modified.millis().wrapping_add(from.signed()?)),
-    };
-    let mode = match flags & bit::MODE {
-        0 => default_mode,
-        _ => from.varint32()?,
-    };
-    let mut name = |flag, what| match flags & flag {
-        0 => Ok(""),
-        _ => from.text(what),
-    };
-    Ok(AttributesView {
-        modified,
-        changed,
-        mode,
-        owner: name(bit::OWNER, "an owner")?,
-        group: name(bit::GROUP, "a group")?,
-    })
-}
-
-pub(super) fn write_version(to: &mut Writer, version: &ObjectVersion) {
-    to.text(version.identity.as_str());
-    to.option(version.version_id.as_ref(), |to, id| to.text(id));
-}
-
-pub(super) fn read_version(from: &mut Reader<'_>) -> Result<ObjectVersion, RecordError> {
-    view_version(from).map(ObjectVersion::from)
-}
-
-fn view_version<'a>(from: &mut Reader<'a>) -> Result<VersionView<'a>, RecordError> {
-    Ok(VersionView {
-        identity: from.text("an object identity")?,
-        version_id: from.option(|from| from.text("a version id"))?,
-    })
-}
-
-fn write_file(file: &FileRecord, to: &mut Writer) {
-    let flags = attribute_flags(&file.attributes, DEFAULT_FILE_MODE)
-        | flag_if(file.version.is_some(), bit::VERSION)
-        | flag_if(file.key.is_some(), bit::KEY)
-        | flag_if(file.content.is_some(), bit::CONTENT)
-        | flag_if(file.block_size.is_some(), bit::BLOCK_SIZE)
-        | flag_if(file.persistence != Persistence::Persisted, bit::UNPERSISTED)
-        | flag_if(file.target.is_some(), bit::TARGET)
-        | flag_if(file.id.is_some(), bit::ID)
-        | flag_if(file.maybe_link, bit::MAYBE_LINK);
-    to.varint(flags);
-    write_attributes(&file.attributes, flags, to);
-    to.varint(file.size);
-    if let Some(version) = &file.version {
-        write_version(to, version);
-    }
-    if let Some(key) = &file.key {
-        to.text(key.as_str());
-    }
-    if let Some(content) = file.content {
-        to.fixed128(content.get());
-    }
-    if let Some(size) = file.block_size {
-        to.byte(size.log2());
-    }
-    match file.persistence {
-        Persistence::Persisted => {}
-        Persistence::ToBePersisted => to.byte(1),
-        Persistence::NotPersisted => to.byte(2),
-    }
-    if let Some(target) = &file.target {
-        to.text(target);
-    }
-    if let Some(id) = file.id {
-        to.varint(id.get());
-    }
-}
-
-fn read_file<'a>(flags: u64, from: &mut Reader<'a>) -> Result<FileView<'a>, RecordError> {
-    let has = |flag| flags & flag != 0;
-    let attributes = read_attributes(flags, DEFAULT_FILE_MODE, from)?;
-    let size = from.varint()?;
-    let version = has(bit::VERSION).then(|| view_version(from)).transpose()?;
-    let key = has(bit::KEY).then(|| from.text("a key")).transpose()?;
-    let content = has(bit::CONTENT).then(|| from.fixed128()).transpose()?;
-    let block_size = has(bit::BLOCK_SIZE)
-        .then(|| read_block_size(from))
-        .transpose()?;
-    let persistence = match has(bit::UNPERSISTED).then(|| from.byte()).transpose()? {
-        None => Persistence::Persisted,
-        Some(1) => Persistence::ToBePersisted,
-        Some(2) => Persistence::NotPersisted,
-        Some(_) => return Err(RecordError::Range("a persistence state")),
-    };
-    let target = has(bit::TARGET)
-        .then(|| from.text("a link target"))
-        .transpose()?;
-    let id = has(bit::ID).then(|| from.varint()).transpose()?;
-    Ok(FileView {
-        attributes,
-        size,
-        version,
-        key,
-        content: content.map(ContentId::new),
-        block_size,
-        persistence,
-        target,
-        id: id.map(FileId::new),
-        maybe_link: has(bit::MAYBE_LINK),
-    })
-}
-
-pub(super) fn read_block_size(from: &mut Reader<'_>) -> Result<BlockSize, RecordError> {
-    BlockSize::from_log2(from.byte()?).ok_or(RecordError::Range("a block size"))
-}
-
-fn write_dir(dir: &DirRecord, to: &mut Writer) {
-    let flags = bit::DIR
-        | attribute_flags(&dir.attributes, DEFAULT_DIR_MODE)
-        | flag_if(dir.loaded == Loaded::Complete, bit::LOADED)
-        | flag_if(matches!(dir.loaded, Loaded::Below(_)), bit::BELOW)
-        | flag_if(dir.origin.is_some(), bit::ORIGIN)
-        | flag_if(dir.marker.is_some(), bit::MARKER)
-        | flag_if(dir.mount.is_some(), bit::MOUNT)
-        | bit::COUNTED
-        | flag_if(dir.parent.is_some(), bit::PARENT);
-    to.varint(flags);
-    write_attributes(&dir.attributes, flags, to);
-    to.varint(dir.children);
-    to.varint(dir.listed_since.get());
-    if let Loaded::Below(bound) = &dir.loaded {
-        to.text(bound);
-    }
-    if let Some(origin) = &dir.origin {
-        to.text(origin.as_str());
-    }
-    if let Some(marker) = &dir.marker {
-        write_version(to, &marker.version);
-        to.option(marker.key.as_ref(), |to, key| to.text(key.as_str()));
-    }
-    if let Some(mount) = dir.mount {
-        to.varint(mount.get());
-    }
-    to.varint(dir.child_totals.directories);
-    to.varint(dir.child_totals.bytes);
-    if let Some(parent) = &dir.parent {
-        to.varint(parent.dir.get());
-        to.text(&parent.name);
-    }
-}
-
-fn read_dir(flags: u64, from: &mut Reader<'_>) -> Result<DirRecord, RecordError> {
-    let has = |flag| flags & flag != 0;
-    let attributes = read_attributes(flags, DEFAULT_DIR_MODE, from)?;
-    let children = from.varint()?;
-    let listed_since = LogIndex::new(from.varint()?);
-    let loaded = match (has(bit::LOADED), has(bit::BELOW)) {
-        (true, _) => Loaded::Complete,
-        (false, true) => Loaded::Below(from.text("a listing bound")?.to_owned()),
-        (false, false) => Loaded::None,
-    };
-    let origin = has(bit::ORIGIN)
-        .then(|| from.text("an origin prefix"))
-        .transpose()?;
-    let marker = has(bit::MARKER).then(|| read_marker(from)).transpose()?;
-    let mount = has(bit::MOUNT).then(|| from.varint()).transpose()?;
-    let child_totals = read_child_totals(from)?;
-    let parent = has(bit::PARENT).then(|| read_parent(from)).transpose()?;
-    Ok(DirRecord {
-        attributes: attributes.into(),
-        children,
-        loaded,
-        listed_since,
-        origin: origin.map(UfsKey::new),
-        marker,
-        mount: mount.map(MountId::new),
-        child_totals,
-        parent,
-    })
-}
-
-fn read_parent(from: &mut Reader<'_>) -> Result<Parent, RecordError> {
-    Ok(Parent {
-        dir: InodeId::new(from.varint()?),
-        name: from.text("a directory's name")?.to_owned(),
-    })
-}
-
-fn read_child_totals(from: &mut Reader<'_>) -> Result<ChildTotals, RecordError> {
-    Ok(ChildTotals {
-        directories: from.varint()?,
-        bytes: from.varint()?,
-    })
-}
-
-fn read_marker(from: &mut Reader<'_>) -> Result<Marker, RecordError> {
-    Ok(Marker {
-        version: read_version(from)?,
-        key: from.option(|from| from.text("a marker's key").map(UfsKey::new))?,
-    })
 }

@@ -1,8 +1,10 @@
 //! The stored records of sessions, ID counters, the cluster identity and the applied position.
 
+use arustio_proto::common::v1::Bits128;
+use arustio_proto::convert::ConvertError;
 use arustio_types::{ClusterId, Incarnation};
 
-use super::{Reader, Record, RecordError, Writer};
+use super::{Record, required_bits};
 use crate::state_machine::{Applied, LogPosition, ReplicatedTime};
 
 /// The stored record of a client session.
@@ -22,90 +24,84 @@ pub struct SessionRecord {
     pub first_unacked: u64,
 }
 
+/// The stored message of a [`SessionRecord`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StoredSession {
+    #[prost(message, optional, tag = "1")]
+    nonce: Option<Bits128>,
+    #[prost(uint64, tag = "2")]
+    ttl: u64,
+    #[prost(uint64, tag = "3")]
+    expires_at: u64,
+    #[prost(bool, tag = "4")]
+    closed: bool,
+    #[prost(uint64, tag = "5")]
+    first_unacked: u64,
+}
+
 impl Record for SessionRecord {
     const WHAT: &'static str = "a session";
+    type Message = StoredSession;
 
-    fn write(&self, to: &mut Writer) {
-        to.fixed128(self.nonce);
-        to.varint(self.ttl);
-        to.varint(self.expires_at);
-        to.flag(self.closed);
-        to.varint(self.first_unacked);
+    fn to_message(&self) -> StoredSession {
+        StoredSession {
+            nonce: Some(self.nonce.into()),
+            ttl: self.ttl,
+            expires_at: self.expires_at,
+            closed: self.closed,
+            first_unacked: self.first_unacked,
+        }
     }
 
-    fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
+    fn from_message(stored: StoredSession) -> Result<Self, ConvertError> {
         Ok(Self {
-            nonce: from.fixed128()?,
-            ttl: from.varint()?,
-            expires_at: from.varint()?,
-            closed: from.flag()?,
-            first_unacked: from.varint()?,
+            nonce: required_bits(stored.nonce, "nonce")?,
+            ttl: stored.ttl,
+            expires_at: stored.expires_at,
+            closed: stored.closed,
+            first_unacked: stored.first_unacked,
         })
     }
 }
 
 /// The next ID to allocate for each kind of entity. IDs are never reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+///
+/// The default value holds the counters of a new cluster.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Counters {
-    /// The next inode ID, for files and directories.
+    /// The next inode ID, for files and directories. Inode 1 is the initial root directory.
+    #[prost(uint64, tag = "1", default = "2")]
     pub inode: u64,
     /// The next mount ID.
+    #[prost(uint64, tag = "2", default = "1")]
     pub mount: u64,
     /// The next session ID.
+    #[prost(uint64, tag = "3", default = "1")]
     pub session: u64,
     /// The next ID for an intent (the record of an unfinished write).
+    #[prost(uint64, tag = "4", default = "1")]
     pub intent: u64,
     /// The next ID for an effect (a recorded change that the object store still needs).
+    #[prost(uint64, tag = "5", default = "1")]
     pub effect: u64,
     /// The next block node ID.
+    #[prost(uint64, tag = "6", default = "1")]
     pub node: u64,
     /// Number of changes to the set of block nodes so far.
+    #[prost(uint64, tag = "7")]
     pub epoch: u64,
-}
-
-impl Default for Counters {
-    /// Returns the counters of a new cluster. Inode IDs start at 2, because 1 is the initial root
-    /// directory.
-    fn default() -> Self {
-        Self {
-            inode: 2,
-            mount: 1,
-            session: 1,
-            intent: 1,
-            effect: 1,
-            node: 1,
-            epoch: 0,
-        }
-    }
 }
 
 impl Record for Counters {
     const WHAT: &'static str = "the ID counters";
+    type Message = Self;
 
-    fn write(&self, to: &mut Writer) {
-        for value in [
-            self.inode,
-            self.mount,
-            self.session,
-            self.intent,
-            self.effect,
-            self.node,
-            self.epoch,
-        ] {
-            to.varint(value);
-        }
+    fn to_message(&self) -> Self {
+        *self
     }
 
-    fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
-        Ok(Self {
-            inode: from.varint()?,
-            mount: from.varint()?,
-            session: from.varint()?,
-            intent: from.varint()?,
-            effect: from.varint()?,
-            node: from.varint()?,
-            epoch: from.varint()?,
-        })
+    fn from_message(stored: Self) -> Result<Self, ConvertError> {
+        Ok(stored)
     }
 }
 
@@ -118,35 +114,61 @@ pub struct IdentityRecord {
     pub incarnation: Incarnation,
 }
 
+/// The stored message of an [`IdentityRecord`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StoredIdentity {
+    #[prost(message, optional, tag = "1")]
+    cluster: Option<Bits128>,
+    #[prost(uint64, tag = "2")]
+    incarnation: u64,
+}
+
 impl Record for IdentityRecord {
     const WHAT: &'static str = "the cluster identity";
+    type Message = StoredIdentity;
 
-    fn write(&self, to: &mut Writer) {
-        to.fixed128(self.cluster.get());
-        to.varint(self.incarnation.get());
+    fn to_message(&self) -> StoredIdentity {
+        StoredIdentity {
+            cluster: Some(self.cluster.get().into()),
+            incarnation: self.incarnation.get(),
+        }
     }
 
-    fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
+    fn from_message(stored: StoredIdentity) -> Result<Self, ConvertError> {
         Ok(Self {
-            cluster: ClusterId::new(from.fixed128()?),
-            incarnation: Incarnation::new(from.varint()?),
+            cluster: ClusterId::new(required_bits(stored.cluster, "cluster")?),
+            incarnation: Incarnation::new(stored.incarnation),
         })
     }
 }
 
+/// The stored message of an [`Applied`] position.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StoredApplied {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+    #[prost(uint64, tag = "3")]
+    time_millis: u64,
+}
+
 impl Record for Applied {
     const WHAT: &'static str = "the applied position";
+    type Message = StoredApplied;
 
-    fn write(&self, to: &mut Writer) {
-        to.varint(self.position.index.get());
-        to.varint(self.position.term);
-        to.varint(self.time.millis());
+    fn to_message(&self) -> StoredApplied {
+        StoredApplied {
+            index: self.position.index.get(),
+            term: self.position.term,
+            time_millis: self.time.millis(),
+        }
     }
 
-    fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
+    fn from_message(stored: StoredApplied) -> Result<Self, ConvertError> {
         Ok(Self {
-            position: LogPosition::new(from.varint()?, from.varint()?),
-            time: ReplicatedTime::from_millis(from.varint()?),
+            position: LogPosition::new(stored.index, stored.term),
+            time: ReplicatedTime::from_millis(stored.time_millis),
         })
     }
 }

@@ -1,5 +1,5 @@
-//! Checks that every record round-trips, that samples of all released formats remain readable, and
-//! that decoding never panics.
+//! Checks that every record round-trips, that its encoding does not change, and that decoding never
+//! panics.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,7 +12,6 @@ use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
-use arustio_types::meta::status::Persistence;
 use arustio_types::{
     BlockSize, ClusterId, ContentId, EffectId, FileId, FsPath, Incarnation, InodeId, IntentId,
     LogIndex, MountId, NodeId, ObjectVersion, SessionId, Timestamp, UfsKey, WriteId,
@@ -40,7 +39,6 @@ fn file() -> InodeRecord {
         key: None,
         content: None,
         block_size: None,
-        persistence: Persistence::Persisted,
         target: None,
         id: None,
         maybe_link: false,
@@ -57,7 +55,6 @@ fn moved_file() -> InodeRecord {
         key: Some(UfsKey::new("old/name")),
         content: Some(ContentId::new(0xfeed)),
         block_size: Some(BlockSize::DEFAULT),
-        persistence: Persistence::ToBePersisted,
         target: None,
         id: None,
         maybe_link: false,
@@ -81,7 +78,7 @@ fn dir() -> InodeRecord {
         origin: None,
         marker: None,
         mount: None,
-        child_totals: None,
+        child_totals: ChildTotals::default(),
         parent: None,
     })
 }
@@ -90,10 +87,10 @@ fn counted_dir() -> InodeRecord {
     let InodeRecord::Dir(dir) = dir() else {
         unreachable!("the sample is a directory");
     };
-    let direct = Some(ChildTotals {
+    let direct = ChildTotals {
         directories: 40,
         bytes: 5 << 40,
-    });
+    };
     InodeRecord::Dir(DirRecord {
         child_totals: direct,
         ..dir
@@ -112,7 +109,7 @@ fn mounted_dir() -> InodeRecord {
             key: Some(UfsKey::new("old/")),
         }),
         mount: Some(MountId::new(4)),
-        child_totals: None,
+        child_totals: ChildTotals::default(),
         parent: None,
     })
 }
@@ -187,12 +184,11 @@ fn mount() -> MountEntry {
     }
 }
 
-/// Checks that `record` matches its golden file, which holds the expected encoding in the oldest
-/// format that can represent the record. If `UPDATE_GOLDEN` is set, rewrites the file first; do
-/// that only for an unreleased format.
+/// Checks that `record` matches its golden file. The state hash depends on these bytes. If
+/// `UPDATE_GOLDEN` is set, rewrites the file first; do that only for an unreleased format.
 fn golden<R: Record + PartialEq + std::fmt::Debug>(name: &str, record: &R) {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/records");
-    let path = dir.join(format!("{name}.v{}.hex", record.version()));
+    let path = dir.join(format!("{name}.hex"));
     let bytes = record.encode();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -208,20 +204,17 @@ fn golden<R: Record + PartialEq + std::fmt::Debug>(name: &str, record: &R) {
         .collect();
     assert_eq!(&R::decode(&stored).unwrap(), record, "{name}");
     assert_eq!(hex, sample.trim(), "the encoding of {name} has changed");
-    for length in 0..bytes.len() {
-        assert!(
-            R::decode(&bytes[..length]).is_err(),
-            "{name} truncated to {length} bytes"
-        );
-    }
-    let newer = [&[R::VERSION + 1], &bytes[1..]].concat();
-    assert_eq!(R::decode(&newer), Err(RecordError::Newer(R::VERSION + 1)));
+    assert!(R::decode(&[]).is_err(), "{name} without bytes");
     let longer = [&bytes[..], &[0]].concat();
     assert!(R::decode(&longer).is_err(), "{name} with a trailing byte");
+    for (format, advice) in [(1, "development version"), (FORMAT + 1, "newer release")] {
+        let error = R::decode(&[&[format], &bytes[1..]].concat()).unwrap_err();
+        assert!(error.to_string().contains(advice), "{name}: {error}");
+    }
 }
 
 #[test]
-fn namespace_records_of_every_released_format_are_readable() {
+fn namespace_records_match_their_golden_files() {
     let name = DentryRecord {
         child: InodeId::new(200),
         kind: arustio_types::meta::FileKind::Directory,
@@ -275,7 +268,7 @@ fn namespace_records_of_every_released_format_are_readable() {
 }
 
 #[test]
-fn auxiliary_records_of_every_released_format_are_readable() {
+fn auxiliary_records_match_their_golden_files() {
     golden(
         "conf",
         &PathConf {
@@ -305,7 +298,7 @@ fn auxiliary_records_of_every_released_format_are_readable() {
         },
     );
     golden(
-        "node",
+        "node-with-endpoints",
         &NodeRecord {
             id: NodeId::new(1),
             instance: 99,
@@ -320,7 +313,7 @@ fn auxiliary_records_of_every_released_format_are_readable() {
         },
     );
     golden(
-        "node",
+        "node-with-overrides",
         &NodeRecord {
             id: NodeId::new(1),
             instance: 99,
@@ -365,7 +358,7 @@ fn auxiliary_records_of_every_released_format_are_readable() {
 }
 
 #[test]
-fn records_with_ids_ctimes_and_parent_pointers_are_readable() {
+fn records_with_ids_ctimes_and_parent_pointers_match_their_golden_files() {
     let (InodeRecord::File(mut file), InodeRecord::Dir(mut dir)) = (link(), counted_dir()) else {
         unreachable!("the samples are a file and a directory");
     };
@@ -385,7 +378,7 @@ fn records_with_ids_ctimes_and_parent_pointers_are_readable() {
         modified: None,
     };
     golden(
-        "intent",
+        "intent-with-id",
         &Intent {
             file_id: id,
             attributes,
@@ -397,18 +390,34 @@ fn records_with_ids_ctimes_and_parent_pointers_are_readable() {
         append_delay: Some(Duration::from_secs(5)),
         ..PathConf::default()
     };
-    golden("conf", &conf);
+    golden("conf-with-delay", &conf);
 }
 
 #[test]
 fn typical_file_record_is_compact() {
-    assert!(file().encode().len() <= 52, "{}", file().encode().len());
+    assert!(file().encode().len() <= 56, "{}", file().encode().len());
+}
+
+#[test]
+fn a_mount_is_stored_without_its_credential() {
+    let mut sealed = mount();
+    sealed.spec.credential = Credential::Sealed(vec![7; 32]);
+    assert_eq!(sealed.encode(), mount().encode());
+}
+
+#[test]
+fn an_effect_with_a_key_above_the_limit_for_commands_round_trips() {
+    let effect = effect(EffectKind::Delete {
+        key: UfsKey::new(&"k".repeat(arustio_types::content::MAX_KEY + 1)),
+        version: ObjectVersion::new("e1"),
+    });
+    assert_eq!(Effect::decode(&effect.encode()).unwrap(), effect);
 }
 
 proptest! {
     #[test]
-    fn decoding_does_not_panic_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..200), version in 1..=4_u8) {
-        let with_version = [&[version][..], &bytes].concat();
+    fn decoding_does_not_panic_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        let with_version = [&[FORMAT][..], &bytes].concat();
         let _ = InodeRecord::decode(&with_version);
         let _ = DentryRecord::decode(&with_version);
         let _ = Intent::decode(&with_version);
@@ -416,16 +425,5 @@ proptest! {
         let _ = MountEntry::decode(&with_version);
         let _ = PathConf::decode(&with_version);
         let _ = SessionRecord::decode(&with_version);
-    }
-
-    #[test]
-    fn varints_round_trip(value: u64, signed: i64) {
-        let mut writer = Writer::default();
-        writer.varint(value);
-        writer.signed(signed);
-        let bytes = writer.into_bytes();
-        let mut reader = Reader::new(&bytes);
-        prop_assert_eq!(reader.varint().unwrap(), value);
-        prop_assert_eq!(reader.signed().unwrap(), signed);
     }
 }

@@ -34,7 +34,7 @@ impl Verifier<'_> {
                 last = key::number(record_key).ok_or_else(|| malformed_key(Family::Inodes))?;
                 let id = InodeId::new(last);
                 self.report.inodes += 1;
-                let record = InodeRecord::decode_stored(value)?;
+                let record = InodeRecord::decode(value)?;
                 self.check_inode(id, &record);
                 match &record {
                     InodeRecord::Dir(dir) => self.check_directory(id, dir),
@@ -141,7 +141,7 @@ impl Verifier<'_> {
             &mut |record_key, value| {
                 let name = key::name_of_dentry(record_key)
                     .ok_or_else(|| malformed_key(Family::Dentries))?;
-                let entry = DentryRecord::decode_stored(value)?;
+                let entry = DentryRecord::decode(value)?;
                 totals.names += 1;
                 if entry.changed_at > self.applied.position.index {
                     let description =
@@ -212,7 +212,7 @@ impl Verifier<'_> {
     fn check_batch_link_counts(&mut self, ids: &[u64]) -> Read<bool> {
         let mut counts = vec![0_u8; ids.len()];
         each(self.engine, Family::Dentries, &[], &mut |_, value| {
-            let child = DentryRecord::decode_stored(value)?.child.get();
+            let child = DentryRecord::decode(value)?.child.get();
             if let Ok(index) = ids.binary_search(&child) {
                 counts[index] = counts[index].saturating_add(1);
             }

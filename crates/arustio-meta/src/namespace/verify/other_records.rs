@@ -64,7 +64,7 @@ impl Verifier<'_> {
                     .ok()
                     .and_then(|record_key| FsPath::new(record_key).ok());
                 let path = path.ok_or_else(|| malformed_key(Family::Settings))?;
-                if PathConf::decode_stored(value)?.is_empty() {
+                if PathConf::decode(value)?.is_empty() {
                     self.report
                         .add_problem(format!("the settings record of {path} is empty"));
                 }
@@ -86,7 +86,7 @@ impl Verifier<'_> {
                 match parsed {
                     key::SessionEntry::Record(id) => {
                         self.report.sessions += 1;
-                        self.check_session(id, &SessionRecord::decode_stored(value)?)
+                        self.check_session(id, &SessionRecord::decode(value)?)
                     }
                     key::SessionEntry::Outcome(id, sequence) => {
                         session::decode_outcome(value)?;
@@ -149,7 +149,7 @@ impl Verifier<'_> {
                 index_entries += 1;
                 return Ok(());
             }
-            let node = NodeRecord::decode_stored(value)?;
+            let node = NodeRecord::decode(value)?;
             self.report.nodes += 1;
             self.check_id_issued("block node", node.id.get(), self.counters.node);
             let id_bytes = node.id.get().to_be_bytes();

@@ -20,7 +20,7 @@ impl Verifier<'_> {
             Family::Intents,
             key::RECORDS,
             &mut |_, value| {
-                let intent = Intent::decode_stored(value)?;
+                let intent = Intent::decode(value)?;
                 self.report.intents += 1;
                 last_id = intent.id.get();
                 self.check_mount_and_holder("intent", last_id, intent.mount, intent.holder);
@@ -99,7 +99,7 @@ impl Verifier<'_> {
             Family::Effects,
             key::RECORDS,
             &mut |_, value| {
-                let effect = Effect::decode_stored(value)?;
+                let effect = Effect::decode(value)?;
                 self.report.effects += 1;
                 last_id = effect.id.get();
                 self.check_mount_and_holder("effect", last_id, effect.mount, effect.executor);
