@@ -44,7 +44,6 @@ use prost::Message;
 use crate::meta::v1 as wire;
 
 pub use node::{decode_node_change, encode_node_change};
-pub use page::{PACKED_FORMAT, packed_format, plain_page};
 
 /// Maximum number of queries or commands in one batched request, counting the first one and those
 /// in the request's `more` field.
@@ -106,16 +105,6 @@ pub enum ConvertError {
         /// The maximum allowed length.
         limit: usize,
     },
-    /// The compactly encoded (packed) entries of a directory listing page are malformed.
-    #[error("cannot decode {field} at entry {entry}: {reason}")]
-    Packed {
-        /// The name of the field that contains the packed entries.
-        field: &'static str,
-        /// The zero-based index of the malformed entry.
-        entry: usize,
-        /// A description of the problem.
-        reason: String,
-    },
     /// A numeric field holds an unknown enum code or an out-of-range value.
     #[error("{field} has the invalid value {value}")]
     Value {
@@ -137,7 +126,6 @@ impl Classify for ConvertError {
             Self::Decode { .. } => ErrorKind::InvalidArgument,
             Self::Missing { .. } => ErrorKind::InvalidArgument,
             Self::TooLong { .. } => ErrorKind::InvalidArgument,
-            Self::Packed { .. } => ErrorKind::InvalidArgument,
             Self::Value { .. } => ErrorKind::InvalidArgument,
             Self::PlaintextSecret => ErrorKind::Internal,
         }

@@ -68,10 +68,10 @@ fn golden_samples_round_trip() {
                 let (context, command) = decode_entry(&bytes).unwrap();
                 encode_entry(&context, &command).unwrap()
             }
-            "packed_page" => {
-                let page: wire::PackedPage = decode(&bytes, MAX_OUTCOME_BYTES, "a page").unwrap();
+            "page" => {
+                let page: wire::Page = decode(&bytes, MAX_OUTCOME_BYTES, "a page").unwrap();
                 let page = Page::try_from(page).unwrap();
-                wire::PackedPage::from(&page).encode_to_vec()
+                wire::Page::from(&page).encode_to_vec()
             }
             other => panic!("unknown kind of sample: {other}"),
         };
@@ -102,8 +102,8 @@ fn samples() -> Vec<(String, Vec<u8>)> {
         encoded.push((format!("outcome.{name}"), encode_outcome(&outcome)));
     }
     for (name, page) in pages() {
-        let packed = wire::PackedPage::from(&page).encode_to_vec();
-        encoded.push((format!("packed_page.{name}"), packed));
+        let packed = wire::Page::from(&page).encode_to_vec();
+        encoded.push((format!("page.{name}"), packed));
     }
     let file = FileStatus {
         id: FileId::new(FileId::MINTED.start),
@@ -115,8 +115,8 @@ fn samples() -> Vec<(String, Vec<u8>)> {
     page.entries =
         Entries::from_statuses(page.entries.shared().clone(), std::slice::from_ref(&file)).unwrap();
     encoded.push((
-        "packed_page.with_ids".to_owned(),
-        wire::PackedPage::from(&page).encode_to_vec(),
+        "page.with_ids".to_owned(),
+        wire::Page::from(&page).encode_to_vec(),
     ));
     encoded.push((
         "outcome.attributes_set".to_owned(),

@@ -8,7 +8,6 @@ use super::ConvertError;
 use super::field::{
     limit, list, messages, optional, optional_path, optional_text, path, required, wire_limit,
 };
-use super::page::PACKED_FORMAT;
 use crate::meta::v1 as wire;
 
 impl From<&Query> for wire::Query {
@@ -29,7 +28,6 @@ impl From<&Query> for wire::Query {
                 path: path.as_str().to_owned(),
                 after: after.clone(),
                 limit: wire_limit(*limit),
-                packed: PACKED_FORMAT,
             }),
             Query::Locate { directory } => Kind::Locate(wire::QueryLocate {
                 directory: directory.get(),

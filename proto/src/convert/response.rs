@@ -18,7 +18,7 @@ impl From<&QueryResponse> for wire::QueryResult {
         let kind = match response {
             QueryResponse::Status(status) => Kind::Status(status.into()),
             QueryResponse::Absent(absent) => Kind::Absent(absent.into()),
-            QueryResponse::Page(page) => Kind::PackedPage(page.into()),
+            QueryResponse::Page(page) => Kind::Page(page.into()),
             QueryResponse::Mounts(entries) => Kind::Mounts(wire::MountList {
                 entries: messages(entries),
             }),
@@ -83,7 +83,6 @@ impl TryFrom<wire::QueryResult> for QueryResponse {
             Kind::Status(status) => Self::Status(status.try_into()?),
             Kind::Absent(absent) => Self::Absent(absent.try_into()?),
             Kind::Page(page) => Self::Page(page.try_into()?),
-            Kind::PackedPage(page) => Self::Page(page.try_into()?),
             Kind::Mounts(mounts) => Self::Mounts(list(mounts.entries, MAX_LIST_LEN, "mounts")?),
             Kind::OpenedMount(opened) => Self::OpenedMount {
                 entry: message(opened.entry, "opened_mount.entry")?,

@@ -16,7 +16,7 @@ use super::field::{
 use crate::meta::v1 as wire;
 
 const KINDS: [FileKind; 2] = [FileKind::File, FileKind::Directory];
-const PERSISTENCES: [Persistence; 3] = [
+pub(super) const PERSISTENCES: [Persistence; 3] = [
     Persistence::Persisted,
     Persistence::ToBePersisted,
     Persistence::NotPersisted,
@@ -207,7 +207,7 @@ fn kind_code(kind: FileKind) -> i32 {
     code.into()
 }
 
-fn persistence_code(persistence: Persistence) -> i32 {
+pub(super) fn persistence_code(persistence: Persistence) -> i32 {
     let code = match persistence {
         Persistence::Persisted => wire::Persistence::Persisted,
         Persistence::ToBePersisted => wire::Persistence::ToBePersisted,

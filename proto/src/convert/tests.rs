@@ -62,26 +62,24 @@ proptest! {
     }
 
     #[test]
-    fn plain_and_packed_pages_decode_to_the_same_entries(page in testing::page()) {
-        let packed = Page::try_from(encode_and_decode(wire::PackedPage::from(&page))).unwrap();
+    fn pages_round_trip(page in testing::page()) {
+        let packed = Page::try_from(encode_and_decode(wire::Page::from(&page))).unwrap();
         prop_assert_eq!(&packed, &page);
-        let plain = Page::try_from(encode_and_decode(plain_page(&page))).unwrap();
-        prop_assert!(plain.entries.statuses().eq(page.entries.statuses()));
         prop_assert!(packed.entries.statuses().eq(page.entries.statuses()));
-        assert_same_debug(&(&plain.dir, &plain.next, plain.position), &(&page.dir, &page.next, page.position))?;
+        assert_same_debug(&(&packed.dir, &packed.next, packed.position), &(&page.dir, &page.next, page.position))?;
     }
 
     #[test]
-    fn corrupt_packed_pages_do_not_panic(
+    fn corrupt_pages_do_not_panic(
         page in testing::page(),
         at in any::<prop::sample::Index>(),
         flip in 1u8..,
         count in any::<u32>(),
     ) {
-        let mut packed = wire::PackedPage::from(&page);
+        let mut packed = wire::Page::from(&page);
         let truncated = packed.entries.slice(..at.index(packed.entries.len() + 1));
-        let _ = Page::try_from(wire::PackedPage { count, ..packed.clone() });
-        let _ = Page::try_from(wire::PackedPage { entries: truncated, ..packed.clone() });
+        let _ = Page::try_from(wire::Page { count, ..packed.clone() });
+        let _ = Page::try_from(wire::Page { entries: truncated, ..packed.clone() });
         if !packed.entries.is_empty() {
             let mut bytes = packed.entries.to_vec();
             let at = at.index(bytes.len());
@@ -204,27 +202,4 @@ fn errors_for_bad_paths_and_long_strings_identify_the_field() {
         decode_command(&huge),
         Err(ConvertError::TooLong { .. })
     ));
-}
-
-#[test]
-fn list_query_is_compatible_with_servers_without_packed_pages() {
-    // An older release reads only three fields of the query and skips the rest.
-    let query = Query::List {
-        path: FsPath::new("/data").unwrap(),
-        after: Some("a".to_owned()),
-        limit: 4_096,
-        guards: Vec::new(),
-    };
-    let wire::Query {
-        kind: Some(wire::query::Kind::List(list)),
-    } = wire::Query::from(&query)
-    else {
-        panic!("expected a List query");
-    };
-    assert_eq!(list.packed, PACKED_FORMAT);
-    let earlier = wire::QueryList { packed: 0, ..list };
-    let earlier = wire::Query {
-        kind: Some(wire::query::Kind::List(earlier)),
-    };
-    assert_same_debug(&Query::try_from(earlier).unwrap(), &query).unwrap();
 }

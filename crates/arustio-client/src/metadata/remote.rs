@@ -363,7 +363,7 @@ impl MetadataClient for RemoteMetadata {
         let (target, queries) = (route_target(consistency), [query]);
         let rpc = self.query_batch(target, self.request_timeout, &queries, consistency);
         let (response, _) = rpc.await?;
-        if let Some(Kind::PackedPage(page)) = response.kind {
+        if let Some(Kind::Page(page)) = response.kind {
             return Ok(PageResponse::Page(UndecodedPage {
                 next: page.next.clone(),
                 decode: Box::new(|| Ok(Page::try_from(page).map_err(invalid_response)?.entries)),

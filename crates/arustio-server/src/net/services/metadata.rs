@@ -264,7 +264,6 @@ impl MetadataNode {
             Some(consistency) => decode_required(Some(consistency), "consistency")?,
             None => Consistency::default(),
         };
-        let packed_format = supported_packed_format(request.query.as_ref());
         let query: Query = decode_required(request.query, "the query")?;
         let more = decode_batched_queries(request.more)?;
         let options = ReadOptions {
@@ -274,16 +273,9 @@ impl MetadataNode {
                 millis => Duration::from_millis(millis),
             }),
         };
-        let response = match &self.run_query(query, options).await? {
-            QueryResponse::Page(page) if packed_format < convert::packed_format(page) => {
-                wire::QueryResult {
-                    kind: Some(wire::query_result::Kind::Page(convert::plain_page(page))),
-                }
-            }
-            other => other.into(),
-        };
+        let response = self.run_query(query, options).await?;
         Ok(wire::QueryResponse {
-            result: Some(response),
+            result: Some((&response).into()),
             more: self.run_batched_queries(more, options).await?,
         })
     }
@@ -456,15 +448,6 @@ fn check_mount(spec: &MountSpec) -> Result<(), Failure> {
     let parsed = OpenRequest::from_mount(spec, secrets, &Environment::default(), |_| None);
     let failed = |error| Failure::of(&error).on(&spec.path);
     parsed.map(drop).map_err(failed)
-}
-
-/// Returns the newest version of the compact encoding for directory listings that the client
-/// supports. Returns 0 for older clients, which do not support that encoding.
-fn supported_packed_format(query: Option<&wire::Query>) -> u32 {
-    match query.and_then(|query| query.kind.as_ref()) {
-        Some(wire::query::Kind::List(list)) => list.packed,
-        _ => 0,
-    }
 }
 
 /// Decodes the additional queries of a batch. Only `Stat` queries are allowed, because their
