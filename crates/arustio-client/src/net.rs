@@ -108,11 +108,12 @@ pub fn is_connect_error(status: &tonic::Status) -> bool {
 }
 
 /// Enables CUBIC congestion control on `stream` if its peer is a loopback address. Other
-/// connections keep the system default.
+/// connections, and all connections on other platforms than Linux, keep the system default.
 pub fn use_cubic_on_loopback(stream: &TcpStream) {
     let peer = stream.peer_addr();
     if peer.is_ok_and(|peer| peer.ip().to_canonical().is_loopback()) {
         // If CUBIC is unavailable, the system default is good enough.
+        #[cfg(target_os = "linux")]
         let _ = rustix::net::sockopt::set_tcp_congestion(stream, "cubic");
     }
 }

@@ -70,7 +70,9 @@ impl FdReader {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_RECV))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut slices = [IoSliceMut::new(buffer)];
-        let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
+        let flags = RecvFlags::DONTWAIT;
+        #[cfg(target_os = "linux")]
+        let flags = flags | RecvFlags::CMSG_CLOEXEC;
         let received = recvmsg(self.half.as_ref(), &mut slices, &mut control, flags)?;
         for message in control.drain() {
             if let RecvAncillaryMessage::ScmRights(fds) = message {

@@ -4,14 +4,15 @@
 //! and sent by [`FrameSender::run`]. Sending never awaits, so a cancelled caller cannot leave a
 //! partial frame behind, and a small response needs no task switch.
 //!
-//! Payloads are not copied in user space, and data backed by a memfd is sent with `sendfile`. A
-//! frame can carry a file descriptor, attached to its first byte. The frames of a cancelled read
-//! are dropped unless they have started sending. A single lock is held briefly during each system
-//! call, and never across an await.
+//! Payloads are not copied in user space, and on Linux, data backed by a memfd is sent with
+//! `sendfile` and a frame can carry a file descriptor, attached to its first byte. The frames of a
+//! cancelled read are dropped unless they have started sending. A single lock is held briefly
+//! during each system call, and never across an await.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, IoSlice};
+#[cfg(target_os = "linux")]
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -21,7 +22,10 @@ use arustio_proto::frame::{FrameOperation, Header};
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, Shutdown};
+use rustix::net::Shutdown;
+#[cfg(target_os = "linux")]
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+#[cfg(target_os = "linux")]
 use tokio::io::Interest;
 use tokio::net::{tcp, unix};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
@@ -40,6 +44,7 @@ pub enum WriteHalf {
     Unix(unix::OwnedWriteHalf),
 }
 
+#[cfg(target_os = "linux")]
 impl WriteHalf {
     /// Writes `slices` without blocking. `more` indicates that more data follows immediately
     /// (`MSG_MORE` on TCP).
@@ -89,7 +94,28 @@ impl WriteHalf {
             )?)
         })
     }
+}
 
+/// Other platforms send all data as ordinary writes.
+#[cfg(not(target_os = "linux"))]
+impl WriteHalf {
+    fn try_write(&self, slices: &[IoSlice<'_>], _more: bool) -> io::Result<usize> {
+        match self {
+            Self::Tcp(half) => half.try_write_vectored(slices),
+            Self::Unix(half) => half.try_write_vectored(slices),
+        }
+    }
+
+    fn try_send_file(&self, _: &File, _: u64, _: usize) -> io::Result<usize> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn try_write_with_fd(&self, _: &[IoSlice<'_>], _: &File) -> io::Result<usize> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+impl WriteHalf {
     fn shutdown(&self, how: Shutdown) {
         let socket = match self {
             Self::Tcp(half) => half.as_ref().as_fd(),
@@ -184,7 +210,7 @@ impl FrameSender {
     pub fn new(half: WriteHalf) -> Self {
         Self {
             half,
-            use_sendfile: true,
+            use_sendfile: cfg!(target_os = "linux"),
             queue: Mutex::default(),
             frames_queued: Notify::new(),
             queue_shrank: Notify::new(),

@@ -21,7 +21,7 @@ mod map;
 mod tests;
 
 use std::fmt;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use memmap2::Mmap;
 use parking_lot::Mutex;
-use rustix::io::ReadWriteFlags;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -87,8 +86,11 @@ impl fmt::Debug for LocalBlocks {
 }
 
 /// Returns the kernel's boot id, which identifies the nodes that run on this host, or `None` if it
-/// is unavailable.
+/// is unavailable. Without it, no file descriptors are shared, which only Linux supports.
 pub fn boot_id() -> Option<String> {
+    if cfg!(not(target_os = "linux")) {
+        return None;
+    }
     let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let id = id.trim();
     (!id.is_empty() && id.len() <= 64).then(|| id.to_owned())
@@ -325,9 +327,8 @@ async fn read_from_file(
     let mut buffer = buffers.take((range.end - range.start) as usize);
     let offset = shared_file.offset + range.start;
     if buffer.length() <= MAX_INLINE_READ_BYTES {
-        let slices = &mut [IoSliceMut::new(buffer.unfilled_mut(usize::MAX))];
-        let read = rustix::io::preadv2(&shared_file.file, slices, offset, ReadWriteFlags::NOWAIT);
-        buffer.advance(read.unwrap_or(0));
+        let read = read_if_cached(shared_file, offset, buffer.unfilled_mut(usize::MAX));
+        buffer.advance(read);
         if buffer.filled().len() == buffer.length() {
             return Ok(buffer.freeze());
         }
@@ -335,6 +336,19 @@ async fn read_from_file(
     let shared_file = Arc::clone(shared_file);
     let read = tokio::task::spawn_blocking(move || read_remaining(&shared_file, offset, buffer));
     read.await.map_err(io::Error::other)?
+}
+
+/// Reads as many bytes as the page cache has at `offset` without blocking, and returns their number.
+#[cfg(target_os = "linux")]
+fn read_if_cached(shared_file: &SharedBlockFile, offset: u64, buffer: &mut [u8]) -> usize {
+    let flags = rustix::io::ReadWriteFlags::NOWAIT;
+    let slices = &mut [io::IoSliceMut::new(buffer)];
+    rustix::io::preadv2(&shared_file.file, slices, offset, flags).unwrap_or(0)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn read_if_cached(_: &SharedBlockFile, _: u64, _: &mut [u8]) -> usize {
+    0
 }
 
 /// Fills the rest of `buffer`, whose first byte corresponds to `offset` in the file.

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use arustio_types::{ObjectVersion, Timestamp, UfsKey, WallClock, WriteId};
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat, XattrFlags, openat2};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat, XattrFlags};
+#[cfg(target_os = "linux")]
+use rustix::fs::{ResolveFlags, openat2};
 use rustix::io::Errno;
 
 use super::commit::STAGING_ROOT;
@@ -31,6 +33,7 @@ const LINK_XATTR: &str = "user.arustio.link";
 const RECENT_MODIFICATION_WINDOW: Duration = Duration::from_secs(2);
 /// The minimum path depth at which a directory is opened with one `openat2` call. Shallower
 /// directories are opened level by level, which is cheap and works on every kernel.
+#[cfg(target_os = "linux")]
 const MIN_OPENAT2_DEPTH: usize = 16;
 
 /// Returns the flags for opening a directory without following symbolic links.
@@ -163,7 +166,9 @@ impl Tree {
     /// directories if `create` is set.
     pub(super) fn open_directory(&self, path: &str, create: bool) -> Result<OwnedFd, Errno> {
         // One `openat2` replaces two system calls per level, but needs Linux 5.6 and may be filtered.
+        #[cfg(target_os = "linux")]
         let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
+        #[cfg(target_os = "linux")]
         if path.matches('/').count() >= MIN_OPENAT2_DEPTH
             && let Ok(dir) = openat2(&self.root, path, directory_flags(), Mode::empty(), resolve)
         {

@@ -37,6 +37,7 @@ const TRANSFER_TIMEOUTS: TransferTimeouts = TransferTimeouts {
 };
 /// How long sent data may remain unacknowledged before TCP closes the connection. This limits how
 /// late a request can still reach the store (guarantee P5).
+#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of idle connections pooled per host. It equals the maximum request concurrency.
 const MAX_IDLE_CONNECTIONS_PER_HOST: usize = 256;
@@ -60,11 +61,13 @@ fn client_with_timeouts(
     authority: &str,
     timeouts: TransferTimeouts,
 ) -> Result<HttpClient, ClientBuildError> {
-    let client = reqwest::Client::builder()
+    let builder = reqwest::Client::builder();
+    #[cfg(target_os = "linux")]
+    let builder = builder.tcp_user_timeout(TCP_USER_TIMEOUT);
+    let client = builder
         .tls_backend_preconfigured(tls_config()?)
         .http1_only()
         .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_user_timeout(TCP_USER_TIMEOUT)
         .tcp_keepalive(Duration::from_secs(15))
         .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS_PER_HOST)
         .pool_idle_timeout(Duration::from_secs(20))

@@ -22,8 +22,6 @@ use std::time::Duration;
 use arustio_proto::frame::{Flags, Header, Status};
 use arustio_types::cgroup;
 use arustio_types::cluster::NodeInfo;
-use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::io::Errno;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
@@ -36,6 +34,7 @@ use crate::block::{NodeError, NodeWrite};
 /// blocks it costs more.
 pub(crate) const MIN_FD_PASSING_BYTES: u64 = 2 << 20;
 /// The name of the memfds, as shown in `/proc`.
+#[cfg(target_os = "linux")]
 const MEMFD_NAME: &str = "arustio-fill";
 /// cgroup v1 reports "no memory limit" as a number above this value.
 const CGROUP_V1_UNLIMITED: u64 = 1 << 60;
@@ -154,7 +153,16 @@ async fn write_to_memfd(write: &NodeWrite) -> Option<File> {
     }
 }
 
+#[cfg(not(target_os = "linux"))]
 fn create_memfd() -> io::Result<File> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+#[cfg(target_os = "linux")]
+fn create_memfd() -> io::Result<File> {
+    use rustix::fs::{MemfdFlags, memfd_create};
+    use rustix::io::Errno;
+
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let fd = match memfd_create(MEMFD_NAME, flags | MemfdFlags::NOEXEC_SEAL) {
         // Kernels before Linux 6.3 do not support `MFD_NOEXEC_SEAL`.

@@ -4,17 +4,16 @@
 //! immutable, as a slice requires, and no access can fault.
 #![expect(unsafe_code, reason = "this is the only module that maps memory")]
 
+use std::fs::File;
+
 use memmap2::{Mmap, MmapOptions};
-use rustix::fs::{SealFlags, fcntl_get_seals};
 
 use crate::block::SharedBlockFile;
 
 /// Maps a block that is stored in a sealed memfd. Returns `None` for any other file, or if `mmap`
 /// fails.
 pub(super) fn map_if_sealed(shared_file: &SharedBlockFile) -> Option<Mmap> {
-    // A file that is not a memfd has no seals.
-    let seals = fcntl_get_seals(&shared_file.file).ok()?;
-    let sealed = seals.contains(SealFlags::WRITE | SealFlags::SHRINK);
+    let sealed = is_sealed(&shared_file.file);
     let length = usize::try_from(shared_file.length).ok()?;
     let long_enough = shared_file.file.metadata().ok()?.len() >= shared_file.length;
     if !sealed || !long_enough || shared_file.offset != 0 || length == 0 {
@@ -23,4 +22,17 @@ pub(super) fn map_if_sealed(shared_file: &SharedBlockFile) -> Option<Mmap> {
     // SAFETY: the file was sealed against writing and shrinking before its length was checked, and
     // seals cannot be removed. The mapped bytes therefore exist and never change.
     unsafe { MmapOptions::new().len(length).map(&shared_file.file) }.ok()
+}
+
+/// Returns whether `file` is sealed against writing and shrinking. Only a memfd has seals.
+#[cfg(target_os = "linux")]
+fn is_sealed(file: &File) -> bool {
+    use rustix::fs::{SealFlags, fcntl_get_seals};
+
+    fcntl_get_seals(file).is_ok_and(|seals| seals.contains(SealFlags::WRITE | SealFlags::SHRINK))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_sealed(_: &File) -> bool {
+    false
 }
