@@ -252,29 +252,28 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
         (index(), of(timestamp()), of(freshness())),
         (of(file_id()), of(timestamp()), any::<bool>()),
     )
-        .prop_map(|(first, second, third, fourth, fifth)| FileStatus {
-            id: fifth.0.unwrap_or(first.1.into()),
-            changed: fifth.1.unwrap_or(first.4),
-            maybe_link: fifth.2,
-            path: first.0,
-            inode: first.1,
-            kind: first.2,
-            size: first.3,
-            modified: first.4,
-            target: second.5,
-            mode: first.5,
-            owner: second.0,
-            group: second.1,
-            content: second.2.map_or(Content::None, Content::Explicit),
-            block_size: second.3,
-            source: second.4,
-            persistence: third.0,
-            mount: third.1,
-            mount_point: third.2,
-            loaded: third.3,
-            changed_at: fourth.0,
-            checked_at: fourth.1,
-            freshness: fourth.2,
+        .prop_map(|(first, second, third, fourth, fifth)| {
+            let mut status = FileStatus::new(first.0, first.1, first.2);
+            status.id = fifth.0.unwrap_or(first.1.into());
+            status.changed = fifth.1.unwrap_or(first.4);
+            status.maybe_link = fifth.2;
+            status.size = first.3;
+            status.modified = first.4;
+            status.target = second.5;
+            status.mode = first.5;
+            status.owner = second.0;
+            status.group = second.1;
+            status.content = second.2.map_or(Content::None, Content::Explicit);
+            status.block_size = second.3;
+            status.source = second.4;
+            status.persistence = third.0;
+            status.mount = third.1;
+            status.mount_point = third.2;
+            status.loaded = third.3;
+            status.changed_at = fourth.0;
+            status.checked_at = fourth.1;
+            status.freshness = fourth.2;
+            status
         })
         .boxed()
 }

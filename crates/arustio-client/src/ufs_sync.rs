@@ -215,10 +215,8 @@ impl UfsSync {
     /// [`refresh`](Self::refresh) also records whether a small file is a symbolic link. This method
     /// saves that metadata write.
     pub(crate) async fn check_version(&self, status: &FileStatus) -> Result<SyncOutcome> {
-        let status = FileStatus {
-            maybe_link: false,
-            ..status.clone()
-        };
+        let mut status = status.clone();
+        status.maybe_link = false;
         self.refresh(&status, true).await
     }
 

@@ -25,9 +25,9 @@ use arustio_client::{
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::setting::PathConf;
-use arustio_types::meta::status::{Content, FileKind, Persistence};
+use arustio_types::meta::status::FileKind;
 use arustio_types::meta::{FileStatus, Guard};
-use arustio_types::{BlockSize, ContentId, InodeId, LogIndex, ObjectVersion, Timestamp};
+use arustio_types::{ContentId, InodeId, LogIndex, ObjectVersion};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -48,30 +48,11 @@ const DEPTH: usize = 100;
 struct SyntheticFs;
 
 fn status(path: &str, kind: FileKind) -> FileStatus {
-    FileStatus {
-        path: FsPath::new(path).unwrap(),
-        inode: InodeId::new(1),
-        kind,
-        size: 0,
-        modified: Timestamp::from_millis(0),
-        mode: 0o644,
-        target: None,
-        owner: String::new(),
-        group: String::new(),
-        content: Content::None,
-        block_size: BlockSize::default(),
-        source: None,
-        persistence: Persistence::Persisted,
-        mount: None,
-        mount_point: false,
-        loaded: true,
-        changed_at: LogIndex::new(1),
-        checked_at: None,
-        freshness: None,
-        id: InodeId::new(1).into(),
-        changed: Timestamp::from_millis(0),
-        maybe_link: false,
-    }
+    let mut status = FileStatus::new(FsPath::new(path).unwrap(), InodeId::new(1), kind);
+    status.mode = 0o644;
+    status.loaded = true;
+    status.changed_at = LogIndex::new(1);
+    status
 }
 
 /// Generates the entries of a deep directory and then a wide one, each directory before its

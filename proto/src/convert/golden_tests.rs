@@ -105,12 +105,10 @@ fn samples() -> Vec<(String, Vec<u8>)> {
         let packed = wire::Page::from(&page).encode_to_vec();
         encoded.push((format!("page.{name}"), packed));
     }
-    let file = FileStatus {
-        id: FileId::new(FileId::MINTED.start),
-        changed: Timestamp::from_millis(1_800_000_000_000),
-        maybe_link: true,
-        ..status()
-    };
+    let mut file = status();
+    file.id = FileId::new(FileId::MINTED.start);
+    file.changed = Timestamp::from_millis(1_800_000_000_000);
+    file.maybe_link = true;
     let mut page = pages().remove(0).1;
     page.entries =
         Entries::from_statuses(page.entries.shared().clone(), std::slice::from_ref(&file)).unwrap();
@@ -521,15 +519,13 @@ fn change(change: NodeChange) -> Command {
 }
 
 fn pages() -> Vec<(&'static str, Page)> {
-    let dir = FileStatus {
-        path: path("/data"),
-        kind: FileKind::Directory,
-        size: 0,
-        content: Content::None,
-        source: None,
-        loaded: true,
-        ..status()
-    };
+    let mut dir = status();
+    dir.path = path("/data");
+    dir.kind = FileKind::Directory;
+    dir.size = 0;
+    dir.content = Content::None;
+    dir.source = None;
+    dir.loaded = true;
     let derivation = Derivation {
         incarnation: Incarnation::new(3),
         generation: 1,
@@ -541,42 +537,29 @@ fn pages() -> Vec<(&'static str, Page)> {
         next: Some("g".to_owned()),
         position: LogIndex::new(50),
     };
-    let usual = FileStatus {
-        content: Content::Derived(derivation),
-        ..status()
-    };
-    let unusual = FileStatus {
-        path: path("/data/g"),
-        mode: 0o600,
-        block_size: BlockSize::MIN,
-        persistence: Persistence::ToBePersisted,
-        source: Some(Source {
-            key: UfsKey::new("elsewhere"),
-            version: version(),
-        }),
-        mount: Some(MountId::new(9)),
-        checked_at: None,
-        ..status()
-    };
-    let outside = FileStatus {
-        mount: None,
-        mount_point: true,
-        ..dir.clone()
-    };
-    let outside = FileStatus {
-        path: path("/data/z"),
-        ..outside
-    };
-    let lost = FileStatus {
-        path: path("/data/l"),
-        persistence: Persistence::NotPersisted,
-        source: None,
-        ..status()
-    };
-    let link = FileStatus {
-        target: Some("../b".to_owned()),
-        ..status()
-    };
+    let mut usual = status();
+    usual.content = Content::Derived(derivation);
+    let mut unusual = status();
+    unusual.path = path("/data/g");
+    unusual.mode = 0o600;
+    unusual.block_size = BlockSize::MIN;
+    unusual.persistence = Persistence::ToBePersisted;
+    unusual.source = Some(Source {
+        key: UfsKey::new("elsewhere"),
+        version: version(),
+    });
+    unusual.mount = Some(MountId::new(9));
+    unusual.checked_at = None;
+    let mut outside = dir.clone();
+    outside.mount = None;
+    outside.mount_point = true;
+    outside.path = path("/data/z");
+    let mut lost = status();
+    lost.path = path("/data/l");
+    lost.persistence = Persistence::NotPersisted;
+    lost.source = None;
+    let mut link = status();
+    link.target = Some("../b".to_owned());
     vec![
         ("empty", page(&[])),
         ("link", page(&[link])),
@@ -586,33 +569,22 @@ fn pages() -> Vec<(&'static str, Page)> {
 }
 
 fn status() -> FileStatus {
-    FileStatus {
-        path: path("/data/f"),
-        inode: InodeId::new(30),
-        kind: FileKind::File,
-        size: 3,
-        modified: Timestamp::from_millis(1_700_000_000_000),
-        target: None,
-        mode: 0o644,
-        owner: "ada".to_owned(),
-        group: "staff".to_owned(),
-        content: Content::Explicit(ContentId::new(10)),
-        block_size: BlockSize::DEFAULT,
-        source: Some(Source {
-            key: UfsKey::new("f"),
-            version: version(),
-        }),
-        persistence: Persistence::Persisted,
-        mount: Some(MountId::new(2)),
-        mount_point: false,
-        loaded: false,
-        changed_at: LogIndex::new(44),
-        checked_at: Some(Timestamp::from_millis(1_700_000_000_001)),
-        freshness: None,
-        id: InodeId::new(30).into(),
-        changed: Timestamp::from_millis(1_700_000_000_000),
-        maybe_link: false,
-    }
+    let mut status = FileStatus::new(path("/data/f"), InodeId::new(30), FileKind::File);
+    status.size = 3;
+    status.modified = Timestamp::from_millis(1_700_000_000_000);
+    status.mode = 0o644;
+    status.owner = "ada".to_owned();
+    status.group = "staff".to_owned();
+    status.content = Content::Explicit(ContentId::new(10));
+    status.source = Some(Source {
+        key: UfsKey::new("f"),
+        version: version(),
+    });
+    status.mount = Some(MountId::new(2));
+    status.changed_at = LogIndex::new(44);
+    status.checked_at = Some(Timestamp::from_millis(1_700_000_000_001));
+    status.changed = Timestamp::from_millis(1_700_000_000_000);
+    status
 }
 
 fn effect(kind: EffectKind) -> Effect {

@@ -96,38 +96,39 @@ impl From<&FileStatus> for wire::FileStatus {
 impl TryFrom<wire::FileStatus> for FileStatus {
     type Error = ConvertError;
     fn try_from(status: wire::FileStatus) -> Result<Self, ConvertError> {
-        Ok(Self {
-            path: path(&status.path, "status.path")?,
-            inode: InodeId::new(status.inode),
-            kind: enum_from_code(status.kind, &KINDS, kind_code, "status.kind")?,
-            size: status.size,
-            modified: timestamp(status.modified),
-            mode: status.mode,
-            owner: text(status.owner, MAX_TEXT_LEN, "status.owner")?,
-            group: text(status.group, MAX_TEXT_LEN, "status.group")?,
-            content: match status.content {
-                Some(bits) => Content::Explicit(ContentId::new(bits.into())),
-                None => Content::None,
-            },
-            block_size: block_size(status.block_size_log2, "status.block_size")?,
-            source: optional(status.source)?,
-            persistence: enum_from_code(
-                status.persistence,
-                &PERSISTENCES,
-                persistence_code,
-                "status.persistence",
-            )?,
-            mount: status.mount.map(MountId::new),
-            mount_point: status.mount_point,
-            loaded: status.loaded,
-            changed_at: LogIndex::new(status.changed_at),
-            checked_at: status.checked_at.map(timestamp),
-            freshness: optional(status.freshness)?,
-            target: target(status.target, "status.target")?,
-            id: FileId::new(status.id.unwrap_or(status.inode)),
-            changed: timestamp(status.changed.unwrap_or(status.modified)),
-            maybe_link: status.maybe_link,
-        })
+        let mut converted = FileStatus::new(
+            path(&status.path, "status.path")?,
+            InodeId::new(status.inode),
+            enum_from_code(status.kind, &KINDS, kind_code, "status.kind")?,
+        );
+        converted.size = status.size;
+        converted.modified = timestamp(status.modified);
+        converted.mode = status.mode;
+        converted.owner = text(status.owner, MAX_TEXT_LEN, "status.owner")?;
+        converted.group = text(status.group, MAX_TEXT_LEN, "status.group")?;
+        converted.content = match status.content {
+            Some(bits) => Content::Explicit(ContentId::new(bits.into())),
+            None => Content::None,
+        };
+        converted.block_size = block_size(status.block_size_log2, "status.block_size")?;
+        converted.source = optional(status.source)?;
+        converted.persistence = enum_from_code(
+            status.persistence,
+            &PERSISTENCES,
+            persistence_code,
+            "status.persistence",
+        )?;
+        converted.mount = status.mount.map(MountId::new);
+        converted.mount_point = status.mount_point;
+        converted.loaded = status.loaded;
+        converted.changed_at = LogIndex::new(status.changed_at);
+        converted.checked_at = status.checked_at.map(timestamp);
+        converted.freshness = optional(status.freshness)?;
+        converted.target = target(status.target, "status.target")?;
+        converted.id = FileId::new(status.id.unwrap_or(status.inode));
+        converted.changed = timestamp(status.changed.unwrap_or(status.modified));
+        converted.maybe_link = status.maybe_link;
+        Ok(converted)
     }
 }
 

@@ -149,38 +149,18 @@ pub(crate) fn merge_for_probe(
 mod tests {
     use super::*;
     use arustio_types::meta::FileKind;
-    use arustio_types::meta::status::{Content, Persistence};
-    use arustio_types::{BlockSize, InodeId, LogIndex, Source, Timestamp, UfsKey};
+    use arustio_types::{InodeId, LogIndex, Source, Timestamp, UfsKey};
     use arustio_ufs::EntryKind;
 
     fn known(kind: FileKind, version: &str) -> FileStatus {
-        FileStatus {
-            path: FsPath::new("/m/a").unwrap(),
-            inode: InodeId::new(2),
-            kind,
-            size: 3,
-            modified: Timestamp::default(),
-            target: None,
-            mode: 0,
-            owner: String::new(),
-            group: String::new(),
-            content: Content::None,
-            block_size: BlockSize::DEFAULT,
-            source: Some(Source {
-                key: UfsKey::new("a"),
-                version: ObjectVersion::new(version),
-            }),
-            persistence: Persistence::Persisted,
-            mount: None,
-            mount_point: false,
-            loaded: false,
-            changed_at: LogIndex::new(1),
-            checked_at: None,
-            freshness: None,
-            id: InodeId::new(2).into(),
-            changed: Timestamp::default(),
-            maybe_link: false,
-        }
+        let mut status = FileStatus::new(FsPath::new("/m/a").unwrap(), InodeId::new(2), kind);
+        status.size = 3;
+        status.source = Some(Source {
+            key: UfsKey::new("a"),
+            version: ObjectVersion::new(version),
+        });
+        status.changed_at = LogIndex::new(1);
+        status
     }
 
     fn object(version: &str) -> ProbeResult {
@@ -228,10 +208,8 @@ mod tests {
             unreachable!("`object` returns a file");
         };
         let target = Some("../b".to_owned());
-        let link = FileStatus {
-            target: target.clone(),
-            ..file.clone()
-        };
+        let mut link = file.clone();
+        link.target = target.clone();
         assert_eq!(
             merge_summary(Some(&link), &ProbeResult::File(object.clone(), None)),
             None

@@ -179,30 +179,13 @@ pub(crate) fn status(
     incarnation: Incarnation,
 ) -> FileStatus {
     let mount_ctx = resolved.mount_ctx.as_ref();
-    let mut status = FileStatus {
-        path: resolved.path.clone(),
-        inode: resolved.id,
-        kind: resolved.inode.kind(),
-        size: 0,
-        modified: Timestamp::default(),
-        id: resolved.file_id(),
-        changed: resolved.inode.attributes().changed,
-        maybe_link: false,
-        target: None,
-        mode: 0,
-        owner: String::new(),
-        group: String::new(),
-        content: Content::None,
-        block_size: conf.effective_block_size(),
-        source: None,
-        persistence: Persistence::Persisted,
-        mount: mount_ctx.map(MountContext::id),
-        mount_point: resolved.is_mount_point(),
-        loaded: false,
-        changed_at: resolved.changed_at,
-        checked_at: None,
-        freshness: None,
-    };
+    let mut status = FileStatus::new(resolved.path.clone(), resolved.id, resolved.inode.kind());
+    status.id = resolved.file_id();
+    status.changed = resolved.inode.attributes().changed;
+    status.block_size = conf.effective_block_size();
+    status.mount = mount_ctx.map(MountContext::id);
+    status.mount_point = resolved.is_mount_point();
+    status.changed_at = resolved.changed_at;
     let attributes = match &resolved.inode {
         InodeRecord::File(file) => {
             status.size = file.size;

@@ -79,6 +79,7 @@ pub const fn mode_without_privileges(mode: u32) -> u32 {
 /// Equality compares the resulting content ids, so it does not matter whether an id is explicit or
 /// derived.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct FileStatus {
     /// The path by which the entry was requested.
     pub path: FsPath,
@@ -168,6 +169,35 @@ impl Freshness {
 }
 
 impl FileStatus {
+    /// Creates the status of an empty, persisted entry outside all mounts, whose id is its inode
+    /// number. The other fields are zero, empty or `false`.
+    pub fn new(path: FsPath, inode: InodeId, kind: FileKind) -> Self {
+        Self {
+            path,
+            inode,
+            id: inode.into(),
+            kind,
+            size: 0,
+            modified: Timestamp::default(),
+            changed: Timestamp::default(),
+            target: None,
+            maybe_link: false,
+            mode: 0,
+            owner: String::new(),
+            group: String::new(),
+            content: Content::None,
+            block_size: BlockSize::DEFAULT,
+            source: None,
+            persistence: Persistence::Persisted,
+            mount: None,
+            mount_point: false,
+            loaded: false,
+            changed_at: LogIndex::new(0),
+            checked_at: None,
+            freshness: None,
+        }
+    }
+
     /// Returns `true` if the entry is a directory.
     pub fn is_dir(&self) -> bool {
         self.kind == FileKind::Directory
