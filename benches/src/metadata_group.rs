@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use arustio_client::ClientConfig;
 use arustio_client::admin::Admin;
-use arustio_client::internal::entropy::Entropy;
 use arustio_testkit::cluster::{ClusterShape, LocalCluster};
 use arustio_testkit::processes::ArustioCommand;
 use tokio::time::{Instant, sleep};
@@ -69,7 +68,7 @@ impl MetadataGroup {
 
     /// Waits until the group has a leader and returns that node's name.
     pub(crate) async fn leader(&self) -> Result<String> {
-        let admin = Admin::new(&self.config(), Entropy::from_os())?;
+        let admin = Admin::new(&self.config())?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
         while Instant::now() < deadline {
             let leader = admin.group().await.ok().and_then(|group| group.leader);

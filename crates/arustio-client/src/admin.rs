@@ -5,8 +5,19 @@
 //! only if a server reported that it did not apply it. If the response is lost, the change fails
 //! with `Unknown`.
 //!
-//! Backups and dumps are implemented in `state`, consistency checks in `verify`, and block node
-//! management in `nodes`.
+//! This module requires the feature `admin`.
+//!
+//! ```no_run
+//! use arustio_client::ClientConfig;
+//! use arustio_client::admin::Admin;
+//!
+//! # async fn example() -> arustio_client::Result<()> {
+//! let admin = Admin::new(&ClientConfig::new())?;
+//! for member in admin.group().await?.members {
+//!     println!("{} at {}: {:?}", member.id, member.address, member.role);
+//! }
+//! # Ok(()) }
+//! ```
 
 mod nodes;
 mod state;
@@ -52,6 +63,7 @@ pub struct Admin {
 
 /// The status of the Raft group of metadata servers, as reported by one of its members.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
 pub struct MetadataGroup {
     /// The address (`host:port`) to which the request was sent.
     pub server: String,
@@ -79,6 +91,7 @@ pub struct MetadataGroup {
 
 /// A metadata server that is a member of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
 pub struct GroupMember {
     /// The member ID.
     pub id: NodeId,
@@ -106,6 +119,7 @@ impl GroupMember {
 
 /// The role of a metadata server in the Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum GroupRole {
     /// The leader, which orders all changes.
     Leader,
@@ -132,6 +146,7 @@ impl GroupRole {
 
 /// A member's log replication progress, as tracked by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
 pub struct GroupProgress {
     /// The index of the last log entry that the member is known to have.
     pub matched: LogIndex,
@@ -143,6 +158,7 @@ pub struct GroupProgress {
 
 /// A membership change of the Raft group, to be passed to [`Admin::change`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum GroupChange {
     /// Adds a new member as a learner, which replicates the log but does not vote.
     Add {
@@ -167,6 +183,7 @@ pub enum GroupChange {
 
 /// A Raft snapshot that was created by [`Admin::snapshot`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CreatedSnapshot {
     /// The member ID of the server that created the snapshot.
     pub created_by: NodeId,
@@ -180,8 +197,8 @@ impl Admin {
     ///
     /// # Errors
     /// Returns `InvalidArgument` if an address is malformed.
-    pub fn new(config: &ClientConfig, entropy: Entropy) -> Result<Self> {
-        let entropy = Arc::new(entropy);
+    pub fn new(config: &ClientConfig) -> Result<Self> {
+        let entropy = Arc::new(Entropy::from_os());
         Ok(Self {
             router: LeaderRouter::new(config, Arc::clone(&entropy))?,
             client: entropy.bits(),

@@ -41,12 +41,30 @@ use crate::write::{WriteDependencies, WritePath};
 /// [`Builder::new`] with [`addresses`](Builder::addresses).
 ///
 /// # Errors
-/// Returns `Unavailable` within a few seconds if no server responds.
+/// Returns `InvalidArgument` if an address is not of the form `host:port`, and `Unavailable` within
+/// a few seconds if no server responds.
 pub async fn connect(address: &str) -> Result<Client> {
     Builder::new().addresses(address.split(',')).connect().await
 }
 
-/// A builder for [`Client`], for callers that need non-default settings or components.
+/// A builder for [`Client`], for callers that need non-default settings.
+///
+/// # Examples
+/// ```no_run
+/// use std::time::Duration;
+///
+/// use arustio_client::{Builder, ClientConfig};
+///
+/// # async fn example() -> arustio_client::Result<()> {
+/// let mut config = ClientConfig::new().request_timeout(Duration::from_secs(10));
+/// config.read.replicas = 2;
+/// let fs = Builder::new()
+///     .addresses(["meta1:7411", "meta2:7411", "meta3:7411"])
+///     .config(config)
+///     .connect()
+///     .await?;
+/// # Ok(()) }
+/// ```
 pub struct Builder {
     config: ClientConfig,
     /// Overrides `config.addresses`.
@@ -365,5 +383,22 @@ impl fmt::Debug for Builder {
             .field("config", &self.config)
             .field("addresses", &self.addresses)
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_isolated_builder_ignores_the_process_and_its_host() {
+        let (name, value) = ("CARGO_PKG_NAME", env!("CARGO_PKG_NAME"));
+        for builder in [Builder::new(), Builder::default()] {
+            assert_eq!(builder.environment.get(name), Some(value));
+            assert_eq!(builder.system_id, boot_id());
+        }
+        let isolated = Builder::isolated();
+        assert_eq!(isolated.environment.get(name), None);
+        assert_eq!(isolated.system_id, None);
     }
 }

@@ -91,7 +91,7 @@ impl Client {
     /// Shuts down this client and all of its clones: waits for dropped writers to be aborted, waits
     /// up to `read.fill_linger` for cache fills, and closes the session.
     ///
-    /// Afterward, every operation fails with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
+    /// Afterward, every operation, also on open files, fails with `Closed`.
     /// Calling `close` again has no effect. Dropping a client without closing it loses no
     /// acknowledged change, but other clients may have to wait for its session to expire before they
     /// can write the files that it was writing.

@@ -49,11 +49,11 @@ pub struct ClientConfig {
     pub session_ttl: Duration,
     /// How long a store, or a proxy in front of it, may keep executing a request after the client
     /// has disconnected. A request that got no response is considered expired this long after its
-    /// deadline (see P5 in `docs/semantics.md`). At most 15 minutes. Default: 20 s.
+    /// deadline. At most 15 minutes. Default: 20 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub late_request: Duration,
     /// How long an operation waits for earlier unfinished writes, renames or deletes of the same
-    /// store keys, which must finish first (see P2 in `docs/semantics.md`). Default: 90 s.
+    /// store keys, which must finish first. Default: 90 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub pending_wait: Duration,
     /// How long an operation waits for another client's unfinished write before it fails as busy.
@@ -159,10 +159,10 @@ pub enum Verify {
 #[non_exhaustive]
 pub struct ReadConfig {
     /// The size and alignment of the range that a small random read fetches from the store on a
-    /// cache miss (see R6 in `docs/semantics.md`). Must be a power of two. Default: 256 KiB.
+    /// cache miss. Must be a power of two. Default: 256 KiB.
     pub min_fetch: ByteSize,
     /// The largest object that an uncached sequential read fetches from the store with a single
-    /// request (see R6 in `docs/semantics.md`). Default: 16 MiB.
+    /// request. Default: 16 MiB.
     pub whole_object: ByteSize,
     /// The size of each store request of a large uncached read. At least 64 KiB. Default: 8 MiB.
     pub part: ByteSize,
@@ -211,8 +211,8 @@ pub struct WriteConfig {
     pub part: ByteSize,
     /// The maximum number of parts that one writer uploads concurrently. At least 1. Default: 8.
     pub parallel: usize,
-    /// The maximum amount of data that one writer buffers (see W5 in `docs/semantics.md`). Must be
-    /// at least `part`. Default: 64 MiB.
+    /// The maximum amount of data that one writer buffers. Must be at least `part`. Default: 64
+    /// MiB.
     pub buffer: ByteSize,
     /// The maximum total size of the parts that all writers of the client have in flight to one
     /// store. A value below `buffer` is treated as `buffer`. Default: 96 MiB.
@@ -226,7 +226,7 @@ pub struct WriteConfig {
 pub struct SyncConfig {
     /// The maximum number of times that one operation checks the same path in the store. The
     /// metadata service requests such a check when its metadata is too old to accept or reject the
-    /// operation (see L3 in `docs/semantics.md`). At the limit, the operation fails. Default: 8.
+    /// operation. At the limit, the operation fails. Default: 8.
     pub max_rounds: usize,
     /// The maximum number of concurrent store listings in a recursive sync. At least 1. Default: 8.
     pub parallel: usize,

@@ -1,6 +1,6 @@
 //! The [`FileSystem`] trait with its readers, writers, options and results.
 //!
-//! The CLI, applications and the tests' reference model all use this trait. It deliberately has no
+//! The FUSE mount, the copy engine and applications all use this trait. It deliberately has no
 //! handle table, no working directory and no locks. Paths are validated once, when an [`FsPath`] is
 //! created, and an open file is an ordinary Rust value.
 //!
@@ -35,12 +35,11 @@ pub use options::{
 
 use crate::error::Result;
 
-/// A file system that presents one namespace over object stores.
+/// The operations on files and directories, with options. [`Client`](crate::Client) implements it.
 ///
 /// # Contract
 ///
-/// *Concurrency.* Any task of a tokio runtime may call the methods, also concurrently. Share the
-/// file system in an `Arc`.
+/// *Concurrency.* Any task of a tokio runtime may call the methods, also concurrently.
 ///
 /// *Durability and visibility.* An operation that returned success has been applied, is
 /// linearizable, and is as durable as the file's write type specifies. A mutation has also been
@@ -48,7 +47,10 @@ use crate::error::Result;
 ///
 /// *Errors.* [`FsError::kind`](crate::FsError::kind) determines how to handle an error.
 /// [`ErrorKind::Unknown`](arustio_types::ErrorKind::Unknown) means that the outcome could not be
-/// determined: check the path before retrying.
+/// determined: check the path before retrying. In addition to the errors that it lists, every
+/// method can fail with `Unavailable` or `Timeout` if the cluster or the store does not respond,
+/// `PermissionDenied` or `Unauthenticated` if either rejects the caller, and `Closed` after
+/// [`Client::close`](crate::Client::close).
 ///
 /// *Guards.* A [`Guard`] requires that a path still resolves to a given file or directory. A
 /// request with guards returns only results, including errors, that were reached while all of them
@@ -64,8 +66,7 @@ use crate::error::Result;
 /// are completed later, by this client or by another.
 #[async_trait]
 pub trait FileSystem: Send + Sync + fmt::Debug {
-    /// Opens a file for reading. The reader is pinned to one version of the file (see R1 in
-    /// `docs/semantics.md`).
+    /// Opens a file for reading. The reader is pinned to one version of the file.
     ///
     /// Symbolic links are never followed, in any path component. Reading a link returns its target.
     ///
@@ -79,6 +80,19 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Returns `AlreadyExists` if the file exists and [`CreateOptions::overwrite`] is not set, and
     /// `ReadOnly` in a read-only mount. A conflict with another writer may be detected only at the
     /// commit.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use arustio_client::{CreateOptions, FileSystem, FsPath};
+    ///
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// // Only one of several clients that race to create this file succeeds.
+    /// let path = FsPath::new("/data/jobs/7/owner")?;
+    /// let mut file = fs.create_with(&path, CreateOptions::new().parents(true)).await?;
+    /// file.write("worker-3".into()).await?;
+    /// file.commit().await?;
+    /// # Ok(()) }
+    /// ```
     async fn create_with(
         &self,
         path: &FsPath,
@@ -88,8 +102,11 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Creates a symbolic link at `path` and returns its status.
     ///
     /// `target` is stored verbatim as [`FileStatus::target`] and need not exist. In all other
-    /// respects a link behaves like a small file, so this fails in the same cases as
-    /// [`create_with`](Self::create_with).
+    /// respects a link behaves like a small file.
+    ///
+    /// # Errors
+    /// Fails like [`create_with`](Self::create_with), and with `InvalidPath` if `target` is empty
+    /// or longer than 4,095 bytes.
     async fn symlink_with(
         &self,
         target: &str,
@@ -106,19 +123,38 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 
     /// Returns the current status and path of a directory, as [`stat`](Self::stat) would.
     ///
-    /// Fails with `NotFound` if the directory was deleted, including as part of a tree or by an
+    /// # Errors
+    /// Returns `NotFound` if the directory was deleted, including as part of a tree or by an
     /// unmount, or if the inode is not a directory.
     async fn locate(&self, directory: InodeId) -> Result<FileStatus>;
 
     /// Returns a stream of a directory's entries, sorted by name.
     ///
     /// With [`ListOptions::recursive`], the stream includes all descendants, each directory before
-    /// its entries. If `path` is a file, it contains only that file. The stream ends after the
-    /// first error, such as `NotFound` for a path that does not exist.
+    /// its entries. If `path` is a file, it contains only that file.
+    ///
+    /// # Errors
+    /// The stream ends after the first error, such as `NotFound` for a path that does not exist.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use arustio_client::{FileSystem, FsPath, ListOptions};
+    /// use futures::TryStreamExt;
+    ///
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// let mut entries = fs.list(&FsPath::new("/data")?, ListOptions::new().recursive(true));
+    /// while let Some(entry) = entries.try_next().await? {
+    ///     println!("{}", entry.path);
+    /// }
+    /// # Ok(()) }
+    /// ```
     fn list(&self, path: &FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>>;
 
     /// Returns the number of files and directories at and below `path`, and the total size of the
     /// files.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist.
     async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage>;
 
     /// Creates a directory, along with its marker object in the store, and returns its status.
@@ -130,13 +166,12 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 
     /// Renames a file or directory within one mount.
     ///
-    /// The rename is atomic in the namespace (guarantee N4). The objects in the
-    /// store are moved afterward, as selected by [`RenameOptions::objects`].
+    /// The rename is atomic in the namespace. The objects in the store are moved afterward, as
+    /// selected by [`RenameOptions::objects`].
     ///
     /// # Errors
     /// Returns `NotFound` if `from` does not exist, and `AlreadyExists` if `to` is a file and
-    /// [`RenameOptions::replace`] is not set. Renaming a mount point or across mounts is rejected
-    /// (guarantee N7).
+    /// [`RenameOptions::replace`] is not set. Renaming a mount point or across mounts is rejected.
     async fn rename_with(
         &self,
         from: &FsPath,
@@ -149,7 +184,7 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// # Errors
     /// Returns `NotFound` if the path does not exist, and `NotEmpty` if it is a directory with
     /// entries and [`DeleteOptions::recursive`] is not set. Deleting a mount point, or a tree that
-    /// contains one, is rejected (guarantee N7).
+    /// contains one, is rejected.
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary>;
 
     /// Changes the mode, owner, group or modification time of `path`. Attributes that are not set
@@ -164,9 +199,11 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     }
 
     /// Changes the mode, owner, group or modification time of `path`, and returns the resulting
-    /// status. Fails with `Moved` if a path in `guards` no longer resolves to its expected id.
-    /// Fails with `Conflict` if an attribute that is set in `expected` differs from the current
-    /// value.
+    /// status.
+    ///
+    /// # Errors
+    /// Returns `Moved` if a path in `guards` no longer resolves to its expected id, and `Conflict`
+    /// if an attribute that is set in `expected` differs from the current value.
     async fn update_attributes(
         &self,
         path: &FsPath,
@@ -181,8 +218,8 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 /// # Contract
 ///
 /// Every read returns bytes of the version that [`status`](Self::status) describes, or fails with
-/// [`ErrorKind::Stale`](arustio_types::ErrorKind::Stale) (guarantee R1). Calls may
-/// run concurrently. It is safe to drop a future or the reader at any point.
+/// [`ErrorKind::Stale`](arustio_types::ErrorKind::Stale). Calls may run concurrently. It is safe to
+/// drop a future or the reader at any point.
 #[async_trait]
 pub trait FileReader: Send + Sync + fmt::Debug {
     /// Returns the status of the file as of when it was opened.
@@ -202,6 +239,9 @@ pub trait FileReader: Send + Sync + fmt::Debug {
     /// any size.
     ///
     /// The range is clamped to the file's length, so `0..u64::MAX` reads the whole file.
+    ///
+    /// # Errors
+    /// Fails like [`read_at`](Self::read_at). The stream ends after the first error.
     fn stream(&self, range: Range<u64>) -> BoxStream<'static, Result<Bytes>>;
 
     /// Returns this reader's statistics so far, such as the bytes read from the cache and from the
@@ -214,10 +254,10 @@ pub trait FileReader: Send + Sync + fmt::Debug {
 ///
 /// # Contract
 ///
-/// [`write`](Self::write) buffers at most `write.buffer` bytes and waits while the buffer is full
-/// (guarantee W5). After a `write` has failed or its future was dropped, the
-/// writer can only be [aborted](Self::abort) or dropped. Dropping a writer without committing
-/// aborts it in the background, and [`Client::close`](crate::Client::close) waits for that.
+/// [`write`](Self::write) buffers at most `write.buffer` bytes and waits while the buffer is full.
+/// After a `write` has failed or its future was dropped, the writer can only be
+/// [aborted](Self::abort) or dropped. Dropping a writer without committing aborts it in the
+/// background, and [`Client::close`](crate::Client::close) waits for that.
 ///
 /// Dropping the future of `commit` also aborts the write while parts are still being uploaded. Once
 /// the final request is in flight it cannot be canceled. The commit then continues in the
@@ -229,11 +269,18 @@ pub trait FileReader: Send + Sync + fmt::Debug {
 #[async_trait]
 pub trait FileWriter: Send + fmt::Debug {
     /// Appends `bytes` to the file, waiting while the write buffer is full.
+    ///
+    /// # Errors
+    /// Returns the store's error if the upload of an earlier part failed, and `InvalidArgument`
+    /// after an earlier `write` failed or was canceled.
     async fn write(&mut self, bytes: Bytes) -> Result<()>;
 
     /// Appends bytes that are identical to those at the same offset in the version given by
     /// [`CreateOptions::replaces`]. If the store supports it, they are copied on the server side
     /// instead of being uploaded again.
+    ///
+    /// # Errors
+    /// Fails like [`write`](Self::write).
     async fn write_unchanged(&mut self, bytes: Bytes) -> Result<()> {
         self.write(bytes).await
     }
@@ -250,10 +297,14 @@ pub trait FileWriter: Send + fmt::Debug {
     ///
     /// # Errors
     /// Returns `AlreadyExists` or `Conflict` if another writer created or replaced the file first,
-    /// and `Unknown` if the outcome could not be determined (guarantee W2).
+    /// and `Unknown` if the outcome could not be determined.
     async fn commit(self: Box<Self>) -> Result<Committed>;
 
     /// Cancels the write, leaving no directory entry, object or multipart upload behind.
+    ///
+    /// # Errors
+    /// Fails if the store or the metadata service is unavailable. The file still does not appear,
+    /// and recovery removes what is left.
     async fn abort(self: Box<Self>) -> Result<()>;
 
     /// Returns this writer's statistics so far: bytes accepted, store requests and cached blocks.

@@ -18,6 +18,7 @@ pub mod metadata {
     pub use crate::metadata::*;
 }
 
+#[cfg(target_os = "linux")]
 pub mod mount_table {
     pub use crate::mount_table::*;
 }

@@ -1,29 +1,59 @@
 //! The client library of Arustio, a distributed file system with one namespace over object stores
 //! and a shared block cache.
 //!
-//! Create a [`Client`] with [`connect`], or with a [`Builder`] to
-//! change its settings.
+//! ```no_run
+//! #[tokio::main]
+//! async fn main() -> arustio_client::Result<()> {
+//!     let fs = arustio_client::connect("127.0.0.1:7411").await?;
+//!     fs.write("/data/greeting", "hello").await?;
+//!     assert_eq!(fs.read_to_string("/data/greeting").await?, "hello");
+//!     fs.close().await
+//! }
+//! ```
+//!
+//! - [`Client`] has one-call methods that are named as in `tokio::fs`. Create one with [`connect`],
+//!   or with a [`Builder`] to change its [settings](config).
+//! - [`FileSystem`] has the same operations with options. [`MountControl`], [`CacheControl`] and
+//!   [`RecoveryControl`] manage mounts, the cache and unfinished operations.
+//! - [`blocking`] is for programs that are not async.
+//! - Every operation returns an [`FsError`], whose [`ErrorKind`] determines how to handle it.
 //!
 //! A client resolves paths through the metadata service and transfers data itself. It reads from
-//! the block nodes while they are healthy, falls back to the object store otherwise, and writes
-//! through to the store. It holds no authoritative state, so dropping it at any point loses no
-//! acknowledged change.
+//! the *block nodes*, which cache file contents, and falls back to the *store*: the bucket or
+//! directory behind a mount. It writes through to the store. It holds no authoritative state, so
+//! dropping it at any point loses no acknowledged change.
 //!
-//! ```no_run
-//! # async fn example() -> arustio_client::Result<()> {
-//! let fs = arustio_client::connect("127.0.0.1:7411").await?;
-//! fs.write("/data/greeting", "hello").await?;
-//! assert_eq!(fs.read_to_string("/data/greeting").await?, "hello");
-//! fs.close().await
-//! # }
-//! ```
+//! # Guarantees
+//!
+//! - A reader returns bytes of a single version of a file, or fails with [`ErrorKind::Stale`].
+//! - A file appears atomically when it is committed, and is in the store by then.
+//! - Changes through Arustio are linearizable. Changes that other applications make directly in a
+//!   store become visible within the path's `sync.interval`.
+//!
+//! A label such as (R1) in the documentation of [`types`] is the number of a guarantee in
+//! `docs/semantics.md` of the source repository, which states all of them precisely.
+//!
+//! # Cargo features
+//!
+//! No feature is enabled by default.
+//!
+//! - `admin`: the module `admin`, which manages the metadata servers, block nodes and backups.
+//! - `tree`: the module `tree`, which copies and mirrors trees, also to and from the local disk.
+//!
+//! # Platform support
+//!
+//! The crate is tested on Linux. It also compiles for macOS, but is not tested there. On macOS,
+//! `tree` is not available, and blocks of a node on the same host are read through sockets instead
+//! of shared file descriptors. Windows is not supported.
 // The only unsafe code is the memory mapping in `block::local::map`.
 #![deny(unsafe_code)]
 #![warn(unnameable_types)]
 
+#[cfg(feature = "admin")]
 pub mod admin;
 mod bandwidth_limiter;
 mod block;
+pub mod blocking;
 mod budget;
 mod builder;
 mod cache;
@@ -37,6 +67,11 @@ mod fs;
 #[doc(hidden)]
 pub mod internal;
 mod metadata;
+#[cfg(target_os = "linux")]
+#[cfg_attr(
+    not(feature = "tree"),
+    expect(dead_code, reason = "only `tree` uses all of it")
+)]
 mod mount_table;
 mod mounts;
 mod namespace;
@@ -46,6 +81,7 @@ mod setters;
 mod store_retry;
 mod tasks;
 mod token;
+#[cfg(all(feature = "tree", target_os = "linux"))]
 pub mod tree;
 mod ufs_sync;
 mod usage_reporter;
@@ -55,7 +91,7 @@ mod write;
 pub use arustio_types as types;
 pub use arustio_types::meta::command::{AttributeChange, Principal};
 pub use arustio_types::meta::{FileKind, FileStatus, Guard};
-pub use arustio_types::{ByteSize, ErrorKind, FsPath};
+pub use arustio_types::{ByteSize, ErrorKind, FsPath, InvalidPath};
 pub use arustio_ufs::registry::Environment;
 pub use arustio_ufs::uri::UfsUri;
 pub use builder::{Builder, connect};

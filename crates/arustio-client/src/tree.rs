@@ -8,6 +8,8 @@
 //! [`place`] defines sources and targets, [`plan`] maps each source to its target, and [`copy`]
 //! executes the copy. [`mirror`] copies only what differs, [`local`] reads and writes the local
 //! disk, and [`pattern`] matches glob patterns.
+//!
+//! This module requires the feature `tree`, and Linux.
 
 pub mod copy;
 pub mod local;
@@ -61,6 +63,7 @@ const MAX_CONSECUTIVE_FAILURES: usize = 100;
 
 /// A progress event of a tree operation, passed to the callback of [`TreeRunner::new`].
 #[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
 pub enum TreeEvent<'a> {
     /// The number of bytes that were transferred since the previous `Bytes` event.
     Bytes(u64),
@@ -79,6 +82,7 @@ pub enum TreeEvent<'a> {
 
 /// The counters and errors of a tree operation.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct TreeSummary {
     /// The number of entries that were successfully copied, renamed, deleted or changed.
     pub done: u64,

@@ -87,7 +87,10 @@ fn find_cycles(library: &str, sources: &[Source]) -> Vec<Finding> {
 pub(super) fn unique_public_type_names(sources: &[Source]) -> Vec<Finding> {
     let mut known: BTreeMap<&str, &Source> = BTreeMap::new();
     let mut findings = Vec::new();
-    let libraries = |source: &&Source| source.is_rust() && source.path.contains("/src/");
+    // A `blocking` module mirrors the async API, and by convention uses the same names.
+    let libraries = |source: &&Source| {
+        source.is_rust() && source.path.contains("/src/") && !source.path.contains("/src/blocking")
+    };
     for source in sources.iter().filter(libraries) {
         for line in source.code_lines() {
             let Some(name) = public_type(line.text) else {

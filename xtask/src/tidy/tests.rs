@@ -261,6 +261,7 @@ fn duplicate_public_type_names_are_reported() {
             "pub enum Page { A }\npub type Result = ();\nstruct Own;",
         ),
         ("b/tests/all.rs", "pub struct Page;"),
+        ("b/src/blocking.rs", "pub struct Page;"),
     ];
     check(
         modules::unique_public_type_names,

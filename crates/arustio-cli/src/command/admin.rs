@@ -10,7 +10,6 @@ mod report;
 
 use arustio_client::FsError;
 use arustio_client::admin::{Admin, GroupChange, GroupMember, MetadataGroup};
-use arustio_client::internal::entropy::Entropy;
 use arustio_client::types::{LogIndex, NodeId};
 use serde_json::{Value, json};
 
@@ -27,7 +26,7 @@ pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsErr
         return Err(metadata::online_restore_error(file));
     }
     let config = config::load(global)?;
-    let admin = Admin::new(&config, Entropy::from_os())?;
+    let admin = Admin::new(&config)?;
     let mut out = Output::new(global.json);
     let result = match verb {
         AdminCommand::Raft { verb } => raft(&admin, &mut out, verb).await,

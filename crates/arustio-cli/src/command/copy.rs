@@ -91,7 +91,7 @@ pub(crate) async fn copy(
             let from = format_read_sources(bytes, read);
             progress.print_line(&format!("{}: {from}", printable(to)));
         }
-        TreeEvent::Copied { .. } | TreeEvent::Removed(_) => {}
+        _ => {}
     };
     let runner = TreeRunner::new(fs, threads(args.threads), &on_event).keep_links(args.links);
     let options = CopyOptions::new()
@@ -149,7 +149,7 @@ pub(crate) async fn mirror(
         TreeEvent::Removed(name) if print_paths => {
             progress.print_line(&format!("remove {}", printable(name)))
         }
-        TreeEvent::Copied { .. } | TreeEvent::Removed(_) => {}
+        _ => {}
     };
     let runner = TreeRunner::new(fs, threads(args.threads), &on_event).keep_links(args.links);
     let (from, to) = (parse_location(&args.from)?, parse_location(&args.to)?);

@@ -19,6 +19,7 @@ use crate::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 
 /// The block nodes of a cluster, as returned by [`Admin::nodes`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
 pub struct BlockNodes {
     /// All block nodes, including removed ones, ordered by node ID.
     pub nodes: Vec<BlockNode>,
@@ -29,6 +30,7 @@ pub struct BlockNodes {
 
 /// The status of one block node (cache server).
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
 pub struct BlockNode {
     /// The node's replicated record in the metadata service.
     pub entry: NodeEntry,
@@ -62,6 +64,7 @@ impl BlockNode {
 
 /// The usage and hit counters of one cache tier (memory or disk) of a block node.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
 pub struct NodeTier {
     /// The tier's name: `memory` or `disk`.
     pub name: String,

@@ -42,6 +42,7 @@ pub struct BackupStream {
 
 /// A description of a metadata backup that was downloaded completely.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CompletedBackup {
     /// The member ID of the server that created the backup.
     pub created_by: NodeId,

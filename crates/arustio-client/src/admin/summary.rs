@@ -13,6 +13,7 @@ use crate::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 
 /// Cluster-wide statistics, as returned by [`Admin::summary`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
 pub struct ClusterSummary {
     /// The usage counters that clients have reported to the current leader since that server
     /// started.

@@ -29,6 +29,7 @@ const VERIFY_OPERATION: &str = "verify the metadata";
 
 /// The result of one metadata server's consistency check of its own state.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct StateReport {
     /// The index of the last log entry that the checked state includes.
     pub index: LogIndex,
@@ -67,6 +68,7 @@ impl StateReport {
 
 /// The result of checking one member during [`Admin::verify`].
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct MemberCheck {
     /// The member ID.
     pub id: NodeId,
@@ -78,6 +80,7 @@ pub struct MemberCheck {
 
 /// The state hashes of several metadata servers at the same log index.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
 pub struct StateHashes {
     /// The log index at which the hashes were taken.
     pub index: LogIndex,
@@ -124,6 +127,7 @@ impl StateHashes {
 /// The result of [`Admin::verify`]. Call [`verdict`](Self::verdict) to turn it into success or an
 /// error.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Verification {
     /// The result for each checked member, ordered by member ID.
     pub members: Vec<MemberCheck>,

@@ -33,20 +33,37 @@ pub trait MountControl: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// Fails if the URI or an option is invalid or the store cannot be accessed. Returns `Conflict`
-    /// if the store overlaps that of another mount and both are writable (see N7 in
-    /// `docs/semantics.md`).
+    /// if the store overlaps that of another mount and both are writable.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use arustio_client::{FsPath, MountControl, MountRequest};
+    ///
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// let request = MountRequest::new(FsPath::new("/warehouse")?, "s3://warehouse/tables")
+    ///     .option("endpoint", "http://127.0.0.1:9000")
+    ///     .readonly(true);
+    /// fs.mount(request).await?;
+    /// # Ok(()) }
+    /// ```
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome>;
 
     /// Replaces the options and credentials of an existing mount, after testing access to the store
     /// with them. Secrets that `request` omits keep their values.
+    ///
+    /// # Errors
+    /// Fails like [`mount`](Self::mount), and if nothing is mounted at the path.
     async fn update_mount(&self, request: MountRequest) -> Result<MountOutcome>;
 
     /// Runs the store checks of [`mount`](Self::mount) and returns their results, without mounting
     /// anything.
+    ///
+    /// # Errors
+    /// Fails if the URI or an option is invalid or the store cannot be accessed.
     async fn check_mount(&self, request: MountRequest) -> Result<MountCheck>;
 
     /// Removes the mount at `path` from the namespace, together with its metadata and cached
-    /// blocks. The objects in the store are never touched (guarantee N8).
+    /// blocks. The objects in the store are never touched.
     ///
     /// # Errors
     /// Returns `Conflict` if the mount has unfinished writes or pending store operations, unless
@@ -54,24 +71,40 @@ pub trait MountControl: Send + Sync + fmt::Debug {
     async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary>;
 
     /// Returns all mounts, sorted by path.
+    ///
+    /// # Errors
+    /// Returns `Unavailable` if the metadata service does not respond.
     async fn mounts(&self) -> Result<Vec<MountEntry>>;
 
     /// Returns the settings of a path: those set on the path itself, and the effective ones
     /// including inherited values.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist.
     async fn conf(&self, path: &FsPath) -> Result<PathConfView>;
 
     /// Changes the settings of a path: applies the values in `set`, and removes the settings whose
     /// canonical keys are in `unset`.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and `InvalidArgument` for an invalid key or
+    /// value.
     async fn set_conf(&self, path: &FsPath, set: PathConf, unset: Vec<String>) -> Result<()>;
 
     /// Refreshes the metadata of `path` from the store now, regardless of `sync.interval`, and
     /// returns counts of the changes found.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and the store's error if a listing fails.
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary>;
 
     /// Lists the store below `path` and returns a stream of the keys that are not valid paths, and
-    /// so are missing from the namespace (guarantee U3).
+    /// so are missing from the namespace.
     ///
     /// `path` need not exist, because deleting a directory leaves such keys in the store.
+    ///
+    /// # Errors
+    /// The stream ends with the store's error if a listing fails.
     fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>>;
 }
 
@@ -91,9 +124,29 @@ pub trait CacheControl: Send + Sync + fmt::Debug {
     /// it from the store.
     ///
     /// If a file is reported without an error, the nodes that own its blocks have acknowledged all
-    /// of its data. The failure of one file is reported in its [`LoadedFile`] and does not stop the
-    /// load, whereas an `Err` item ends the stream. Dropping the stream cancels the load; data that
-    /// was already loaded stays cached.
+    /// of its data. The failure of one file is reported in its [`LoadedFile`](crate::LoadedFile)
+    /// and does not stop the load.
+    ///
+    /// Dropping the stream cancels the load; data that was already loaded stays cached.
+    ///
+    /// # Errors
+    /// An `Err` item ends the stream. It means that the load as a whole cannot proceed, for example
+    /// because an option is invalid.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use arustio_client::{CacheControl, FsPath, LoadEvent, LoadOptions};
+    /// use futures::TryStreamExt;
+    ///
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// let mut events = fs.load(vec![FsPath::new("/data/train")?], LoadOptions::new());
+    /// while let Some(event) = events.try_next().await? {
+    ///     if let LoadEvent::File(file) = event {
+    ///         println!("{}: {:?}", file.path, file.error);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     fn load(
         &self,
         paths: Vec<FsPath>,
@@ -102,16 +155,26 @@ pub trait CacheControl: Send + Sync + fmt::Debug {
 
     /// Evicts the cached blocks of all files at and below `path`. The files themselves are not
     /// changed.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist. Block nodes that do not respond are only
+    /// counted in the result.
     async fn free(&self, path: &FsPath) -> Result<FreeSummary>;
 
     /// Returns how many bytes of each file are cached on block nodes, in the order of `files`.
     ///
     /// An element is `None` for a directory, or if the amount cannot be determined. The values are
     /// estimates while other clients read or write.
+    ///
+    /// # Errors
+    /// Fails only with `Closed`.
     async fn cached_bytes(&self, files: &[FileStatus]) -> Result<Vec<Option<u64>>>;
 
     /// Returns which block nodes own the blocks of a file, and how much of the file each node has
     /// cached. The amounts are estimates while other clients read or write.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and `IsADirectory` if it is a directory.
     async fn location(&self, path: &FsPath) -> Result<FileLocation>;
 }
 
@@ -127,6 +190,9 @@ pub trait CacheControl: Send + Sync + fmt::Debug {
 pub trait RecoveryControl: Send + Sync + fmt::Debug {
     /// Returns the unfinished writes, pending store operations and reports of lost files, oldest
     /// first.
+    ///
+    /// # Errors
+    /// Returns `Unavailable` if the metadata service does not respond.
     async fn pending(&self) -> Result<Vec<PendingItem>>;
 
     /// Completes all unfinished writes and pending store operations that no client is executing,
@@ -134,13 +200,19 @@ pub trait RecoveryControl: Send + Sync + fmt::Debug {
     /// back to the old path.
     ///
     /// If a client gave up an operation after a request that got no response, the store may still
-    /// execute that request. This waits up to `pending_wait` for such requests to expire (see P5 in
-    /// `docs/semantics.md`).
+    /// execute that request. This waits up to `pending_wait` for such requests to expire.
+    ///
+    /// # Errors
+    /// Fails if the pending operations cannot be listed. Failures of individual operations are in
+    /// the report.
     async fn settle_pending(&self) -> Result<PendingReport>;
 
-    /// Removes reports of files that a rename could not move ([`PendingKind::LostFile`]) from the
+    /// Removes reports of files that a rename could not move ([`LostFile`](crate::PendingKind::LostFile)) from the
     /// pending list. Call it after they have been shown to the user. Items that are no longer
     /// listed, or have changed, are ignored.
+    ///
+    /// # Errors
+    /// Returns `Unavailable` if the metadata service does not respond.
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()>;
 
     /// Returns this client's identity for [`revoke_sessions`](Self::revoke_sessions).
@@ -149,10 +221,12 @@ pub trait RecoveryControl: Send + Sync + fmt::Debug {
     /// Ends the metadata sessions of a client whose process has exited, without waiting for their
     /// leases to expire. Returns the exited client's unfinished writes and store operations. The
     /// calling client finishes them in the background, after waiting `late_request` so that the
-    /// store can no longer execute the exited client's requests (guarantee P5).
+    /// store can no longer execute the exited client's requests.
     ///
     /// The caller must be certain that the process has exited. A process that is still running
-    /// could send a request that overwrites or deletes newer data. Fails if the metadata service is
-    /// unavailable.
+    /// could send a request that overwrites or deletes newer data.
+    ///
+    /// # Errors
+    /// Returns `Unavailable` if the metadata service does not respond.
     async fn revoke_sessions(&self, exited: LeaseHolder) -> Result<Vec<PendingItem>>;
 }

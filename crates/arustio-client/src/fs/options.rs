@@ -19,8 +19,8 @@ use crate::setters::setters;
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct OpenOptions {
-    /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
-    /// `docs/semantics.md`). Default: `false`.
+    /// Allows any metadata server to respond from its local state, however stale it is. Default:
+    /// `false`.
     pub stale_ok: bool,
     /// Opens exactly the version described by this status from an earlier `stat`, without another
     /// lookup. A read fails with `Stale` if that version no longer exists. Default: `None`.
@@ -99,8 +99,7 @@ setters!(CreateOptions {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct StatOptions {
-    /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
-    /// `docs/semantics.md`).
+    /// Allows any metadata server to respond from its local state, however stale it is.
     pub stale_ok: bool,
     /// Checks the store now, regardless of `sync.interval`. Takes precedence over `stale_ok`.
     pub refresh: bool,
@@ -129,9 +128,8 @@ setters!(StatOptions {
 pub struct ListOptions {
     /// Lists all descendants, each directory before its entries.
     pub recursive: bool,
-    /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
-    /// `docs/semantics.md`). The store is never queried, even for a directory that has not been
-    /// loaded yet.
+    /// Allows any metadata server to respond from its local state, however stale it is. The store
+    /// is never queried, even for a directory that has not been loaded yet.
     pub stale_ok: bool,
     /// In a recursive listing, returns nested mount points but not their contents.
     pub skip_mounts: bool,
@@ -279,7 +277,7 @@ pub struct DeleteSummary {
     /// The number of entries that were removed from the namespace.
     pub entries: u64,
     /// The number of keys below the deleted directory that remain in the store because they are not
-    /// valid paths (guarantee U3).
+    /// valid paths.
     pub unusable: u64,
     /// The first 20 of the keys that the delete left in the store because they are not valid paths.
     /// `unusable` counts all of them.
@@ -418,8 +416,7 @@ pub struct SyncSummary {
     pub unusable: u64,
 }
 
-/// A store key that is not a valid path, and so does not appear in the namespace (see U3 in
-/// `docs/semantics.md`).
+/// A store key that is not a valid path, and so does not appear in the namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SyncFinding {
@@ -435,8 +432,7 @@ pub struct SyncFinding {
 pub struct LeaseHolder {
     /// The client's random id.
     pub client: arustio_types::ClientId,
-    /// How long a store may still execute a request after the client closed the connection (see P5
-    /// in `docs/semantics.md`).
+    /// How long a store may still execute a request after the client closed the connection.
     pub late_request: Duration,
 }
 
@@ -499,9 +495,8 @@ impl PendingKind {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct UsageOptions {
-    /// Allows any metadata server to respond from its local state, however stale it is (see N1 in
-    /// `docs/semantics.md`). Objects in directories that were never loaded from the store are not
-    /// counted. Default: `false`.
+    /// Allows any metadata server to respond from its local state, however stale it is. Objects in
+    /// directories that were never loaded from the store are not counted. Default: `false`.
     pub stale_ok: bool,
 }
 

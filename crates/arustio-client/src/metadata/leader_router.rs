@@ -108,6 +108,10 @@ pub(crate) struct RoutedResponse<T> {
     /// The number of attempts that may have reached a server, including the successful one.
     pub(crate) attempts: u32,
     /// The address of the server that responded.
+    #[cfg_attr(
+        not(feature = "admin"),
+        expect(dead_code, reason = "only `admin` reports it")
+    )]
     pub(crate) server: String,
 }
 
@@ -350,6 +354,10 @@ impl LeaderRouter {
     /// Sends a request that only `server` can execute, without retries. If `server` is unreachable,
     /// sends the request to another metadata server, which forwards it to `server` using the Raft
     /// member ID.
+    #[cfg_attr(
+        not(feature = "admin"),
+        expect(dead_code, reason = "only `admin` calls it")
+    )]
     pub(crate) async fn call_server<T, F>(
         &self,
         server: &str,

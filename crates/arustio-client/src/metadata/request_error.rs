@@ -157,12 +157,13 @@ impl RequestFailure {
 fn unreachable_message(server_errors: &ServerErrors) -> String {
     match &server_errors.0[..] {
         [(address, error)] => format!(
-            "cannot reach {address}: {}. Is arustio-server running? Start it with: arustio-server",
+            "cannot reach {address}: {}. Is arustio-server running? Check the address, or start it \
+             with: arustio-server",
             error.description()
         ),
         _ => format!(
-            "cannot reach any metadata server ({}). Are the servers running? Start one with: \
-             arustio-server",
+            "cannot reach any metadata server ({}). Are the servers running? Check the addresses, \
+             or start one with: arustio-server",
             server_errors.list()
         ),
     }
@@ -216,8 +217,8 @@ mod tests {
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert_eq!(
             error.to_string(),
-            "cannot reach h:1: connection refused. Is arustio-server running? Start it with: \
-             arustio-server"
+            "cannot reach h:1: connection refused. Is arustio-server running? Check the address, or \
+             start it with: arustio-server"
         );
     }
 

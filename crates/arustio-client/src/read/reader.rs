@@ -292,11 +292,15 @@ impl FileReader for Reader {
     }
 
     async fn read_at(&self, offset: u64, length: usize) -> Result<Bytes> {
+        self.0.read_path.tasks.check_open()?;
         let read = self.0.read_at(offset, length).await;
         read.map_err(|error| error.at(&self.status().path).during("read"))
     }
 
     fn stream(&self, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
+        if let Err(error) = self.0.read_path.tasks.check_open() {
+            return futures::stream::iter([Err(error)]).boxed();
+        }
         let path = self.status().path.clone();
         stream::stream(Arc::clone(&self.0), range)
             .map_err(move |error| error.at(&path).during("read"))

@@ -18,6 +18,17 @@ use crate::error::Result;
 use crate::fs::FileReader;
 
 /// A cursor over an open file that implements `AsyncRead` and `AsyncSeek`.
+///
+/// # Examples
+/// ```no_run
+/// use arustio_client::SequentialReader;
+///
+/// # async fn example(fs: arustio_client::Client) -> std::io::Result<()> {
+/// let mut reader = SequentialReader::new(fs.open("/data/model.bin").await?.into());
+/// let mut local = tokio::fs::File::create("model.bin").await?;
+/// tokio::io::copy(&mut reader, &mut local).await?;
+/// # Ok(()) }
+/// ```
 pub struct SequentialReader {
     reader: Arc<dyn FileReader>,
     position: u64,

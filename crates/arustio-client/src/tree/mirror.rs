@@ -45,9 +45,8 @@ use crate::ufs_sync::tree::is_not_found;
 pub struct MirrorOptions {
     /// Deletes target entries that do not exist in the source.
     pub delete: bool,
-    /// Lets `delete` proceed even if the source, or a mount in it, has no files (see T2 in
-    /// `docs/semantics.md`), and lets the mirror proceed if an overlap through an overlay cannot be
-    /// ruled out (T7).
+    /// Lets `delete` proceed even if the source, or a mount in it, has no files, and lets the
+    /// mirror proceed if an overlap through an overlay cannot be ruled out.
     pub force: bool,
     /// Reports what would be copied and deleted without changing anything.
     pub dry_run: bool,

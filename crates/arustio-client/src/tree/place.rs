@@ -72,6 +72,7 @@ impl Scope {
 
 /// The metadata of a file or directory in a local or namespace tree.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct TreeEntry {
     /// The path relative to the top of the tree. It is empty for the top itself.
     pub path: String,

@@ -23,6 +23,18 @@ const BUFFER_SIZE: usize = 256 << 10;
 
 /// A buffered `AsyncWrite` adapter that appends to a [`FileWriter`]. The file becomes visible only
 /// after [`commit`](Self::commit).
+///
+/// # Examples
+/// ```no_run
+/// use arustio_client::SequentialWriter;
+///
+/// # async fn example(fs: arustio_client::Client) -> std::io::Result<()> {
+/// let mut writer = SequentialWriter::new(fs.create("/data/model.bin").await?);
+/// let mut local = tokio::fs::File::open("model.bin").await?;
+/// tokio::io::copy(&mut local, &mut writer).await?;
+/// writer.commit().await?;
+/// # Ok(()) }
+/// ```
 pub struct SequentialWriter {
     state: WriterState,
     buffer: BytesMut,

@@ -134,10 +134,12 @@ impl Writer {
         Err(error.at(&state.write.path).during("write"))
     }
 
+    /// Returns the state of the write. Fails with `Closed` if the client has been closed.
     fn state_mut(&mut self) -> Result<&mut WriteState> {
-        self.state
-            .as_mut()
-            .ok_or_else(|| FsError::new(ErrorKind::Internal, "the writer is already closed"))
+        let finished = || FsError::new(ErrorKind::Internal, "the writer is already closed");
+        let state = self.state.as_mut().ok_or_else(finished)?;
+        state.write.write_path.tasks.check_open()?;
+        Ok(state)
     }
 }
 

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use arustio_client::admin::Admin;
-use arustio_client::internal::entropy::Entropy;
 use arustio_client::{
     Builder, ClientConfig, FileSystem as _, FsPath, MkdirOptions, MountControl as _, MountRequest,
 };
@@ -97,7 +96,7 @@ impl Testbed {
         let members = cluster.plan().nodes.iter().filter(|n| n.member.is_some());
         let testbed = Self {
             members: members.map(|node| node.name.clone()).collect(),
-            admin: Admin::new(&config, Entropy::from_os())?,
+            admin: Admin::new(&config)?,
             fs: Builder::isolated().config(config).connect().await?,
             cli: ArustioCommand::new(bin_dir, &servers.join(","), dir),
             cluster,

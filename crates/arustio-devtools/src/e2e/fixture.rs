@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use arustio_client::admin::Admin;
-use arustio_client::internal::entropy::Entropy;
 use arustio_client::{Builder, Client, ClientConfig};
 use arustio_testkit::cluster::{ClusterShape, LocalCluster};
 use arustio_testkit::processes::{
@@ -288,7 +287,7 @@ impl Fixture {
     /// Returns an admin client for the cluster.
     pub(crate) fn admin(&self) -> Result<Admin> {
         let config = ClientConfig::new().addresses(self.cluster.plan().metadata());
-        Ok(Admin::new(&config, Entropy::from_os())?)
+        Ok(Admin::new(&config)?)
     }
 
     /// Returns the requests that the store has received since the snapshot `before`, or `None` if

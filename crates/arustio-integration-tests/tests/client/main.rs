@@ -10,6 +10,7 @@
     reason = "test helpers may panic like tests, but clippy exempts only the test functions"
 )]
 
+mod blocking;
 mod clients;
 mod deep_trees;
 mod errors;
@@ -24,6 +25,7 @@ mod mounts;
 mod namespace;
 mod no_blocks;
 mod nodes;
+mod one_call;
 mod outages;
 mod pending_ops;
 mod permissions;

@@ -129,7 +129,7 @@ impl Node {
 }
 
 pub(crate) fn admin(cluster: &TestCluster) -> Admin {
-    Admin::new(&cluster.client_config(), Entropy::from_seed(5)).unwrap()
+    Admin::new(&cluster.client_config()).unwrap()
 }
 
 /// Waits until the node at `address` is in `state`, and returns its entry in the node list.

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::process::Output;
 
 use arustio_client::admin::Admin;
-use arustio_client::internal::entropy::Entropy;
 use arustio_client::{
     Builder, Client, ClientConfig, FileSystem as _, ListOptions, MkdirOptions, Result,
 };
@@ -43,7 +42,7 @@ pub(crate) async fn client_for_server(cluster: &LocalCluster, node: &str) -> Cli
 
 pub(crate) fn admin(cluster: &LocalCluster) -> Admin {
     let config = config(cluster.plan().metadata());
-    Admin::new(&config, Entropy::from_seed(1)).unwrap()
+    Admin::new(&config).unwrap()
 }
 
 /// Waits until a server other than `name` is the leader, and returns the leader's name.

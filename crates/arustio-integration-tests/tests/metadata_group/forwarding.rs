@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use arustio_client::admin::Admin;
-use arustio_client::internal::entropy::Entropy;
 use arustio_client::{Client, FileSystem as _, MkdirOptions, StatOptions};
 use arustio_meta::store::MetadataStore as _;
 use arustio_proto::convert;
@@ -187,7 +186,7 @@ async fn operators_and_block_nodes_need_to_reach_only_a_follower() {
     let follower = vec![cluster.servers[0].address()];
     let mut node = cluster.block_node(|config| config.cluster.metadata.clone_from(&follower));
     node.start().await;
-    let admin = Admin::new(&client_config(follower), Entropy::from_seed(1)).unwrap();
+    let admin = Admin::new(&client_config(follower)).unwrap();
     eventually("the leader receives a heartbeat", async || {
         admin.nodes().await.unwrap().nodes.first()?.since_heartbeat
     })

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_client::admin::{Admin, BackupStream, Verification};
-use arustio_client::internal::entropy::Entropy;
 use arustio_client::{ClientConfig, FsError};
 use arustio_meta::MemberIdentity;
 use arustio_meta::backup;
@@ -30,7 +29,7 @@ const SECRET: &str = "a-secret-that-must-not-leak";
 
 fn admin_client(cluster: &TestCluster) -> Admin {
     let config = ClientConfig::new().addresses(cluster.client_config().addresses);
-    Admin::new(&config, Entropy::from_seed(1)).unwrap()
+    Admin::new(&config).unwrap()
 }
 
 /// Spawns a task that creates directories under `name`. Returns the flag that stops the task, and a

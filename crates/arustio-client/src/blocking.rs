@@ -1,0 +1,165 @@
+//! A blocking client, for programs that do not use async Rust.
+//!
+//! [`Client`] has the one-call methods of the [async client](crate::Client), and its [`Reader`] and
+//! [`Writer`] implement the `std::io` traits. It owns a tokio runtime, whose threads renew the
+//! session and transfer data between calls.
+//!
+//! A blocking call could deadlock an async runtime. Every call therefore fails with
+//! [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) on a thread that belongs to a tokio
+//! runtime, including a `spawn_blocking` thread. Use the async client there.
+//!
+//! ```no_run
+//! use std::io::{BufRead, BufReader, Write};
+//!
+//! # fn main() -> std::io::Result<()> {
+//! let fs = arustio_client::blocking::connect("127.0.0.1:7411")?;
+//! let mut errors = fs.create("/data/errors.log")?;
+//! for line in BufReader::new(fs.open("/data/app.log")?).lines() {
+//!     let line = line?;
+//!     if line.contains("ERROR") {
+//!         writeln!(errors, "{line}")?;
+//!     }
+//! }
+//! errors.commit()?;
+//! fs.close()?;
+//! # Ok(()) }
+//! ```
+
+mod handles;
+mod runtime;
+
+use std::sync::Arc;
+
+use arustio_types::meta::FileStatus;
+
+pub use self::handles::{ReadDir, Reader, Writer};
+use self::runtime::{BlockingRuntime, InRuntime};
+use crate::builder::Builder;
+use crate::client;
+use crate::error::Result;
+
+/// Connects to the metadata service at `host:port`, like [`connect`](crate::connect).
+///
+/// # Errors
+/// Fails like [`Client::from_builder`].
+pub fn connect(address: &str) -> Result<Client> {
+    Client::from_builder(Builder::new().addresses(address.split(',')))
+}
+
+/// A blocking client of an Arustio cluster. It is cheap to clone, and any number of threads can use
+/// it concurrently.
+///
+/// Call [`close`](Self::close) before dropping the last clone, so that the client can clean up
+/// after dropped writers and end its session.
+#[derive(Debug, Clone)]
+pub struct Client(Arc<InRuntime<client::Client>>);
+
+/// Defines blocking methods that forward to the async methods of the same names.
+macro_rules! forward {
+    ($($(#[$doc:meta])* fn $name:ident($($argument:ident: $type:ty),*) -> $output:ty;)*) => {$(
+        $(#[$doc])*
+        ///
+        /// # Errors
+        #[doc = concat!(
+            "Fails like the [async method](crate::Client::", stringify!($name), "), and with ",
+            "`Unsupported` inside an async runtime."
+        )]
+        pub fn $name(&self, $($argument: $type),*) -> Result<$output> {
+            self.call(async |client| client.$name($($argument),*).await)
+        }
+    )*};
+}
+
+impl Client {
+    /// Connects a client with the settings of `builder`.
+    ///
+    /// # Errors
+    /// Fails like [`Builder::connect`], and with `Unsupported` inside an async runtime.
+    pub fn from_builder(builder: Builder) -> Result<Self> {
+        let runtime = BlockingRuntime::start()?;
+        let client = runtime.block_on(builder.connect())??;
+        Ok(Self(Arc::new(InRuntime::new(client, runtime))))
+    }
+
+    /// Runs an operation of the async client, such as a trait method, and waits for its result.
+    ///
+    /// # Errors
+    /// Returns the operation's error, or `Unsupported` inside an async runtime.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use arustio_client::MountControl;
+    ///
+    /// # fn example(fs: arustio_client::blocking::Client) -> arustio_client::Result<()> {
+    /// let mounts = fs.call(async |client| client.mounts().await)?;
+    /// # Ok(()) }
+    /// ```
+    pub fn call<T>(&self, operation: impl AsyncFnOnce(&client::Client) -> Result<T>) -> Result<T> {
+        let operation = async { operation(self.0.get()).await };
+        self.0.runtime().block_on(operation)?
+    }
+
+    /// Opens a file for reading. The reader is pinned to one version of the file.
+    ///
+    /// # Errors
+    /// Fails like the [async method](crate::Client::open), and with `Unsupported` inside an async
+    /// runtime.
+    pub fn open(&self, path: impl AsRef<str>) -> Result<Reader> {
+        let reader = self.call(async |client| client.open(path).await)?;
+        Ok(Reader::new(reader.into(), self.0.runtime().clone()))
+    }
+
+    /// Starts writing a file. [`Writer::commit`] makes it visible, and replaces any existing file
+    /// atomically.
+    ///
+    /// # Errors
+    /// Fails like the [async method](crate::Client::create), and with `Unsupported` inside an async
+    /// runtime.
+    pub fn create(&self, path: impl AsRef<str>) -> Result<Writer> {
+        let writer = self.call(async |client| client.create(path).await)?;
+        Ok(Writer::new(writer, self.0.runtime().clone()))
+    }
+
+    /// Returns an iterator over the entries of a directory, sorted by name.
+    ///
+    /// # Errors
+    /// Fails like the [async method](crate::Client::read_dir), and with `Unsupported` inside an
+    /// async runtime.
+    pub fn read_dir(&self, path: impl AsRef<str>) -> Result<ReadDir> {
+        let entries = self.call(async |client| client.read_dir(path).await)?;
+        Ok(ReadDir::new(entries, self.0.runtime().clone()))
+    }
+
+    forward! {
+        /// Reads a whole file into memory.
+        fn read(path: impl AsRef<str>) -> Vec<u8>;
+        /// Reads a whole file into a string.
+        fn read_to_string(path: impl AsRef<str>) -> String;
+        /// Writes a whole file, replacing any existing one atomically.
+        fn write(path: impl AsRef<str>, contents: impl AsRef<[u8]>) -> ();
+        /// Returns whether a file, directory or symbolic link exists at `path`.
+        fn exists(path: impl AsRef<str>) -> bool;
+        /// Returns the status of the file, directory or symbolic link at `path`.
+        fn metadata(path: impl AsRef<str>) -> FileStatus;
+        /// Creates a directory.
+        fn create_dir(path: impl AsRef<str>) -> ();
+        /// Creates a directory and any missing parents.
+        fn create_dir_all(path: impl AsRef<str>) -> ();
+        /// Removes a file or a symbolic link.
+        fn remove_file(path: impl AsRef<str>) -> ();
+        /// Removes an empty directory.
+        fn remove_dir(path: impl AsRef<str>) -> ();
+        /// Removes a directory with all of its contents, or a symbolic link.
+        fn remove_dir_all(path: impl AsRef<str>) -> ();
+        /// Renames a file or directory within one mount, replacing a file at `to`.
+        fn rename(from: impl AsRef<str>, to: impl AsRef<str>) -> ();
+        /// Copies a file, and returns the number of bytes copied.
+        fn copy(from: impl AsRef<str>, to: impl AsRef<str>) -> u64;
+        /// Returns the target of a symbolic link.
+        fn read_link(path: impl AsRef<str>) -> String;
+        /// Creates a symbolic link at `link`.
+        fn symlink(target: impl AsRef<str>, link: impl AsRef<str>) -> ();
+        /// Shuts down this client and all of its clones.
+        fn close() -> ();
+    }
+}

@@ -1,0 +1,87 @@
+//! The blocking client, with its reader and writer.
+
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+
+use arustio_client::{Builder, ErrorKind, MountControl as _, blocking};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
+use tokio::runtime::Runtime;
+
+use crate::clients::{FileSystemExt as _, assert_fails, multipart_content};
+
+/// Starts a cluster on a runtime of its own, and connects a blocking client to it.
+fn start() -> (Runtime, TestCluster, blocking::Client) {
+    let runtime = Runtime::new().unwrap();
+    let (cluster, _) = runtime.block_on(TestCluster::mounted());
+    let builder = Builder::isolated().config(cluster.client_config());
+    let fs = blocking::Client::from_builder(builder).unwrap();
+    (runtime, cluster, fs)
+}
+
+#[test]
+fn blocking_client_writes_reads_seeks_and_lists() {
+    let (_runtime, cluster, fs) = start();
+    let contents = multipart_content();
+    fs.create_dir("/data/d").unwrap();
+    let mut writer = fs.create("/data/d/large").unwrap();
+    io::copy(&mut contents.as_bytes(), &mut writer).unwrap();
+    writer.flush().unwrap();
+    assert!(!fs.exists("/data/d/large").unwrap());
+    writer.commit().unwrap();
+    assert!(cluster.object("d/large").unwrap() == contents);
+
+    let mut reader = fs.open("/data/d/large").unwrap();
+    let mut text = String::new();
+    reader.read_to_string(&mut text).unwrap();
+    assert!(text == contents);
+    reader.seek(SeekFrom::End(-3)).unwrap();
+    assert_eq!(reader.read_at(1, 2).unwrap(), "12");
+    assert_eq!(io::read_to_string(&mut reader).unwrap(), "def");
+
+    fs.write("/data/d/small", "x").unwrap();
+    let entries = fs.read_dir("/data/d").unwrap();
+    let paths: Vec<_> = entries.map(|entry| entry.unwrap().path).collect();
+    assert_eq!(paths, [p("/data/d/large"), p("/data/d/small")]);
+    let mounts = fs.call(async |client| client.mounts().await).unwrap();
+    assert_eq!(mounts[0].spec.path, p("/data"));
+
+    // An open file keeps the client's runtime running.
+    drop(fs);
+    reader.rewind().unwrap();
+    assert!(io::read_to_string(reader).unwrap() == contents);
+}
+
+#[test]
+fn w3_a_dropped_blocking_writer_leaves_nothing() {
+    let (runtime, cluster, fs) = start();
+    let mut writer = fs.create("/data/f").unwrap();
+    writer.write_all(multipart_content().as_bytes()).unwrap();
+    writer.flush().unwrap();
+    drop(writer);
+    fs.close().unwrap();
+    assert_fails(fs.exists("/data/f"), ErrorKind::Closed);
+    let pending = runtime.block_on(async { cluster.client().await.pending_ops().await });
+    assert_eq!(pending, []);
+    assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    assert!(cluster.keys().is_empty());
+}
+
+#[test]
+fn a_blocking_call_inside_a_runtime_fails_with_advice() {
+    let (runtime, cluster, fs) = start();
+    fs.write("/data/f", "x").unwrap();
+    let mut reader = fs.open("/data/f").unwrap();
+    let writer = fs.create("/data/g").unwrap();
+    let entries = fs.read_dir("/data").unwrap();
+    // The block also drops the client's runtime, which must not panic.
+    runtime.block_on(async move {
+        let error = assert_fails(fs.read("/data/f"), ErrorKind::Unsupported);
+        assert!(error.message().contains("use the async"), "{error}");
+        assert_fails(blocking::connect("127.0.0.1:1"), ErrorKind::Unsupported);
+        let error = reader.read(&mut [0]).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::Unsupported);
+        assert_fails(writer.commit(), ErrorKind::Unsupported);
+        let kinds: Vec<_> = entries.map(|entry| entry.unwrap_err().kind()).collect();
+        assert_eq!(kinds, [ErrorKind::Unsupported]);
+    });
+    assert_eq!(cluster.keys(), ["f"]);
+}
