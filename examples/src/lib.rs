@@ -1,44 +1,57 @@
-//! Small example programs, one per use case, in `src/bin`. Each runs without setup: `cargo run -p
-//! arustio-examples --bin mount_and_read`.
+//! Small example programs, one per use case, in `src/bin`.
 //!
-//! The examples connect to the server in `ARUSTIO_SERVER`. If that is not set, they start an
-//! in-process server that keeps its files in a temporary directory, so they run anywhere and leave
-//! nothing behind. [`ExampleEnv`] implements this choice.
+//! The examples connect to the server in `ARUSTIO_SERVER`, or to `127.0.0.1:7411`. The server must
+//! be on this machine, because they mount a temporary directory as the store.
+//!
+//! ```sh
+//! cargo run -p arustio-examples --bin mount_and_read
+//! ```
+//!
+//! With `--features embedded-server` they need no setup: unless `ARUSTIO_SERVER` is set, they start
+//! an in-process server. That takes longer to compile. [`ExampleEnv`] implements this choice.
 #![forbid(unsafe_code)]
 
 use anyhow::Result;
 use arustio_client::Client;
-use arustio_server::config::ServerConfig;
-use arustio_server::{Engine, Server};
+#[cfg(feature = "embedded-server")]
+use arustio_server::{Engine, Server, config::ServerConfig};
 use tempfile::TempDir;
 
 /// The environment in which an example runs: a temporary directory and a server to connect to.
 #[derive(Debug)]
 pub struct ExampleEnv {
     temp_dir: TempDir,
+    #[cfg(feature = "embedded-server")]
     server: Option<Server>,
     address: String,
 }
 
 impl ExampleEnv {
-    /// Uses the server in `ARUSTIO_SERVER`, or starts an in-process server if that variable is not
-    /// set.
+    /// Creates the temporary directory, and selects or starts the server.
     pub async fn start() -> Result<Self> {
         let temp_dir = tempfile::tempdir()?;
-        if let Ok(address) = std::env::var("ARUSTIO_SERVER") {
+        let address = std::env::var("ARUSTIO_SERVER").ok();
+        #[cfg(feature = "embedded-server")]
+        if address.is_none() {
+            let config = ServerConfig::ephemeral(temp_dir.path().join("server")).validate()?;
+            let server = Server::start(config, Engine::Memory).await?;
             return Ok(Self {
+                address: server.addresses().grpc.to_string(),
                 temp_dir,
-                server: None,
-                address,
+                server: Some(server),
             });
         }
-        let config = ServerConfig::ephemeral(temp_dir.path().join("server")).validate()?;
-        let server = Server::start(config, Engine::Memory).await?;
         Ok(Self {
-            address: server.addresses().grpc.to_string(),
+            address: address.unwrap_or_else(|| "127.0.0.1:7411".to_owned()),
             temp_dir,
-            server: Some(server),
+            #[cfg(feature = "embedded-server")]
+            server: None,
         })
+    }
+
+    /// Returns the server's address, as `host:port`.
+    pub fn address(&self) -> &str {
+        &self.address
     }
 
     /// Connects a new client to the server.
@@ -55,6 +68,7 @@ impl ExampleEnv {
 
     /// Stops the in-process server, if there is one, and deletes the temporary directory.
     pub async fn stop(self) {
+        #[cfg(feature = "embedded-server")]
         if let Some(server) = self.server {
             server.stop().await;
         }

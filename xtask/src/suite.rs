@@ -122,7 +122,7 @@ pub(crate) fn threads() -> BuildEnv {
 /// makes cargo include the development dependencies; without them, every crate would be compiled
 /// twice.
 pub(crate) fn programs() -> Cmd {
-    Cmd::cargo("build --workspace --bins --examples")
+    Cmd::cargo("build --workspace --bins --examples --features arustio-examples/embedded-server")
 }
 
 pub(crate) fn doc_tests() -> Phase {
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(
             shown,
             [
-                "cargo build --workspace --bins --examples",
+                "cargo build --workspace --bins --examples --features arustio-examples/embedded-server",
                 "cargo test --workspace --tests"
             ]
         );

@@ -6,7 +6,7 @@
 
 use std::error::Error;
 
-use arustio_client::{ByteSize, ClientConfig, CreateOptions, DeleteOptions, ErrorKind, FsPath, MountRequest, OpenOptions, StatOptions, MountControl as _, FileSystem as _};
+use arustio_client::{ByteSize, ClientConfig, FsPath, MountControl, MountRequest};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -20,7 +20,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .await?;
 
     let path = mount.join("greeting")?;
-    let mut writer = fs.create_with(&path, CreateOptions::default()).await?;
+    let mut writer = fs.create(&path).await?;
     writer.write("hello, ".into()).await?;
     writer.write("world".into()).await?;
     let committed = writer.commit().await?;
@@ -30,16 +30,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
         committed.content
     );
 
-    let reader = fs.open_with(&path, OpenOptions::default()).await?;
+    let reader = fs.open(&path).await?;
     let read = reader.read_at(7, 100).await?;
     if read != "world" {
         return Err(format!("read {read:?}").into());
     }
 
-    fs.delete(&path, DeleteOptions::default()).await?;
-    match fs.stat(&path, StatOptions::default()).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        other => return Err(format!("the file still exists after deletion: {other:?}").into()),
+    fs.remove_file(&path).await?;
+    if fs.exists(&path).await? {
+        return Err("the file still exists after its removal".into());
     }
     fs.unmount(&mount, false).await?;
     fs.close().await?;

@@ -4,9 +4,7 @@
 //! with the options `access_key_id`, `secret_access_key` and `endpoint`.
 
 use anyhow::{Context as _, Result};
-use arustio_client::{
-    FileSystem as _, FsPath, ListOptions, MountControl as _, MountRequest, OpenOptions,
-};
+use arustio_client::{FileSystem as _, FsPath, ListOptions, MountControl as _, MountRequest};
 use arustio_examples::ExampleEnv;
 use futures::TryStreamExt as _;
 
@@ -32,16 +30,13 @@ async fn main() -> Result<()> {
         println!("{:>8}  {}", entry.size, entry.path);
     }
 
+    let file = format!("{path}/reports/may.csv");
+    print!("{}", fs.read_to_string(&file).await?);
+
     // A reader keeps reading the version that it opened, even if the path is replaced or renamed.
-    let file = path.join("reports")?.join("may.csv")?;
-    let reader = fs.open_with(&file, OpenOptions::default()).await?;
+    let reader = fs.open(&file).await?;
     let header = reader.read_at(0, 8).await?;
-    println!("{}", String::from_utf8_lossy(&header));
-    let all: Vec<_> = reader.stream(0..u64::MAX).try_collect().await?;
-    println!(
-        "{} bytes",
-        all.iter().map(|chunk| chunk.len()).sum::<usize>()
-    );
+    println!("the header is {}", String::from_utf8_lossy(&header));
     let stats = reader.stats();
     println!(
         "{} bytes from the cache, {} from the store in {} requests",

@@ -3,10 +3,9 @@
 use anyhow::{Result, bail, ensure};
 use arustio_client::{
     CreateOptions, ErrorKind, FileSystem as _, FsPath, MountControl as _, MountRequest,
-    OpenOptions, SequentialReader, SequentialWriter, StatOptions,
+    SequentialReader, SequentialWriter,
 };
 use arustio_examples::ExampleEnv;
-use bytes::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 #[tokio::main]
@@ -19,44 +18,49 @@ async fn main() -> Result<()> {
     let path = mount.join("greeting")?;
 
     // The file is not visible until it is committed.
-    let mut writer = fs.create_with(&path, CreateOptions::default()).await?;
-    writer.write(Bytes::from_static(b"hello, ")).await?;
-    match fs.stat(&path, StatOptions::default()).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            println!("not visible before the commit")
-        }
-        other => bail!("the file was visible before the commit: {other:?}"),
-    }
-    writer.write(Bytes::from_static(b"world\n")).await?;
+    let mut writer = fs.create(&path).await?;
+    writer.write("hello, ".into()).await?;
+    ensure!(!fs.exists(&path).await?, "the file is visible too early");
+    writer
+        .write(
+            "world
+"
+            .into(),
+        )
+        .await?;
     let committed = writer.commit().await?;
-    println!("{} bytes at {path}", committed.stats.bytes);
+    println!("{} bytes at {path}", committed.status.size);
 
-    // Creating an existing file fails unless `overwrite` is set. An overwrite replaces only the
-    // version that existed when the write started, never a version that another writer has created
-    // since.
-    match fs.create_with(&path, CreateOptions::default()).await {
+    // `create` replaces an existing file, whereas `create_with` does so only if `overwrite` is set.
+    match fs.create_with(&path, CreateOptions::new()).await {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => println!("{error}"),
         other => bail!("creating an existing file should have failed: {other:?}"),
     }
-    let replace = CreateOptions::new().overwrite(true);
+
     // These adapters implement tokio's `AsyncWrite` and `AsyncRead`, for use with code that expects
     // them.
-    let mut writer = SequentialWriter::new(fs.create_with(&path, replace.clone()).await?);
-    writer.write_all(b"good bye\n").await?;
-    writer.commit().await?;
-    let reader = fs.open_with(&path, OpenOptions::default()).await?;
-    let mut text = String::new();
-    SequentialReader::new(reader.into())
-        .read_to_string(&mut text)
+    let mut writer = SequentialWriter::new(fs.create(&path).await?);
+    writer
+        .write_all(
+            b"good bye
+",
+        )
         .await?;
-    ensure!(text == "good bye\n", "read {text:?}");
+    writer.commit().await?;
+    let mut reader = SequentialReader::new(fs.open(&path).await?.into());
+    let mut text = String::new();
+    reader.read_to_string(&mut text).await?;
+    ensure!(
+        text == "good bye
+",
+        "read {text:?}"
+    );
 
     // Aborting a write leaves the existing file unchanged.
-    let mut writer = fs.create_with(&path, replace).await?;
-    writer.write(Bytes::from_static(b"never seen")).await?;
+    let mut writer = fs.create(&path).await?;
+    writer.write("never seen".into()).await?;
     writer.abort().await?;
-    let status = fs.stat(&path, StatOptions::default()).await?;
-    println!("still {} bytes", status.size);
+    println!("still {} bytes", fs.metadata(&path).await?.size);
 
     fs.unmount(&mount, false).await?;
     fs.close().await?;
