@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use arustio_types::meta::command::{AttributeChange, Outcome, Rejection};
 use arustio_types::meta::setting::PathConf;
-use arustio_types::meta::status::{Content, Derivation, Persistence};
+use arustio_types::meta::status::{Content, Derivation};
 use arustio_types::meta::{FileKind, FileStatus};
 use arustio_types::{
     ContentId, ErrorKind, FsPath, Incarnation, LogIndex, ObjectVersion, Source, Timestamp,
