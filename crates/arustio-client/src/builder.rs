@@ -392,13 +392,13 @@ mod tests {
 
     #[test]
     fn only_an_isolated_builder_ignores_the_process_and_its_host() {
-        let (name, value) = ("CARGO_PKG_NAME", env!("CARGO_PKG_NAME"));
+        let path = std::env::var("PATH").unwrap();
         for builder in [Builder::new(), Builder::default()] {
-            assert_eq!(builder.environment.get(name), Some(value));
+            assert_eq!(builder.environment.get("PATH"), Some(&*path));
             assert_eq!(builder.system_id, boot_id());
         }
         let isolated = Builder::isolated();
-        assert_eq!(isolated.environment.get(name), None);
+        assert_eq!(isolated.environment.get("PATH"), None);
         assert_eq!(isolated.system_id, None);
     }
 }
