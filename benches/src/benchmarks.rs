@@ -7,6 +7,7 @@ mod failover;
 mod meta;
 mod mount;
 mod namespace;
+mod read_many;
 mod stalled_node;
 mod startup;
 mod transfer;
@@ -33,11 +34,11 @@ pub(crate) struct RunOptions {
     /// unreliable below 5
     #[arg(long, default_value_t = 5)]
     pub(crate) rounds: usize,
-    /// The duration of each measurement in the stat and create benchmarks, in seconds
+    /// The duration of each measurement in the stat, create and read-many benchmarks, in seconds
     #[arg(long, default_value_t = 2.0)]
     pub(crate) seconds: f64,
-    /// The number of files in the epoch (default 10,000), trees (3,000), mount (5,000) and
-    /// workloads (2,000) benchmarks
+    /// The number of files in the epoch and read-many (default 10,000), trees (3,000), mount
+    /// (5,000) and workloads (2,000) benchmarks
     #[arg(long)]
     pub(crate) files: Option<u64>,
     /// The latency to add to each response of the object store, in milliseconds. Applies to the
@@ -223,7 +224,7 @@ async fn measure_with_fixture(
 ) -> Result<Vec<ReportLine>> {
     let settings: &[(&str, &str)] = match benchmark {
         Benchmark::MetadataSize => &namespace::SMALL_MEMORY,
-        Benchmark::Epoch => &epoch::CACHE_SETTINGS,
+        Benchmark::Epoch | Benchmark::ReadMany => &epoch::CACHE_SETTINGS,
         _ => &[],
     };
     let store_delay = match benchmark {
@@ -246,6 +247,7 @@ async fn measure_with_fixture(
         Benchmark::List => namespace::list(&mut fixture, options).await,
         Benchmark::MetadataSize => namespace::metadata_size(&mut fixture, options).await,
         Benchmark::Epoch => epoch::measure(&fixture, options).await,
+        Benchmark::ReadMany => read_many::measure(&fixture, options).await,
         Benchmark::Startup => startup::measure(&fixture, options.rounds).await,
         Benchmark::Memory => transfer::memory(&fixture).await,
         _ => Err(anyhow!("this benchmark starts its own servers")),

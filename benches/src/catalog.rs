@@ -53,6 +53,8 @@ pub(crate) enum Benchmark {
     /// A training epoch over cached small files, through the client library
     #[value(alias = "14")]
     Epoch,
+    /// Batched reads of cached small files over TCP, compared with single reads
+    ReadMany,
     /// Time to the next write after the Raft leader is killed
     #[value(alias = "15")]
     Failover,

@@ -8,6 +8,7 @@
 //! anything is allocated. The header also has its own checksum, so a flipped bit cannot attribute
 //! data to the wrong block.
 
+pub mod batch;
 pub mod body;
 mod header;
 #[cfg(test)]
@@ -30,6 +31,11 @@ pub const MAX_TEXT_LEN: usize = 1024;
 /// Maximum number of extents (ranges of consecutive blocks) in one `Stat` request, which queries
 /// how much of each is cached.
 pub const MAX_EXTENTS: usize = 1 << 16;
+/// Maximum number of blocks in one `ReadMany` request.
+pub const MAX_BATCH_BLOCKS: usize = 64;
+/// Maximum length of each block in a `ReadMany` request, in bytes. For a larger block, transferring
+/// the data costs more than a request of its own. A response therefore has at most 16 MiB of data.
+pub const MAX_BATCH_BLOCK_LEN: u32 = 256 << 10;
 /// Maximum number of fill leases in one response. A fill lease assigns a client to fetch one
 /// uncached byte range from the object store.
 pub const MAX_GRANTS: usize = 32;

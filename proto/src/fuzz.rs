@@ -5,6 +5,7 @@
 //! libFuzzer, and the tests below run them on mutations of the same seed corpus.
 
 use crate::convert;
+use crate::frame::batch;
 use crate::frame::body::{self, Hello};
 use crate::frame::{
     HEADER_LEN, Header, MAX_EXTENTS, MAX_GRANTS, MAX_PAYLOAD_LEN, MAX_TEXT_LEN, MAX_TOKEN_LEN,
@@ -46,6 +47,9 @@ fn check_payload_decoders(payload: &[u8]) {
     if let Ok(counts) = body::decode_counts(payload) {
         assert!(counts.len() <= MAX_EXTENTS);
         assert_eq!(body::encode_counts(&counts), payload);
+    }
+    if let Ok(blocks) = batch::decode_request(payload) {
+        assert_eq!(batch::encode_request(&blocks), payload);
     }
     if let Ok(grants) = body::decode_grants(payload) {
         assert!(grants.len() <= MAX_GRANTS);

@@ -22,6 +22,7 @@ use arustio_types::{BlockKey, Checksum, ErrorKind, EvictionHint, MountId};
 use async_trait::async_trait;
 use bytes::Bytes;
 
+pub use arustio_proto::frame::batch::WholeBlock;
 pub use arustio_types::{BlockExtent, BlockSelector};
 pub use framed::FramedBlocks;
 pub use lease::{
@@ -79,6 +80,23 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
             .into_iter()
             .map(|part| send_to_sink(&sink, part))
             .sum())
+    }
+
+    /// Reads up to 64 blocks of up to 256 KiB each with one request, and returns their data in
+    /// order. A block that `node` has not cached completely is `None`. `epoch` is the epoch of the
+    /// cluster view from which the caller chose the node.
+    ///
+    /// If the response fails its checksum, every block is `None`, because the corrupt one is not
+    /// known. [`read`](Self::read) identifies it. The default implementation also returns only
+    /// `None`.
+    async fn read_many(
+        &self,
+        _node: &NodeInfo,
+        blocks: &[WholeBlock],
+        _epoch: u64,
+        _timeout: Duration,
+    ) -> Result<Vec<Option<Bytes>>, NodeError> {
+        Ok(vec![None; blocks.len()])
     }
 
     /// Sends bytes of a block to `node` to be cached.

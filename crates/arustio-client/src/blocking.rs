@@ -130,6 +130,18 @@ impl Client {
         Ok(ReadDir::new(entries, self.0.runtime().clone()))
     }
 
+    /// Reads many files into memory in batches, and returns one result per path, in order.
+    ///
+    /// # Errors
+    /// The call fails only with `Unsupported`, inside an async runtime. Each result fails like those
+    /// of the [async method](crate::Client::read_many).
+    pub fn read_many(
+        &self,
+        paths: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Result<Vec<Result<Vec<u8>>>> {
+        self.call(async |client| Ok(client.read_many(paths).await))
+    }
+
     forward! {
         /// Reads a whole file into memory.
         fn read(path: impl AsRef<str>) -> Vec<u8>;

@@ -24,8 +24,9 @@ use arustio_types::cluster::ClusterView;
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
-use arustio_types::{ClusterId, ErrorKind, Incarnation};
+use arustio_types::{ClusterId, ErrorKind, FsPath, Incarnation};
 use async_trait::async_trait;
+use futures::future::try_join_all;
 
 use crate::error::{FsError, Result};
 pub use remote::RemoteMetadata;
@@ -62,6 +63,13 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
     /// can request the next page first. Any response other than a page is returned unchanged.
     async fn query_page(&self, query: Query, consistency: Consistency) -> Result<PageResponse> {
         self.query(query, consistency).await.map(PageResponse::from)
+    }
+
+    /// Runs a linearizable stat query for each of `paths`, and returns one response per path, in
+    /// order. The default implementation sends separate queries.
+    async fn stat_many(&self, paths: &[FsPath]) -> Result<Vec<QueryResponse>> {
+        let stat = |path| self.query(stat_query(path), Consistency::Linearizable);
+        try_join_all(paths.iter().map(stat)).await
     }
 
     /// Tries to acquire or renew the sync lock, which lets one client at a time refresh a path from
@@ -105,6 +113,13 @@ impl dyn MetadataClient {
             QueryResponse::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
             response => Ok(response),
         }
+    }
+}
+
+fn stat_query(path: &FsPath) -> Query {
+    Query::Stat {
+        path: path.clone(),
+        guards: Vec::new(),
     }
 }
 

@@ -11,8 +11,10 @@
 //! - `stream`: prefetches several ranges and delivers them in order.
 //! - `reader`: the file handle.
 //! - [`sequential`]: adapts a handle to `AsyncRead` and `AsyncSeek`.
+//! - `batch`: reads many small files with one request per server.
 //! - `load`: loads files into the cache ahead of their readers.
 
+mod batch;
 pub(crate) mod cold;
 mod fallback;
 pub(crate) mod fetch;

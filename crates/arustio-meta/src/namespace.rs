@@ -198,6 +198,20 @@ impl Namespace {
         credential::load(&Txn::new(&*self.engine), mount)
     }
 
+    /// Runs `queries` on the current state and returns their responses in order. This is faster
+    /// than separate queries for files in the same directory, which is resolved only once.
+    pub fn query_batch(&self, queries: &[Query]) -> Result<Vec<QueryResponse>, StateMachineError> {
+        query::query_batch(&self.query_view(), queries)
+    }
+
+    fn query_view(&self) -> QueryView<'_> {
+        QueryView {
+            txn: Txn::new(&*self.engine).with_settings(self.has_settings),
+            applied: self.applied,
+            identity: self.identity,
+        }
+    }
+
     /// Returns `true` if the records of deleted directory trees still await garbage collection.
     /// They are freed in small batches as a side effect of applying other commands.
     pub fn has_garbage(&self) -> Result<bool, StateMachineError> {
@@ -343,12 +357,7 @@ impl StateMachine for Namespace {
     }
 
     fn query(&self, query: Query) -> Result<QueryResponse, StateMachineError> {
-        let view = QueryView {
-            txn: Txn::new(&*self.engine).with_settings(self.has_settings),
-            applied: self.applied,
-            identity: self.identity,
-        };
-        query::query(&view, &query)
+        query::query(&self.query_view(), &query)
     }
 
     fn sync_job(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {

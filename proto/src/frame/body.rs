@@ -271,7 +271,7 @@ pub fn decode_text(bytes: &[u8]) -> String {
     text.chars().map(sanitize).collect()
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+pub(super) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     let (field, after) = rest.split_first_chunk()?;
     *rest = after;
     Some(*field)

@@ -12,7 +12,8 @@
 use arustio_types::{BlockKey, BlockSize, ContentId, ErrorKind, MountId};
 
 use super::{
-    HEADER_LEN, MAGIC, MAX_EXTENTS, MAX_PAYLOAD_LEN, MAX_TEXT_LEN, MIN_VERSION, VERSION, body,
+    HEADER_LEN, MAGIC, MAX_EXTENTS, MAX_PAYLOAD_LEN, MAX_TEXT_LEN, MIN_VERSION, VERSION, batch,
+    body,
 };
 
 /// Added to an error kind's code to form the wire code of `Status::Failed`. Lower codes are the
@@ -51,11 +52,13 @@ pub enum FrameOperation {
     Release,
     /// Cancels the `Read` whose request ID is in `offset`. A `Cancel` gets no response.
     Cancel,
+    /// Reads several small blocks in full. [`batch`] describes the payloads.
+    ReadMany,
 }
 
 impl FrameOperation {
     /// All operations, in wire code order.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Hello,
         Self::Read,
         Self::Write,
@@ -66,6 +69,7 @@ impl FrameOperation {
         Self::Ping,
         Self::Release,
         Self::Cancel,
+        Self::ReadMany,
     ];
 
     /// Returns the operation's wire code.
@@ -93,6 +97,7 @@ impl FrameOperation {
             Self::Ping => "frame_ping",
             Self::Release => "frame_release",
             Self::Cancel => "frame_cancel",
+            Self::ReadMany => "frame_read_many",
         }
     }
 
@@ -102,6 +107,7 @@ impl FrameOperation {
             Self::Hello => body::MAX_HELLO_LEN,
             Self::Write | Self::Fill => MAX_PAYLOAD_LEN as usize,
             Self::Stat => MAX_EXTENTS * body::EXTENT_LEN,
+            Self::ReadMany => batch::MAX_REQUEST_LEN,
             Self::Read | Self::Remove | Self::Pass | Self::Ping | Self::Release | Self::Cancel => 0,
         }
     }
@@ -112,6 +118,7 @@ impl FrameOperation {
             Self::Hello => body::MAX_HELLO_LEN,
             Self::Read => MAX_PAYLOAD_LEN as usize,
             Self::Stat => MAX_EXTENTS * body::COUNT_LEN,
+            Self::ReadMany => batch::MAX_RESPONSE_LEN,
             Self::Pass => body::PASS_RESPONSE_LEN,
             Self::Write | Self::Fill | Self::Remove | Self::Ping | Self::Release | Self::Cancel => {
                 0

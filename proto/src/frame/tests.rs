@@ -237,6 +237,22 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("fill.file", in_file.encode().to_vec()),
         ("cancel", frame(cancel, b"")),
         (
+            "read_many",
+            frame(
+                Header::request(FrameOperation::ReadMany, 54),
+                &batch::encode_request(
+                    &[3, 4].map(|length| batch::WholeBlock { key: key(), length }),
+                ),
+            ),
+        ),
+        (
+            "read_many.blocks",
+            frame(
+                Header::response(FrameOperation::ReadMany, 54, Status::Ok),
+                b"\x00\x01abcd",
+            ),
+        ),
+        (
             "failed",
             frame(Header::response(FrameOperation::Stat, 47, failed), b"why"),
         ),

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_frames::BufferPool;
-use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_EXTENTS, Status, body};
+use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_EXTENTS, Status, batch, body};
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, ErrorKind, EvictionHint};
 use async_trait::async_trait;
@@ -38,7 +38,7 @@ use tokio::time::Instant;
 use super::{
     BlockClient, BlockExtent, BlockFillResult, BlockLease, BlockPart, BlockRead, BlockSelector,
     BlockWriteResult, CacheBypassReason, LeaseAction, NodeError, NodeWrite, PartSink,
-    ReadOrLeaseRequest, ReadOrLeaseResponse, SharedBlockFile,
+    ReadOrLeaseRequest, ReadOrLeaseResponse, SharedBlockFile, WholeBlock,
 };
 use crate::metadata::ClusterIdentity;
 use crate::metadata::epoch::ViewEpochHint;
@@ -380,6 +380,29 @@ impl BlockClient for FramedBlocks {
         };
         let response = self.request(node, frame, timeout).await?;
         Ok(check_read_response(node, &request, response)?.streamed_bytes)
+    }
+
+    async fn read_many(
+        &self,
+        node: &NodeInfo,
+        blocks: &[WholeBlock],
+        epoch: u64,
+        timeout: Duration,
+    ) -> Result<Vec<Option<Bytes>>, NodeError> {
+        let payload = batch::encode_request(blocks);
+        let mut header = Header::request(FrameOperation::ReadMany, 0).with_payload(&payload);
+        header.epoch = epoch;
+        let request = FrameRequest {
+            payload: vec![Bytes::from(payload)],
+            ..FrameRequest::new(header)
+        };
+        let response = self.request(node, request, timeout).await?;
+        match response.header.status {
+            Status::Ok if response.corrupt => Ok(vec![None; blocks.len()]),
+            Status::Ok => batch::decode_response(blocks, response.payload)
+                .map_err(|error| rejected(node, error.to_string())),
+            _ => Err(response_error(node, &response)),
+        }
     }
 
     async fn write(

@@ -39,7 +39,7 @@ use tokio::time::Instant;
 use super::{
     BlockClient, BlockExtent, BlockFillResult, BlockPart, BlockRead, BlockSelector,
     BlockWriteResult, LeaseAction, NodeError, NodeWrite, PartSink, ReadOrLeaseRequest,
-    ReadOrLeaseResponse, SharedBlockFile, send_to_sink,
+    ReadOrLeaseResponse, SharedBlockFile, WholeBlock, send_to_sink,
 };
 use crate::config::LocalConfig;
 use fd_cache::{FdCache, Lookup};
@@ -414,6 +414,21 @@ impl BlockClient for LocalBlocks {
         self.shared
             .inner
             .read_into(node, request, time_left, sink)
+            .await
+    }
+
+    /// Reads through the socket, because one request for all blocks is cheaper than a descriptor
+    /// request for each.
+    async fn read_many(
+        &self,
+        node: &NodeInfo,
+        blocks: &[WholeBlock],
+        epoch: u64,
+        timeout: Duration,
+    ) -> Result<Vec<Option<Bytes>>, NodeError> {
+        self.shared
+            .inner
+            .read_many(node, blocks, epoch, timeout)
             .await
     }
 

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, EvictionHint};
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::BlockCache;
 use super::hedge::HedgedResult;
 use crate::block::{
     BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError, NodeWrite,
-    PartSink, ReadOrLeaseRequest, ReadOrLeaseResponse,
+    PartSink, ReadOrLeaseRequest, ReadOrLeaseResponse, WholeBlock,
 };
 
 /// The data that a hedged read of one block returned.
@@ -61,6 +62,19 @@ impl BlockCache {
         let key = request.key;
         let result = self.nodes.read_checked(node, request, timeout).await;
         self.record_read(node, key, result).await
+    }
+
+    /// Reads small blocks from `node` with one request, and returns the data of those that it has
+    /// cached completely. `epoch` is that of the cluster view from which the node was chosen.
+    pub(crate) async fn read_many(
+        &self,
+        node: &NodeInfo,
+        blocks: &[WholeBlock],
+        epoch: u64,
+    ) -> Result<Vec<Option<Bytes>>, NodeError> {
+        let timeout = self.config.node_timeout;
+        let result = self.nodes.read_many(node, blocks, epoch, timeout).await;
+        self.record_health(node, result)
     }
 
     /// Reads a block range from `node`, and races it against `backup` if the node is slow and at

@@ -20,6 +20,7 @@ use crate::fs::{
     CreateOptions, DeleteOptions, FileReader, FileSystem, FileWriter, ListOptions, MkdirOptions,
     OpenOptions, RenameOptions, StatOptions,
 };
+use crate::read::reader::read_to_end;
 
 /// The most bytes that `write` copies out of the caller's buffer at a time. It equals the default
 /// part size, and keeps a large write from doubling its memory use.
@@ -52,26 +53,46 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn read(&self, path: impl AsRef<str>) -> Result<Vec<u8>> {
-        let reader = self.open(path).await?;
-        let mut chunks = reader.stream(0..u64::MAX);
-        let mut contents = Vec::new();
-        while let Some(chunk) = chunks.try_next().await? {
-            // The version, and so the size, is final only after the first chunk.
-            if contents.is_empty() {
-                let status = reader.status();
-                let size = usize::try_from(status.size).unwrap_or(usize::MAX);
-                if contents.try_reserve_exact(size).is_err() {
-                    let message = format!(
-                        "its {} bytes do not fit in memory; open the file and read it in parts",
-                        status.size
-                    );
-                    let error = FsError::on(ErrorKind::NoSpace, &status.path, message);
-                    return Err(error.during("read"));
-                }
-            }
-            contents.extend_from_slice(&chunk);
+        read_to_end(&*self.open(path).await?).await
+    }
+
+    /// Reads many files into memory, and returns one result per path, in order.
+    ///
+    /// This is much faster than concurrent calls of [`read`](Self::read) for cached files of up to
+    /// 256 KiB: every 64 of them take one metadata request and one request to each block node. Other
+    /// files are read individually, up to 64 at a time. Each file has the guarantees of `read`, but
+    /// the files are not a snapshot of one instant.
+    ///
+    /// # Errors
+    /// Each result fails like [`read`](Self::read), without affecting the others.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// let paths: Vec<_> = (0..1000).map(|n| format!("/data/train/{n:04}.jpg")).collect();
+    /// for (path, image) in paths.iter().zip(fs.read_many(&paths).await) {
+    ///     println!("{path}: {} bytes", image?.len());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn read_many(
+        &self,
+        paths: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Vec<Result<Vec<u8>>> {
+        let (mut results, mut valid_paths) = (Vec::new(), Vec::new());
+        for path in paths {
+            let path = self.check_open().and_then(|()| parse(path));
+            results.push(path.map(|path| {
+                valid_paths.push(path);
+                Vec::new()
+            }));
         }
-        Ok(contents)
+        let contents = self.services.read.read_many(&valid_paths).await;
+        let slots = results.iter_mut().filter(|result| result.is_ok());
+        for ((slot, path), contents) in slots.zip(&valid_paths).zip(contents) {
+            *slot = contents.map_err(|error| error.at(path).during("read"));
+        }
+        results
     }
 
     /// Reads a whole file into a string.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arustio_proto::common::v1::Caller;
-use arustio_proto::convert::{decode_outcome, encode_command_with_secrets};
+use arustio_proto::convert::{MAX_REQUESTS_PER_BATCH, decode_outcome, encode_command_with_secrets};
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::meta::v1::query_result::Kind;
@@ -20,7 +20,7 @@ use arustio_types::meta::command::Principal;
 use arustio_types::meta::query::Page;
 use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse, RequestContext};
-use arustio_types::{ErrorKind, InodeId, LogIndex};
+use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -371,6 +371,29 @@ impl MetadataClient for RemoteMetadata {
         }
         let response = QueryResponse::try_from(response).map_err(invalid_response)?;
         Ok(response.into())
+    }
+
+    /// Sends one RPC for every [`MAX_REQUESTS_PER_BATCH`] paths.
+    async fn stat_many(&self, paths: &[FsPath]) -> Result<Vec<QueryResponse>> {
+        let consistency = Consistency::Linearizable;
+        let mut responses = Vec::with_capacity(paths.len());
+        for batch in paths.chunks(MAX_REQUESTS_PER_BATCH) {
+            let queries: Vec<_> = batch.iter().map(super::stat_query).collect();
+            let rpc = self.query_batch(
+                route_target(consistency),
+                self.request_timeout,
+                &queries,
+                consistency,
+            );
+            let (first, others) = rpc.await?;
+            if others.len() + 1 != batch.len() {
+                return Err(invalid_response("it does not have one result per query"));
+            }
+            for response in std::iter::once(first).chain(others) {
+                responses.push(QueryResponse::try_from(response).map_err(invalid_response)?);
+            }
+        }
+        Ok(responses)
     }
 
     async fn begin_sync(&self, sync_request: SyncRequest) -> Result<SyncLockResult> {

@@ -50,14 +50,24 @@ impl ReadPath {
             // for the metadata service if the mount is cached.
             self.mounts.check_still_mounted(mount).await?;
         }
+        // A caller that specifies a version must never get another one.
+        self.open_status(status, has_explicit_version).await
+    }
+
+    /// Opens the version of a file that `status` describes. Unless `version_locked` is set, the
+    /// first read switches to the current version if this one no longer exists.
+    pub(super) async fn open_status(
+        self: &Arc<Self>,
+        status: FileStatus,
+        version_locked: bool,
+    ) -> Result<Reader> {
         let content = Arc::new(OpenContent::new(self, status).await?);
         Ok(Reader(Arc::new(Handle {
             read_path: Arc::clone(self),
             pinned: Mutex::new(Pinned {
                 content,
                 returned: false,
-                // A caller that specifies a version must never get another one.
-                version_locked: has_explicit_version,
+                version_locked,
             }),
             reopening: AsyncMutex::default(),
             counters: Arc::default(),
@@ -259,6 +269,29 @@ impl Handle {
             .filter_map(|piece| piece.within(range));
         found.collect()
     }
+}
+
+/// Reads a whole file into memory. Fails with `NoSpace` if the memory cannot be allocated.
+pub(crate) async fn read_to_end(reader: &dyn FileReader) -> Result<Vec<u8>> {
+    let mut chunks = reader.stream(0..u64::MAX);
+    let mut contents = Vec::new();
+    while let Some(chunk) = chunks.try_next().await? {
+        // The version, and so the size, is final only after the first chunk.
+        if contents.is_empty() {
+            let status = reader.status();
+            let size = usize::try_from(status.size).unwrap_or(usize::MAX);
+            if contents.try_reserve_exact(size).is_err() {
+                let message = format!(
+                    "its {} bytes do not fit in memory; open the file and read it in parts",
+                    status.size
+                );
+                let error = FsError::on(ErrorKind::NoSpace, &status.path, message);
+                return Err(error.during("read"));
+            }
+        }
+        contents.extend_from_slice(&chunk);
+    }
+    Ok(contents)
 }
 
 /// Fetches the `gaps` left by a cache miss, each widened to multiples of `alignment`.

@@ -14,5 +14,6 @@ mod hostile;
 mod leases;
 mod memfd_writes;
 mod peer;
+mod read_many;
 mod shared_descriptors;
 mod versions;

@@ -38,6 +38,9 @@ fn blocking_client_writes_reads_seeks_and_lists() {
     assert_eq!(io::read_to_string(&mut reader).unwrap(), "def");
 
     fs.write("/data/d/small", "x").unwrap();
+    let mut batch = fs.read_many(["/data/d/small", "/data/d/missing"]).unwrap();
+    assert_fails(batch.remove(1), ErrorKind::NotFound);
+    assert_eq!(batch.remove(0).unwrap(), b"x");
     let entries = fs.read_dir("/data/d").unwrap();
     let paths: Vec<_> = entries.map(|entry| entry.unwrap().path).collect();
     assert_eq!(paths, [p("/data/d/large"), p("/data/d/small")]);

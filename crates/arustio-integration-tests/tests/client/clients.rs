@@ -18,8 +18,8 @@ use arustio_client::types::meta::{
 };
 use arustio_client::{
     Builder, Client, ClientConfig, Committed, CreateOptions, DeleteOptions, ErrorKind,
-    FileSystem as _, FsError, ListOptions, MountControl as _, PendingItem, RecoveryControl as _,
-    RenameOptions, Result, SyncOptions,
+    FileSystem as _, FsError, FsPath, ListOptions, MountControl as _, PendingItem,
+    RecoveryControl as _, RenameOptions, Result, SyncOptions,
 };
 use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, eventually, p, with_timeout};
@@ -319,6 +319,11 @@ impl MetadataClient for InterceptedMetadata {
     async fn query(&self, query: Query, consistency: Consistency) -> Result<QueryResponse> {
         self.link.wait_until_up().await;
         self.inner.query(query, consistency).await
+    }
+
+    async fn stat_many(&self, paths: &[FsPath]) -> Result<Vec<QueryResponse>> {
+        self.link.wait_until_up().await;
+        self.inner.stat_many(paths).await
     }
 
     async fn begin_sync(&self, request: SyncRequest) -> Result<SyncLockResult> {

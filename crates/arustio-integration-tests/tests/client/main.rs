@@ -30,6 +30,7 @@ mod outages;
 mod pending_ops;
 mod permissions;
 mod process;
+mod read_many;
 mod reads;
 mod requests;
 mod stores;

@@ -1,5 +1,8 @@
 //! Serves read-only queries from the current state. The rules themselves are in the other modules.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
 use arustio_types::meta::Freshness;
 use arustio_types::meta::command::{PendingOp, Rejection};
 use arustio_types::meta::credential::SecretOptions;
@@ -10,7 +13,7 @@ use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source};
 
 use super::detached::DetachedTree;
 use super::proof::first_missing;
-use super::resolve::{self, MissingPath, MountContext, Resolution};
+use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{Read, Txn};
 use super::{effect, guard, inode, listing, mount_table, nodes, parents, settings, tree, usage};
 use crate::engine::record::{IdentityRecord, InodeRecord, Record};
@@ -62,26 +65,56 @@ pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> 
     }
 }
 
+/// Runs `queries` and returns their responses in order. The parent directory of unguarded stats is
+/// resolved once, which leaves two record reads per file instead of two per path component.
+pub(crate) fn query_batch(view: &QueryView<'_>, queries: &[Query]) -> Read<Vec<QueryResponse>> {
+    let mut dirs = BTreeMap::new();
+    let respond = |request: &Query| {
+        if let Query::Stat { path, guards } = request
+            && guards.is_empty()
+            && let (Some(parent), Some(name)) = (path.parent(), path.name())
+        {
+            let dir = match dirs.entry(parent) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    let dir = resolve::find(&view.txn, entry.key())?;
+                    entry.insert(dir)
+                }
+            };
+            if let Resolution::Exists(dir) = dir
+                && dir.dir().is_some()
+                && let Some(resolved) = resolve::child(&view.txn, dir, name)?
+            {
+                return status_response(view, resolved);
+            }
+        }
+        query(view, request)
+    };
+    queries.iter().map(respond).collect()
+}
+
 fn stat(view: &QueryView<'_>, path: &FsPath) -> Read<QueryResponse> {
     Ok(match resolve::find(&view.txn, path)? {
-        Resolution::Exists(resolved) => {
-            let conf = settings::effective(&view.txn, path)?;
-            let mut status = inode::status(&resolved, &conf, view.identity.incarnation);
-            status.freshness = Some(Freshness {
-                interval: conf.effective_sync_interval(),
-                age: None,
-                dir: resolved.parent,
-                names_ttl: conf.names_ttl.unwrap_or_default(),
-                append_delay: conf.append_delay.unwrap_or_default(),
-                read_only: resolved
-                    .mount_ctx
-                    .is_some_and(|mount_ctx| mount_ctx.entry.spec.readonly),
-            });
-            QueryResponse::Status(status)
-        }
+        Resolution::Exists(resolved) => status_response(view, resolved)?,
         Resolution::MissingPath(missing) => absent_response(view, &missing)?,
         Resolution::Blocked(file) => QueryResponse::Rejected(resolve::not_a_directory(path, &file)),
     })
+}
+
+fn status_response(view: &QueryView<'_>, resolved: ResolvedPath) -> Read<QueryResponse> {
+    let conf = settings::effective(&view.txn, &resolved.path)?;
+    let mut status = inode::status(&resolved, &conf, view.identity.incarnation);
+    status.freshness = Some(Freshness {
+        interval: conf.effective_sync_interval(),
+        age: None,
+        dir: resolved.parent,
+        names_ttl: conf.names_ttl.unwrap_or_default(),
+        append_delay: conf.append_delay.unwrap_or_default(),
+        read_only: resolved
+            .mount_ctx
+            .is_some_and(|mount_ctx| mount_ctx.entry.spec.readonly),
+    });
+    Ok(QueryResponse::Status(status))
 }
 
 fn usage(view: &QueryView<'_>, path: &FsPath, after: Option<&FsPath>) -> Read<QueryResponse> {

@@ -153,6 +153,9 @@ impl TrafficMetrics {
             FrameOperation::Read if header.status == Status::Ok => {
                 self.0.bytes_sent.inc_by(header.payload_length.into());
             }
+            FrameOperation::ReadMany if header.status == Status::Ok => {
+                self.0.bytes_sent.inc_by(header.length);
+            }
             FrameOperation::Pass if header.status == Status::Ok => {
                 self.0.fd_bytes_sent.inc_by(header.length);
             }

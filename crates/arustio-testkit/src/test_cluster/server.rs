@@ -126,16 +126,30 @@ impl TestServer {
     pub async fn metric(&self, name: &str) -> f64 {
         metric(&self.server().addresses().http.to_string(), name).await
     }
+
+    /// Returns the value of one of the server's counters, which is 0 until it is first exported.
+    /// `name` includes the labels.
+    pub async fn metric_or_zero(&self, name: &str) -> f64 {
+        let metrics = scrape(&self.server().addresses().http.to_string()).await;
+        find_metric(&metrics, name).unwrap_or(0.0)
+    }
 }
 
 /// Returns the value of a metric from the HTTP endpoint at `address`. `name` includes the labels.
 /// Panics if the metric is missing.
 pub async fn metric(address: &str, name: &str) -> f64 {
-    let metrics = http_client::http_get(address, "/metrics")
+    let metrics = scrape(address).await;
+    find_metric(&metrics, name).unwrap_or_else(|| panic!("metric {name} not found in {metrics}"))
+}
+
+async fn scrape(address: &str) -> String {
+    http_client::http_get(address, "/metrics")
         .await
         .unwrap()
-        .text;
+        .text
+}
+
+fn find_metric(metrics: &str, name: &str) -> Option<f64> {
     let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
-    let value = metrics.lines().find_map(value);
-    value.unwrap_or_else(|| panic!("metric {name} not found in {metrics}"))
+    metrics.lines().find_map(value)
 }

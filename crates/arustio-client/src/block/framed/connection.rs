@@ -101,8 +101,8 @@ pub(super) struct FrameResponse {
     pub(super) parts: Vec<BlockPart>,
     /// The number of bytes that were passed to the request's callback (`sink`) as they arrived.
     pub(super) streamed_bytes: u64,
-    /// The payload of a response that is not block data, such as an error message or a list of
-    /// leases.
+    /// The payload of any response other than the parts of a `Read`, such as an error message or a
+    /// list of leases. It must not be used if `corrupt` is set.
     pub(super) payload: Bytes,
     /// Whether block data failed checksum verification. If so, `parts` is empty.
     pub(super) corrupt: bool,
@@ -534,12 +534,16 @@ impl Shared {
                 }
                 PayloadAction::Whole => {
                     let payload = receiver.payload(&header, || self.record_activity()).await?;
-                    if payload.crc32c != header.payload_crc32c {
+                    let corrupt = payload.crc32c != header.payload_crc32c;
+                    // A corrupt block in the node's cache is not a fault of the connection.
+                    let is_block_data =
+                        header.operation == FrameOperation::ReadMany && header.status == Status::Ok;
+                    if corrupt && !is_block_data {
                         return Err(io::Error::other(
                             "the node's response does not match its checksum",
                         ));
                     }
-                    self.on_final_frame(header, payload.bytes, received_file);
+                    self.on_final_frame(header, payload.bytes, corrupt, received_file);
                 }
             }
         }
@@ -599,9 +603,16 @@ impl Shared {
         }
     }
 
-    fn on_final_frame(&self, header: Header, payload: Bytes, received_file: Option<ReceivedFile>) {
+    fn on_final_frame(
+        &self,
+        header: Header,
+        payload: Bytes,
+        corrupt: bool,
+        received_file: Option<ReceivedFile>,
+    ) {
         let entry = self.in_flight.lock().entries.remove(&header.request_id);
-        if let Some(entry) = entry {
+        if let Some(mut entry) = entry {
+            entry.corrupt |= corrupt;
             entry.deliver(header, payload, received_file);
         }
     }

@@ -210,6 +210,32 @@ async fn r4_bytes_that_do_not_match_their_checksum_are_never_returned() {
 }
 
 #[tokio::test]
+async fn r4_read_many_returns_nothing_from_a_corrupt_or_malformed_response() {
+    let (listener, node) = listen().await;
+    let client = client();
+    let server_side = async {
+        let mut peer = Peer::accept(&listener).await;
+        for (payload, checksum_error) in [("\x01good", 1), ("\x01long!", 0), ("\x01fine", 0)] {
+            let id = peer.receiver.next_request().await.request_id;
+            let mut header = Header::response(FrameOperation::ReadMany, id, Status::Ok)
+                .with_payload(payload.as_bytes());
+            header.payload_crc32c ^= checksum_error;
+            peer.write.write_all(&header.encode()).await.unwrap();
+            peer.write.write_all(payload.as_bytes()).await.unwrap();
+        }
+        peer
+    };
+    let client_side = async {
+        let blocks = [WholeBlock::new(read(0..4).key, 4).unwrap()];
+        let read_many = || client.read_many(&node, &blocks, 1, TEST_TIMEOUT);
+        assert_eq!(read_many().await, Ok(vec![None]));
+        assert!(matches!(read_many().await, Err(NodeError::Rejected { .. })));
+        assert_eq!(read_many().await, Ok(vec![Some("fine".into())]));
+    };
+    tokio::join!(server_side, client_side);
+}
+
+#[tokio::test]
 async fn r4_unrequested_parts_close_the_connection() {
     // Parts that are before the range, beyond it, overlapping, and empty.
     for parts in [

@@ -7,6 +7,7 @@
 
 mod lookahead;
 mod memfd_write;
+mod read_many;
 
 use std::io;
 use std::pin::pin;
@@ -335,6 +336,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         match header.operation {
             FrameOperation::Read if fill::is_lease_request(&header) => self.read_or_lease(header),
             FrameOperation::Read => self.read(header).await,
+            FrameOperation::ReadMany => self.read_many(header).await,
             FrameOperation::Stat => {
                 let payload = self.read_payload(&header).await?;
                 let endpoint = Arc::clone(&self.endpoint);

@@ -30,6 +30,8 @@ pub(super) const RETRY_AFTER_MILLIS: u32 = 1000;
 #[derive(Debug)]
 pub(super) struct Reply {
     frames: Vec<(Header, PayloadSegment)>,
+    /// The payload of a response whose only frame is gathered from several buffers.
+    gathered: Vec<Bytes>,
     /// Memory budget permits, held until the frames have been sent.
     permits: Vec<OwnedSemaphorePermit>,
     /// A file descriptor to pass with the response, which then has exactly one frame.
@@ -40,8 +42,23 @@ impl Reply {
     fn single(header: Header, payload: Bytes) -> Self {
         Self {
             frames: vec![(header, payload.into())],
+            gathered: Vec::new(),
             permits: Vec::new(),
             file: None,
+        }
+    }
+
+    /// Creates a response of one frame whose payload is the concatenation of `buffers`. `permits`
+    /// are memory budget permits, held until the frame is sent.
+    pub(super) fn gather(
+        header: Header,
+        buffers: Vec<Bytes>,
+        permits: Vec<OwnedSemaphorePermit>,
+    ) -> Self {
+        Self {
+            gathered: buffers,
+            permits,
+            ..Self::single(header, Bytes::new())
         }
     }
 
@@ -101,6 +118,7 @@ impl Reply {
         };
         Self {
             frames: parts.parts.into_iter().enumerate().map(frame).collect(),
+            gathered: Vec::new(),
             permits,
             file: None,
         }
@@ -157,6 +175,7 @@ impl Reply {
         let last = self.frames.len().saturating_sub(1);
         let mut permits = self.permits;
         let mut file = self.file;
+        let mut gathered = self.gathered;
         for (index, (header, payload)) in self.frames.into_iter().enumerate() {
             let permits = if index == last {
                 std::mem::take(&mut permits)
@@ -166,7 +185,8 @@ impl Reply {
             traffic.record_response(&header);
             match file.take() {
                 Some(file) => sender.send_with_fd(&header, payload, file)?,
-                None => sender.send_segment(&header, payload, permits)?,
+                None if gathered.is_empty() => sender.send_segment(&header, payload, permits)?,
+                None => sender.send(&header, std::mem::take(&mut gathered), permits)?,
             }
         }
         Ok(())

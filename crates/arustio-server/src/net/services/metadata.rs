@@ -276,7 +276,7 @@ impl MetadataNode {
         let response = self.run_query(query, options).await?;
         Ok(wire::QueryResponse {
             result: Some((&response).into()),
-            more: self.run_batched_queries(more, options).await?,
+            more: self.run_batched_queries(&more)?,
         })
     }
 
@@ -284,20 +284,22 @@ impl MetadataNode {
     ///
     /// Stale reads suffice: the first query has already established the requested consistency, and
     /// the state never moves backward.
-    async fn run_batched_queries(
-        &self,
-        queries: Vec<Query>,
-        options: ReadOptions,
-    ) -> Result<Vec<wire::QueryResult>, Failure> {
-        let mut responses = Vec::with_capacity(queries.len());
-        let options = ReadOptions {
-            consistency: Consistency::Stale,
-            ..options
-        };
-        for query in queries {
-            responses.push((&self.run_query(query, options).await?).into());
+    fn run_batched_queries(&self, queries: &[Query]) -> Result<Vec<wire::QueryResult>, Failure> {
+        if queries.is_empty() {
+            return Ok(Vec::new());
         }
-        Ok(responses)
+        let responses = self.store.with_state(|state| state.query_batch(queries));
+        let complete = |response| match response {
+            QueryResponse::Status(status) => {
+                (&QueryResponse::Status(self.with_sync_age(status))).into()
+            }
+            other => (&other).into(),
+        };
+        Ok(responses
+            .map_err(failure)?
+            .into_iter()
+            .map(complete)
+            .collect())
     }
 
     /// Runs a query and completes the response with data that the replicated state does not hold:

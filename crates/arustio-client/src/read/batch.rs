@@ -1,0 +1,222 @@
+//! Reads many files in batches, with one metadata request per batch and one request to each block
+//! node (R7).
+//!
+//! Only the common case is batched: a small file whose metadata is fresh and whose only block is
+//! cached. Every other file takes the path of a single read for the step that does not apply, so
+//! syncing, cache fills and fallbacks are implemented once. A batched file is one block of one
+//! content id, so it cannot mix versions (R1).
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+
+use arustio_proto::frame::MAX_BATCH_BLOCKS;
+use arustio_types::cluster::NodeInfo;
+use arustio_types::meta::{FileStatus, QueryResponse};
+use arustio_types::{BlockKey, FsPath, NodeId};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::join_all;
+
+use super::reader::read_to_end;
+use crate::block::WholeBlock;
+use crate::error::{FsError, Result};
+use crate::namespace::SyncPolicy;
+use crate::read::ReadPath;
+
+/// The maximum number of batches in flight for one call. With several, the metadata server, the
+/// block nodes and the client work concurrently.
+const MAX_BATCHES_IN_FLIGHT: usize = 4;
+/// The maximum number of files per batch that are read individually at the same time, each of which
+/// may send a request to the store.
+const MAX_SINGLE_READS_PER_BATCH: usize = 16;
+
+/// The blocks to request from one node, and the position of each block's file in the batch.
+struct NodeBatch<'a> {
+    node: &'a NodeInfo,
+    blocks: Vec<WholeBlock>,
+    positions: Vec<usize>,
+}
+
+impl ReadPath {
+    /// Reads each file in full, and returns one result per path, in order.
+    pub(crate) async fn read_many(self: &Arc<Self>, paths: &[FsPath]) -> Vec<Result<Vec<u8>>> {
+        let metadata_error = &OnceLock::new();
+        let mut reads = Vec::new();
+        for (position, batch) in paths.chunks(MAX_BATCH_BLOCKS).enumerate() {
+            reads.push(async move {
+                (
+                    position,
+                    Box::pin(self.read_batch(batch, metadata_error)).await,
+                )
+            });
+        }
+        let batches = run_concurrently(reads, MAX_BATCHES_IN_FLIGHT).await;
+        in_order(batches).into_iter().flatten().collect()
+    }
+
+    /// Reads one batch. `metadata_error` holds the first failure to reach the metadata service, so
+    /// that the remaining batches of the call do not each wait for `request_timeout`.
+    async fn read_batch(
+        self: &Arc<Self>,
+        paths: &[FsPath],
+        metadata_error: &OnceLock<FsError>,
+    ) -> Vec<Result<Vec<u8>>> {
+        if let Some(error) = metadata_error.get() {
+            return vec![Err(error.clone()); paths.len()];
+        }
+        let statuses = match self.stat_batch(paths).await {
+            Ok(statuses) => statuses,
+            Err(error) => {
+                return vec![Err(metadata_error.get_or_init(|| error).clone()); paths.len()];
+            }
+        };
+        let cached = self.read_cached_files(&statuses).await;
+        let mut results = Vec::with_capacity(paths.len());
+        let mut single_reads = Vec::new();
+        for (position, (status, cached)) in statuses.into_iter().zip(cached).enumerate() {
+            match (status, cached) {
+                (Ok(_), Some(bytes)) => results.push((position, Ok(bytes.to_vec()))),
+                (Ok(status), None) => single_reads
+                    .push(async move { (position, Box::pin(self.read_single(status)).await) }),
+                (Err(error), _) => results.push((position, Err(error))),
+            }
+        }
+        results.extend(run_concurrently(single_reads, MAX_SINGLE_READS_PER_BATCH).await);
+        in_order(results)
+    }
+
+    /// Returns the status of each path. Paths that are missing or older than `sync.interval` get an
+    /// ordinary lookup, which checks the store (R3).
+    async fn stat_batch(&self, paths: &[FsPath]) -> Result<Vec<Result<FileStatus>>> {
+        let responses = self.metadata.stat_many(paths).await?;
+        let mut statuses = Vec::with_capacity(paths.len());
+        let mut lookups = Vec::new();
+        for (position, (path, response)) in paths.iter().zip(responses).enumerate() {
+            match response {
+                QueryResponse::Status(status)
+                    if status.freshness.is_some_and(|known| known.is_fresh()) =>
+                {
+                    statuses.push((position, Ok(status)));
+                }
+                _ => lookups.push(async move {
+                    (
+                        position,
+                        self.namespace.stat(path, SyncPolicy::IfExpired).await,
+                    )
+                }),
+            }
+        }
+        statuses.extend(join_all(lookups).await);
+        Ok(in_order(statuses))
+    }
+
+    /// Returns the contents of the small files that their block's owner has cached, and `None` for
+    /// all other elements of `statuses`.
+    async fn read_cached_files(&self, statuses: &[Result<FileStatus>]) -> Vec<Option<Bytes>> {
+        let mut contents = vec![None; statuses.len()];
+        let blocks = self.batchable_blocks(statuses).await;
+        if blocks.is_empty() {
+            return contents;
+        }
+        let Ok(view) = self.cache.view().await else {
+            return contents;
+        };
+        let mut batches: HashMap<NodeId, NodeBatch<'_>> = HashMap::new();
+        for (position, block) in blocks {
+            if let Some(node) = self.cache.choose_node(&view, &block.key) {
+                let batch = batches.entry(node.id).or_insert_with(|| NodeBatch {
+                    node,
+                    blocks: Vec::new(),
+                    positions: Vec::new(),
+                });
+                batch.blocks.push(block);
+                batch.positions.push(position);
+            }
+        }
+        let mut requests = Vec::new();
+        for batch in batches.into_values() {
+            requests.push(self.read_from_node(batch, view.epoch));
+        }
+        for (position, bytes) in join_all(requests).await.into_iter().flatten() {
+            contents[position] = bytes;
+        }
+        contents
+    }
+
+    /// Returns the block and the position of each file that can be read in a batch.
+    async fn batchable_blocks(&self, statuses: &[Result<FileStatus>]) -> Vec<(usize, WholeBlock)> {
+        let mut blocks = Vec::new();
+        if !self.config.cache {
+            return blocks;
+        }
+        // As in a single read, a file is unreadable if this client cannot open its store (U8).
+        let mut can_open = HashMap::new();
+        for (position, status) in statuses.iter().enumerate() {
+            let Ok(status) = status else { continue };
+            let (Some(mount), Some(block)) = (status.mount, only_block(status)) else {
+                continue;
+            };
+            let is_open = match can_open.get(&mount) {
+                Some(is_open) => *is_open,
+                None => self.mounts.mounted(mount).await.is_ok(),
+            };
+            can_open.insert(mount, is_open);
+            if is_open {
+                blocks.push((position, block));
+            }
+        }
+        blocks
+    }
+
+    /// Sends one request to a node, and returns each block's position and data. A failed request
+    /// returns nothing, like a cache miss.
+    async fn read_from_node(
+        &self,
+        batch: NodeBatch<'_>,
+        epoch: u64,
+    ) -> Vec<(usize, Option<Bytes>)> {
+        let contents = self.cache.read_many(batch.node, &batch.blocks, epoch).await;
+        let contents = contents.unwrap_or_default();
+        let cached_bytes: u64 = contents
+            .iter()
+            .flatten()
+            .map(|bytes| bytes.len() as u64)
+            .sum();
+        if cached_bytes > 0 {
+            self.consecutive_misses.store(0, Ordering::Relaxed);
+            self.cache.record_hit(cached_bytes);
+        }
+        batch.positions.into_iter().zip(contents).collect()
+    }
+
+    async fn read_single(self: &Arc<Self>, status: FileStatus) -> Result<Vec<u8>> {
+        let reader = self.open_status(status, false).await?;
+        read_to_end(&reader).await
+    }
+}
+
+/// Returns the block of a file that has exactly one, if it is small enough for a batch.
+fn only_block(status: &FileStatus) -> Option<WholeBlock> {
+    let key = BlockKey {
+        content: status.content_id()?,
+        size: status.block_size,
+        index: 0,
+    };
+    WholeBlock::new(key, status.size)
+}
+
+/// Runs up to `limit` of `futures` at a time, and returns their outputs in order of completion. A
+/// slow future therefore does not delay the start of the others.
+async fn run_concurrently<F: Future>(futures: Vec<F>, limit: usize) -> Vec<F::Output> {
+    futures::stream::iter(futures)
+        .buffer_unordered(limit)
+        .collect()
+        .await
+}
+
+/// Sorts values by their positions and returns them without the positions.
+fn in_order<T>(mut values: Vec<(usize, T)>) -> Vec<T> {
+    values.sort_unstable_by_key(|(position, _)| *position);
+    values.into_iter().map(|(_, value)| value).collect()
+}
