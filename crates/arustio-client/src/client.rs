@@ -419,6 +419,12 @@ impl RecoveryControl for Client {
 }
 
 impl Client {
+    /// Returns a random id, from which a caller can build a unique name.
+    #[cfg(feature = "object-store")]
+    pub(crate) fn random_id(&self) -> arustio_types::WriteId {
+        self.services.write.random_id()
+    }
+
     fn check_open(&self) -> Result<()> {
         self.services.tasks.check_open()
     }

@@ -38,6 +38,7 @@
 //! No feature is enabled by default.
 //!
 //! - `admin`: the module `admin`, which manages the metadata servers, block nodes and backups.
+//! - `object-store`: the module `object_store`, which implements the trait of that crate.
 //! - `tree`: the module `tree`, which copies and mirrors trees, also to and from the local disk.
 //!
 //! # Platform support
@@ -76,6 +77,8 @@ mod mount_table;
 mod mounts;
 mod namespace;
 mod net;
+#[cfg(feature = "object-store")]
+pub mod object_store;
 mod read;
 mod setters;
 mod store_retry;

@@ -193,6 +193,12 @@ impl WritePath {
         }
     }
 
+    /// Returns a new random id.
+    #[cfg(feature = "object-store")]
+    pub(crate) fn random_id(&self) -> WriteId {
+        self.entropy.write_id()
+    }
+
     /// Records the intent for a new write (the metadata record that it is in progress) and returns
     /// its writer. This runs to completion even if the caller is canceled, in which case the
     /// dropped writer aborts the write.

@@ -25,6 +25,7 @@ mod mounts;
 mod namespace;
 mod no_blocks;
 mod nodes;
+mod object_store_api;
 mod one_call;
 mod outages;
 mod pending_ops;

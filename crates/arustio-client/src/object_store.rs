@@ -1,0 +1,403 @@
+//! An [`ObjectStore`] over the namespace, for DataFusion, Parquet and other users of the
+//! `object_store` crate (feature `object-store`).
+//!
+//! [`ArustioStore`] maps keys to the files under one directory. It is built on the [`FileSystem`]
+//! trait, so it reads through the cache and has the guarantees of a [`Client`].
+
+mod error;
+mod get;
+mod list;
+mod multipart;
+
+use std::fmt;
+use std::ops::Range;
+
+use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::{ContentId, ErrorKind, FsPath};
+use async_trait::async_trait;
+use bytes::Bytes;
+use chrono::DateTime;
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
+use object_store::path::Path;
+use object_store::{
+    Attributes, CopyMode, CopyOptions, Error, Extensions, GetOptions, GetResult, ListResult,
+    MultipartUpload, ObjectMeta, ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload,
+    PutResult, RenameTargetMode, UpdateVersion,
+};
+
+use self::error::{generic_error, is_absent, read_error, write_error};
+use crate::client::Client;
+use crate::error::{FsError, Result, not_found};
+use crate::fs::{
+    Committed, CreateOptions, DeleteOptions, FileSystem, FileWriter, ListOptions, OpenOptions,
+    RenameOptions, StatOptions,
+};
+
+/// The maximum number of concurrent deletes of one `delete_stream` call. Their metadata commands
+/// share batches.
+const MAX_CONCURRENT_DELETES: usize = 32;
+/// How many times an operation looks up a file that other clients keep replacing before it fails.
+const MAX_LOOKUPS: usize = 16;
+/// The start of the name of a multipart upload's temporary file. Listings omit such files.
+const TEMPORARY_PREFIX: &str = ".arustio-upload-";
+
+/// An [`ObjectStore`] whose objects are the files under one directory of the namespace.
+///
+/// A put, a completed upload and a rename are atomic. Conditional puts hold across all clients. An
+/// object's ETag changes with every write and survives a rename.
+///
+/// # Differences from S3
+///
+/// - A key cannot be both an object and a prefix of other objects, such as `a` and `a/b`. The write
+///   that would cause this fails with [`Error::NotSupported`].
+/// - Directories are not objects. One that has no file below it is not listed as a prefix, and
+///   writing an object in its place removes it.
+/// - A key has one writer at a time. A put, copy, rename or delete of a key waits up to
+///   `pending_wait` (90 s) for an open multipart upload to that key, and so does completing a
+///   second upload.
+/// - Reading an object that is replaced or deleted fails, unless the rest of it is cached. It never
+///   returns bytes of two versions.
+/// - A copy passes its data through this process. A rename does not, but cannot cross mounts.
+/// - Attributes fail with [`Error::NotImplemented`] and object versions with
+///   [`Error::NotSupported`]. Tags are ignored.
+///
+/// The source of an error from the cluster is an [`FsError`].
+///
+/// # Examples
+/// ```no_run
+/// use arustio_client::object_store::ArustioStore;
+/// use object_store::{ObjectStoreExt, path::Path};
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let client = arustio_client::connect("127.0.0.1:7411").await?;
+/// let store = ArustioStore::new(client, "/data")?;
+/// // This is the file /data/runs/7/loss.txt.
+/// let key = Path::from("runs/7/loss.txt");
+/// store.put(&key, "0.031\n".into()).await?;
+/// assert_eq!(store.get_range(&key, 0..5).await?, "0.031");
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+pub struct ArustioStore {
+    client: Client,
+    root: FsPath,
+}
+
+impl ArustioStore {
+    /// Creates a store whose keys are paths relative to the directory `root`, which need not exist
+    /// yet. With `/`, the store covers all mounts.
+    ///
+    /// # Errors
+    /// Returns `InvalidPath` if `root` is not a valid absolute path.
+    pub fn new(client: Client, root: impl AsRef<str>) -> Result<Self> {
+        let root = FsPath::new(root.as_ref())?;
+        Ok(Self { client, root })
+    }
+
+    fn path_of(&self, key: &Path) -> object_store::Result<FsPath> {
+        self.root.join_relative(key.as_ref()).map_err(generic_error)
+    }
+
+    /// Returns the path at which to create the object `key`.
+    fn target_of(&self, key: &Path) -> object_store::Result<FsPath> {
+        if key
+            .filename()
+            .is_none_or(|name| name.starts_with(TEMPORARY_PREFIX))
+        {
+            return Err(generic_error(format!(
+                "cannot write {:?}: the name of an object must not be empty or start with \
+                 {TEMPORARY_PREFIX}",
+                key.as_ref()
+            )));
+        }
+        self.path_of(key)
+    }
+
+    /// Returns the status of a file. Fails with `NotFound` for a directory or a path below a file.
+    async fn stat_file(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus> {
+        match self.client.stat(path, options).await {
+            Ok(status) if status.is_dir() => Err(not_found(path)),
+            Err(error) if is_absent(&error) => Err(not_found(path)),
+            status => status,
+        }
+    }
+
+    /// Calls `change` with guards that hold only while `path` is the file that was looked up, so
+    /// that it never applies to a directory. Fails with `NotFound` if the store has no file there.
+    async fn change_file<T, F: Future<Output = Result<T>>>(
+        &self,
+        path: &FsPath,
+        change: impl Fn(Vec<Guard>) -> F,
+    ) -> Result<()> {
+        for _ in 0..MAX_LOOKUPS {
+            let status = match self.stat_file(path, StatOptions::new()).await {
+                Err(error) if is_absent(&error) => {
+                    self.stat_file(path, StatOptions::new().refresh(true))
+                        .await?
+                }
+                status => status?,
+            };
+            let guard = Guard {
+                path: path.clone(),
+                id: status.id,
+            };
+            match change(vec![guard]).await {
+                Err(error) if error.kind() == ErrorKind::Moved => {}
+                changed => return changed.map(drop),
+            }
+        }
+        let message = "other clients keep replacing it; retry when they have stopped";
+        Err(FsError::on(ErrorKind::Conflict, path, message))
+    }
+
+    /// Starts writing a file, and creates its parent directories.
+    async fn create(&self, path: &FsPath, options: CreateOptions) -> Result<Box<dyn FileWriter>> {
+        let create = || self.client.create_with(path, options.clone().parents(true));
+        self.in_place_of_empty_tree(path, create).await
+    }
+
+    /// Calls `create`, which creates a file at `path`. If a directory without files is in the way,
+    /// removes it and calls `create` again.
+    async fn in_place_of_empty_tree<T, F: Future<Output = Result<T>>>(
+        &self,
+        path: &FsPath,
+        create: impl Fn() -> F,
+    ) -> Result<T> {
+        let error = match create().await {
+            Err(error) if error.kind() == ErrorKind::IsADirectory => error,
+            created => return created,
+        };
+        let mut dirs = vec![path.clone()];
+        let mut entries = self.client.list(path, ListOptions::new().recursive(true));
+        while let Some(entry) = entries.try_next().await? {
+            if !entry.is_dir() {
+                return Err(error);
+            }
+            dirs.push(entry.path);
+        }
+        // Unlike a recursive delete, this cannot remove a file that was created since the listing.
+        for dir in dirs.iter().rev() {
+            match self.client.remove_dir(dir).await {
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        create().await
+    }
+
+    async fn rename_file(&self, from: &FsPath, to: &FsPath, mode: RenameTargetMode) -> Result<()> {
+        let replace = mode == RenameTargetMode::Overwrite;
+        let rename = |guards| async move {
+            if from == to && !replace {
+                return Err(FsError::on(
+                    ErrorKind::AlreadyExists,
+                    to,
+                    "it is the source",
+                ));
+            }
+            let options = RenameOptions::new()
+                .replace(replace)
+                .parents(true)
+                .guards(guards);
+            self.client.rename_with(from, to, options).await
+        };
+        self.in_place_of_empty_tree(to, || self.change_file(from, rename))
+            .await
+    }
+
+    /// Deletes an object. As in S3, deleting a missing object succeeds.
+    async fn delete_object(self, key: object_store::Result<Path>) -> object_store::Result<Path> {
+        let key = key?;
+        let path = self.path_of(&key)?;
+        let delete = |guards| {
+            self.client
+                .delete(&path, DeleteOptions::new().guards(guards))
+        };
+        match self.change_file(&path, delete).await {
+            Err(error) if !is_absent(&error) => Err(write_error(&key, error)),
+            _ => Ok(key),
+        }
+    }
+}
+
+impl fmt::Display for ArustioStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ArustioStore({})", self.root)
+    }
+}
+
+#[async_trait]
+impl ObjectStore for ArustioStore {
+    async fn put_opts(
+        &self,
+        location: &Path,
+        payload: PutPayload,
+        opts: PutOptions,
+    ) -> object_store::Result<PutResult> {
+        reject_attributes(&opts.attributes)?;
+        let path = self.target_of(location)?;
+        let replaces = match &opts.mode {
+            PutMode::Update(version) => Some(expected_content(location, version)?),
+            PutMode::Overwrite | PutMode::Create => None,
+        };
+        let options = CreateOptions::new()
+            .overwrite(opts.mode != PutMode::Create)
+            .replaces(replaces)
+            .length(payload.content_length() as u64);
+        let put = async {
+            let mut writer = self.create(&path, options).await?;
+            write_payload(&mut *writer, payload).await?;
+            writer.commit().await
+        };
+        put.await.map(put_result).map_err(|error| {
+            let is_changed = error.kind() == ErrorKind::Conflict && !error.is_busy();
+            if replaces.is_some() && (is_changed || is_absent(&error)) {
+                return Error::Precondition {
+                    path: location.to_string(),
+                    source: error.into(),
+                };
+            }
+            write_error(location, error)
+        })
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        location: &Path,
+        opts: PutMultipartOptions,
+    ) -> object_store::Result<Box<dyn MultipartUpload>> {
+        reject_attributes(&opts.attributes)?;
+        Ok(Box::new(self.start_upload(location).await?))
+    }
+
+    async fn get_opts(
+        &self,
+        location: &Path,
+        options: GetOptions,
+    ) -> object_store::Result<GetResult> {
+        self.get_object(location, &options).await
+    }
+
+    /// Reads all ranges from one version of the object.
+    async fn get_ranges(
+        &self,
+        location: &Path,
+        ranges: &[Range<u64>],
+    ) -> object_store::Result<Vec<Bytes>> {
+        self.get_object_ranges(location, ranges).await
+    }
+
+    fn delete_stream(
+        &self,
+        locations: BoxStream<'static, object_store::Result<Path>>,
+    ) -> BoxStream<'static, object_store::Result<Path>> {
+        let store = self.clone();
+        let deletes = locations.map(move |key| store.clone().delete_object(key));
+        deletes.buffered(MAX_CONCURRENT_DELETES).boxed()
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, object_store::Result<ObjectMeta>> {
+        self.list_objects(prefix.cloned().unwrap_or_default())
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> object_store::Result<ListResult> {
+        self.list_directory(prefix.cloned().unwrap_or_default())
+            .await
+    }
+
+    async fn copy_opts(
+        &self,
+        from: &Path,
+        to: &Path,
+        options: CopyOptions,
+    ) -> object_store::Result<()> {
+        let (source, target) = (self.path_of(from)?, self.target_of(to)?);
+        let reader = self.client.open_with(&source, OpenOptions::new()).await;
+        let reader = reader.map_err(|error| read_error(from, error))?;
+        let options = CreateOptions::new()
+            .overwrite(options.mode == CopyMode::Overwrite)
+            .length(reader.status().size);
+        let to_error = |error| write_error(to, error);
+        let mut writer = self.create(&target, options).await.map_err(to_error)?;
+        let mut chunks = reader.stream(0..u64::MAX);
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(|error| read_error(from, error))?;
+            writer.write(chunk).await.map_err(to_error)?;
+        }
+        writer.commit().await.map(drop).map_err(to_error)
+    }
+
+    /// Renames the file atomically in the namespace, and returns when its object has been moved.
+    async fn rename_opts(
+        &self,
+        from: &Path,
+        to: &Path,
+        options: object_store::RenameOptions,
+    ) -> object_store::Result<()> {
+        let (source, target) = (self.path_of(from)?, self.target_of(to)?);
+        let renamed = self
+            .rename_file(&source, &target, options.target_mode)
+            .await;
+        renamed.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => read_error(from, error),
+            _ => write_error(to, error),
+        })
+    }
+}
+
+async fn write_payload(writer: &mut dyn FileWriter, payload: PutPayload) -> Result<()> {
+    for bytes in payload {
+        writer.write(bytes).await?;
+    }
+    Ok(())
+}
+
+fn reject_attributes(attributes: &Attributes) -> object_store::Result<()> {
+    if attributes.is_empty() {
+        return Ok(());
+    }
+    Err(Error::NotImplemented {
+        operation: "`put` with attributes".to_owned(),
+        implementer: "ArustioStore".to_owned(),
+    })
+}
+
+/// Returns the ETag of a file version: its content id in quotes.
+fn e_tag(content: ContentId) -> String {
+    format!("\"{content}\"")
+}
+
+/// Returns the content id that a conditional put requires.
+fn expected_content(key: &Path, version: &UpdateVersion) -> object_store::Result<ContentId> {
+    let Some(tag) = &version.e_tag else {
+        return Err(generic_error(format!(
+            "cannot update {key}: specify the expected ETag"
+        )));
+    };
+    tag.trim_matches('"')
+        .parse()
+        .map_err(|_| Error::Precondition {
+            path: key.to_string(),
+            source: format!("{tag} is not an ETag of this store").into(),
+        })
+}
+
+fn object_meta(location: Path, status: &FileStatus) -> ObjectMeta {
+    ObjectMeta {
+        location,
+        last_modified: DateTime::from_timestamp_millis(status.modified.millis())
+            .unwrap_or_default(),
+        size: status.size,
+        e_tag: status.content_id().map(e_tag),
+        version: None,
+    }
+}
+
+fn put_result(committed: Committed) -> PutResult {
+    PutResult {
+        e_tag: Some(e_tag(committed.content)),
+        version: None,
+        extensions: Extensions::new(),
+    }
+}

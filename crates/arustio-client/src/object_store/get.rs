@@ -1,0 +1,142 @@
+//! Reads objects.
+//!
+//! The metadata and the preconditions of a result must describe the version whose bytes it returns.
+//! So the first bytes are read before the call returns, and if their version no longer exists, the
+//! request starts again with the current one.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arustio_types::ErrorKind;
+use arustio_types::meta::FileStatus;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use object_store::path::Path;
+use object_store::{
+    Attributes, Error, Extensions, GetOptions, GetRange, GetResult, GetResultPayload,
+    coalesce_ranges,
+};
+
+use super::error::{generic_error, read_error};
+use super::{ArustioStore, MAX_LOOKUPS, object_meta};
+use crate::error::Result;
+use crate::fs::{FileReader, FileSystem as _, OpenOptions, StatOptions};
+
+/// A range of up to this many bytes is read in one piece. A longer one is streamed with read-ahead.
+const MAX_BUFFERED_BYTES: u64 = 4 << 20;
+/// Ranges that are at most this many bytes apart are read together. This is the default of
+/// `read.min_fetch`, so a cache miss would fetch the gap anyway.
+const MAX_COALESCED_GAP_BYTES: u64 = 256 << 10;
+
+impl ArustioStore {
+    pub(super) async fn get_object(
+        &self,
+        key: &Path,
+        options: &GetOptions,
+    ) -> object_store::Result<GetResult> {
+        if options.version.is_some() {
+            let source = "Arustio has no object versions; use `if_match` with an ETag".into();
+            return Err(Error::NotSupported { source });
+        }
+        let get = |status: FileStatus| async move {
+            let meta = object_meta(key.clone(), &status);
+            options.check_preconditions(&meta)?;
+            let range = match &options.range {
+                Some(range) => range.as_range(meta.size).map_err(generic_error)?,
+                None => 0..meta.size,
+            };
+            let body = if options.head {
+                Ok(stream::empty().boxed())
+            } else {
+                self.start_body(status, range.clone()).await
+            };
+            let key = key.clone();
+            Ok(body.map(|body| GetResult {
+                payload: GetResultPayload::Stream(
+                    body.map_err(move |error| read_error(&key, error)).boxed(),
+                ),
+                meta,
+                range,
+                attributes: Attributes::new(),
+                extensions: Extensions::new(),
+            }))
+        };
+        self.read_current_version(key, get).await
+    }
+
+    pub(super) async fn get_object_ranges(
+        &self,
+        key: &Path,
+        ranges: &[Range<u64>],
+    ) -> object_store::Result<Vec<Bytes>> {
+        let get = |status: FileStatus| async move {
+            let mut clamped = Vec::with_capacity(ranges.len());
+            for range in ranges {
+                let range = GetRange::Bounded(range.clone()).as_range(status.size);
+                clamped.push(range.map_err(generic_error)?);
+            }
+            Ok(self.read_ranges(status, &clamped).await)
+        };
+        self.read_current_version(key, get).await
+    }
+
+    /// Looks up `key` and calls `read` with its status, until the version that was found can be
+    /// read. `read` returns an outer error for a request that does not apply to that version, and an
+    /// inner error for a failed read.
+    async fn read_current_version<T, F>(
+        &self,
+        key: &Path,
+        read: impl Fn(FileStatus) -> F,
+    ) -> object_store::Result<T>
+    where
+        F: Future<Output = object_store::Result<Result<T>>>,
+    {
+        let path = self.path_of(key)?;
+        let mut lookups = 0;
+        loop {
+            let status = self
+                .stat_file(&path, StatOptions::new().refresh(lookups > 0))
+                .await;
+            lookups += 1;
+            let status = status.map_err(|error| read_error(key, error))?;
+            match read(status).await? {
+                Err(error) if error.kind() == ErrorKind::Stale && lookups < MAX_LOOKUPS => {}
+                result => return result.map_err(|error| read_error(key, error)),
+            }
+        }
+    }
+
+    async fn open_version(&self, status: FileStatus) -> Result<Box<dyn FileReader>> {
+        let path = status.path.clone();
+        let options = OpenOptions::new().version(Arc::new(status));
+        self.client.open_with(&path, options).await
+    }
+
+    /// Reads the first bytes of `range`, and returns a stream of the whole range.
+    async fn start_body(
+        &self,
+        status: FileStatus,
+        range: Range<u64>,
+    ) -> Result<BoxStream<'static, Result<Bytes>>> {
+        let reader = self.open_version(status).await?;
+        if range.end - range.start <= MAX_BUFFERED_BYTES {
+            let bytes = read_range(&*reader, range).await?;
+            return Ok(stream::iter([Ok(bytes)]).boxed());
+        }
+        let mut rest = reader.stream(range).fuse();
+        let first = rest.try_next().await?;
+        Ok(stream::iter(first.map(Ok)).chain(rest).boxed())
+    }
+
+    async fn read_ranges(&self, status: FileStatus, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
+        let reader = self.open_version(status).await?;
+        let read = |range| read_range(&*reader, range);
+        coalesce_ranges(ranges, read, MAX_COALESCED_GAP_BYTES).await
+    }
+}
+
+async fn read_range(reader: &dyn FileReader, range: Range<u64>) -> Result<Bytes> {
+    let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
+    reader.read_at(range.start, length).await
+}

@@ -1,0 +1,96 @@
+//! Lists objects. Directories are not objects, and count as prefixes only if they lead to one.
+
+use std::future::ready;
+
+use arustio_types::FsPath;
+use arustio_types::meta::FileStatus;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use object_store::path::Path;
+use object_store::{Extensions, ListResult, ObjectMeta};
+
+use super::error::{is_absent, read_error};
+use super::{ArustioStore, TEMPORARY_PREFIX, object_meta};
+use crate::error::Result;
+use crate::fs::{FileSystem as _, ListOptions};
+
+/// The maximum number of subdirectories that a delimited listing searches for a file concurrently.
+const MAX_CONCURRENT_SEARCHES: usize = 16;
+
+impl ArustioStore {
+    pub(super) fn list_objects(
+        &self,
+        prefix: Path,
+    ) -> BoxStream<'static, object_store::Result<ObjectMeta>> {
+        let store = self.clone();
+        // A listing spawns a task, so it starts only when the stream is polled.
+        let start = async move {
+            let files = store.files_under(store.path_of(&prefix)?);
+            object_store::Result::<_>::Ok(files.map(move |file| {
+                let file = file.map_err(|error| read_error(&prefix, error))?;
+                Ok(object_meta(store.key_of(&file.path)?, &file))
+            }))
+        };
+        stream::once(start).try_flatten().boxed()
+    }
+
+    pub(super) async fn list_directory(&self, prefix: Path) -> object_store::Result<ListResult> {
+        let to_error = |error| read_error(&prefix, error);
+        let mut entries = self.entries(self.path_of(&prefix)?, ListOptions::new());
+        let (mut objects, mut dirs) = (Vec::new(), Vec::new());
+        while let Some(entry) = entries.try_next().await.map_err(to_error)? {
+            if entry.is_dir() {
+                dirs.push(entry.path);
+            } else {
+                objects.push(object_meta(self.key_of(&entry.path)?, &entry));
+            }
+        }
+        let search = |dir: FsPath| async move {
+            let first_file = self.files_under(dir.clone()).try_next().await;
+            first_file.map(|file| file.map(|_| dir))
+        };
+        let mut searches = stream::iter(dirs)
+            .map(search)
+            .buffered(MAX_CONCURRENT_SEARCHES);
+        let mut common_prefixes = Vec::new();
+        while let Some(found) = searches.try_next().await.map_err(to_error)? {
+            if let Some(dir) = found {
+                common_prefixes.push(self.key_of(&dir)?);
+            }
+        }
+        Ok(ListResult {
+            common_prefixes,
+            objects,
+            extensions: Extensions::new(),
+        })
+    }
+
+    fn files_under(&self, dir: FsPath) -> BoxStream<'static, Result<FileStatus>> {
+        let entries = self.entries(dir, ListOptions::new().recursive(true));
+        entries.try_filter(|entry| ready(!entry.is_dir())).boxed()
+    }
+
+    /// Lists `dir`, without the temporary files of uploads. The stream is empty if `dir` is missing
+    /// or is a file.
+    fn entries(&self, dir: FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>> {
+        let entries = self.client.list(&dir, options);
+        let is_visible = move |entry: &Result<FileStatus>| match entry {
+            Ok(entry) => {
+                let name = entry.path.name().unwrap_or_default();
+                entry.path != dir && (entry.is_dir() || !name.starts_with(TEMPORARY_PREFIX))
+            }
+            Err(error) => !is_absent(error),
+        };
+        entries
+            .filter(move |entry| ready(is_visible(entry)))
+            .boxed()
+    }
+
+    /// Returns the key of a path under the root. Fails if the path contains a control character,
+    /// which a key cannot.
+    fn key_of(&self, path: &FsPath) -> object_store::Result<Path> {
+        Ok(Path::parse(
+            path.relative_to(&self.root).unwrap_or_default(),
+        )?)
+    }
+}

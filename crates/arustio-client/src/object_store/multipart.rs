@@ -1,0 +1,167 @@
+//! Multipart uploads.
+//!
+//! A [`FileWriter`] takes its data in order, but callers may poll the futures of their parts in any
+//! order. So `put_part` queues the part, and a task writes the queue.
+//!
+//! A path has one writer at a time. If the target already has one, the upload goes to a temporary
+//! file next to it, which is renamed on completion. That costs a copy in the store, so other uploads
+//! write their target directly.
+
+use arustio_types::{ErrorKind, FsPath};
+use async_trait::async_trait;
+use object_store::path::Path;
+use object_store::{MultipartUpload, PutPayload, PutResult, RenameTargetMode, UploadPart};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::error::{generic_error, write_error};
+use super::{ArustioStore, TEMPORARY_PREFIX, put_result, write_payload};
+use crate::error::{FsError, Result};
+use crate::fs::{CreateOptions, FileWriter};
+
+/// The data of a part, and where to report that the writer has accepted it.
+type Part = (PutPayload, oneshot::Sender<Result<()>>);
+/// A writer, and the result of writing the parts to it.
+type WrittenParts = (Box<dyn FileWriter>, Result<()>);
+
+/// An open multipart upload. Dropping it aborts the upload.
+#[derive(Debug)]
+pub(super) struct Upload {
+    store: ArustioStore,
+    key: Path,
+    /// The file that is written instead of the target, if the target had another writer.
+    temporary: Option<FsPath>,
+    /// `None` once the upload is completed or aborted.
+    queue: Option<PartQueue>,
+}
+
+#[derive(Debug)]
+struct PartQueue {
+    /// The caller bounds this queue by waiting for its parts, as it does with any other store.
+    parts: mpsc::UnboundedSender<Part>,
+    cancellation: CancellationToken,
+    task: AbortOnDropHandle<WrittenParts>,
+}
+
+impl ArustioStore {
+    pub(super) async fn start_upload(&self, key: &Path) -> object_store::Result<Upload> {
+        let target = self.target_of(key)?;
+        let mut temporary = None;
+        let options = CreateOptions::new().overwrite(true).no_wait(true);
+        let mut writer = self.create(&target, options).await;
+        if writer
+            .as_ref()
+            .is_err_and(|error| error.kind() == ErrorKind::AlreadyExists)
+        {
+            let id = self.client.random_id();
+            let name = format!("{TEMPORARY_PREFIX}{id}");
+            let dir = target.parent().unwrap_or_else(FsPath::root);
+            let path = temporary.insert(dir.join(&name).map_err(generic_error)?);
+            writer = self.create(path, CreateOptions::new()).await;
+        }
+        let writer = writer.map_err(|error| write_error(key, error))?;
+        let (parts, queued) = mpsc::unbounded_channel();
+        let cancellation = CancellationToken::new();
+        let task = tokio::spawn(write_parts(writer, queued, cancellation.clone()));
+        Ok(Upload {
+            store: self.clone(),
+            key: key.clone(),
+            temporary,
+            queue: Some(PartQueue {
+                parts,
+                cancellation,
+                task: AbortOnDropHandle::new(task),
+            }),
+        })
+    }
+}
+
+impl Upload {
+    /// Closes the queue and waits for its task.
+    async fn finish_parts(&mut self) -> object_store::Result<WrittenParts> {
+        let queue = self.queue.take();
+        let queue = queue.ok_or_else(|| write_error(&self.key, upload_ended()))?;
+        drop(queue.parts);
+        queue.task.await.map_err(generic_error)
+    }
+}
+
+#[async_trait]
+impl MultipartUpload for Upload {
+    fn put_part(&mut self, data: PutPayload) -> UploadPart {
+        let (accepted_tx, accepted_rx) = oneshot::channel();
+        if let Some(queue) = &self.queue {
+            // If the task has stopped, the part is dropped, which the receiver reports.
+            let _ = queue.parts.send((data, accepted_tx));
+        }
+        let key = self.key.clone();
+        Box::pin(async move {
+            let accepted = accepted_rx.await.unwrap_or_else(|_| Err(upload_ended()));
+            accepted.map_err(|error| write_error(&key, error))
+        })
+    }
+
+    async fn complete(&mut self) -> object_store::Result<PutResult> {
+        let (writer, written) = self.finish_parts().await?;
+        let (store, key) = (&self.store, &self.key);
+        written.map_err(|error| write_error(key, error))?;
+        let committed = writer
+            .commit()
+            .await
+            .map_err(|error| write_error(key, error))?;
+        if let Some(temporary) = &self.temporary {
+            let target = store.path_of(key)?;
+            let renamed = store
+                .rename_file(temporary, &target, RenameTargetMode::Overwrite)
+                .await;
+            if let Err(error) = renamed {
+                if let Err(error) = store.client.remove_file(temporary).await {
+                    tracing::debug!(%error, "failed to remove the temporary file of an upload");
+                }
+                return Err(write_error(key, error));
+            }
+        }
+        Ok(put_result(committed))
+    }
+
+    async fn abort(&mut self) -> object_store::Result<()> {
+        // Callers abort after a failed `complete`, which has already cleaned up.
+        let Some(queue) = &self.queue else {
+            return Ok(());
+        };
+        queue.cancellation.cancel();
+        let (writer, _) = self.finish_parts().await?;
+        writer
+            .abort()
+            .await
+            .map_err(|error| write_error(&self.key, error))
+    }
+}
+
+/// Writes the queued parts until the queue is closed or the upload is canceled. After one part has
+/// failed, all later ones fail too.
+async fn write_parts(
+    mut writer: Box<dyn FileWriter>,
+    mut parts: mpsc::UnboundedReceiver<Part>,
+    cancellation: CancellationToken,
+) -> WrittenParts {
+    let write_all = async {
+        let mut written = Ok(());
+        while let Some((payload, accepted_tx)) = parts.recv().await {
+            if written.is_ok() {
+                written = write_payload(&mut *writer, payload).await;
+            }
+            // The caller may have dropped the part's future.
+            let _ = accepted_tx.send(written.clone());
+        }
+        written
+    };
+    let written = cancellation.run_until_cancelled(write_all).await;
+    (writer, written.unwrap_or_else(|| Err(upload_ended())))
+}
+
+fn upload_ended() -> FsError {
+    let message = "the upload was completed, aborted or dropped; start a new one";
+    FsError::new(ErrorKind::InvalidArgument, message)
+}

@@ -1,0 +1,223 @@
+//! The `ObjectStore` implementation: the integration suite of the `object_store` crate, and the
+//! cases in which a namespace differs from a flat key space.
+//!
+//! Five functions of the suite do not apply. `multipart`, `multipart_with_opts`,
+//! `multipart_put_part_out_of_order` and `list_paginated` test the optional traits `MultipartStore`
+//! and `PaginatedListStore`, and `response_extensions` tests that crate's HTTP client.
+
+use std::time::Duration;
+
+use arustio_client::object_store::ArustioStore;
+use arustio_client::{Client, MountControl as _, MountRequest};
+use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
+use futures::TryStreamExt as _;
+use object_store::path::Path;
+use object_store::{
+    Error, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion, integration,
+};
+
+use crate::clients::FileSystemExt as _;
+
+async fn start() -> (TestCluster, Client, ArustioStore) {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let store = ArustioStore::new(fs.clone(), "/data").unwrap();
+    (cluster, fs, store)
+}
+
+async fn put(
+    store: &ArustioStore,
+    key: &str,
+    text: &'static str,
+) -> object_store::Result<UpdateVersion> {
+    store.put(&key.into(), text.into()).await.map(Into::into)
+}
+
+async fn get(store: &ArustioStore, key: &str) -> bytes::Bytes {
+    store.get(&key.into()).await.unwrap().bytes().await.unwrap()
+}
+
+async fn keys(store: &ArustioStore) -> Vec<String> {
+    let keys = store.list(None).map_ok(|meta| meta.location.to_string());
+    keys.try_collect().await.unwrap()
+}
+
+async fn prefixes(store: &ArustioStore) -> Vec<String> {
+    let listed = store.list_with_delimiter(None).await.unwrap();
+    listed.common_prefixes.iter().map(Path::to_string).collect()
+}
+
+async fn run_integration_suite(store: &ArustioStore) {
+    integration::put_get_delete_list(store).await;
+    // This one requires an empty store.
+    integration::stream_get(store).await;
+    integration::put_get_attributes(store).await;
+    integration::get_opts(store).await;
+    integration::put_opts(store, true).await;
+    integration::list_uses_directories_correctly(store).await;
+    integration::list_with_delimiter(store).await;
+    integration::list_with_offset_exclusivity(store).await;
+    integration::rename_and_copy(store).await;
+    integration::copy_if_not_exists(store).await;
+    integration::copy_rename_nonexistent_object(store).await;
+    integration::multipart_race_condition(store, true).await;
+    integration::multipart_out_of_order(store).await;
+    let missing = integration::get_nonexistent_object(store, None).await;
+    assert!(matches!(missing, Err(Error::NotFound { .. })));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn integration_suite_passes_on_an_s3_mount() {
+    let (cluster, _fs, store) = start().await;
+    Box::pin(run_integration_suite(&store)).await;
+    let keys = cluster.keys();
+    assert!(
+        !keys.iter().any(|key| key.contains(".arustio-upload-")),
+        "{keys:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn integration_suite_passes_under_a_missing_directory_of_a_local_mount() {
+    let cluster = TestCluster::start().await;
+    let (fs, dir) = (cluster.client().await, tempfile::tempdir().unwrap());
+    let uri = format!("file://{}", dir.path().display());
+    fs.mount(MountRequest::new(p("/local"), uri)).await.unwrap();
+    let store = ArustioStore::new(fs, "/local/tables").unwrap();
+    Box::pin(run_integration_suite(&store)).await;
+}
+
+#[tokio::test]
+async fn directory_without_files_is_not_a_prefix_and_yields_to_an_object() {
+    let (cluster, fs, store) = start().await;
+    fs.create_dir_all("/data/marked/below").await.unwrap();
+    cluster.put("external/", "");
+    put(&store, "emptied/deep/f", "x").await.unwrap();
+    put(&store, "used/deep/f", "x").await.unwrap();
+    store.delete(&"emptied/deep/f".into()).await.unwrap();
+    assert_eq!(prefixes(&store).await, ["used"]);
+
+    put(&store, "marked", "put").await.unwrap();
+    store
+        .copy(&"marked".into(), &"emptied".into())
+        .await
+        .unwrap();
+    store
+        .rename(&"used/deep/f".into(), &"external".into())
+        .await
+        .unwrap();
+    assert_eq!(cluster.keys(), ["emptied", "external", "marked"]);
+    assert!(prefixes(&store).await.is_empty());
+}
+
+#[tokio::test]
+async fn key_cannot_be_both_an_object_and_a_prefix() {
+    let (_cluster, _fs, store) = start().await;
+    put(&store, "dir/f", "x").await.unwrap();
+    for key in ["dir", "dir/f/below"] {
+        let written = put(&store, key, "y").await;
+        assert!(
+            matches!(written, Err(Error::NotSupported { .. })),
+            "{written:?}"
+        );
+        let key = Path::from(key);
+        let read = store.get(&key).await;
+        assert!(matches!(read, Err(Error::NotFound { .. })), "{read:?}");
+        let renamed = store.rename(&key, &"other".into()).await;
+        assert!(
+            matches!(renamed, Err(Error::NotFound { .. })),
+            "{renamed:?}"
+        );
+        store.delete(&key).await.unwrap();
+    }
+    put(&store, "", "y").await.unwrap_err();
+    assert_eq!(keys(&store).await, ["dir/f"]);
+}
+
+#[tokio::test]
+async fn delete_removes_an_object_that_was_recently_missing() {
+    let (cluster, _fs, store) = start().await;
+    store.delete(&"f".into()).await.unwrap();
+    cluster.put("f", "external");
+    store.delete(&"f".into()).await.unwrap();
+    assert!(cluster.keys().is_empty());
+}
+
+#[tokio::test]
+async fn rename_keeps_the_e_tag_and_can_require_a_free_target() {
+    let (_cluster, _fs, store) = start().await;
+    let version = put(&store, "a", "1").await.unwrap();
+    put(&store, "taken", "2").await.unwrap();
+    for target in ["taken", "a"] {
+        let renamed = store
+            .rename_if_not_exists(&"a".into(), &target.into())
+            .await;
+        assert!(
+            matches!(renamed, Err(Error::AlreadyExists { .. })),
+            "{renamed:?}"
+        );
+    }
+    let moved = Path::from("new/b");
+    store
+        .rename_if_not_exists(&"a".into(), &moved)
+        .await
+        .unwrap();
+    assert_eq!(store.head(&moved).await.unwrap().e_tag, version.e_tag);
+    let update = PutMode::Update(version).into();
+    store.put_opts(&moved, "3".into(), update).await.unwrap();
+    assert_eq!(keys(&store).await, ["new/b", "taken"]);
+    assert_eq!(get(&store, "taken").await, "2");
+}
+
+#[tokio::test]
+async fn conditions_and_metadata_apply_to_the_version_in_the_store() {
+    let (cluster, _fs, store) = start().await;
+    let mut e_tags = Vec::new();
+    for key in ["read", "matched", "updated"] {
+        cluster.put(key, "old");
+        e_tags.push(store.head(&key.into()).await.unwrap().e_tag);
+        cluster.put(key, "external");
+    }
+    let result = store.get(&"read".into()).await.unwrap();
+    assert_eq!((result.meta.size, result.range.clone()), (8, 0..8));
+    assert_ne!(result.meta.e_tag, e_tags[0]);
+    assert_eq!(result.bytes().await.unwrap(), "external");
+
+    let if_match = GetOptions::new().with_if_match(e_tags[1].clone());
+    let matched = store.get_opts(&"matched".into(), if_match).await;
+    assert!(
+        matches!(matched, Err(Error::Precondition { .. })),
+        "{matched:?}"
+    );
+
+    let update = PutMode::Update(UpdateVersion {
+        e_tag: e_tags[2].clone(),
+        version: None,
+    });
+    let updated = store
+        .put_opts(&"updated".into(), "lost".into(), update.into())
+        .await;
+    assert!(
+        matches!(updated, Err(Error::Precondition { .. })),
+        "{updated:?}"
+    );
+    assert_eq!(cluster.object("updated").unwrap(), "external");
+}
+
+#[tokio::test]
+async fn failed_and_dropped_uploads_leave_nothing_behind() {
+    let (cluster, _) = TestCluster::mounted().await;
+    let fs = cluster
+        .client_with(|config| config.pending_wait = Duration::from_millis(50))
+        .await;
+    let store = ArustioStore::new(fs.clone(), "/data").unwrap();
+    let mut first = store.put_multipart(&"f".into()).await.unwrap();
+    let mut second = store.put_multipart(&"f".into()).await.unwrap();
+    first.put_part(vec![1; 9 << 20].into()).await.unwrap();
+    second.put_part("second".into()).await.unwrap();
+    // The first upload still holds the key.
+    with_timeout(second.complete()).await.unwrap_err();
+    second.put_part("late".into()).await.unwrap_err();
+    drop(first);
+    fs.wait_until_no_pending_ops().await;
+    assert!(cluster.keys().is_empty(), "{:?}", cluster.keys());
+}
