@@ -21,17 +21,17 @@ const OWN_LINTS: [&str; 8] = [
     "xtask/Cargo.toml",
 ];
 
-/// The manifest of the fuzz targets, which are not a workspace member because they need a nightly
-/// compiler.
-const FUZZ_MANIFEST: &str = "proto/fuzz/Cargo.toml";
+/// The manifests of packages that are not workspace members. The fuzz targets need a nightly
+/// compiler, and DataFusion takes too long to build.
+const NON_MEMBERS: [&str; 2] = ["examples/datafusion/Cargo.toml", "proto/fuzz/Cargo.toml"];
 
 /// The cargo configuration that optimizes the workspace packages in the development profile.
 const OPTIMIZED_CONFIG: &str = "xtask/optimized.toml";
 
 pub(super) fn workspace_tables(sources: &[Source]) -> Vec<Finding> {
-    let manifests = sources
-        .iter()
-        .filter(|source| source.path.ends_with("/Cargo.toml") && source.path != FUZZ_MANIFEST);
+    let manifests = sources.iter().filter(|source| {
+        source.path.ends_with("/Cargo.toml") && !NON_MEMBERS.contains(&source.path.as_str())
+    });
     manifests.flat_map(manifest).collect()
 }
 
