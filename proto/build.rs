@@ -1,10 +1,12 @@
 //! Generates the protobuf messages, and the gRPC stubs if the `client` or `server` feature is
 //! enabled.
 //!
-//! Requires `protoc` (Debian and Ubuntu: `protobuf-compiler`), either on the `PATH` or in the
-//! `PROTOC` environment variable.
+//! The files are parsed by `protox`, a Rust library, so that users do not have to install `protoc`.
 
+use std::error::Error;
 use std::io;
+
+use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 const PROTO_FILES: [&str; 8] = [
     "proto/arustio/common/v1/common.proto",
@@ -17,9 +19,10 @@ const PROTO_FILES: [&str; 8] = [
     "proto/arustio/admin/v1/admin.proto",
 ];
 
-fn main() -> io::Result<()> {
+fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    generate(prost_config())
+    let files = protox::compile(PROTO_FILES, ["proto"])?;
+    Ok(generate(files, prost_config())?)
 }
 
 /// Returns the code generator's configuration.
@@ -36,14 +39,14 @@ fn prost_config() -> prost_build::Config {
 }
 
 #[cfg(not(feature = "grpc"))]
-fn generate(mut config: prost_build::Config) -> io::Result<()> {
-    config.compile_protos(&PROTO_FILES, &["proto"])
+fn generate(files: FileDescriptorSet, mut config: prost_build::Config) -> io::Result<()> {
+    config.compile_fds(files)
 }
 
 #[cfg(feature = "grpc")]
-fn generate(config: prost_build::Config) -> io::Result<()> {
+fn generate(files: FileDescriptorSet, config: prost_build::Config) -> io::Result<()> {
     tonic_prost_build::configure()
         .build_client(cfg!(feature = "client"))
         .build_server(cfg!(feature = "server"))
-        .compile_with_config(config, &PROTO_FILES, &["proto"])
+        .compile_fds_with_config(files, config)
 }

@@ -4,17 +4,19 @@
 //! The test itself is `arustio-e2e` in `arustio-devtools`. This module does the part that needs
 //! cargo: it copies `examples/outside`, which is not a workspace member, to a separate directory
 //! and builds it as a user of the library would. That build uses none of the workspace's lints,
-//! profiles or features, but it uses the lock file, so that nothing has to be downloaded.
+//! profiles or features, but it uses the lock file, so that nothing has to be downloaded. The
+//! tools that only the server needs are hidden from it.
 
 use std::ffi::OsString;
-use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::{env, fs};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 
 use crate::programs::{self, Profile, S3};
-use crate::setup;
+use crate::setup::BuildEnv;
 use crate::shell::Cmd;
 use crate::workspace;
 
@@ -67,7 +69,6 @@ impl E2e {
 
 /// Builds the external example package and returns the path of its binary.
 fn build_external_package() -> Result<PathBuf> {
-    let env = setup::ensure_build_tools()?;
     let root = workspace::root()?;
     let dir = target_dir()?.join(EXTERNAL_PACKAGE);
     let package = dir.join("package");
@@ -77,8 +78,28 @@ fn build_external_package() -> Result<PathBuf> {
         .arg("--target-dir")
         .arg(dir.join("target"));
     eprintln!("$ {build}");
+    let env = hide_server_tools(&dir.join("hidden-tools"))?;
     build.quiet_env(&env).run()?;
     Ok(dir.join("target").join("debug").join(EXTERNAL_PACKAGE))
+}
+
+/// Returns an environment in which `protoc`, the C++ compiler and libclang are unusable. Programs
+/// that always fail are created in `dir` to shadow the real ones.
+fn hide_server_tools(dir: &Path) -> Result<BuildEnv> {
+    fs::create_dir_all(dir)?;
+    for name in ["protoc", "c++"] {
+        let script = format!("#!/bin/sh\necho 'arustio-client must not need {name}' >&2\nexit 1\n");
+        fs::write(dir.join(name), script)?;
+        fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o755))?;
+    }
+    let path = env::var_os("PATH").unwrap_or_default();
+    let path = env::join_paths([dir.to_owned()].into_iter().chain(env::split_paths(&path)))?;
+    Ok(vec![
+        ("PATH".into(), path),
+        ("PROTOC".into(), dir.join("protoc").into()),
+        ("CXX".into(), dir.join("c++").into()),
+        ("LIBCLANG_PATH".into(), dir.into()),
+    ])
 }
 
 fn target_dir() -> Result<PathBuf> {

@@ -1,8 +1,9 @@
 //! Finds and installs the build tools that cargo cannot fetch.
 //!
-//! libclang generates RocksDB's bindings, and protoc compiles the protocol files of Arustio and
-//! raft-rs. RocksDB itself is handled in [`rocksdb`]. Missing tools are installed automatically as
-//! root or in CI, and after a prompt on a terminal. Otherwise the install command is printed.
+//! Only the server needs them: libclang generates RocksDB's bindings, and protoc compiles the
+//! protocol file of raft-rs. RocksDB itself is handled in [`rocksdb`]. Missing tools are installed
+//! automatically as root or in CI, and after a prompt on a terminal. Otherwise the install command
+//! is printed.
 //!
 //! Every subcommand that builds calls [`ensure_build_tools`], so the check only inspects files and
 //! starts no process unless something is missing. It never changes a tool that is already
@@ -62,7 +63,7 @@ const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "protoc",
-        purpose: "compiles the protocol files",
+        purpose: "compiles the protocol file of raft-rs, for the server",
         find: protoc,
         apt_packages: &["protobuf-compiler"],
         need: Need::Required,
