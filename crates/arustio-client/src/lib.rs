@@ -115,3 +115,8 @@ pub use fs::{
 };
 pub use read::sequential::SequentialReader;
 pub use write::sequential::SequentialWriter;
+
+/// Runs the examples of the README as doc tests.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct ReadmeExamples;

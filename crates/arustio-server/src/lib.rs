@@ -42,3 +42,8 @@ pub use lifecycle::server::Server;
 pub use metadata::engines::Engine;
 pub use net::http_client;
 pub use net::listen::Addresses;
+
+/// Runs the examples of the README as doc tests.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct ReadmeExamples;

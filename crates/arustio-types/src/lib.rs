@@ -37,3 +37,8 @@ pub use id::{
 pub use path::{FsPath, InvalidPath};
 pub use time::{ManualClock, SystemClock, Timestamp, WallClock};
 pub use unit::ByteSize;
+
+/// Runs the examples of the README as doc tests.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct ReadmeExamples;
