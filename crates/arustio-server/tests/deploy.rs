@@ -97,7 +97,8 @@ fn the_systemd_unit_is_sandboxed_and_uses_valid_flags() {
     );
     assert_eq!(check_exec_start_flags(&unit), 1);
     for (key, value) in [
-        ("DynamicUser", "yes"),
+        ("User", "arustio"),
+        ("RemoveIPC", "yes"),
         ("NoNewPrivileges", "yes"),
         ("ProtectSystem", "strict"),
         ("ProtectHome", "yes"),
