@@ -16,7 +16,7 @@ use crate::programs::{self, Profile};
 use crate::setup::{self, BuildEnv};
 use crate::shell::{Cmd, find_program, human_time};
 use crate::suite::Phase;
-use crate::{busy, layers, package, spelling, suite, tidy, workspace};
+use crate::{busy, layers, package, spelling, suite, tidy, tools, workspace};
 
 /// The action that a CI step performs.
 enum Action {
@@ -147,6 +147,7 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         Step::commands("format", vec![Cmd::cargo("fmt --all --check")]),
         Step::xtask_command("tidy", "cargo xtask tidy", tidy::run),
         Step::xtask_command("spelling", "cargo xtask spelling", spelling::run),
+        workflows()?,
         Step::xtask_command("layers", "cargo xtask layers", layers::run),
         Step::xtask_command("package", "cargo xtask package", package::run),
         deny(),
@@ -182,6 +183,14 @@ fn tests(concurrent: &[Cmd], env: &BuildEnv) -> Result<()> {
         let tested = phases.iter().try_for_each(|phase| phase.test(None, env));
         let compiled = compiled.join();
         tested.and_then(|()| compiled.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
+}
+
+/// Returns the step that checks the workflows, which is skipped if its tool cannot be installed.
+fn workflows() -> Result<Step> {
+    Ok(match tools::actionlint_unavailable()? {
+        Some(reason) => Step::skip("workflows", reason),
+        None => Step::xtask_command("workflows", "cargo xtask workflows", tools::check_workflows),
     })
 }
 

@@ -15,6 +15,7 @@ mod chaos;
 mod charts;
 mod ci;
 mod crate_tests;
+mod dist;
 mod e2e;
 mod install;
 mod layers;
@@ -28,6 +29,7 @@ mod source;
 mod spelling;
 mod suite;
 mod tidy;
+mod tools;
 mod workspace;
 
 use std::process::ExitCode;
@@ -69,6 +71,8 @@ enum Command {
     Install(install::Install),
     /// Remove the binaries that `install` installed
     Uninstall(install::Uninstall),
+    /// Build the release artifacts: a tarball and a Debian package
+    Dist(dist::Dist),
     /// Run the benchmarks of docs/performance.md and compare them with their baselines
     Bench(programs::Bench),
     /// Generate docs/charts/ and the tables of docs/performance.md from docs/results.toml
@@ -84,9 +88,15 @@ enum Command {
     /// Check the spelling of all files
     Spelling,
     /// Check the metadata and contents of the packages that would be published
-    Package,
+    Package(package::Check),
     /// Check the dependencies against xtask/layers.toml, and that every test belongs to a crate
     Layers,
+    /// Check the GitHub Actions workflows
+    Workflows,
+    /// Check the dependencies for security advisories, licenses and banned crates
+    Audit,
+    /// Check that the workspace compiles with its minimum supported Rust version
+    Msrv,
 }
 
 fn main() -> ExitCode {
@@ -114,6 +124,7 @@ fn run(command: Command) -> Result<()> {
         Command::Docs => suite::regenerate_reference(),
         Command::Install(install) => install.run(),
         Command::Uninstall(uninstall) => uninstall.run(),
+        Command::Dist(dist) => dist.run(),
         Command::Bench(bench) => bench.run(),
         Command::Charts => charts::run(),
         Command::Sim(sim) => sim.run(),
@@ -121,7 +132,10 @@ fn run(command: Command) -> Result<()> {
         Command::Ci => ci::run(),
         Command::Tidy => tidy::run(),
         Command::Spelling => spelling::run(),
-        Command::Package => package::run(),
+        Command::Package(check) => check.run(),
         Command::Layers => layers::run(),
+        Command::Workflows => tools::check_workflows(),
+        Command::Audit => tools::audit(),
+        Command::Msrv => tools::check_min_rust_version(),
     }
 }

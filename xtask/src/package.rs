@@ -2,16 +2,17 @@
 //! only the expected files. Also provides the commands that build its documentation as docs.rs
 //! does.
 //!
-//! This check uploads and builds nothing. `cargo xtask e2e` verifies that the library is usable
-//! from outside the workspace.
+//! This check uploads nothing, and builds the packages only with `--verify`. `cargo xtask e2e`
+//! verifies that the library is usable from outside the workspace.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use cargo_metadata::{Metadata, Package};
+use clap::Args;
 
 use crate::shell::{Cmd, human_size};
-use crate::workspace;
+use crate::{setup, workspace};
 
 /// The files that cargo adds to every package.
 const CARGO_FILES: [&str; 5] = [
@@ -40,6 +41,29 @@ const SAMPLES_DIR: &str = "testdata/";
 const MAX_FILE_BYTES: u64 = 256 << 10;
 /// The maximum number of keywords that crates.io accepts.
 const MAX_KEYWORDS: usize = 5;
+
+/// Check the metadata and contents of the packages that would be published.
+#[derive(Debug, Args)]
+pub(crate) struct Check {
+    /// Also run `cargo package`, which builds each package from its archive
+    #[arg(long)]
+    verify: bool,
+}
+
+impl Check {
+    pub(crate) fn run(&self) -> Result<()> {
+        run()?;
+        if !self.verify {
+            return Ok(());
+        }
+        let env = setup::ensure_build_tools()?;
+        let metadata = workspace::members()?;
+        let names = published(&metadata).flat_map(|package| ["--package", package.name.as_str()]);
+        let package = Cmd::cargo("package --allow-dirty").args(names);
+        eprintln!("$ {package}");
+        package.quiet_env(&env).run()
+    }
+}
 
 /// Checks the manifest and contents of every published package.
 pub(crate) fn run() -> Result<()> {
@@ -120,14 +144,18 @@ fn check_manifest(package: &Package) -> Vec<String> {
             (1..=MAX_KEYWORDS).contains(&keywords),
             "the manifest needs 1 to 5 keywords",
         ),
+        (package.readme.is_some(), "the package has no README.md"),
+        // The project has no permanent URL, so a link would point to its current host. The
+        // registry links to the documentation by itself.
         (
-            package.documentation.as_deref() == Some(&format!("https://docs.rs/{}", package.name)),
-            "`documentation` must be https://docs.rs/NAME",
-        ),
-        // The project has no permanent URL, so a link would point to its current host.
-        (
-            package.repository.is_none() && package.homepage.is_none(),
-            "the manifest must not set `repository` or `homepage`, because they may change",
+            [
+                &package.repository,
+                &package.homepage,
+                &package.documentation,
+            ]
+            .iter()
+            .all(|url| url.is_none()),
+            "the manifest must not set `repository`, `homepage` or `documentation`",
         ),
         (
             !package.metadata["docs"]["rs"].is_null(),
@@ -150,7 +178,7 @@ fn check_contents(package: &Package) -> Result<Vec<String>> {
         .lines()
         .filter_map(|file| check_file(file, dir.as_std_path()))
         .collect();
-    for needed in ["LICENSE", "Cargo.toml"] {
+    for needed in ["LICENSE", "README.md", "Cargo.toml"] {
         if !list.lines().any(|file| file == needed) {
             findings.push(format!("{needed} is missing from the package"));
         }

@@ -42,6 +42,10 @@ enum Need {
     /// The tool is needed for the fault injection test. It is installed by `cargo xtask chaos`, and
     /// by `cargo xtask setup` as root.
     Chaos,
+    /// The tool is needed and installed by `cargo xtask dist`.
+    Dist,
+    /// The tool is needed and installed by `cargo xtask dist --verify`.
+    DistVerify,
     /// The tool is optional. `cargo xtask setup` lists it, but never installs it.
     Optional,
 }
@@ -97,6 +101,34 @@ const TOOLS: &[Tool] = &[
         need: Need::Chaos,
     },
     Tool {
+        name: "dpkg-shlibdeps",
+        purpose: "finds the dependencies of the package in `cargo xtask dist`",
+        find: || find_program("dpkg-shlibdeps"),
+        apt_packages: &["dpkg-dev"],
+        need: Need::Dist,
+    },
+    Tool {
+        name: "lintian",
+        purpose: "checks the package in `cargo xtask dist --verify`",
+        find: || find_program("lintian"),
+        apt_packages: &["lintian"],
+        need: Need::DistVerify,
+    },
+    Tool {
+        name: "mmdebstrap",
+        purpose: "creates a clean system in `cargo xtask dist --verify`",
+        find: || find_program("mmdebstrap"),
+        apt_packages: &["mmdebstrap"],
+        need: Need::DistVerify,
+    },
+    Tool {
+        name: "systemd-nspawn",
+        purpose: "boots that system in `cargo xtask dist --verify`",
+        find: || find_program("systemd-nspawn"),
+        apt_packages: &["systemd-container"],
+        need: Need::DistVerify,
+    },
+    Tool {
         name: "mold",
         purpose: "optional: a faster linker, used only if your cargo configuration selects it",
         find: || find_program("mold"),
@@ -123,7 +155,21 @@ pub(crate) fn ensure_build_tools() -> Result<BuildEnv> {
 
 /// Installs the system tools that `cargo xtask chaos` needs.
 pub(crate) fn install_chaos_tools() -> Result<()> {
-    match missing(Need::Chaos).as_slice() {
+    install_missing(Need::Chaos)
+}
+
+/// Installs the system tools that `cargo xtask dist` needs.
+pub(crate) fn install_dist_tools() -> Result<()> {
+    install_missing(Need::Dist)
+}
+
+/// Installs the additional system tools that `cargo xtask dist --verify` needs.
+pub(crate) fn install_dist_verify_tools() -> Result<()> {
+    install_missing(Need::DistVerify)
+}
+
+fn install_missing(need: Need) -> Result<()> {
+    match missing(need).as_slice() {
         [] => Ok(()),
         tools => install_tools(tools),
     }
@@ -155,14 +201,14 @@ fn print_tools() -> Result<()> {
     for tool in TOOLS {
         let location =
             (tool.find)().map_or_else(|| "not found".to_owned(), |path| path.display().to_string());
-        println!("{:<13} {location}  ({})", tool.name, tool.purpose);
+        println!("{:<15} {location}  ({})", tool.name, tool.purpose);
     }
     println!(
-        "{:<13} {}  (the store of `cargo xtask chaos`)",
+        "{:<15} {}  (the store of `cargo xtask chaos`)",
         "MinIO",
         describe_minio()
     );
-    println!("{:<13} {}", "RocksDB", rocksdb::describe()?);
+    println!("{:<15} {}", "RocksDB", rocksdb::describe()?);
     println!("setup: all required build tools are installed");
     Ok(())
 }
@@ -502,7 +548,8 @@ mod tests {
         assert!(line.contains("apt-get update && "), "{line}");
         assert!(
             line.ends_with(
-                "g++ clang libclang-dev protobuf-compiler ccache stress-ng iproute2 nftables mold"
+                "g++ clang libclang-dev protobuf-compiler ccache stress-ng iproute2 nftables \
+                 dpkg-dev lintian mmdebstrap systemd-container mold"
             ),
             "{line}"
         );

@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result};
 use crate::workspace;
 
 /// The directories that contain the project's own files.
-const SOURCE_DIRS: [&str; 9] = [
-    "crates", "proto", "benches", "examples", "xtask", "docs", "deploy", ".ci", ".cargo",
+const SOURCE_DIRS: [&str; 10] = [
+    "crates", "proto", "benches", "examples", "xtask", "docs", "deploy", ".ci", ".cargo", ".github",
 ];
 const EXTENSIONS: [&str; 8] = ["rs", "toml", "proto", "md", "sh", "yml", "yaml", "txt"];
 
