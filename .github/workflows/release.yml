@@ -1,0 +1,64 @@
+# Builds and verifies the artifacts of a version tag, and attaches them to a draft release. A manual
+# run on a branch stops before the release. CONTRIBUTING.md has the procedure.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
+  audit:
+    uses: ./.github/workflows/audit.yml
+
+  dist:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # The binaries need the C library of the build system or a newer one, so build on the oldest
+    # supported release. `--verify` needs privileges to boot a system and to mount with FUSE.
+    container:
+      image: rust:1-bookworm
+      options: --privileged
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup toolchain install
+      - run: cargo xtask dist --verify
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: target/dist/
+          if-no-files-found: error
+
+  release:
+    if: github.ref_type == 'tag'
+    needs: [ci, audit, dist]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - name: Check that the artifacts and the changelog have the tag's version
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          test -f "dist/arustio-$version-x86_64-linux.tar.gz"
+          awk -v version="$version" '/^## / { found = $2 == version; next } found' CHANGELOG.md >notes.md
+          test -s notes.md
+      - run: gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --notes-file notes.md
+        env:
+          GH_TOKEN: ${{ github.token }}
