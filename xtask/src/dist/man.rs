@@ -55,7 +55,7 @@ fn section<'a>(reference: &'a str, title: &str) -> Result<&'a str> {
 
 fn blocks(markdown: &str) -> String {
     let mut roff = String::new();
-    let mut lines = markdown.lines().filter(|line| !line.is_empty()).peekable();
+    let mut lines = markdown.lines().peekable();
     while let Some(line) = lines.next() {
         if let Some(title) = line.strip_prefix("### ") {
             roff += &format!(".SS {}\n", escape(title));
@@ -78,7 +78,7 @@ fn blocks(markdown: &str) -> String {
                 let term = term.replace(" | ", " ");
                 roff += &format!(".TP\n{}\n{}\n", inline(term.trim()), inline(text));
             }
-        } else {
+        } else if !line.is_empty() {
             roff += &format!(".PP\n{}\n", inline(line));
         }
     }
