@@ -27,7 +27,7 @@ use std::time::Duration;
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::query::MAX_LIST_ENTRIES;
 use arustio_types::meta::sync::SyncTarget;
-use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::meta::{FileStatus, Guard, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -245,11 +245,18 @@ impl<'a> Lister<'a> {
     async fn traverse(&self, top: FileStatus) -> Result<()> {
         let mut open = Traversal::default();
         let sync = self.lock_for_sync(&top, false).await?;
+        // The top directory and the mount points that the listing has entered.
+        let mut roots = vec![top.clone()];
         self.push(&mut open, top.path, sync).await?;
         while let Some(frame) = open.frames.last_mut() {
+            let mut current = frame.path.clone();
             let walk = frame.walk.map(|at| &mut open.walks[at]);
             let result = match self.next_directory(frame, walk).await {
-                Ok(Some((dir, first_page))) => self.enter(&mut open, dir, first_page).await,
+                Ok(Some((dir, first_page))) => {
+                    current = dir.path.clone();
+                    roots.extend(dir.mount_point.then(|| dir.clone()));
+                    self.enter(&mut open, dir, first_page).await
+                }
                 result => {
                     open.pop().await;
                     result.map(drop)
@@ -257,9 +264,24 @@ impl<'a> Lister<'a> {
             };
             if let Err(error) = result {
                 open.skip_deleted(error).await?;
+                for root in roots.iter().filter(|root| current.starts_with(&root.path)) {
+                    self.check_unmoved(root).await?;
+                }
             }
         }
         Ok(())
+    }
+
+    /// Fails with `Moved` if the directory `root` is no longer at its path. All directories below it
+    /// then appear to be deleted, and skipping them would pass off a partial listing as complete.
+    async fn check_unmoved(&self, root: &FileStatus) -> Result<()> {
+        match self.namespace.metadata.query_stat(&root.path).await? {
+            QueryResponse::Status(now) if now.id == root.id && now.mount == root.mount => Ok(()),
+            _ => {
+                let message = "it was renamed, deleted or unmounted during the listing; try again";
+                Err(FsError::on(ErrorKind::Moved, &root.path, message))
+            }
+        }
     }
 
     /// Starts listing `dir`, a subdirectory of the innermost open directory. `first_page` is the

@@ -525,6 +525,9 @@ impl TreeRunner<'_> {
         summary.unchanged = state.unchanged;
         let replaced = std::mem::take(&mut state.replaced);
         if state.extra.count() > 0 {
+            if let Err(error) = self.check_mounts_unchanged(from, &stores).await {
+                summary.record_failure(error);
+            }
             self.remove_extra(&side, state, options, &mut summary).await;
         }
         // After a failure, a mount or a link that was not deleted may be at one of these paths.
@@ -543,6 +546,16 @@ impl TreeRunner<'_> {
         }
         modes.finish(self, &mut summary).await;
         Ok(summary)
+    }
+
+    /// Fails if the mounts of `from` differ from those in `before`. A store that was unmounted during
+    /// the run would look like deleted files (guarantee T2).
+    async fn check_mounts_unchanged(&self, from: &TreePath, before: &StoreLocator) -> Result<()> {
+        if StoreLocator::load(self.mounts).await?.serving(from) == before.serving(from) {
+            return Ok(());
+        }
+        let message = "its mounts changed during the run; check them with `arustio fs list`";
+        Err(copy_error(ErrorKind::Conflict, from, message))
     }
 
     /// Returns a walk of the source in which the operating system's mount points are marked too.

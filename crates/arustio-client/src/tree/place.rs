@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::mount::MountEntry;
-use arustio_types::{ErrorKind, FsPath, Timestamp};
+use arustio_types::{ErrorKind, FsPath, MountId, Timestamp};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -253,6 +253,22 @@ impl StoreLocator {
         let paths = self.0.iter().map(|entry| &entry.spec.path);
         let nested = paths.filter(|path| *path != top && path.starts_with(top));
         nested.cloned().collect()
+    }
+
+    /// Returns the namespace's mounts that contain `place` or are below it, in path order. There are
+    /// none for a local path.
+    pub(super) fn serving(&self, place: &TreePath) -> Vec<MountId> {
+        let TreePath::Namespace(top) = place else {
+            return Vec::new();
+        };
+        let is_related = |entry: &&MountEntry| {
+            entry.spec.path.starts_with(top) || top.starts_with(&entry.spec.path)
+        };
+        self.0
+            .iter()
+            .filter(is_related)
+            .map(|entry| entry.id)
+            .collect()
     }
 
     /// Returns all mount points strictly below `top`, as paths relative to `top`. This includes

@@ -1,7 +1,14 @@
 //! Tests with directories that are deleted by another client or directly in the store.
 
-use arustio_client::{ErrorKind, FileSystem as _, MountControl as _, MountRequest, SyncOptions};
+use std::task::Poll;
+
+use arustio_client::tree::{MirrorOptions, TreePath, TreeRunner};
+use arustio_client::{
+    ErrorKind, FileSystem as _, ListOptions, MountControl as _, MountRequest, SyncOptions,
+};
+use arustio_fake_s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
+use futures::{FutureExt as _, TryStreamExt as _};
 
 use crate::clients::{FileSystemExt as _, PausingClient};
 
@@ -55,4 +62,58 @@ async fn t2_a_recursive_sync_tolerates_a_deletion_before_any_of_its_requests() {
         client.resume();
         sync.await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn t2_a_recursive_listing_fails_if_its_top_directory_or_a_mount_disappears() {
+    for (top, unmount) in [("/data/t", false), ("/data/t", true), ("/", true)] {
+        let (cluster, fs) = TestCluster::mounted().await;
+        for dir in 0..40 {
+            cluster.put(&format!("t/{dir:02}/f"), "x");
+        }
+        fs.sync_all("/data").await;
+        let mut listing = fs.list(&p(top), ListOptions::new().recursive(true));
+        while listing.try_next().await.unwrap().unwrap().is_dir() {}
+        if unmount {
+            fs.unmount(&p("/data"), false).await.unwrap();
+        } else {
+            fs.rename("/data/t", "/data/u").await.unwrap();
+        }
+        let rest = listing
+            .try_collect::<Vec<_>>()
+            .await
+            .map(|entries| entries.len());
+        assert!(rest.is_err(), "{top}, unmount {unmount}: {rest:?}");
+    }
+}
+
+#[tokio::test]
+async fn t2_mirror_deletes_nothing_if_its_source_is_unmounted_during_the_run() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    cluster.put("f", "x");
+    let target = tempfile::tempdir().unwrap();
+    std::fs::write(target.path().join("extra"), "x").unwrap();
+    let delay = FaultRule::new(FaultAction::Delay(std::time::Duration::ZERO));
+    let download = cluster.fault(delay.on(S3Operation::GetObject));
+    let (from, to) = (
+        TreePath::Namespace(p("/data")),
+        TreePath::Local(target.path().to_owned()),
+    );
+    let mut options = MirrorOptions::default();
+    options.delete = true;
+    let runner = TreeRunner::new(&fs, None, &|_| ());
+    let mut mirror = Box::pin(runner.mirror(&from, &to, &options));
+    // Suspend the mirror as soon as it has requested the file.
+    std::future::poll_fn(|context| {
+        if cluster.s3.faults().hits(download) > 0 {
+            return Poll::Ready(());
+        }
+        assert!(mirror.poll_unpin(context).is_pending());
+        Poll::Pending
+    })
+    .await;
+    fs.unmount(&p("/data"), false).await.unwrap();
+    let summary = format!("{:?}", mirror.await.unwrap());
+    assert!(summary.contains("mounts changed"), "{summary}");
+    assert!(target.path().join("extra").exists());
 }
