@@ -73,6 +73,11 @@ impl ArustioStore {
         let get = |status: FileStatus| async move {
             let mut clamped = Vec::with_capacity(ranges.len());
             for range in ranges {
+                // The S3 backend accepts an empty range here, although not in `get_opts`.
+                if range.start == range.end && range.end <= status.size {
+                    clamped.push(range.clone());
+                    continue;
+                }
                 let range = GetRange::Bounded(range.clone()).as_range(status.size);
                 clamped.push(range.map_err(generic_error)?);
             }

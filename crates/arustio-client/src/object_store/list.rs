@@ -2,8 +2,8 @@
 
 use std::future::ready;
 
-use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
+use arustio_types::{ErrorKind, FsPath};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
@@ -47,7 +47,10 @@ impl ArustioStore {
         }
         let search = |dir: FsPath| async move {
             let first_file = self.files_under(dir.clone()).try_next().await;
-            first_file.map(|file| file.map(|_| dir))
+            match first_file {
+                Err(error) if is_absent(&error) || error.kind() == ErrorKind::Moved => Ok(None),
+                first_file => first_file.map(|file| file.map(|_| dir)),
+            }
         };
         let mut searches = stream::iter(dirs)
             .map(search)
@@ -74,12 +77,15 @@ impl ArustioStore {
     /// or is a file.
     fn entries(&self, dir: FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>> {
         let entries = self.client.list(&dir, options);
-        let is_visible = move |entry: &Result<FileStatus>| match entry {
+        let mut has_started = false;
+        let mut is_visible = move |entry: &Result<FileStatus>| match entry {
             Ok(entry) => {
+                has_started = true;
                 let name = entry.path.name().unwrap_or_default();
                 entry.path != dir && (entry.is_dir() || !name.starts_with(TEMPORARY_PREFIX))
             }
-            Err(error) => !is_absent(error),
+            // A directory that disappears later would make a partial listing look complete.
+            Err(error) => has_started || !is_absent(error),
         };
         entries
             .filter(move |entry| ready(is_visible(entry)))

@@ -34,6 +34,8 @@ pub(super) struct Upload {
     temporary: Option<FsPath>,
     /// `None` once the upload is completed or aborted.
     queue: Option<PartQueue>,
+    /// Set while `complete` sends requests that continue even if its future is dropped.
+    is_publishing: bool,
 }
 
 #[derive(Debug)]
@@ -68,6 +70,7 @@ impl ArustioStore {
             store: self.clone(),
             key: key.clone(),
             temporary,
+            is_publishing: false,
             queue: Some(PartQueue {
                 parts,
                 cancellation,
@@ -84,6 +87,42 @@ impl Upload {
         let queue = queue.ok_or_else(|| write_error(&self.key, upload_ended()))?;
         drop(queue.parts);
         queue.task.await.map_err(generic_error)
+    }
+
+    /// Waits until the key has no other writer. Unlike the wait inside a rename, this one ends if
+    /// its future is dropped.
+    async fn wait_for_key(&self) -> object_store::Result<()> {
+        let target = self.store.path_of(&self.key)?;
+        let wait = async {
+            let writer = self
+                .store
+                .create(&target, CreateOptions::new().overwrite(true))
+                .await?;
+            writer.abort().await
+        };
+        wait.await.map_err(|error| write_error(&self.key, error))
+    }
+
+    /// Commits the data, and moves it to the key if it is in a temporary file.
+    async fn publish(&self, writer: Box<dyn FileWriter>) -> object_store::Result<PutResult> {
+        let (store, key) = (&self.store, &self.key);
+        let committed = writer
+            .commit()
+            .await
+            .map_err(|error| write_error(key, error))?;
+        if let Some(temporary) = &self.temporary {
+            let target = store.path_of(key)?;
+            let renamed = store
+                .rename_file(temporary, &target, RenameTargetMode::Overwrite)
+                .await;
+            if let Err(error) = renamed {
+                if let Err(error) = store.client.remove_file(temporary).await {
+                    tracing::debug!(%error, "failed to remove the temporary file of an upload");
+                }
+                return Err(write_error(key, error));
+            }
+        }
+        Ok(put_result(committed))
     }
 }
 
@@ -104,28 +143,21 @@ impl MultipartUpload for Upload {
 
     async fn complete(&mut self) -> object_store::Result<PutResult> {
         let (writer, written) = self.finish_parts().await?;
-        let (store, key) = (&self.store, &self.key);
-        written.map_err(|error| write_error(key, error))?;
-        let committed = writer
-            .commit()
-            .await
-            .map_err(|error| write_error(key, error))?;
-        if let Some(temporary) = &self.temporary {
-            let target = store.path_of(key)?;
-            let renamed = store
-                .rename_file(temporary, &target, RenameTargetMode::Overwrite)
-                .await;
-            if let Err(error) = renamed {
-                if let Err(error) = store.client.remove_file(temporary).await {
-                    tracing::debug!(%error, "failed to remove the temporary file of an upload");
-                }
-                return Err(write_error(key, error));
-            }
+        written.map_err(|error| write_error(&self.key, error))?;
+        if self.temporary.is_some() {
+            self.wait_for_key().await?;
         }
-        Ok(put_result(committed))
+        self.is_publishing = true;
+        let published = self.publish(writer).await;
+        self.is_publishing = false;
+        published
     }
 
     async fn abort(&mut self) -> object_store::Result<()> {
+        if self.is_publishing {
+            let message = "`complete` was interrupted and may still take effect; check the object";
+            return Err(generic_error(FsError::new(ErrorKind::Unknown, message)));
+        }
         // Callers abort after a failed `complete`, which has already cleaned up.
         let Some(queue) = &self.queue else {
             return Ok(());

@@ -221,3 +221,41 @@ async fn failed_and_dropped_uploads_leave_nothing_behind() {
     fs.wait_until_no_pending_ops().await;
     assert!(cluster.keys().is_empty(), "{:?}", cluster.keys());
 }
+
+#[tokio::test]
+async fn upload_that_is_aborted_while_it_waits_for_its_key_is_never_published() {
+    let (cluster, fs, store) = start().await;
+    let mut first = store.put_multipart(&"k".into()).await.unwrap();
+    let mut second = store.put_multipart(&"k".into()).await.unwrap();
+    first.put_part("first".into()).await.unwrap();
+    second.put_part("second".into()).await.unwrap();
+    // This cannot finish while the first upload is open.
+    let completed = tokio::time::timeout(Duration::from_secs(1), second.complete()).await;
+    assert!(completed.is_err(), "{completed:?}");
+    second.abort().await.unwrap();
+    first.complete().await.unwrap();
+    fs.close().await.unwrap();
+    assert_eq!(cluster.keys(), ["k"]);
+    assert_eq!(cluster.object("k").unwrap(), "first");
+}
+
+#[tokio::test]
+async fn listing_fails_if_its_mount_is_removed() {
+    let (cluster, fs, store) = start().await;
+    for dir in 0..40 {
+        cluster.put(&format!("{dir:02}/f"), "x");
+    }
+    fs.sync_all("/data").await;
+    let mut listing = store.list(None);
+    listing.try_next().await.unwrap().unwrap();
+    fs.unmount(&p("/data"), false).await.unwrap();
+    assert!(listing.try_collect::<Vec<_>>().await.is_err());
+}
+
+#[tokio::test]
+async fn get_ranges_accepts_an_empty_range() {
+    let (_cluster, _fs, store) = start().await;
+    put(&store, "k", "hello").await.unwrap();
+    let ranges = store.get_ranges(&"k".into(), &[0..2, 1..1]).await;
+    assert_eq!(ranges.unwrap(), ["he", ""]);
+}
