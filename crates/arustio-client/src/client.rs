@@ -91,7 +91,8 @@ impl Client {
     /// Shuts down this client and all of its clones: waits for dropped writers to be aborted, waits
     /// up to `read.fill_linger` for cache fills, and closes the session.
     ///
-    /// Afterward, every operation, also on open files, fails with `Closed`.
+    /// Afterward, every operation fails with `Closed`. A buffered reader or writer reports that
+    /// when it next needs the client, and at the latest when it commits.
     /// Calling `close` again has no effect. Dropping a client without closing it loses no
     /// acknowledged change, but other clients may have to wait for its session to expire before they
     /// can write the files that it was writing.

@@ -15,7 +15,7 @@ const MAX_WORKER_THREADS: usize = 8;
 #[derive(Debug, Clone)]
 pub(super) struct BlockingRuntime {
     handle: Handle,
-    _owner: Arc<RuntimeOwner>,
+    owner: Arc<RuntimeOwner>,
 }
 
 impl BlockingRuntime {
@@ -36,14 +36,22 @@ impl BlockingRuntime {
             })?;
         Ok(Self {
             handle: runtime.handle().clone(),
-            _owner: Arc::new(RuntimeOwner(Some(runtime))),
+            owner: Arc::new(RuntimeOwner {
+                runtime: Some(runtime),
+                process_id: std::process::id(),
+            }),
         })
     }
 
     /// Runs `future` on this thread. Fails with `Unsupported`, without polling it, if the thread
-    /// belongs to a runtime.
+    /// belongs to a runtime or the process was forked.
     pub(super) fn block_on<F: Future>(&self, future: F) -> Result<F::Output> {
         check_not_in_runtime()?;
+        if self.owner.is_inherited() {
+            let message = "this client was created before a fork and works only in the parent; \
+                           connect again in the child";
+            return Err(FsError::new(ErrorKind::Unsupported, message));
+        }
         Ok(self.handle.block_on(future))
     }
 }
@@ -58,12 +66,26 @@ fn check_not_in_runtime() -> Result<()> {
 }
 
 #[derive(Debug)]
-struct RuntimeOwner(Option<Runtime>);
+struct RuntimeOwner {
+    runtime: Option<Runtime>,
+    process_id: u32,
+}
+
+impl RuntimeOwner {
+    /// Returns whether this is a copy in a forked child. The child has none of the runtime's threads and
+    /// shares its sockets with the parent, so it must neither use nor drop any of the client's state.
+    fn is_inherited(&self) -> bool {
+        self.process_id != std::process::id()
+    }
+}
 
 impl Drop for RuntimeOwner {
     fn drop(&mut self) {
+        if self.is_inherited() {
+            std::mem::forget(self.runtime.take());
+        }
         // Dropping a runtime waits for its threads, which panics inside another runtime.
-        if let Some(runtime) = self.0.take() {
+        if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }
@@ -112,7 +134,26 @@ impl<T> InRuntime<T> {
 
 impl<T> Drop for InRuntime<T> {
     fn drop(&mut self) {
+        if self.runtime.owner.is_inherited() {
+            return std::mem::forget(self.value.take());
+        }
         let _context = self.runtime.handle.enter();
         self.value = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_forked_child_gets_an_error_and_runs_no_destructor() {
+        let mut runtime = BlockingRuntime::start().unwrap();
+        Arc::get_mut(&mut runtime.owner).unwrap().process_id += 1;
+        let error = runtime.block_on(async {}).unwrap_err();
+        assert!(error.message().contains("fork"), "{error}");
+        let value = Arc::new(());
+        drop(InRuntime::new(Arc::clone(&value), runtime));
+        assert_eq!(Arc::strong_count(&value), 2);
     }
 }
