@@ -434,6 +434,9 @@ impl ClientConfig {
     /// Returns `InvalidArgument` with a message that names the first invalid setting.
     pub fn validate(&self) -> Result<()> {
         let reject = |message: &str| Err(invalid(message));
+        if self.addresses.iter().any(|address| address.contains('@')) {
+            return reject("a server address must be host:port, without a user name or password");
+        }
         if self.session_ttl < Duration::from_secs(1) {
             return reject("session_ttl must be at least 1s");
         }

@@ -55,6 +55,10 @@ pub(crate) fn checked_endpoint(endpoint: &str) -> Result<String, ConfigError> {
             reason: reason.to_owned(),
         })
     };
+    // The rest may be other options, including secrets, and must not reach a later error message.
+    if endpoint.contains(',') {
+        return reject("it contains a comma; repeat -o for each option");
+    }
     let with_scheme = if endpoint.contains("://") {
         endpoint.to_owned()
     } else {
@@ -66,9 +70,7 @@ pub(crate) fn checked_endpoint(endpoint: &str) -> Result<String, ConfigError> {
     // Requests use this stricter parser, which also normalizes numeric hosts such as `0xa9fea9fe`.
     let url = match reqwest::Url::parse(&with_scheme) {
         Ok(url) => url,
-        Err(_) if endpoint.contains(',') => {
-            return reject("it contains a comma; repeat -o for each option");
-        }
+
         Err(error) => return reject(&format!("it is not a valid URL: {error}")),
     };
     if !matches!(uri.scheme_str(), Some("http" | "https")) {

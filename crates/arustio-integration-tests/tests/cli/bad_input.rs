@@ -26,6 +26,28 @@ async fn invalid_mounts_are_rejected_with_the_reason() {
 }
 
 #[tokio::test]
+async fn malformed_credential_provider_settings_name_their_variable() {
+    let env = TestEnv::start().await;
+    let endpoint = format!("endpoint={}", env.s3.endpoint());
+    let token = env.path("token");
+    std::fs::write(&token, "token\n").unwrap();
+    for (variable, value) in [
+        ("AWS_METADATA_ENDPOINT", "127.0.0.1"),
+        ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "/a b"),
+        (
+            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+            token.to_str().unwrap(),
+        ),
+    ] {
+        let mut command = env.command();
+        command.args(["fs", "mount", "-o", &endpoint, "/data", "s3://test-bucket"]);
+        command.env(variable, value);
+        let output = env.finish(command).await;
+        assert!(output.stderr.contains(variable), "{output:?}");
+    }
+}
+
+#[tokio::test]
 async fn c1_malformed_credentials_cause_no_panic_and_are_not_printed() {
     let env = TestEnv::start().await;
     let endpoint = format!("endpoint={}", env.s3.endpoint());

@@ -6,7 +6,7 @@ use arustio_client::tree::{MirrorOptions, TreePath, TreeRunner};
 use arustio_client::{
     ErrorKind, FileSystem as _, ListOptions, MountControl as _, MountRequest, SyncOptions,
 };
-use arustio_fake_s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use futures::{FutureExt as _, TryStreamExt as _};
 

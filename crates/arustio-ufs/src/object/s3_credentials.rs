@@ -43,6 +43,8 @@ pub(super) struct CredentialChain {
     /// `true` if the environment selects `provider` explicitly, and `false` if `provider` is only
     /// the default fallback.
     provider_is_configured: bool,
+    /// Why `provider` must not be called, if its settings are malformed.
+    provider_error: Option<String>,
     temporary: Mutex<TemporaryCredentials>,
 }
 
@@ -110,6 +112,35 @@ impl ProcessCredentials {
     }
 }
 
+/// Returns what is wrong with the environment's settings for the credential provider, if anything.
+/// The provider panics if they do not form a valid HTTP request.
+fn provider_settings_error(environment: &Environment) -> Option<String> {
+    for (variable, prefix) in [
+        ("AWS_ENDPOINT_URL_STS", ""),
+        ("AWS_METADATA_ENDPOINT", ""),
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", ""),
+        ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "http://host"),
+    ] {
+        let Some(value) = environment.get(variable) else {
+            continue;
+        };
+        let url = format!("{prefix}{value}");
+        let has_scheme = url
+            .parse::<http::Uri>()
+            .is_ok_and(|uri| uri.scheme().is_some());
+        if !has_scheme || reqwest::Url::parse(&url).is_err() {
+            return Some(format!(
+                "{variable} does not form a valid http:// or https:// URL"
+            ));
+        }
+    }
+    let variable = "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE";
+    let token = std::fs::read(environment.get(variable)?).ok()?;
+    http::HeaderValue::from_bytes(&token)
+        .is_err()
+        .then(|| format!("the file in {variable} contains a line break or control character"))
+}
+
 impl CredentialChain {
     /// Creates the chain for a store. `provider` is used if neither the mount nor the process has
     /// credentials.
@@ -128,6 +159,7 @@ impl CredentialChain {
             },
             provider,
             provider_is_configured,
+            provider_error: provider_settings_error(&request.environment),
             temporary: Mutex::default(),
         }
     }
@@ -149,6 +181,9 @@ impl CredentialChain {
         }
         if let Some(credentials) = self.temporary.lock().during_backoff(Instant::now()) {
             return Ok(credentials);
+        }
+        if let Some(error) = &self.provider_error {
+            return Err(Fault::NoCredentials(error.clone()));
         }
         let error = match self.provider.get_credential().await {
             Ok(credentials) => {

@@ -368,6 +368,7 @@ mod tests {
             ("http://0xa9fea9fe", "link-local"),
             ("http://[fd00:ec2::254]", "link-local"),
             ("http://h:9000#x", "host and port only"),
+            ("h.example,secret_access_key=x", "repeat -o"),
         ] {
             let message = error(&[("endpoint", endpoint)]);
             assert!(message.contains(expected), "{message}");
