@@ -2,7 +2,9 @@
 
 use std::task::Poll;
 
-use arustio_client::tree::{MirrorOptions, TreePath, TreeRunner};
+use arustio_client::tree::TreeRunner;
+use arustio_client::tree::mirror::MirrorOptions;
+use arustio_client::tree::place::TreePath;
 use arustio_client::{
     ErrorKind, FileSystem as _, ListOptions, MountControl as _, MountRequest, SyncOptions,
 };
