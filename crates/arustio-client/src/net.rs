@@ -6,8 +6,6 @@
 //!
 //! Every request to a server on this machine carries that server's [token](crate::token).
 
-mod corked;
-
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +23,6 @@ use tonic::transport::{self, Endpoint, Error};
 use tower::Service;
 
 use crate::token::Token;
-use corked::Corked;
 
 /// A gRPC channel to an Arustio server. If the server is on this machine, each request carries its
 /// access token.
@@ -128,7 +125,7 @@ async fn connect_uri(
     // token can detect when the connection closes.
     let connected = token.map(|token| token.connected());
     let stream = InspectReader::new(stream, move |_| _ = &connected);
-    Ok(TokioIo::new(Corked::new(stream)))
+    Ok(TokioIo::new(stream))
 }
 
 fn missing_address_error() -> io::Error {

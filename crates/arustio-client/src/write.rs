@@ -3,14 +3,12 @@
 //! An intent is recorded before the first store request, an upload's ID is recorded before its
 //! first part, and one command at the end publishes the file atomically. `writer` is the file
 //! handle and its buffer, `upload` sends multipart uploads, `commit` interprets the result of the
-//! final request, `commit_group` batches the commits of concurrent writes, and `tee` copies the
-//! data to block nodes.
+//! final request, and `tee` copies the data to block nodes.
 //!
 //! A request that got no response is always tracked: either the writer waits for it to expire, or
 //! the intent stays until it has expired (P5).
 
 pub(crate) mod commit;
-mod commit_group;
 pub(crate) mod sequential;
 pub(crate) mod tee;
 pub(crate) mod upload;
@@ -42,7 +40,6 @@ use crate::mounts::{MountTable, OpenedMount};
 use crate::namespace::NamespaceOps;
 use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
-use commit_group::CommitGroup;
 use writer::Writer;
 
 /// The state that all steps of a write share, once its intent (the metadata record of a write in
@@ -144,7 +141,6 @@ pub(crate) struct WritePath {
     effects: Arc<EffectRunner>,
     clock: Arc<dyn WallClock>,
     entropy: Arc<Entropy>,
-    commits: CommitGroup,
     tasks: ClientTasks,
     config: WriteConfig,
     /// How long a commit waits for the block nodes to acknowledge the blocks that were sent to them.
@@ -187,7 +183,6 @@ impl WritePath {
             clock: services.clock,
             entropy: services.entropy,
             tasks: services.tasks,
-            commits: CommitGroup::default(),
             config: config.write.clone(),
             cache_timeout: config.read.node_timeout,
         }

@@ -322,11 +322,8 @@ impl WriteState {
         if let Some(tee) = &mut self.tee {
             tee.end();
         }
-        let write_path = Arc::clone(&self.write.write_path);
-        let in_flight = write_path.commits.enter();
         match self.finish_object().await {
             Ok(CommitOutcome::Stored(version)) => {
-                in_flight.wait_for_group().await;
                 let status = self
                     .publish(version.clone())
                     .await
