@@ -13,13 +13,13 @@ pub(crate) mod execute;
 pub(crate) mod pending;
 pub(crate) mod recover;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::SessionId;
 use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::{Command, Outcome};
+use arustio_types::{SessionId, WriteId};
 use arustio_ufs::Written;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -91,6 +91,8 @@ pub(crate) struct EffectRunner {
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
     running: InFlightEffects,
+    /// The writes that have requested an intent, but may not have received its ID yet.
+    starting_writes: Mutex<HashSet<WriteId>>,
     tasks: ClientTasks,
     entropy: Arc<Entropy>,
     waits: WaitPolicy,
@@ -190,7 +192,33 @@ impl Drop for RunningGuard {
     }
 }
 
+/// Protects a write's intent from this client's other tasks until the writer has learned its ID.
+///
+/// A session may always claim its own intents. Without this guard, a task that is blocked by the new
+/// intent could find no writer for it, and clear it while the write is in progress.
+#[derive(Debug)]
+pub(crate) struct StartingWrite<'a> {
+    runner: &'a EffectRunner,
+    write_id: WriteId,
+}
+
+impl Drop for StartingWrite<'_> {
+    fn drop(&mut self) {
+        self.runner.starting_writes.lock().remove(&self.write_id);
+    }
+}
+
 impl EffectRunner {
+    /// Marks `write_id` as live. Keep the guard from before the intent is requested until its
+    /// [`IntentGuard`](abandoned::IntentGuard) exists.
+    pub(crate) fn start_write(&self, write_id: WriteId) -> StartingWrite<'_> {
+        self.starting_writes.lock().insert(write_id);
+        StartingWrite {
+            runner: self,
+            write_id,
+        }
+    }
+
     /// Creates a runner, and starts the background tasks that complete abandoned operations. They
     /// stop when the runner is dropped or `tasks` is stopped.
     pub(crate) fn start(
@@ -209,6 +237,7 @@ impl EffectRunner {
             mounts,
             cache,
             running: InFlightEffects::default(),
+            starting_writes: Mutex::default(),
             tasks,
             entropy,
             waits,

@@ -343,6 +343,7 @@ impl WritePath {
         let has_live_writer = |blocker: &PendingOn| {
             options.no_wait && blocker.on == path.as_str() && self.effects.is_live_write(blocker)
         };
+        let starting = self.effects.start_write(begin.write_id);
         let response = self
             .namespace
             .execute_create(path, has_live_writer, build_command)
@@ -357,6 +358,7 @@ impl WritePath {
             (other, _) => return Err(unexpected("recording a write intent", &other)),
         };
         let intent = IntentGuard::new(&self.effects, grant.intent, session);
+        drop(starting);
         let source = replaced.as_ref().and_then(|file| file.source.as_ref());
         let expected = grant.expected.clone();
         let changed =

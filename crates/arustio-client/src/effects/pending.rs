@@ -243,6 +243,12 @@ impl EffectRunner {
     ) -> Result<ClaimResult> {
         let (outcome, session) = self.sessions.propose(Command::Claim { pending_op }).await?;
         match outcome {
+            // This must precede the next arm, because a write is starting before it is running.
+            Outcome::IntentClaimed(intent)
+                if self.starting_writes.lock().contains(&intent.write_id) =>
+            {
+                Ok(ClaimResult::RetryAfter(Duration::ZERO))
+            }
             // Another task of this client is working on it, or has just released it.
             Outcome::EffectClaimed(_) | Outcome::IntentClaimed(_)
                 if self.running.contains(pending_op) =>

@@ -1,8 +1,8 @@
 //! W1 to W3 and W6: what other clients see of a file that is being written, and which writes are
 //! rejected.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use arustio_client::types::meta::Command;
@@ -435,4 +435,35 @@ async fn p2_busy_timeout_applies_only_to_writes_of_other_clients() {
     let outdated = overwrite().replaces(content);
     let error = assert_fails(fs.create_with(&path, outdated).await, ErrorKind::Conflict);
     assert!(!error.is_busy(), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn w2_a_writer_is_not_taken_over_before_it_has_received_its_intent() {
+    let (cluster, other) = TestCluster::mounted().await;
+    other.write("/data/f", "old").await.unwrap();
+    let (recorded, barrier) = (Arc::new(tokio::sync::Notify::new()), Barrier::new(2));
+    let (notifier, attempts) = (Arc::clone(&recorded), AtomicUsize::new(0));
+    // Withhold the first writer's response until the second writer has claimed its intent, and has
+    // then either cleared it or tried again.
+    let hook = move |command: &Command| {
+        let is_counted = matches!(
+            command,
+            Command::BeginWrite(_) | Command::Claim { .. } | Command::AbortWrite { .. }
+        );
+        if is_counted && matches!(attempts.fetch_add(1, Ordering::SeqCst), 0 | 2) {
+            notifier.notify_one();
+            tokio::task::block_in_place(|| barrier.wait());
+        }
+    };
+    let fs = client_with_hook(&cluster, hook).await;
+    let write = |text: &'static str| {
+        let fs = fs.clone();
+        tokio::spawn(async move { fs.write("/data/f", text).await })
+    };
+    let first = write("first");
+    recorded.notified().await;
+    let second = write("second");
+    first.await.unwrap().unwrap();
+    second.await.unwrap().unwrap();
+    assert_eq!(cluster.object("f").unwrap(), "second");
 }
