@@ -255,7 +255,7 @@ async fn listing_fails_if_its_mount_is_removed() {
 #[tokio::test]
 async fn get_ranges_accepts_an_empty_range() {
     let (_cluster, _fs, store) = start().await;
-    put(&store, "k", "hello").await.unwrap();
-    let ranges = store.get_ranges(&"k".into(), &[0..2, 1..1]).await;
-    assert_eq!(ranges.unwrap(), ["he", ""]);
+    put(&store, "k", "abcde").await.unwrap();
+    let ranges = store.get_ranges(&"k".into(), &[0..3, 1..1]).await;
+    assert_eq!(ranges.unwrap(), ["abc", ""]);
 }
