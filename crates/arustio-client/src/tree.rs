@@ -12,6 +12,7 @@
 //! This module requires the feature `tree`, and Linux.
 
 pub mod copy;
+mod identity;
 pub mod local;
 pub mod mirror;
 mod modes;

@@ -22,6 +22,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 
 use super::copy::{CopySource, CopyStep, EmptyDirectories, file_step};
+use super::identity::SideIdentity;
 use super::local::LocalRoot;
 use super::modes::DirectoryModes;
 use super::name_list::NameList;
@@ -64,6 +65,9 @@ setters!(MirrorOptions {
     filter: Filter,
 });
 
+/// The number of source directories that are looked up concurrently before the deletions.
+const MAX_CONCURRENT_CHECKS: usize = 16;
+
 type Walk = std::pin::Pin<Box<Peekable<BoxStream<'static, Result<TreeEntry>>>>>;
 
 /// The action that a path needs to bring the target up to date.
@@ -86,6 +90,11 @@ struct ComparisonState {
     /// The entries that exist only in the target and are to be deleted. If directories are deleted
     /// entry by entry, each directory is listed after its contents.
     extra: NameList,
+    /// The source directories whose copies have extra entries.
+    dirs_with_extra: NameList,
+    /// The source directories around the walk's position, outermost first, and whether each one is in
+    /// `dirs_with_extra`.
+    open_dirs: Vec<(String, bool)>,
     /// The number of files in the source.
     files: u64,
     /// The number of source files that are already up to date in the target.
@@ -102,11 +111,30 @@ impl ComparisonState {
     fn record_source(&mut self, source: &TreeEntry) {
         if source.kind == TreeKind::Directory {
             self.mounts.extend(SourceMount::at(source));
+            self.open_dirs
+                .retain(|(dir, _)| is_below(&source.path, dir));
+            self.open_dirs.push((source.path.clone(), false));
             return;
         }
         self.files += 1;
         if let Some(mount) = self.mount_of(&source.path) {
             mount.has_files = true;
+        }
+    }
+
+    /// Records which directory and mount of the source lack the target's entry at `path`.
+    fn record_extra(&mut self, path: &str) {
+        if let Some(mount) = self.mount_of(path) {
+            mount.has_extra = true;
+        }
+        let parent = self
+            .open_dirs
+            .iter_mut()
+            .rfind(|(dir, _)| is_below(path, dir));
+        if let Some((dir, is_recorded)) = parent
+            && !std::mem::replace(is_recorded, true)
+        {
+            self.dirs_with_extra.push(dir, TreeKind::Directory);
         }
     }
 
@@ -277,9 +305,7 @@ impl<'a> Comparison<'a> {
             return;
         }
         let mut state = self.state.lock();
-        if let Some(mount) = state.mount_of(&target.path) {
-            mount.has_extra = true;
-        }
+        state.record_extra(&target.path);
         if is_dir && !self.delete_trees {
             self.extra_dirs.push(target.path.clone());
         } else if !state.extra.is_in_last_directory(&target.path) {
@@ -478,6 +504,15 @@ impl TreeRunner<'_> {
             }
             None => return Err(copy_error(ErrorKind::NotFound, from, "no such directory")),
         };
+        let mut sides = Vec::new();
+        if options.delete {
+            for place in [from, to] {
+                sides.push((
+                    place,
+                    SideIdentity::read(self.fs, &stores, place, &options.filter).await?,
+                ));
+            }
+        }
         let source = self.walk_source(from, &stores, &options.filter)?;
         let source = reject_links_into_target(source, from, overlap, &options.filter);
         let target_mounts = stores.mount_points(to, |path| options.filter.prunes(path))?;
@@ -525,7 +560,10 @@ impl TreeRunner<'_> {
         summary.unchanged = state.unchanged;
         let replaced = std::mem::take(&mut state.replaced);
         if state.extra.count() > 0 {
-            if let Err(error) = self.check_mounts_unchanged(from, &stores).await {
+            if let Err(error) = self
+                .check_unchanged(from, &sides, &state, &options.filter)
+                .await
+            {
                 summary.record_failure(error);
             }
             self.remove_extra(&side, state, options, &mut summary).await;
@@ -548,14 +586,36 @@ impl TreeRunner<'_> {
         Ok(summary)
     }
 
-    /// Fails if the mounts of `from` differ from those in `before`. A store that was unmounted during
-    /// the run would look like deleted files (guarantee T2).
-    async fn check_mounts_unchanged(&self, from: &TreePath, before: &StoreLocator) -> Result<()> {
-        if StoreLocator::load(self.mounts).await?.serving(from) == before.serving(from) {
-            return Ok(());
+    /// Fails if the comparison in `state` may be wrong because a side changed during the run
+    /// (guarantee T2). `sides` holds the source and the target, with their identities at the start.
+    async fn check_unchanged(
+        &self,
+        from: &TreePath,
+        sides: &[(&TreePath, SideIdentity)],
+        state: &ComparisonState,
+        filter: &Filter,
+    ) -> Result<()> {
+        // A listing skips a directory that disappears, so that all of its copy looks extra.
+        let check_exists = |dir: String| async move {
+            let dir = from.join(&dir)?;
+            let message = "it was renamed or deleted during the run; run the command again";
+            match dir.stat(self.fs).await? {
+                Some(entry) if entry.kind == TreeKind::Directory => Ok(()),
+                _ => Err(copy_error(ErrorKind::Conflict, &dir, message)),
+            }
+        };
+        stream::iter(state.dirs_with_extra.iter().map(|(dir, _)| Ok(dir)))
+            .try_for_each_concurrent(MAX_CONCURRENT_CHECKS, check_exists)
+            .await?;
+        let stores = StoreLocator::load(self.mounts).await?;
+        for (place, before) in sides {
+            if SideIdentity::read(self.fs, &stores, place, filter).await? != *before {
+                let message = "it was replaced or its mounts changed during the run; check it, and \
+                               run the command again";
+                return Err(copy_error(ErrorKind::Conflict, place, message));
+            }
         }
-        let message = "its mounts changed during the run; check them with `arustio fs list`";
-        Err(copy_error(ErrorKind::Conflict, from, message))
+        Ok(())
     }
 
     /// Returns a walk of the source in which the operating system's mount points are marked too.

@@ -93,6 +93,19 @@ impl OverlapCheck {
         Ok(check)
     }
 
+    /// Returns every store or device that holds data at or below `place`, with the path in it.
+    pub(super) fn resolve(
+        stores: &StoreLocator,
+        place: &TreePath,
+        is_pruned: impl Fn(&str) -> bool,
+    ) -> Result<Vec<(String, PathBuf)>> {
+        let check = Self::new(stores.clone(), place.clone(), true)?;
+        let locations = check.locations(place, true, is_pruned)?.into_iter();
+        Ok(locations
+            .map(|location| (location.store, location.path))
+            .collect())
+    }
+
     /// Fails if `source` shares any data with the target. Local mounts below `source` are ignored if
     /// `is_pruned` returns `true` for their relative path.
     pub(super) fn reject(&self, source: &TreePath, is_pruned: impl Fn(&str) -> bool) -> Result<()> {

@@ -6,7 +6,7 @@ use arustio_client::tree::TreeRunner;
 use arustio_client::tree::mirror::MirrorOptions;
 use arustio_client::tree::place::TreePath;
 use arustio_client::{
-    ErrorKind, FileSystem as _, ListOptions, MountControl as _, MountRequest, SyncOptions,
+    Client, ErrorKind, FileSystem as _, ListOptions, MountControl as _, MountRequest, SyncOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -89,23 +89,22 @@ async fn t2_a_recursive_listing_fails_if_its_top_directory_or_a_mount_disappears
     }
 }
 
-#[tokio::test]
-async fn t2_mirror_deletes_nothing_if_its_source_is_unmounted_during_the_run() {
-    let (cluster, fs) = TestCluster::mounted().await;
-    cluster.put("f", "x");
-    let target = tempfile::tempdir().unwrap();
-    std::fs::write(target.path().join("extra"), "x").unwrap();
+/// Mirrors `/data/s` to `to` with deletion, and runs `change` after the first file has been requested.
+/// Returns the text of the summary.
+async fn mirror_around(
+    cluster: &TestCluster,
+    fs: &Client,
+    to: TreePath,
+    change: impl Future,
+) -> String {
     let delay = FaultRule::new(FaultAction::Delay(std::time::Duration::ZERO));
     let download = cluster.fault(delay.on(S3Operation::GetObject));
-    let (from, to) = (
-        TreePath::Namespace(p("/data")),
-        TreePath::Local(target.path().to_owned()),
+    let (from, options) = (
+        TreePath::Namespace(p("/data/s")),
+        MirrorOptions::default().delete(true),
     );
-    let mut options = MirrorOptions::default();
-    options.delete = true;
-    let runner = TreeRunner::new(&fs, None, &|_| ());
+    let runner = TreeRunner::new(fs, None, &|_| ());
     let mut mirror = Box::pin(runner.mirror(&from, &to, &options));
-    // Suspend the mirror as soon as it has requested the file.
     std::future::poll_fn(|context| {
         if cluster.s3.faults().hits(download) > 0 {
             return Poll::Ready(());
@@ -114,8 +113,51 @@ async fn t2_mirror_deletes_nothing_if_its_source_is_unmounted_during_the_run() {
         Poll::Pending
     })
     .await;
-    fs.unmount(&p("/data"), false).await.unwrap();
-    let summary = format!("{:?}", mirror.await.unwrap());
-    assert!(summary.contains("mounts changed"), "{summary}");
-    assert!(target.path().join("extra").exists());
+    change.await;
+    format!("{:?}", mirror.await.unwrap())
+}
+
+#[tokio::test]
+async fn t2_mirror_deletes_nothing_if_a_side_changes_during_the_run() {
+    for case in [
+        "unmount",
+        "rename a subdirectory",
+        "swap the source",
+        "swap the target",
+        "mount",
+    ] {
+        let (cluster, fs) = TestCluster::mounted().await;
+        for key in ["s/a", "s/d/f", "other/a", "other/d/f"] {
+            cluster.put(key, "x");
+        }
+        let scratch = tempfile::tempdir().unwrap();
+        let target = scratch.path().join("target");
+        let create_target = || {
+            std::fs::create_dir_all(target.join("d")).unwrap();
+            std::fs::write(target.join("d/extra"), "x").unwrap();
+        };
+        create_target();
+        let change = async {
+            match case {
+                "unmount" => drop(fs.unmount(&p("/data"), false).await.unwrap()),
+                "rename a subdirectory" => fs.rename("/data/s/d", "/data/s/e").await.unwrap(),
+                "swap the source" => {
+                    fs.rename("/data/s", "/data/old").await.unwrap();
+                    fs.rename("/data/other", "/data/s").await.unwrap();
+                }
+                "swap the target" => {
+                    std::fs::rename(&target, scratch.path().join("old")).unwrap();
+                    create_target();
+                }
+                _ => drop(
+                    fs.mount(MountRequest::new(p("/data/s/m"), "mem://m"))
+                        .await
+                        .unwrap(),
+                ),
+            }
+        };
+        let summary = mirror_around(&cluster, &fs, TreePath::Local(target.clone()), change).await;
+        assert!(!summary.contains("failed: 0"), "{case}: {summary}");
+        assert!(target.join("d/extra").exists(), "{case}");
+    }
 }
