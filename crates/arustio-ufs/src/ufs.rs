@@ -435,7 +435,7 @@ pub struct UfsCopyOptions {
     pub condition_check: ConditionCheck,
 }
 
-/// Options for [`UnderFileSystem::rename_with`].
+/// Options for [`UnderFileSystem::rename`].
 #[derive(Debug, Clone)]
 pub struct UfsRenameOptions {
     /// The version to rename. The rename fails with [`UfsError::Stale`] if the source has any
