@@ -3,17 +3,21 @@
 //! A mirror finds the extra entries by path, and deletes them by path much later. If either side
 //! has become something else in between, those paths say nothing about what should be deleted.
 
+use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use arustio_types::{ErrorKind, FileId, MountId};
 
 use super::local::local_error;
+use super::name_list::NameList;
 use super::overlap::OverlapCheck;
 use super::pattern::Filter;
-use super::place::{StoreLocator, TreePath};
+use super::place::{StoreLocator, TreePath, read_mount_table};
+use super::plan::copy_error;
 use crate::error::Result;
 use crate::fs::{FileSystem, StatOptions};
+use crate::mount_table::SystemMount;
 
 /// What the path of a source or target refers to at one moment.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,6 +28,8 @@ pub(super) struct SideIdentity {
     mounts: Vec<MountId>,
     /// The stores and devices that hold the tree, which includes the operating system's mounts.
     locations: Vec<(String, PathBuf)>,
+    /// The mount points below the top directory, relative to it.
+    mount_points: HashSet<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -60,7 +66,42 @@ impl SideIdentity {
         Ok(Self {
             top,
             mounts: stores.serving(place),
+            mount_points: stores.mount_points(place, |path| filter.prunes(path))?,
             locations: OverlapCheck::resolve(stores, place, |path| filter.prunes(path))?,
         })
     }
+}
+
+/// Fails if a mount above or below the destination of one of `links` differs from the mount table
+/// `before`. A link is resolved only when the walk reaches it, so [`SideIdentity`] cannot cover it.
+pub(super) fn check_link_mounts(
+    from: &TreePath,
+    links: &NameList,
+    before: &[SystemMount],
+) -> Result<()> {
+    let TreePath::Local(top) = from else {
+        return Ok(());
+    };
+    let now = read_mount_table(from)?;
+    let removed = before.iter().filter(|mount| !now.contains(mount));
+    let added = now.iter().filter(|mount| !before.contains(mount));
+    let changed: Vec<_> = removed.chain(added).map(|mount| &mount.path).collect();
+    for (link, _) in links.iter() {
+        let link = top.join(link);
+        let destination = link
+            .canonicalize()
+            .map_err(|error| local_error("copy", &link, &error))?;
+        if changed
+            .iter()
+            .any(|point| point.starts_with(&destination) || destination.starts_with(point))
+        {
+            let message = "a mount behind this link changed during the run; run the command again";
+            return Err(copy_error(
+                ErrorKind::Conflict,
+                &TreePath::Local(link),
+                message,
+            ));
+        }
+    }
+    Ok(())
 }

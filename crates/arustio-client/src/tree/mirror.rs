@@ -22,7 +22,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 
 use super::copy::{CopySource, CopyStep, EmptyDirectories, file_step};
-use super::identity::SideIdentity;
+use super::identity::{SideIdentity, check_link_mounts};
 use super::local::LocalRoot;
 use super::modes::DirectoryModes;
 use super::name_list::NameList;
@@ -30,7 +30,7 @@ use super::overlap::OverlapCheck;
 use super::pattern::Filter;
 use super::place::{
     Scope, StoreLocator, TreeEntry, TreeKind, TreePath, ancestors, copy_into_itself_error,
-    empty_walk, is_below,
+    empty_walk, is_below, read_mount_table,
 };
 use super::plan::copy_error;
 use super::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
@@ -95,6 +95,8 @@ struct ComparisonState {
     /// The source directories around the walk's position, outermost first, and whether each one is in
     /// `dirs_with_extra`.
     open_dirs: Vec<(String, bool)>,
+    /// The symbolic links to directories that the walk followed.
+    followed_links: NameList,
     /// The number of files in the source.
     files: u64,
     /// The number of source files that are already up to date in the target.
@@ -111,6 +113,9 @@ impl ComparisonState {
     fn record_source(&mut self, source: &TreeEntry) {
         if source.kind == TreeKind::Directory {
             self.mounts.extend(SourceMount::at(source));
+            if source.followed_link {
+                self.followed_links.push(&source.path, source.kind);
+            }
             self.open_dirs
                 .retain(|(dir, _)| is_below(&source.path, dir));
             self.open_dirs.push((source.path.clone(), false));
@@ -505,6 +510,10 @@ impl TreeRunner<'_> {
             None => return Err(copy_error(ErrorKind::NotFound, from, "no such directory")),
         };
         let mut sides = Vec::new();
+        let host_mounts = match from {
+            TreePath::Local(_) if options.delete => read_mount_table(from)?,
+            _ => Vec::new(),
+        };
         if options.delete {
             for place in [from, to] {
                 sides.push((
@@ -560,6 +569,9 @@ impl TreeRunner<'_> {
         summary.unchanged = state.unchanged;
         let replaced = std::mem::take(&mut state.replaced);
         if state.extra.count() > 0 {
+            if let Err(error) = check_link_mounts(from, &state.followed_links, &host_mounts) {
+                summary.record_failure(error);
+            }
             if let Err(error) = self
                 .check_unchanged(from, &sides, &state, &options.filter)
                 .await
