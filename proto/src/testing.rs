@@ -484,6 +484,7 @@ pub fn context() -> impl Strategy<Value = RequestContext> {
             principal: Principal {
                 user: second.1,
                 groups: second.2,
+                ..Principal::default()
             },
             now: second.3,
         })

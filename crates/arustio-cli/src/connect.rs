@@ -75,6 +75,6 @@ fn principal() -> Principal {
     let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
     Principal {
         user: user.unwrap_or_default(),
-        groups: Vec::new(),
+        ..Principal::default()
     }
 }

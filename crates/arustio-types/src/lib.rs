@@ -11,6 +11,7 @@
 //! repository.
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod backoff;
 pub mod block;
 pub mod cgroup;
@@ -24,6 +25,7 @@ pub mod path;
 pub mod placement;
 pub mod redact;
 pub mod time;
+pub mod token;
 pub mod unit;
 
 pub use backoff::Backoff;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use arustio_types::access::Authority;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Consistency, RequestContext};
 use arustio_types::{ClusterId, Incarnation, LogIndex, RequestId, SessionId};
@@ -55,6 +56,13 @@ impl From<&Principal> for wire::Principal {
         Self {
             user: principal.user.clone(),
             groups: principal.groups.clone(),
+            authority: match principal.authority {
+                Authority::System => wire::Authority::System,
+                Authority::User => wire::Authority::User,
+                Authority::Oidc => wire::Authority::Oidc,
+                Authority::BlockNode => wire::Authority::BlockNode,
+            }
+            .into(),
         }
     }
 }
@@ -62,7 +70,14 @@ impl From<&Principal> for wire::Principal {
 impl TryFrom<wire::Principal> for Principal {
     type Error = ConvertError;
     fn try_from(principal: wire::Principal) -> Result<Self, ConvertError> {
+        let authority = wire::Authority::try_from(principal.authority).ok();
         Ok(Self {
+            authority: match required(authority, "a known principal.authority")? {
+                wire::Authority::System => Authority::System,
+                wire::Authority::User => Authority::User,
+                wire::Authority::Oidc => Authority::Oidc,
+                wire::Authority::BlockNode => Authority::BlockNode,
+            },
             user: text(principal.user, MAX_TEXT_LEN, "principal.user")?,
             groups: texts(principal.groups, MAX_GROUPS, "principal.groups")?,
         })

@@ -143,6 +143,7 @@ fn context() -> RequestContext {
         principal: Principal {
             user: "ada".to_owned(),
             groups: vec!["staff".to_owned()],
+            ..Principal::default()
         },
         now: Timestamp::from_millis(1_700_000_000_123),
     }

@@ -11,10 +11,11 @@ const MAX_TYPES_CRATE_LINES: usize = 3000;
 
 /// The library packages, whose public traits are interfaces between components. The other packages
 /// only combine them.
-const LIBRARIES: [&str; 8] = [
+const LIBRARIES: [&str; 9] = [
     "crates/arustio-types/",
     "proto/",
     "crates/arustio-frames/",
+    "crates/arustio-auth/",
     "crates/arustio-ufs/",
     "crates/arustio-meta/",
     "crates/arustio-block/",

@@ -11,7 +11,8 @@ use super::Finding;
 use crate::source::{Line, Source};
 
 /// The crates whose modules must not form dependency cycles.
-const LIBRARIES: [&str; 9] = [
+const LIBRARIES: [&str; 10] = [
+    "arustio-auth",
     "arustio-block",
     "arustio-cli",
     "arustio-client",

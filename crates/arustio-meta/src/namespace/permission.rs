@@ -81,6 +81,7 @@ mod tests {
         let principal = |user: &str, group: &str| Principal {
             user: user.to_owned(),
             groups: vec![group.to_owned()],
+            ..Principal::default()
         };
         assert!(grants(&attributes, &principal("ann", "x"), Access::Write));
         assert!(grants(

@@ -318,6 +318,7 @@ impl World {
             principal: Principal {
                 user: name.to_owned(),
                 groups: vec!["staff".to_owned()],
+                ..Principal::default()
             },
             now: self.stopped_clock.unwrap_or(running),
             ..RequestContext::default()

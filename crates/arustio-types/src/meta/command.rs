@@ -37,6 +37,8 @@ pub struct Principal {
     pub user: String,
     /// The user's groups, with the primary group first.
     pub groups: Vec<String>,
+    /// How the request was authenticated. The metadata server sets it.
+    pub authority: crate::access::Authority,
 }
 
 /// The request metadata that accompanies every command.

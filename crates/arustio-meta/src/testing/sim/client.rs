@@ -315,7 +315,7 @@ impl Client {
             id,
             principal: Principal {
                 user: user.to_string(),
-                groups: Vec::new(),
+                ..Principal::default()
             },
             now: Timestamp::from_millis(0),
             ..RequestContext::default()

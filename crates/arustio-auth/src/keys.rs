@@ -1,0 +1,77 @@
+//! The cluster key, and the keys that are derived from it.
+//!
+//! Each use has its own key, derived with HKDF-SHA-256 (RFC 5869), so that a signature or
+//! ciphertext for one purpose is never valid for another.
+
+use std::fmt;
+
+use ring::hkdf::{HKDF_SHA256, Salt};
+
+/// The length of a cluster key and of every derived key, in bytes.
+pub const KEY_LEN: usize = 32;
+
+/// The secret that all metadata servers of a cluster share.
+#[derive(Clone)]
+pub struct ClusterKey([u8; KEY_LEN]);
+
+/// What a derived key is used for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// Signs the certificates that clients and block nodes verify.
+    ClusterCa,
+    /// Signs the certificates with which metadata servers authenticate each other.
+    MemberCa,
+    /// Signs block tokens.
+    BlockToken,
+    /// Authenticates join tokens.
+    JoinToken,
+}
+
+impl ClusterKey {
+    /// Wraps random bytes as a key.
+    pub fn new(bytes: [u8; KEY_LEN]) -> Self {
+        Self(bytes)
+    }
+
+    /// Returns the secret bytes, to store them or to send them to another metadata server.
+    pub fn reveal(&self) -> &[u8; KEY_LEN] {
+        &self.0
+    }
+
+    /// Derives the key for `purpose`. The result is the same on every server.
+    pub fn derive(&self, purpose: Purpose) -> [u8; KEY_LEN] {
+        let label: &[u8] = match purpose {
+            Purpose::ClusterCa => b"cluster CA",
+            Purpose::MemberCa => b"member CA",
+            Purpose::BlockToken => b"block token",
+            Purpose::JoinToken => b"join token",
+        };
+        let mut key = [0; KEY_LEN];
+        Salt::new(HKDF_SHA256, b"arustio cluster key 1")
+            .extract(&self.0)
+            .expand(&[label], HKDF_SHA256)
+            .and_then(|output| output.fill(&mut key))
+            .expect("one SHA-256 output is a valid length for HKDF");
+        key
+    }
+}
+
+impl fmt::Debug for ClusterKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClusterKey").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn derived_keys_depend_on_the_key_and_the_purpose() {
+        let (one, two) = (ClusterKey::new([1; KEY_LEN]), ClusterKey::new([2; KEY_LEN]));
+        let key = one.derive(Purpose::ClusterCa);
+        assert_eq!(key, one.clone().derive(Purpose::ClusterCa));
+        assert_ne!(key, one.derive(Purpose::MemberCa));
+        assert_ne!(key, two.derive(Purpose::ClusterCa));
+    }
+}

@@ -1,0 +1,91 @@
+//! Access control: what a user may do on each mount.
+//!
+//! The mount is the unit of access control. Clients access stores directly, so the mode of a single
+//! file could not be enforced against them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::id::MountId;
+
+/// The level of access that a grant gives on one mount. Each level includes the lower ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Access {
+    /// Stat, list and read files, without a credential for the store.
+    Read,
+    /// Also fill the cache, which determines what other users read.
+    ReadFill,
+    /// All file operations.
+    Write,
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Read => "read",
+            Self::ReadFill => "read --fill",
+            Self::Write => "write",
+        })
+    }
+}
+
+/// The effective access of one caller: the highest of its own grants and those of its groups.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Permissions {
+    /// An administrator, who has full access to every mount.
+    Admin,
+    /// Access to these mounts only.
+    Mounts(BTreeMap<MountId, Access>),
+}
+
+impl Permissions {
+    /// No access to any mount.
+    pub const NONE: Self = Self::Mounts(BTreeMap::new());
+
+    /// Returns the level of access on `mount`, or `None` if the mount is not visible.
+    pub fn on(&self, mount: MountId) -> Option<Access> {
+        match self {
+            Self::Admin => Some(Access::Write),
+            Self::Mounts(mounts) => mounts.get(&mount).copied(),
+        }
+    }
+
+    /// Returns whether the caller has at least `needed` on `mount`.
+    pub fn allows(&self, mount: MountId, needed: Access) -> bool {
+        self.on(mount) >= Some(needed)
+    }
+}
+
+/// How a request was authenticated, which determines the checks that apply to it.
+///
+/// The metadata server sets it. The value that a client sends is ignored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Authority {
+    /// A server itself, the user who runs it (through the local token), or any caller of a server
+    /// with `--insecure`. Everything is allowed.
+    #[default]
+    System,
+    /// A user who was created with `arustio admin user add`. The user's record determines the
+    /// groups and whether the user is an administrator.
+    User,
+    /// A user whose name and groups were asserted by an OIDC issuer.
+    Oidc,
+    /// A block node, which may only register itself and send heartbeats.
+    BlockNode,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grant_includes_lower_levels_and_covers_one_mount() {
+        let (granted, other) = (MountId::new(1), MountId::new(2));
+        let permissions = Permissions::Mounts([(granted, Access::ReadFill)].into());
+        assert!(permissions.allows(granted, Access::Read));
+        assert!(permissions.allows(granted, Access::ReadFill));
+        assert!(!permissions.allows(granted, Access::Write));
+        assert!(!permissions.allows(other, Access::Read));
+        assert!(Permissions::Admin.allows(other, Access::Write));
+    }
+}
