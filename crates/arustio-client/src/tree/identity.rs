@@ -8,16 +8,20 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use arustio_types::{ErrorKind, FileId, MountId};
+use futures::{TryStreamExt as _, stream};
 
 use super::local::local_error;
 use super::name_list::NameList;
 use super::overlap::OverlapCheck;
 use super::pattern::Filter;
-use super::place::{StoreLocator, TreePath, read_mount_table};
+use super::place::{StoreLocator, TreeKind, TreePath, read_mount_table};
 use super::plan::copy_error;
 use crate::error::Result;
-use crate::fs::{FileSystem, StatOptions};
+use crate::fs::{FileSystem, MountControl, StatOptions};
 use crate::mount_table::SystemMount;
+
+/// The number of source directories that are looked up concurrently before the deletions.
+const MAX_CONCURRENT_CHECKS: usize = 16;
 
 /// What the path of a source or target refers to at one moment.
 #[derive(Debug, PartialEq, Eq)]
@@ -70,6 +74,40 @@ impl SideIdentity {
             locations: OverlapCheck::resolve(stores, place, |path| filter.prunes(path))?,
         })
     }
+}
+
+/// Fails with `Conflict` if a side changed during the run. `sides` holds the source and the target,
+/// with their identities at the start. `dirs_with_extra` lists the directories of the source `from`
+/// whose copies have extra entries.
+pub(super) async fn check_unchanged(
+    fs: &dyn FileSystem,
+    mounts: &dyn MountControl,
+    from: &TreePath,
+    sides: &[(&TreePath, SideIdentity)],
+    dirs_with_extra: &NameList,
+    filter: &Filter,
+) -> Result<()> {
+    // A listing skips a directory that disappears, so that all of its copy looks extra.
+    let check_exists = |dir: String| async move {
+        let dir = from.join(&dir)?;
+        let message = "it was renamed or deleted during the run; run the command again";
+        match dir.stat(fs).await? {
+            Some(entry) if entry.kind == TreeKind::Directory => Ok(()),
+            _ => Err(copy_error(ErrorKind::Conflict, &dir, message)),
+        }
+    };
+    stream::iter(dirs_with_extra.iter().map(|(dir, _)| Ok(dir)))
+        .try_for_each_concurrent(MAX_CONCURRENT_CHECKS, check_exists)
+        .await?;
+    let stores = StoreLocator::load(mounts).await?;
+    for (place, before) in sides {
+        if SideIdentity::read(fs, &stores, place, filter).await? != *before {
+            let message = "it was replaced or its mounts changed during the run; check it, and \
+                           run the command again";
+            return Err(copy_error(ErrorKind::Conflict, place, message));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a mount above or below the destination of one of `links` differs from the mount table

@@ -22,7 +22,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 
 use super::copy::{CopySource, CopyStep, EmptyDirectories, file_step};
-use super::identity::{SideIdentity, check_link_mounts};
+use super::identity::{SideIdentity, check_link_mounts, check_unchanged};
 use super::local::LocalRoot;
 use super::modes::DirectoryModes;
 use super::name_list::NameList;
@@ -64,9 +64,6 @@ setters!(MirrorOptions {
     checksum: bool,
     filter: Filter,
 });
-
-/// The number of source directories that are looked up concurrently before the deletions.
-const MAX_CONCURRENT_CHECKS: usize = 16;
 
 type Walk = std::pin::Pin<Box<Peekable<BoxStream<'static, Result<TreeEntry>>>>>;
 
@@ -569,16 +566,13 @@ impl TreeRunner<'_> {
         summary.unchanged = state.unchanged;
         let replaced = std::mem::take(&mut state.replaced);
         if state.extra.count() > 0 {
-            if let Err(error) = check_link_mounts(from, &state.followed_links, &host_mounts) {
-                summary.record_failure(error);
-            }
-            if let Err(error) = self
-                .check_unchanged(from, &sides, &state, &options.filter)
-                .await
-            {
-                summary.record_failure(error);
-            }
-            self.remove_extra(&side, state, options, &mut summary).await;
+            let dirs = &state.dirs_with_extra;
+            let checked =
+                check_unchanged(self.fs, self.mounts, from, &sides, dirs, &options.filter)
+                    .await
+                    .and_then(|()| check_link_mounts(from, &state.followed_links, &host_mounts));
+            self.remove_extra(&side, state, checked, options, &mut summary)
+                .await;
         }
         // After a failure, a mount or a link that was not deleted may be at one of these paths.
         if !replaced.is_empty() && summary.failed == 0 {
@@ -596,38 +590,6 @@ impl TreeRunner<'_> {
         }
         modes.finish(self, &mut summary).await;
         Ok(summary)
-    }
-
-    /// Fails if the comparison in `state` may be wrong because a side changed during the run
-    /// (guarantee T2). `sides` holds the source and the target, with their identities at the start.
-    async fn check_unchanged(
-        &self,
-        from: &TreePath,
-        sides: &[(&TreePath, SideIdentity)],
-        state: &ComparisonState,
-        filter: &Filter,
-    ) -> Result<()> {
-        // A listing skips a directory that disappears, so that all of its copy looks extra.
-        let check_exists = |dir: String| async move {
-            let dir = from.join(&dir)?;
-            let message = "it was renamed or deleted during the run; run the command again";
-            match dir.stat(self.fs).await? {
-                Some(entry) if entry.kind == TreeKind::Directory => Ok(()),
-                _ => Err(copy_error(ErrorKind::Conflict, &dir, message)),
-            }
-        };
-        stream::iter(state.dirs_with_extra.iter().map(|(dir, _)| Ok(dir)))
-            .try_for_each_concurrent(MAX_CONCURRENT_CHECKS, check_exists)
-            .await?;
-        let stores = StoreLocator::load(self.mounts).await?;
-        for (place, before) in sides {
-            if SideIdentity::read(self.fs, &stores, place, filter).await? != *before {
-                let message = "it was replaced or its mounts changed during the run; check it, and \
-                               run the command again";
-                return Err(copy_error(ErrorKind::Conflict, place, message));
-            }
-        }
-        Ok(())
     }
 
     /// Returns a walk of the source in which the operating system's mount points are marked too.
@@ -768,18 +730,30 @@ impl TreeRunner<'_> {
     }
 
     /// Deletes the entries that exist only in the target. As a safeguard, it deletes nothing and
-    /// records a failure in two cases (guarantee T2): the mirror had an earlier
-    /// error, or the source or one of its mounts has no files and `force` is not set.
+    /// records a failure in three cases (guarantee T2): `checked`, the result of checking that both
+    /// sides are unchanged, is an error; the mirror had an earlier error; or the source or one of its
+    /// mounts has no files and `force` is not set.
     async fn remove_extra(
         &self,
         side: &TargetSide<'_>,
         state: ComparisonState,
+        checked: Result<()>,
         options: &MirrorOptions,
         summary: &mut TreeSummary,
     ) {
         let to = side.place;
         let is_emptied = |mount: &SourceMount| mount.has_extra && !mount.has_files;
+        let check_error = checked.as_ref().err().map(FsError::kind);
+        if let Err(error) = checked {
+            summary.record_failure(error);
+        }
         let skip_reason = match (summary.failed, state.files) {
+            _ if check_error == Some(ErrorKind::Conflict) => {
+                "the source or the target changed during the run"
+            }
+            _ if check_error.is_some() => {
+                "the source or the target could not be checked for changes"
+            }
             (0, 0) if !options.force => "the source is empty; use --force if that is intended",
             (0, _) if state.mounts.iter().any(is_emptied) && !options.force => {
                 "a mount in the source is empty; use --force if that is intended"

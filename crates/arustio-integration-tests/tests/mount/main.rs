@@ -23,6 +23,7 @@ mod directories;
 mod identity;
 mod interference;
 mod logs;
+mod mirror;
 mod model;
 mod outages;
 mod passthrough;

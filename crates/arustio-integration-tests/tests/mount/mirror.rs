@@ -1,0 +1,198 @@
+//! Tests that `mirror --delete` deletes nothing if an operating system mount changes during the run.
+//!
+//! The tests bind-mount plain directories, so their files can still be checked after an unmount. They
+//! share the mount table with the other tests: a private mount namespace would hold copies of those
+//! tests' FUSE mounts, and keep them alive.
+
+use std::fs;
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+
+use arustio_client::tree::mirror::MirrorOptions;
+use arustio_client::tree::place::TreePath;
+use arustio_client::tree::{TreeEvent, TreeRunner, TreeSummary};
+use arustio_client::{MountControl as _, MountRequest};
+use arustio_testkit::test_cluster::{TestCluster, p};
+use parking_lot::Mutex;
+use rustix::mount::{UnmountFlags, mount_bind, unmount};
+use tokio::runtime::Runtime;
+
+use crate::isolation::isolated_as_root;
+
+const SIDE_CHANGED: &str = "it was replaced or its mounts changed during the run";
+
+/// How the mirror accesses a side.
+#[derive(Clone, Copy)]
+enum Access {
+    Local,
+    FileStore,
+}
+
+/// A temporary directory with a `source`, a `target`, and a `disk` to mount. The target and the disk
+/// both have a file `d/extra`, which the source lacks.
+struct Fixture {
+    temp: tempfile::TempDir,
+    mount_points: Mutex<Vec<PathBuf>>,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let fixture = Self {
+            temp: tempfile::tempdir().unwrap(),
+            mount_points: Mutex::default(),
+        };
+        for name in ["source/d/f", "source/z", "target/d/extra", "disk/d/extra"] {
+            let path = fixture.path(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "x").unwrap();
+        }
+        fixture
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.temp.path().join(name)
+    }
+
+    fn bind(&self, dir: &str, mount_point: &str) {
+        let mount_point = self.path(mount_point);
+        fs::create_dir_all(&mount_point).unwrap();
+        mount_bind(self.path(dir), &mount_point).unwrap();
+        self.mount_points.lock().push(mount_point);
+    }
+
+    fn unmount(&self, mount_point: &str) {
+        unmount(self.path(mount_point), UnmountFlags::DETACH).unwrap();
+    }
+
+    /// Mirrors the source to the target with deletion, one file at a time. Calls `change` when the
+    /// last file has been copied, which is after both walks and before the first deletion.
+    fn mirror_around(&self, from: Access, to: Access, change: impl Fn() + Sync) -> TreeSummary {
+        Runtime::new().unwrap().block_on(async {
+            let cluster = TestCluster::start().await;
+            let client = cluster.client().await;
+            let side = async |name: &str, access: Access| match access {
+                Access::Local => TreePath::Local(self.path(name)),
+                Access::FileStore => {
+                    let path = p(&format!("/{name}"));
+                    let uri = format!("file://{}", self.path(name).display());
+                    let request = MountRequest::new(path.clone(), uri);
+                    client.mount(request).await.unwrap();
+                    TreePath::Namespace(path)
+                }
+            };
+            let (from, to) = (side("source", from).await, side("target", to).await);
+            let on_event = |event: TreeEvent<'_>| {
+                if matches!(event, TreeEvent::Copied { to, .. } if to.ends_with("/z")) {
+                    change();
+                }
+            };
+            let runner = TreeRunner::new(&client, Some(NonZeroUsize::MIN), &on_event);
+            let options = MirrorOptions::default().delete(true);
+            runner.mirror(&from, &to, &options).await.unwrap()
+        })
+    }
+
+    /// Asserts that both extra files still exist, and that the mirror reported `cause`.
+    #[track_caller]
+    fn assert_nothing_deleted(&self, summary: &TreeSummary, cause: &str) {
+        self.unmount_all();
+        for name in ["target/d/extra", "disk/d/extra"] {
+            assert!(self.path(name).exists(), "{name} was deleted: {summary:?}");
+        }
+        assert_eq!((summary.removed, summary.failed), (0, 2), "{summary:?}");
+        let reason = "not deleted because the source or the target changed during the run";
+        for (error, text) in summary.failures.iter().zip([cause, reason]) {
+            assert!(error.to_string().contains(text), "{error}");
+        }
+    }
+
+    fn unmount_all(&self) {
+        for mount_point in self.mount_points.lock().drain(..).rev() {
+            let _already_unmounted = unmount(&mount_point, UnmountFlags::DETACH);
+        }
+    }
+}
+
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        self.unmount_all();
+    }
+}
+
+/// Returns a fixture whose source has a symbolic link to a mount of the disk at `mounted`.
+fn with_link_to_a_mount() -> Fixture {
+    let fixture = Fixture::new();
+    fixture.bind("disk", "mounted");
+    std::os::unix::fs::symlink(fixture.path("mounted"), fixture.path("source/link")).unwrap();
+    fixture
+}
+
+#[test]
+fn t2_an_unmount_behind_a_followed_link_prevents_deletion() {
+    isolated_as_root(|| {
+        let fixture = with_link_to_a_mount();
+        let change = || fixture.unmount("mounted");
+        let summary = fixture.mirror_around(Access::Local, Access::Local, change);
+        fixture.assert_nothing_deleted(&summary, "a mount behind this link changed");
+    });
+}
+
+#[test]
+fn t2_a_mount_added_in_a_file_store_target_prevents_deletion() {
+    isolated_as_root(|| {
+        let fixture = Fixture::new();
+        let change = || fixture.bind("disk/d", "target/d");
+        let summary = fixture.mirror_around(Access::Local, Access::FileStore, change);
+        fixture.assert_nothing_deleted(&summary, SIDE_CHANGED);
+    });
+}
+
+#[test]
+fn t2_a_mount_moved_in_a_file_store_target_prevents_deletion() {
+    isolated_as_root(|| {
+        let fixture = Fixture::new();
+        fixture.bind("disk/d", "target/keep");
+        let summary = fixture.mirror_around(Access::Local, Access::FileStore, || {
+            fixture.unmount("target/keep");
+            fixture.bind("disk/d", "target/d");
+        });
+        fixture.assert_nothing_deleted(&summary, SIDE_CHANGED);
+    });
+}
+
+#[test]
+fn t2_an_unmount_in_a_file_store_source_prevents_deletion() {
+    isolated_as_root(|| {
+        let fixture = Fixture::new();
+        fixture.bind("disk", "source/mounted");
+        let change = || fixture.unmount("source/mounted");
+        let summary = fixture.mirror_around(Access::FileStore, Access::Local, change);
+        fixture.assert_nothing_deleted(&summary, SIDE_CHANGED);
+    });
+}
+
+#[test]
+fn t2_a_remounted_local_target_prevents_deletion() {
+    isolated_as_root(|| {
+        let fixture = Fixture::new();
+        fs::create_dir(fixture.path("other")).unwrap();
+        fixture.bind("disk", "target");
+        let summary = fixture.mirror_around(Access::Local, Access::Local, || {
+            fixture.unmount("target");
+            fixture.bind("other", "target");
+        });
+        fixture.assert_nothing_deleted(&summary, SIDE_CHANGED);
+    });
+}
+
+#[test]
+fn t2_an_unrelated_mount_does_not_prevent_deletion() {
+    isolated_as_root(|| {
+        let fixture = with_link_to_a_mount();
+        let change = || fixture.bind("disk", "unrelated");
+        let summary = fixture.mirror_around(Access::Local, Access::FileStore, change);
+        assert!(fixture.path("unrelated/d/extra").exists());
+        assert_eq!((summary.removed, summary.failed), (1, 0), "{summary:?}");
+        assert!(!fixture.path("target/d/extra").exists());
+    });
+}
