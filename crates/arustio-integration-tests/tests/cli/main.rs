@@ -15,6 +15,7 @@ mod env;
 mod fuse;
 mod getting_started;
 mod kills;
+mod members;
 mod mirror;
 mod nodes;
 mod restarts;

@@ -1,13 +1,13 @@
 //! `arustio admin report`: an overview of the cluster.
 
 use arustio_client::FsError;
-use arustio_client::admin::{Admin, BlockNodes, ClusterSummary, MetadataGroup};
+use arustio_client::admin::{Admin, BlockNodes, ClusterSummary, GroupMember, MetadataGroup};
 use arustio_client::types::client_usage::{ClientUsage, UFS_OPERATIONS};
 use arustio_client::types::unit::format_duration;
 use serde_json::{Map, Value, json};
 
 use super::nodes::{percent, tiers};
-use crate::output::{Output, counted, size};
+use crate::output::{Output, counted, printable, size};
 
 /// Prints a short overview of the metadata servers, block nodes, cache, store traffic and pending
 /// operations.
@@ -30,7 +30,7 @@ fn lines(
         "as reported by clients in the last {}",
         format_duration(since)
     );
-    vec![
+    let mut lines = vec![
         ("metadata", metadata(group)),
         ("blocks", states(nodes)),
         ("cache", cache(nodes)),
@@ -43,20 +43,31 @@ fn lines(
             format!("{}, {since}", stores(&summary.client_usage)),
         ),
         ("pending", pending(summary)),
-    ]
+    ];
+    lines.extend(unresponsive(group).map(|member| {
+        let (id, address) = (member.id, printable(&member.address));
+        let text = format!(
+            "member {id} at {address} is not responding; check that it is running and that the \
+             leader can reach it"
+        );
+        ("warning", text)
+    }));
+    lines
+}
+
+/// Returns the members that have not responded to the leader for two election timeouts.
+fn unresponsive(group: &MetadataGroup) -> impl Iterator<Item = &GroupMember> {
+    let members = group.members.iter();
+    members.filter(|member| member.progress.is_some_and(|progress| !progress.active))
 }
 
 fn metadata(group: &MetadataGroup) -> String {
-    let unresponsive = |member: &&arustio_client::admin::GroupMember| {
-        member.progress.is_some_and(|progress| !progress.active)
-    };
-    let unresponsive = group.members.iter().filter(unresponsive).count();
     let leader = match group.leader {
         Some(leader) => format!("member {leader} is the leader in term {}", group.term),
         None => "no leader".to_owned(),
     };
     let count = counted(group.members.len() as u64, "server");
-    match unresponsive {
+    match unresponsive(group).count() {
         0 => format!("{count}, {leader}"),
         unresponsive => {
             format!("{count}, {leader}, {unresponsive} not responding (arustio admin raft list)")
