@@ -92,6 +92,7 @@ fn prints_its_addresses_and_exits_with_0_on_sigterm_and_sigint() {
             daemon.ready
         );
         assert_eq!(daemon.word_after("cache"), "8MiB+64MiB");
+        assert_eq!(daemon.word_after("8MiB+64MiB"), "(memory+disk)");
         for name in ["grpc", "frames", "http"] {
             TcpStream::connect(daemon.word_after(name)).unwrap();
         }

@@ -47,7 +47,8 @@ pub(crate) fn ready_line(
     insecure: bool,
 ) -> String {
     let compact = |size: ByteSize| size.human().replace(' ', "");
-    let cache = tiers.map(|[memory, disk]| format!("{}+{}", compact(memory), compact(disk)));
+    let cache =
+        tiers.map(|[memory, disk]| format!("{}+{} (memory+disk)", compact(memory), compact(disk)));
     let frames = addresses.frames.map(|address| address.to_string());
     let off = || "off".to_owned();
     let warning = if insecure {
