@@ -5,11 +5,13 @@
 //! cleared); a second one exits immediately.
 
 use std::error::Error;
+use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use arustio_client::FsError;
 use arustio_types::ErrorKind;
+use arustio_ufs::redact::redact_arguments;
 use clap::error::ErrorKind as ClapError;
 use clap::{CommandFactory, Parser};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -34,7 +36,7 @@ pub fn main() -> ExitCode {
     let raw_args = compat::normalize_args(std::env::args_os());
     let cli = match Cli::try_parse_from(&raw_args) {
         Ok(cli) => cli,
-        Err(error) => return report_usage_error(error),
+        Err(error) => return report_usage_error(&error, &raw_args),
     };
     if let CommandGroup::Fuse {
         verb: FuseCommand::Mount(args),
@@ -148,7 +150,12 @@ async fn interruptible(
 
 /// Prints a clap error, or a hint if one applies, and returns the exit code. `--help` and
 /// `--version` go to stdout and succeed.
-fn report_usage_error(mut error: clap::Error) -> ExitCode {
+fn report_usage_error(error: &clap::Error, raw_args: &[OsString]) -> ExitCode {
+    // clap quotes the offending argument in several places, so parse again without the secrets.
+    let redacted = Cli::try_parse_from(redact_arguments(raw_args)).err();
+    let mut error = redacted
+        .filter(|redacted| redacted.kind() == error.kind())
+        .unwrap_or_else(|| clap::Error::new(error.kind()));
     compat::drop_unlikely_suggestions(&mut error);
     match compat::hint(&error) {
         Some(hint) => eprintln!("error: {hint}"),
@@ -195,8 +202,11 @@ fn init_logging(cli: &Cli) {
     let filter = env_filter.and_then(|text| text.parse::<Targets>().ok());
     let filter = filter.unwrap_or_else(|| {
         // Applications on a mount receive only an errno, so the log must carry the error message.
-        let filter = Targets::new().with_default(default_level);
-        filter.with_target("arustio_fuse", default_level.max(LevelFilter::WARN))
+        Targets::new()
+            .with_default(default_level)
+            .with_target("arustio_fuse", default_level.max(LevelFilter::WARN))
+            // The verifier logs a rejected certificate on every attempt, and the error repeats it.
+            .with_target("rustls_platform_verifier", LevelFilter::OFF)
     });
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)

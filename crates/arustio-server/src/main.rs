@@ -9,8 +9,6 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-use clap::Parser as _;
-
 fn main() -> ExitCode {
-    arustio_server::run::main(&arustio_server::Args::parse())
+    arustio_server::run::main(&arustio_server::Args::parse_or_exit())
 }

@@ -273,6 +273,15 @@ struct Hint<'a>(&'a UfsError);
 impl fmt::Display for Hint<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
+            UfsError::Unreachable { what, .. } | UfsError::ProxyUnreachable { what, .. }
+                if what.contains("CaUsedAsEndEntity") =>
+            {
+                f.write_str(
+                    ". The endpoint presents a CA certificate as its own, which is rejected even if \
+                     it is trusted. Give the endpoint a certificate with basicConstraints=CA:FALSE, \
+                     and set SSL_CERT_FILE to the certificate of its issuer",
+                )
+            }
             UfsError::Unreachable { what, .. } if what.contains("certificate") => f.write_str(
                 ". If a private authority issued the certificate, set SSL_CERT_FILE to its CA certificate",
             ),

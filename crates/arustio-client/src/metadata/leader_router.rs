@@ -132,6 +132,8 @@ pub(crate) struct LeaderRouter {
 
 /// The text in the transport's error message when the peer does not use gRPC.
 const NOT_GRPC_MARKER: &str = "mapped from HTTP status";
+/// The text in the transport's error message when the request's gRPC timeout expires.
+const GRPC_TIMEOUT_MARKER: &str = "Timeout expired";
 
 /// The result of probing all servers to find the leader.
 #[derive(Debug, Default)]
@@ -172,6 +174,22 @@ impl FailedAttempt {
             return ServerError::NotLeader(failure.leader.clone());
         }
         ServerError::Unavailable(failure.message.clone())
+    }
+
+    /// Like [`Self::to_server_error`], for a client that has never reached a metadata server. If the
+    /// peer accepted the connection and then broke it, the likely cause is a wrong port.
+    fn to_first_contact_error(&self) -> ServerError {
+        let Failure { kind, message, .. } = &self.failure;
+        let timed_out = *kind == ErrorKind::Timeout || message.contains(GRPC_TIMEOUT_MARKER);
+        match self.to_server_error() {
+            ServerError::NoResponse(reason) if !timed_out && !message.contains(NOT_GRPC_MARKER) => {
+                ServerError::NoResponse(format!(
+                    "{reason}; the peer does not look like a metadata server; check that this is \
+                     the gRPC port (`ready: grpc ...`, 7411 by default) and not the frame port"
+                ))
+            }
+            error => error,
+        }
     }
 
     /// Returns whether the server rejected this client's credentials, and so executed nothing.
@@ -598,7 +616,10 @@ impl LeaderRouter {
                     ServerError::NotLeader(Some(leader).filter(|leader| !leader.is_empty()))
                 }
                 Err(failed) => {
-                    let error = failed.to_server_error();
+                    let error = match self.servers.lock().identity() {
+                        Some(_) => failed.to_server_error(),
+                        None => failed.to_first_contact_error(),
+                    };
                     if failed.is_auth_failure() {
                         discovery.auth_failure = Some(failed.failure);
                     }

@@ -3,8 +3,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
-
 fn main() -> ExitCode {
-    arustio_server::run::main(&arustio_server::Args::parse())
+    arustio_server::run::main(&arustio_server::Args::parse_or_exit())
 }

@@ -1,9 +1,18 @@
 //! Tests of the error messages and exit codes for common user mistakes.
 
-use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT};
-use tokio::time::timeout;
+use std::sync::Arc;
 
-use super::env::{TestEnv, server_command};
+use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, TestServer};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::crypto::ring::default_provider;
+use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+
+use super::env::{CommandOutput, TestEnv, server_command};
 
 #[tokio::test]
 async fn invalid_mounts_are_rejected_with_the_reason() {
@@ -278,6 +287,56 @@ async fn connecting_to_the_http_port_reports_that_it_is_not_grpc() {
 }
 
 #[tokio::test]
+async fn connecting_to_the_frame_port_reports_that_it_is_not_a_metadata_server() {
+    let env = TestEnv::start().await;
+    let mut server = TestServer::new(|_| ());
+    server.start().await;
+    let frames = server.server().addresses().frames.unwrap().to_string();
+    let config = env.file("timeout.toml", b"request_timeout = \"10s\"\n");
+    let expected_text = [&frames, "does not look like a metadata server", "gRPC port"];
+    env.run(&["--config", &config, "--server", &frames, "fs", "ls", "/"])
+        .await
+        .fails("Unavailable", 7, &expected_text);
+}
+
+#[tokio::test]
+async fn a_ca_certificate_on_a_store_endpoint_gives_one_error_with_advice() {
+    const AUTHORITY: &str = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../arustio-ufs/testdata/tls/authority.pem"
+    );
+    // The key need not match: the client rejects the certificate before it checks the signature.
+    let key = include_bytes!("../../../arustio-ufs/testdata/tls/localhost.pem");
+    let key = any_supported_type(&PrivateKeyDer::from_pem_slice(key).unwrap()).unwrap();
+    let certificate = CertificateDer::from_pem_file(AUTHORITY).unwrap();
+    let identity = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));
+    let config = ServerConfig::builder_with_provider(default_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(identity));
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("endpoint=https://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let _rejected = acceptor.accept(stream).await;
+        }
+    });
+
+    let env = TestEnv::start().await;
+    let mut command = env.command();
+    command
+        .env("SSL_CERT_FILE", AUTHORITY)
+        .env("NO_PROXY", "127.0.0.1");
+    command.args(["fs", "mount", "-o", "access_key=a", "-o", "secret_key=b"]);
+    command.args(["-o", &endpoint, "/data", "s3://b"]);
+    let output = env.finish(command).await;
+    assert!(!output.stderr.contains("ERROR"), "{output:?}");
+    output.fails("Unavailable", 7, &["CaUsedAsEndEntity", "CA:FALSE"]);
+}
+
+#[tokio::test]
 async fn unknown_host_is_reported_as_unreachable() {
     let env = TestEnv::start().await;
     let address = "no-such-host.invalid:7411";
@@ -428,4 +487,47 @@ async fn usage_errors_exit_with_2_and_help_exits_with_0() {
     env.run(&["fs", "set-conf", "/", "write.type=ASYNC_THROUGH"])
         .await
         .fails("InvalidArgument", 2, &["THROUGH or CACHE_THROUGH"]);
+}
+
+#[tokio::test]
+async fn c1_usage_errors_do_not_print_secrets() {
+    let cli = env!("CARGO_BIN_EXE_arustio-under-test");
+    let server = env!("CARGO_BIN_EXE_arustio-server-under-test");
+    for (program, line, expected) in [
+        (
+            cli,
+            "fs mount /a s3://b secret_access_key=XYZ",
+            "'secret_access_key=REDACTED'",
+        ),
+        (cli, "fs mount /a s3://b key=XYZ@XYZ", "'key=REDACTED'"),
+        (
+            cli,
+            "fs mount /a s3://b s3://me:XYZ=XYZ@b",
+            "'s3://REDACTED@b'",
+        ),
+        (
+            cli,
+            "fs mount /a s3://b https://b?signature=XYZ",
+            "'https://b?REDACTED'",
+        ),
+        (cli, "fs mount /a s3://b -- --key=XYZ", "'--key=REDACTED'"),
+        (cli, "fs mount /a s3://b --key=XYZ", "'--key'"),
+        (cli, "fs mirror --threads=key=XYZ /a /b", "'key=REDACTED'"),
+        (cli, "fs mirror --threads=2 /a /b surplus", "'surplus'"),
+        (cli, "s3://me:XYZ@b", "'s3://REDACTED@b'"),
+        (
+            server,
+            "secret_access_key=XYZ",
+            "'secret_access_key=REDACTED'",
+        ),
+        (server, "--member http://me:XYZ@b", "'http://REDACTED@b'"),
+        (server, "--role=http://me:XYZ,XYZ@b", "'http://REDACTED@b'"),
+    ] {
+        let mut command = tokio::process::Command::new(program);
+        let output = command.args(line.split(' ')).output().await.unwrap();
+        let output = CommandOutput::from_output(output);
+        assert_eq!(output.code, 2, "{line}: {output:?}");
+        assert!(output.stderr.contains(expected), "{line}: {output:?}");
+        assert!(!format!("{output:?}").contains("XYZ"), "{line}: {output:?}");
+    }
 }

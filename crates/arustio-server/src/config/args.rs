@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 
+use arustio_ufs::redact::redact_arguments;
 use clap::{Parser, Subcommand};
 
 use crate::config::{LogFormat, Role};
@@ -86,6 +87,22 @@ pub struct Args {
     /// Print every setting and its source as a valid configuration file, and exit.
     #[arg(long)]
     pub print_config: bool,
+}
+
+impl Args {
+    /// Parses this process's arguments. Exits after printing the help, the version or a usage error,
+    /// in which `key=value` arguments and URLs are redacted.
+    pub fn parse_or_exit() -> Self {
+        let arguments: Vec<_> = std::env::args_os().collect();
+        Self::try_parse_from(&arguments).unwrap_or_else(|error| {
+            // clap quotes the offending argument in several places, so parse again without the secrets.
+            let redacted = Self::try_parse_from(redact_arguments(&arguments)).err();
+            redacted
+                .filter(|redacted| redacted.kind() == error.kind())
+                .unwrap_or_else(|| clap::Error::new(error.kind()))
+                .exit()
+        })
+    }
 }
 
 /// Subcommands that run instead of the server.
