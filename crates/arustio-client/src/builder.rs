@@ -230,7 +230,7 @@ impl Builder {
             }
         };
         let identity = metadata.identity().await?;
-        let tasks = ClientTasks::default();
+        let tasks = ClientTasks::on_current_runtime();
         let blocks = match self.blocks {
             Some(blocks) => blocks,
             None => default_block_client(&config, identity, epoch, self.system_id),

@@ -59,6 +59,9 @@ const MAX_FILES_PER_BATCH: usize = 256;
 ///
 /// Create one with [`connect`](crate::connect) or a [`Builder`](crate::Builder). It is cheap to
 /// clone, and all clones share the same session and connections.
+///
+/// The client's tasks run on the tokio runtime that created it. After that runtime has shut down,
+/// every call fails with `Closed`.
 #[derive(Debug, Clone)]
 pub struct Client {
     services: Arc<Services>,
@@ -100,6 +103,10 @@ impl Client {
     /// # Errors
     /// Currently never fails: a session that cannot be closed expires after `session_ttl`.
     pub async fn close(&self) -> Result<()> {
+        if self.services.tasks.has_lost_runtime() {
+            // The connections were dropped with the runtime, so the session is left to expire.
+            return Ok(());
+        }
         self.services.tasks.wait_for_required().await;
         self.services.tasks.stop(self.services.fill_linger).await;
         self.services.sessions.close().await;

@@ -6,13 +6,14 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use arustio_types::ErrorKind;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::error::{FsError, Result};
 
@@ -23,9 +24,20 @@ pub(crate) struct ClientTasks {
     background: TaskTracker,
     lingering: TaskTracker,
     required: TaskTracker,
+    /// An idle task that ends only when the client closes or its runtime shuts down.
+    sentinel: Option<Arc<AbortOnDropHandle<Option<()>>>>,
 }
 
 impl ClientTasks {
+    /// Creates the tasks of a client that stops working when the current runtime shuts down.
+    pub(crate) fn on_current_runtime() -> Self {
+        let mut tasks = Self::default();
+        let idle = tasks.until_stopped(std::future::pending());
+        let sentinel = AbortOnDropHandle::new(tasks.background.spawn(idle));
+        tasks.sentinel = Some(Arc::new(sentinel));
+        tasks
+    }
+
     /// Spawns a task that is canceled, at any await point, when the client closes.
     pub(crate) fn background(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.background.spawn(self.until_stopped(work));
@@ -87,10 +99,24 @@ impl ClientTasks {
         self.background.wait().await;
     }
 
-    /// Fails with `Closed` if the client has been closed.
+    /// Returns whether the runtime that created the client shut down while the client was open.
+    pub(crate) fn has_lost_runtime(&self) -> bool {
+        let has_ended = self
+            .sentinel
+            .as_ref()
+            .is_some_and(|task| task.is_finished());
+        has_ended && !self.stop.is_cancelled()
+    }
+
+    /// Fails with `Closed` if the client has been closed or its runtime has shut down.
     pub(crate) fn check_open(&self) -> Result<()> {
         if self.stop.is_cancelled() {
             let message = "this client has been closed; connect a new one";
+            return Err(FsError::new(ErrorKind::Closed, message));
+        }
+        if self.has_lost_runtime() {
+            let message = "the tokio runtime that created this client has shut down; keep that \
+                           runtime alive, or connect a new client on the current one";
             return Err(FsError::new(ErrorKind::Closed, message));
         }
         Ok(())

@@ -4,8 +4,9 @@ use arustio_client::{
     AttributeChange, Builder, Bytes, CacheControl as _, Client, ErrorKind, FileSystem as _,
     ListOptions, LoadOptions, MountControl as _, RecoveryControl as _, Result,
 };
-use arustio_testkit::test_cluster::{TestCluster, p};
+use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use futures::TryStreamExt as _;
+use tokio::runtime::Runtime;
 
 use crate::clients::{FileSystemExt as _, PausingClient, assert_fails, multipart_content};
 
@@ -226,5 +227,38 @@ async fn every_kind_of_call_after_close_fails_with_advice() {
         assert_eq!(kind, Err(ErrorKind::Closed), "call {index}");
     }
     fs.close().await.unwrap();
+    assert_eq!(cluster.keys(), ["f"]);
+}
+
+#[test]
+fn calls_fail_with_advice_after_the_runtime_of_the_client_is_dropped() {
+    let runtime = Runtime::new().unwrap();
+    let (cluster, _) = runtime.block_on(TestCluster::mounted());
+    let short_lived = Runtime::new().unwrap();
+    let (fs, reader, writer) = short_lived.block_on(async {
+        let fs = cluster.client_with(|_| {}).await;
+        fs.write("/data/f", "x").await.unwrap();
+        let reader = fs.open("/data/f").await.unwrap();
+        let writer = fs.create("/data/g").await.unwrap();
+        (fs, reader, writer)
+    });
+    drop(short_lived);
+
+    runtime.block_on(async {
+        let calls = async {
+            let results = [
+                fs.read("/data/f").await.map(drop),
+                fs.write("/data/f", "y").await,
+                reader.read_at(0, 1).await.map(drop),
+                writer.commit().await.map(drop),
+            ];
+            fs.close().await.unwrap();
+            results
+        };
+        for result in with_timeout(Box::pin(calls)).await {
+            let error = assert_fails(result, ErrorKind::Closed);
+            assert!(error.message().contains("runtime alive"), "{error}");
+        }
+    });
     assert_eq!(cluster.keys(), ["f"]);
 }
