@@ -1,16 +1,21 @@
 //! Multipart uploads.
 //!
 //! A [`FileWriter`] takes its data in order, but callers may poll the futures of their parts in any
-//! order. So `put_part` queues the part, and a task writes the queue.
+//! order. So `put_part` queues the part, and a task writes the queue. The data of a queued part
+//! belongs to its future, so the upload buffers nothing that the caller does not hold. A part whose
+//! future is dropped before the task reaches it fails the upload.
 //!
 //! A path has one writer at a time. If the target already has one, the upload goes to a temporary
 //! file next to it, which is renamed on completion. That costs a copy in the store, so other uploads
 //! write their target directly.
 
+use std::sync::{Arc, Weak};
+
 use arustio_types::{ErrorKind, FsPath};
 use async_trait::async_trait;
 use object_store::path::Path;
 use object_store::{MultipartUpload, PutPayload, PutResult, RenameTargetMode, UploadPart};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -21,7 +26,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{CreateOptions, FileWriter};
 
 /// The data of a part, and where to report that the writer has accepted it.
-type Part = (PutPayload, oneshot::Sender<Result<()>>);
+type Part = (Weak<Mutex<PutPayload>>, oneshot::Sender<Result<()>>);
 /// A writer, and the result of writing the parts to it.
 type WrittenParts = (Box<dyn FileWriter>, Result<()>);
 
@@ -40,7 +45,7 @@ pub(super) struct Upload {
 
 #[derive(Debug)]
 struct PartQueue {
-    /// The caller bounds this queue by waiting for its parts, as it does with any other store.
+    /// Unbounded because `put_part` cannot wait. The entries do not own their data.
     parts: mpsc::UnboundedSender<Part>,
     cancellation: CancellationToken,
     task: AbortOnDropHandle<WrittenParts>,
@@ -130,13 +135,15 @@ impl Upload {
 impl MultipartUpload for Upload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
         let (accepted_tx, accepted_rx) = oneshot::channel();
+        let data = Arc::new(Mutex::new(data));
         if let Some(queue) = &self.queue {
             // If the task has stopped, the part is dropped, which the receiver reports.
-            let _ = queue.parts.send((data, accepted_tx));
+            let _ = queue.parts.send((Arc::downgrade(&data), accepted_tx));
         }
         let key = self.key.clone();
         Box::pin(async move {
             let accepted = accepted_rx.await.unwrap_or_else(|_| Err(upload_ended()));
+            drop(data);
             accepted.map_err(|error| write_error(&key, error))
         })
     }
@@ -180,9 +187,13 @@ async fn write_parts(
 ) -> WrittenParts {
     let write_all = async {
         let mut written = Ok(());
-        while let Some((payload, accepted_tx)) = parts.recv().await {
+        while let Some((data, accepted_tx)) = parts.recv().await {
+            let payload = data.upgrade().map(|data| std::mem::take(&mut *data.lock()));
             if written.is_ok() {
-                written = write_payload(&mut *writer, payload).await;
+                written = match payload {
+                    Some(payload) => write_payload(&mut *writer, payload).await,
+                    None => Err(part_dropped()),
+                };
             }
             // The caller may have dropped the part's future.
             let _ = accepted_tx.send(written.clone());
@@ -191,6 +202,12 @@ async fn write_parts(
     };
     let written = cancellation.run_until_cancelled(write_all).await;
     (writer, written.unwrap_or_else(|| Err(upload_ended())))
+}
+
+fn part_dropped() -> FsError {
+    let message = "the future of a part was dropped before the part was written; start a new \
+                   upload, and await every future that `put_part` returns";
+    FsError::new(ErrorKind::InvalidArgument, message)
 }
 
 fn upload_ended() -> FsError {

@@ -204,6 +204,26 @@ async fn conditions_and_metadata_apply_to_the_version_in_the_store() {
 }
 
 #[tokio::test]
+async fn dropping_the_future_of_a_part_frees_its_data_and_fails_the_upload() {
+    let (cluster, _fs, store) = start().await;
+    let mut upload = store.put_multipart(&"f".into()).await.unwrap();
+    let data = bytes::Bytes::from(vec![1; 1024]);
+    // This runtime has one thread, so the upload's task cannot run before the next await.
+    let first = upload.put_part("first".into());
+    let second = upload.put_part(data.clone().into());
+    let third = upload.put_part("third".into());
+    assert!(!data.is_unique());
+    drop(second);
+    assert!(data.is_unique());
+
+    with_timeout(third).await.unwrap_err();
+    first.await.unwrap();
+    let error = upload.complete().await.unwrap_err();
+    assert!(error.to_string().contains("await every future"), "{error}");
+    assert!(cluster.keys().is_empty(), "{:?}", cluster.keys());
+}
+
+#[tokio::test]
 async fn failed_and_dropped_uploads_leave_nothing_behind() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
