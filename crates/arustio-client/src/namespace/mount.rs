@@ -297,7 +297,8 @@ fn uris_overlap(spec: &MountSpec, other: &MountSpec) -> bool {
 
 fn overlap_error(spec: &MountSpec, other: &MountSpec) -> FsError {
     let message = format!(
-        "{} overlaps {}, which is mounted writable at {}; mount one of them with --read-only",
+        "{} overlaps {}, which is mounted writable at {}; mount one of them read-only (library: \
+         `readonly`, CLI: --read-only)",
         spec.uri, other.uri, other.path
     );
     FsError::from_rejection(Rejection::on(ErrorKind::Conflict, &spec.path, message))
@@ -307,7 +308,7 @@ fn possible_overlap_error(spec: &MountSpec, other: &MountSpec) -> FsError {
     let message = format!(
         "{} may be the store that is mounted writable at {} through another endpoint: both are \
          empty, and the credentials cannot delete a test object. Put an object into one of \
-         them, or mount one with --read-only",
+         them, or mount one read-only (library: `readonly`, CLI: --read-only)",
         spec.uri, other.path
     );
     FsError::from_rejection(Rejection::on(ErrorKind::Conflict, &spec.path, message))

@@ -314,7 +314,8 @@ impl TreeRunner<'_> {
             }
             TreePath::Local(_) => {
                 let message = format!(
-                    "it is a symbolic link to {target:?}; use --links to copy it as a link"
+                    "it is a symbolic link to {target:?}; copy it as a link (library: \
+                     `keep_links`, CLI: --links)"
                 );
                 return Err(copy_error(ErrorKind::Unsupported, from, message));
             }

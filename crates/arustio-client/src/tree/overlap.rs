@@ -127,7 +127,8 @@ impl OverlapCheck {
             Some(overlay) if !self.force => {
                 let message = format!(
                     "it may overlap the target {} through the overlay at {}, whose layers cannot be \
-                     located reliably; use --force if the two share no files",
+                     located reliably; if the two share no files, force the mirror (library: \
+                     `force`, CLI: --force)",
                     self.target,
                     overlay.mount_point.display()
                 );

@@ -122,7 +122,7 @@ impl Plan<'_> {
         };
         let is_tree = source.kind == TreeKind::Directory;
         if is_tree && !self.recursive {
-            let message = "it is a directory; use -r to copy it";
+            let message = "it is a directory; copy it recursively (library: `recursive`, CLI: -r)";
             return Err(copy_error(ErrorKind::IsADirectory, &from, message));
         }
         let to = if self.into_directory && !(is_tree && self.rename_tree) {

@@ -195,6 +195,20 @@ async fn a_wrong_address_fails_with_advice() {
 }
 
 #[tokio::test]
+async fn errors_name_the_remedy_in_the_library() {
+    let (_cluster, fs) = TestCluster::mounted().await;
+    fs.create_dir_all("/data/d/e").await.unwrap();
+    for (result, remedy) in [
+        (fs.remove_dir("/data/d").await, "`remove_dir_all`"),
+        (fs.create_dir("/data/d").await, "`create_dir_all`"),
+        (fs.write("/data/missing/f", "x").await, "`create_dir_all`"),
+    ] {
+        let error = result.unwrap_err();
+        assert!(error.message().contains(remedy), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn every_kind_of_call_after_close_fails_with_advice() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/f", "x").await.unwrap();

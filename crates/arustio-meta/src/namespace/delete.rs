@@ -167,7 +167,8 @@ fn delete_empty(
         return Ok(Outcome::Done);
     };
     if dir.children > 0 {
-        let message = "the directory is not empty; pass --recursive to delete its contents too";
+        let message = "the directory is not empty; delete it recursively (library: \
+                       `remove_dir_all`, CLI: --recursive)";
         return Err(Rejection::on(ErrorKind::NotEmpty, request.path, message).into());
     }
     let mut marker = None;

@@ -51,9 +51,9 @@ fn mkdir_existing(
         .into());
     }
     if !request.exist_ok {
-        return Err(
-            already_exists("the directory already exists; pass --parents to ignore this").into(),
-        );
+        let message = "the directory already exists; choose another name, or accept it (library: \
+                       `create_dir_all`, CLI: --parents)";
+        return Err(already_exists(message).into());
     }
     mkdir_outcome(txn, ctx, resolved, Vec::new())
 }
@@ -154,8 +154,10 @@ pub(crate) fn require_parent(path: &FsPath, missing: &MissingPath) -> Step<()> {
         return Ok(());
     }
     let first = first_missing(missing)?;
-    let message =
-        format!("the directory {first} does not exist; create it first (mkdir --parents)");
+    let message = format!(
+        "the directory {first} does not exist; create it first (library: \
+         `create_dir_all`, CLI: mkdir --parents)"
+    );
     Err(Rejection::on(ErrorKind::NotFound, path, message).into())
 }
 

@@ -179,7 +179,8 @@ fn reject_overlap(mounts: &[MountEntry], spec: &MountSpec) -> Step<()> {
         None => Ok(()),
         Some(mount) => {
             let message = format!(
-                "{} overlaps {}, which is mounted writable at {}; mount one of them with --read-only",
+                "{} overlaps {}, which is mounted writable at {}; mount one of them read-only \
+                 (library: `readonly`, CLI: --read-only)",
                 spec.uri, mount.spec.uri, mount.spec.path
             );
             Err(reject(ErrorKind::Conflict, &spec.path, message))
@@ -259,13 +260,14 @@ fn abandon(txn: &mut Txn<'_>, path: &FsPath, entry: &MountEntry, force: bool) ->
     let is_lost = |effect: &Effect| matches!(effect.kind, EffectKind::LostFile { .. });
     if effects.iter().any(is_lost) && !force {
         let message = "some files in the mount were lost from a move; print and dismiss the \
-                       reports with `arustio fs pending --settle`, or use --force";
+                       reports with `arustio fs pending --settle`, or force the unmount \
+                       (library: `force`, CLI: --force)";
         return Err(reject(ErrorKind::Conflict, path, message));
     }
     if pending_count > 0 && !force {
         let message = format!(
             "the mount has {pending_count} unfinished writes and store operations; wait for \
-             them (arustio fs pending), or abandon them with --force"
+             them (arustio fs pending), or abandon them (library: `force`, CLI: --force)"
         );
         return Err(reject(ErrorKind::Conflict, path, message));
     }

@@ -46,7 +46,8 @@ pub(crate) fn check_writable(mount_ctx: &MountContext, path: &FsPath) -> Result<
         return Ok(());
     }
     let message = format!(
-        "{} is mounted read-only; remount it without --read-only to modify it",
+        "{} is mounted read-only; make the mount writable (library: `update_mount`, CLI: \
+         update-mount --read-only=false)",
         mount_ctx.entry.spec.path
     );
     Err(Rejection::on(ErrorKind::ReadOnly, path, message))

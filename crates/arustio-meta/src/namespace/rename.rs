@@ -157,7 +157,7 @@ fn existing_target(
     }
     if !request.replace {
         let message = "the destination already exists; choose another name, or overwrite \
-                       it (--force)";
+                       it (library: `replace`, CLI: --force)";
         return Err(reject(ErrorKind::AlreadyExists, message).into());
     }
     if let Some(mount_ctx) = &resolved.mount_ctx {

@@ -117,7 +117,8 @@ pub(super) fn missing_write_permissions(
     ufs: &dyn UnderFileSystem,
     errors: &[UfsError],
 ) -> UfsError {
-    let advice = "grant the missing permissions, or mount with --read-only";
+    let advice = "grant the missing permissions, or mount it read-only (library: `readonly`, \
+                  CLI: --read-only)";
     missing_permissions(ufs, errors, advice)
 }
 

@@ -71,7 +71,8 @@ pub(in crate::tree) fn create_link(path: &Path, target: &str, overwrite: bool) -
 }
 
 fn already_exists(path: &Path) -> FsError {
-    let message = "the local file already exists; use -f to replace it";
+    let message = "the local file already exists; choose another name, or overwrite it \
+                   (library: `overwrite`, CLI: -f)";
     FsError::new(ErrorKind::AlreadyExists, message)
         .during("write")
         .at_text(&path.to_string_lossy())
