@@ -327,6 +327,10 @@ impl Client {
     /// Returns `NotFound` if `from` or the parent of `to` does not exist. Renaming a mount point or
     /// across mounts is rejected.
     ///
+    /// Unlike `tokio::fs::rename`, this never replaces a directory, even an empty one. It returns
+    /// `AlreadyExists`, or `IsADirectory` if `from` is a file. Call [`remove_dir`](Self::remove_dir)
+    /// first; other clients can see that `to` is missing between the two calls.
+    ///
     /// # Examples
     /// ```no_run
     /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {

@@ -195,6 +195,18 @@ async fn a_wrong_address_fails_with_advice() {
 }
 
 #[tokio::test]
+async fn rename_does_not_replace_an_empty_directory() {
+    let (_cluster, fs) = TestCluster::mounted().await;
+    fs.create_dir_all("/data/from/child").await.unwrap();
+    fs.create_dir("/data/to").await.unwrap();
+    let rejected = fs.rename("/data/from", "/data/to").await;
+    assert_fails(rejected, ErrorKind::AlreadyExists);
+    fs.remove_dir("/data/to").await.unwrap();
+    fs.rename("/data/from", "/data/to").await.unwrap();
+    assert_eq!(fs.names("/data/to").await, ["child"]);
+}
+
+#[tokio::test]
 async fn errors_name_the_remedy_in_the_library() {
     let (_cluster, fs) = TestCluster::mounted().await;
     fs.create_dir_all("/data/d/e").await.unwrap();
