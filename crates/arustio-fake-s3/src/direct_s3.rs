@@ -35,6 +35,10 @@ pub fn bucket(
 
 /// Builds an HTTP client with the same timeouts as the default client of `object_store`.
 fn client() -> Result<HttpClient> {
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates ring, but aws-lc is slow to build"
+    )]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls_config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?

@@ -38,6 +38,10 @@ pub async fn http_get(address: &str, path: &str) -> io::Result<HttpTextResponse>
 
 async fn get(url: &str) -> Result<HttpTextResponse, axum::BoxError> {
     // reqwest needs a TLS configuration even for plain HTTP, and the process has no default one.
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates ring, but aws-lc is slow to build"
+    )]
     let tls =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()?

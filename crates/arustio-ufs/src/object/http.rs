@@ -86,6 +86,10 @@ fn client_with_timeouts(
 /// set, and otherwise the system's root certificates. It installs no process-wide crypto provider,
 /// because the application might have its own.
 fn tls_config() -> Result<ClientConfig, rustls::Error> {
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates ring, but aws-lc is slow to build"
+    )]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut tls = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?
@@ -228,6 +232,10 @@ mod tests {
     async fn empty_store() -> String {
         let certificate = CertificateDer::from_pem_slice(SERVER_PEM).unwrap();
         let key = PrivateKeyDer::from_pem_slice(SERVER_PEM).unwrap();
+        #[allow(
+            deprecated,
+            reason = "rustls 0.23.48 deprecates ring, but aws-lc is slow to build"
+        )]
         let provider = rustls::crypto::ring::default_provider();
         let config = ServerConfig::builder_with_provider(provider.into())
             .with_safe_default_protocol_versions()
