@@ -24,11 +24,12 @@ use crate::{setup, workspace};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const CHECKSUM_FILE: &str = "SHA256SUMS";
-/// The shells that get a completion script, and where each of them searches for it.
+/// The shells that get a completion script, and where each of them searches for it. `{}` is the
+/// name of the program.
 const COMPLETIONS: [(&str, &str); 3] = [
-    ("bash", "share/bash-completion/completions/arustio"),
-    ("fish", "share/fish/vendor_completions.d/arustio.fish"),
-    ("zsh", "share/zsh/site-functions/_arustio"),
+    ("bash", "share/bash-completion/completions/{}"),
+    ("fish", "share/fish/vendor_completions.d/{}.fish"),
+    ("zsh", "share/zsh/site-functions/_{}"),
 ];
 const UNITS: [&str; 2] = ["arustio-server.service", "arustio-mount@.service"];
 
@@ -105,10 +106,10 @@ fn stage(bin_dir: &Path, tree: &Path, time: u64) -> Result<()> {
         stage_binary(&bin_dir.join(program), &tree.join("bin").join(program))?;
         let page = man::render(&reference, program, VERSION, date.trim())?;
         files::write(&tree.join(format!("share/man/man1/{program}.1")), &page)?;
-    }
-    for (shell, path) in COMPLETIONS {
-        let script = Cmd::new(tree.join("bin/arustio")).args(["completions", shell]);
-        files::write(&tree.join(path), &script.read()?)?;
+        for (shell, path) in COMPLETIONS {
+            let script = Cmd::new(tree.join("bin").join(program)).args(["completions", shell]);
+            files::write(&tree.join(path.replace("{}", program)), &script.read()?)?;
+        }
     }
     for unit in UNITS {
         let to = tree.join("lib/systemd/system").join(unit);

@@ -30,8 +30,8 @@ check_installation() {
         man --warnings $program >page.txt 2>warnings.txt
         grep -q '^SYNOPSIS' page.txt
         diff /dev/null warnings.txt
+        bash -ec "source $1/share/bash-completion/completions/$program; complete -p $program"
     done
-    bash -ec "source $1/share/bash-completion/completions/arustio; complete -p arustio"
     grep -q rocksdb "$1/share/doc/arustio/THIRD-PARTY-LICENSES"
 
     step "the quick start, as an unprivileged user"

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use arustio_types::Classify as _;
+use clap::CommandFactory as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -43,6 +44,12 @@ pub fn main(args: &Args) -> ExitCode {
 }
 
 fn start(args: &Args) -> Result<ExitCode, ServerError> {
+    if let Some(ServerCommand::Completions { shell }) = args.command {
+        let mut script = Vec::new();
+        clap_complete::generate(shell, &mut Args::command(), "arustio-server", &mut script);
+        print_stdout(&String::from_utf8_lossy(&script))?;
+        return Ok(ExitCode::SUCCESS);
+    }
     if let Some(path) = &args.make_key {
         create_key_file(path)?;
         print_stdout(&format!(

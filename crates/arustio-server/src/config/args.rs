@@ -122,6 +122,12 @@ pub enum ServerCommand {
         #[arg(long)]
         ready: bool,
     },
+    /// Print a shell completion script
+    #[command(after_help = examples(&["arustio-server completions bash"]))]
+    Completions {
+        /// Shell to generate the script for
+        shell: clap_complete::Shell,
+    },
 }
 
 /// Subcommands of `arustio-server metadata`, which work on the data directory of a stopped server.
