@@ -1,9 +1,12 @@
 //! The demo: Arustio's main use case, with real processes and real data.
 //!
 //! [`run`] starts an S3 server and `arustio-server`, and mounts a bucket and a local directory. It
-//! then uses the CLI to write and list files and to read them with a cold and a warm cache, and
-//! verifies their checksums. Each step is one row of a table. A second table compares the reads
-//! with downloading the same data directly from the store.
+//! then writes and lists files, reads them with a cold and a warm cache, and verifies their
+//! checksums. Each step is one row of a table. A second table compares the reads with reading the
+//! same data directly from the store.
+//!
+//! All steps use the CLI, except the reads of the large file. Those use the library and checksum
+//! the data as it arrives, because writing a local copy takes several times as long as a warm read.
 //!
 //! The first step that fails ends the run with an error. Times and request counts are only
 //! reported, never checked.
@@ -13,6 +16,7 @@ pub(crate) mod data;
 mod direct;
 mod table;
 
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -21,9 +25,10 @@ use arustio_testkit::processes::{
     self, ACCESS_KEY, ArustioCommand, Process, ProcessHost, RunningS3, S3Choice, SECRET_KEY,
     StoreLink,
 };
+use futures::TryStreamExt as _;
 use object_store::ObjectStoreExt;
 use object_store::path::Path as ObjectPath;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use self::comparison::{Comparison, Download};
 use self::table::{Row, Table};
@@ -57,9 +62,11 @@ struct Fixture {
     server: Process,
 }
 
-/// The SHA-256 checksums of the generated data.
+/// The checksums of the generated data.
 struct Checksums {
-    big: String,
+    /// CRC-32C, which is fast enough to compute during a timed read.
+    big: u32,
+    /// SHA-256.
     tree: String,
 }
 
@@ -67,7 +74,7 @@ struct Checksums {
 #[derive(Clone, Copy)]
 enum Route {
     Direct,
-    /// Through the CLI. The string describes the state of the cache.
+    /// Through Arustio. The string describes the state of the cache.
     Arustio(&'static str),
 }
 
@@ -207,7 +214,8 @@ async fn run_steps(
         S3Choice::Minio => "MinIO, with no added latency".to_owned(),
     };
     let title = format!(
-        "Reading {files} small files ({CONCURRENT_FILES} at a time) and one file of {} from {store}:",
+        "Downloading {files} small files ({CONCURRENT_FILES} at a time) and streaming one file of \
+         {} from {store}:",
         format_bytes(big_bytes)
     );
     Ok(Comparison {
@@ -272,14 +280,14 @@ async fn read_external_object(fixture: &Fixture, table: &mut Table) -> Result<()
     Ok(())
 }
 
-/// Downloads the large file and the small files to the local disk, and verifies them.
+/// Streams the large file, downloads the small files to the local disk, and verifies all of them.
 async fn download(
     fixture: &Fixture,
     table: &mut Table,
     route: Route,
     checksums: &Checksums,
 ) -> Result<Download> {
-    let (big, tree) = (fixture.path("big-copy.bin"), fixture.path("tree-copy"));
+    let tree = fixture.path("tree-copy");
     let name = match route {
         Route::Direct => "direct",
         Route::Arustio(cache) => cache,
@@ -287,19 +295,19 @@ async fn download(
     let big_label = format!("read large file ({name})");
     let tree_label = format!("read small files ({name})");
     let before = fixture.store.requests().await?;
-    let (large_file, small_files) = match route {
+    let started = Instant::now();
+    let read = checksum_large_file(fixture, route).await;
+    let large_file = started.elapsed();
+    let (checksum, summary) = read.with_context(|| format!("step {big_label:?} failed"))?;
+    table.add(Row::timed(&big_label, large_file).summary(&summary));
+    let small_files = match route {
         Route::Direct => {
             let store = processes::bucket(&fixture.store.endpoint, BUCKET)?;
-            let read_big = direct::download_file(&store, "big.bin", &big);
             let read_tree = direct::download_tree(&store, "tree", &tree, CONCURRENT_FILES);
-            (
-                direct_step(table, &big_label, read_big).await?,
-                direct_step(table, &tree_label, read_tree).await?,
-            )
+            direct_step(table, &tree_label, read_tree).await?
         }
         Route::Arustio(_) => {
             let threads = format!("--threads={CONCURRENT_FILES}");
-            let read_big = ["fs", "copy-to-local", "/data/big.bin", path_str(&big)];
             let read_tree = [
                 "fs",
                 "copy-to-local",
@@ -308,16 +316,12 @@ async fn download(
                 "/data/tree",
                 path_str(&tree),
             ];
-            (
-                step(fixture, table, &big_label, &read_big).await?,
-                step(fixture, table, &tree_label, &read_tree).await?,
-            )
+            step(fixture, table, &tree_label, &read_tree).await?
         }
     };
     let after = fixture.store.requests().await?;
-    verify_checksum(&data::file_checksum(&big)?, &checksums.big, &big_label)?;
+    verify_checksum(checksum, checksums.big, &big_label)?;
     verify_checksum(&data::tree_checksum(&tree)?, &checksums.tree, &tree_label)?;
-    std::fs::remove_file(&big)?;
     std::fs::remove_dir_all(&tree)?;
     let requests = before
         .zip(after)
@@ -329,6 +333,31 @@ async fn download(
     })
 }
 
+/// Connects, reads every byte of the large file, and returns its CRC-32C and a summary in the
+/// CLI's format.
+async fn checksum_large_file(fixture: &Fixture, route: Route) -> Result<(u32, Value)> {
+    if let Route::Direct = route {
+        let store = processes::bucket(&fixture.store.endpoint, BUCKET)?;
+        return Ok((direct::checksum_file(&store, "big.bin").await?, Value::Null));
+    }
+    let client = arustio_client::connect(fixture.cli.server()).await?;
+    let reader = client.open("/data/big.bin").await?;
+    let mut chunks = reader.stream(0..u64::MAX);
+    let mut checksum = 0;
+    while let Some(chunk) = chunks.try_next().await? {
+        checksum = crc32c::crc32c_append(checksum, &chunk);
+    }
+    let stats = reader.stats();
+    let summary = json!({
+        "bytes": reader.status().size,
+        "ufs_requests": stats.ufs_requests,
+        "cache_bytes": stats.cache_bytes,
+    });
+    // This waits for the cache fills, so they count toward the time of a cold read.
+    client.close().await?;
+    Ok((checksum, summary))
+}
+
 async fn copy_to_local_mount(
     fixture: &Fixture,
     table: &mut Table,
@@ -337,7 +366,11 @@ async fn copy_to_local_mount(
     let command = ["fs", "cp", "-r", "/data/tree", "/local/tree"];
     step(fixture, table, "copy small files, S3 to /local", &command).await?;
     let checksum = data::tree_checksum(&fixture.path("local-ufs").join("tree"))?;
-    verify_checksum(&checksum, tree_checksum, "small files copied to /local")
+    verify_checksum(
+        checksum.as_str(),
+        tree_checksum,
+        "small files copied to /local",
+    )
 }
 
 async fn rename_and_remove(fixture: &Fixture, table: &mut Table) -> Result<()> {
@@ -384,7 +417,11 @@ async fn direct_step(
     Ok(elapsed)
 }
 
-fn verify_checksum(actual: &str, expected: &str, what: &str) -> Result<()> {
+fn verify_checksum<T: PartialEq + Display + Copy>(
+    actual: T,
+    expected: T,
+    what: &str,
+) -> Result<()> {
     if actual != expected {
         bail!("{what}: checksum is {actual}, expected {expected}");
     }

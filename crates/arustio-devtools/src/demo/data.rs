@@ -11,23 +11,23 @@ use sha2::{Digest, Sha256};
 const CHUNK_BYTES: usize = 1 << 20;
 const FILES_PER_DIR: usize = 50;
 
-/// Writes one file of `bytes` bytes and returns its SHA-256.
-pub(crate) fn write_big(path: &Path, bytes: u64, seed: u64) -> io::Result<String> {
+/// Writes one file of `bytes` bytes and returns its CRC-32C.
+pub(crate) fn write_big(path: &Path, bytes: u64, seed: u64) -> io::Result<u32> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut file = BufWriter::new(File::create(path)?);
-    let mut hash = Sha256::new();
+    let mut checksum = 0;
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut remaining = bytes;
     while remaining > 0 {
         let part = usize::try_from(remaining.min(CHUNK_BYTES as u64))
             .expect("the length is at most one chunk");
         rng.fill_bytes(&mut chunk[..part]);
-        hash.update(&chunk[..part]);
+        checksum = crc32c::crc32c_append(checksum, &chunk[..part]);
         file.write_all(&chunk[..part])?;
         remaining -= part as u64;
     }
     file.flush()?;
-    Ok(hex::encode(hash.finalize()))
+    Ok(checksum)
 }
 
 /// Writes `files` small files in a layout that resembles a source tree, and returns the tree's
@@ -44,13 +44,6 @@ pub(crate) fn write_tree(root: &Path, files: usize, seed: u64) -> io::Result<Str
         fs::write(dir.join(format!("file_{i:04}.rs")), content)?;
     }
     tree_checksum(root)
-}
-
-/// Returns the SHA-256 of a file, in hex.
-pub(crate) fn file_checksum(path: &Path) -> io::Result<String> {
-    let mut hash = Sha256::new();
-    hash_into(&mut hash, path)?;
-    Ok(hex::encode(hash.finalize()))
 }
 
 /// Returns the SHA-256 over the relative paths and contents of all files under `root`, in path

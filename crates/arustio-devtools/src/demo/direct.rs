@@ -1,12 +1,10 @@
 //! The demo's baseline: downloads from the store with `object_store`, bypassing Arustio.
 //!
-//! It does the same work as `arustio fs copy-to-local`, with as many requests in flight. It runs
-//! in the demo's own process, so unlike the CLI it pays nothing for startup.
+//! It does the same work as the reads through Arustio, with as many requests in flight. It runs in
+//! the demo's own process, so unlike the CLI it pays nothing for startup.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
+use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use arustio_client::ClientConfig;
@@ -16,22 +14,26 @@ use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore as _, ObjectStoreExt as _};
 use tokio::task::spawn_blocking;
 
-/// Downloads one object to `target`, with the part size and concurrency of an Arustio client.
-pub(super) async fn download_file(store: &AmazonS3, key: &str, target: &Path) -> Result<()> {
+/// Reads one object in order, with the part size and concurrency of an Arustio client, and returns
+/// its CRC-32C.
+pub(super) async fn checksum_file(store: &AmazonS3, key: &str) -> Result<u32> {
     let config = ClientConfig::default().read;
     let part_bytes = config.part.0;
-    let key = &ObjectPath::from(key);
-    let size = store.head(key).await?.size;
-    let file = &Arc::new(File::create(target)?);
-    let offsets = (0..size.div_ceil(part_bytes)).map(|part| anyhow::Ok(part * part_bytes));
-    stream::iter(offsets)
-        .try_for_each_concurrent(config.parallel, |offset| async move {
-            let end = size.min(offset + part_bytes);
-            let data = store.get_range(key, offset..end).await?;
-            let file = Arc::clone(file);
-            Ok(spawn_blocking(move || file.write_all_at(&data, offset)).await??)
-        })
-        .await
+    let key = ObjectPath::from(key);
+    let size = store.head(&key).await?.size;
+    // Each part has its own task, so that downloads continue while a part is checksummed.
+    let read_part = |part| {
+        let (store, key, offset) = (store.clone(), key.clone(), part * part_bytes);
+        let range = offset..size.min(offset + part_bytes);
+        tokio::spawn(async move { store.get_range(&key, range).await })
+    };
+    let parts = stream::iter(0..size.div_ceil(part_bytes)).map(read_part);
+    let mut parts = parts.buffered(config.parallel);
+    let mut checksum = 0;
+    while let Some(part) = parts.try_next().await? {
+        checksum = crc32c::crc32c_append(checksum, &part?);
+    }
+    Ok(checksum)
 }
 
 /// Downloads every object under `prefix` into the directory `target`, `concurrency` at a time.
