@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 
+use arustio_ufs::redact::redact_arguments;
 use clap::{Parser, Subcommand};
 
 use crate::config::{LogFormat, Role};
@@ -88,6 +89,22 @@ pub struct Args {
     pub print_config: bool,
 }
 
+impl Args {
+    /// Parses this process's arguments. Exits after printing the help, the version or a usage error,
+    /// in which `key=value` arguments and URLs are redacted.
+    pub fn parse_or_exit() -> Self {
+        let arguments: Vec<_> = std::env::args_os().collect();
+        Self::try_parse_from(&arguments).unwrap_or_else(|error| {
+            // clap quotes the offending argument in several places, so parse again without the secrets.
+            let redacted = Self::try_parse_from(redact_arguments(&arguments)).err();
+            redacted
+                .filter(|redacted| redacted.kind() == error.kind())
+                .unwrap_or_else(|| clap::Error::new(error.kind()))
+                .exit()
+        })
+    }
+}
+
 /// Subcommands that run instead of the server.
 #[derive(Debug, Clone, Subcommand)]
 pub enum ServerCommand {
@@ -104,6 +121,12 @@ pub enum ServerCommand {
         /// Check that the server accepts requests; if it does not, print what it is waiting for
         #[arg(long)]
         ready: bool,
+    },
+    /// Print a shell completion script
+    #[command(after_help = examples(&["arustio-server completions bash"]))]
+    Completions {
+        /// Shell to generate the script for
+        shell: clap_complete::Shell,
     },
 }
 
