@@ -20,7 +20,7 @@ use crate::inode::Inode;
 use crate::locks::NameLocks;
 use crate::namespace::Namespace;
 use crate::prefetch::Prefetcher;
-use crate::read_cache::ReadCache;
+use crate::read_cache::{FileKey, ReadCache};
 use crate::reader::{Reader, SMALL_FILE_BYTES};
 use crate::retry::{Retry, is_transient};
 use crate::tasks::Tasks;
@@ -198,9 +198,9 @@ impl Contents {
     }
 
     async fn download(&self, inode: &Inode, version: &Arc<FileStatus>) -> Result<(), FsError> {
-        let mut cached = self.cache.open(version.id, version.size);
+        let mut cached = self.cache.open(FileKey::of(version), version.size);
         if cached.is_none() {
-            let fill = self.cache.start_fill(version.id, version.size);
+            let fill = self.cache.start_fill(FileKey::of(version), version.size);
             let fill = fill.ok_or_else(disk_full)?;
             let write = |offset, bytes| fill.write(offset, &[bytes]).map_err(disk_error);
             self.copy(inode, version, 0..version.size, NameLock::Held, write)
@@ -225,7 +225,7 @@ impl Contents {
         let (Some(mut cached), Some(version)) = (cached, inode.version()) else {
             return Ok(());
         };
-        if version.id != cached.id || version.size <= cached.size {
+        if FileKey::of(&version) != cached.id || version.size <= cached.size {
             return Ok(());
         }
         let missing = cached.size..version.size;
@@ -245,7 +245,8 @@ impl Contents {
         version: &Arc<FileStatus>,
     ) -> Result<Arc<Reader>, FsError> {
         let serves = |reader: &Arc<Reader>| {
-            reader.version.id == version.id && reader.version.size >= version.size
+            FileKey::of(&reader.version) == FileKey::of(version)
+                && reader.version.size >= version.size
         };
         if let Some(reader) = inode.io().reader.clone().filter(serves) {
             return Ok(reader);
@@ -296,12 +297,14 @@ impl Contents {
             // The unlink may have preserved the file while this read was in flight.
             let io = inode.io();
             let cached = io.cached.as_ref();
-            let is_preserved = cached.is_some_and(|c| c.id == old.id && c.size >= old.size);
+            let is_preserved =
+                cached.is_some_and(|c| c.id == FileKey::of(old) && c.size >= old.size);
             return if is_preserved { Ok(()) } else { Err(error) };
         };
         let current = self.namespace.stat(&entry, true).await?;
         drop(name);
-        let Some(current) = current.filter(|current| current.id == old.id) else {
+        let Some(current) = current.filter(|current| FileKey::of(current) == FileKey::of(old))
+        else {
             return Err(error);
         };
         if current.path == old.path && current.source == old.source {
@@ -317,7 +320,8 @@ impl Contents {
 /// Reads `range` from the inode's file in the read cache. Any failure is a cache miss.
 fn read_cached(inode: &Inode, version: &FileStatus, range: &Range<u64>) -> Option<Bytes> {
     let cached = inode.io().cached.clone();
-    let cached = cached.filter(|cached| cached.id == version.id && cached.size >= range.end)?;
+    let cached =
+        cached.filter(|cached| cached.id == FileKey::of(version) && cached.size >= range.end)?;
     let length = range.end - range.start;
     let bytes = read_at(&cached.file, range.start, length).ok();
     let bytes = bytes.filter(|bytes| bytes.len() as u64 == length);

@@ -267,7 +267,7 @@ impl Entries {
     fn record_deleted(&self, entry: &Entry, inode: Option<&Inode>) {
         self.inodes.unlinked(entry);
         if let Some(inode) = inode {
-            self.contents.cache.evict(inode.id());
+            self.contents.cache.evict(inode.version().as_deref());
         }
     }
 
@@ -361,7 +361,7 @@ impl Entries {
         })?;
         self.inodes.renamed(from, to, path);
         if let Some(target) = target {
-            self.contents.cache.evict(target.id());
+            self.contents.cache.evict(target.version().as_deref());
         }
         Ok(())
     }

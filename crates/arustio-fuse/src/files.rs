@@ -22,6 +22,7 @@ use crate::errno::{self, Result, disk_error};
 use crate::handles::{FileHandle, HandleTable};
 use crate::inode::{Entry, Inode, InodeTable};
 use crate::kernel::{Backing, Kernel};
+use crate::read_cache::FileKey;
 use crate::reader::SMALL_FILE_BYTES;
 use crate::staging::state::{Scope, State, WriteMode};
 use crate::staging::{Change, Record, Staging};
@@ -198,7 +199,10 @@ impl Files {
         if io.staging.is_some() || io.cached.is_some() {
             return;
         }
-        io.cached = self.contents.cache.open(version.id, version.size);
+        io.cached = self
+            .contents
+            .cache
+            .open(FileKey::of(&version), version.size);
         if let Some(cached) = &io.cached
             && io.handles == 0
             && allows_passthrough

@@ -6,8 +6,8 @@
 //! It has no checksums, which passthrough would bypass; a file that another process has modified is
 //! recognized by its mtime when it is opened.
 //!
-//! The key is the file id. All versions with one id share their common prefix, so an entry is valid up
-//! to its size for every one of them.
+//! The key is the file id and its mount. All versions with one key share their common prefix, so an entry
+//! is valid up to its size for every one of them.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,7 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
-use arustio_types::FileId;
+use arustio_types::meta::FileStatus;
+use arustio_types::{FileId, MountId};
 use bytes::Bytes;
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -25,6 +26,23 @@ use crate::cache_dir::{CacheDir, DiskFile, free_space, write_at};
 
 /// Without `-o cache_size`, the read cache uses at most the free disk space divided by this.
 const FREE_SPACE_DIVISOR: u64 = 4;
+
+/// Identifies a file in the read cache. Writers can choose file ids, so the key includes the mount.
+/// Otherwise a writer on one mount could read or replace the cached files of another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct FileKey {
+    mount: Option<MountId>,
+    id: FileId,
+}
+
+impl FileKey {
+    pub(crate) fn of(version: &FileStatus) -> Self {
+        Self {
+            mount: version.mount,
+            id: version.id,
+        }
+    }
+}
 
 /// A FUSE mount's cache of complete files on the local disk, with LRU eviction.
 #[derive(Debug)]
@@ -37,7 +55,7 @@ pub(crate) struct ReadCache {
 
 #[derive(Debug)]
 struct Index {
-    entries: LruCache<FileId, Entry>,
+    entries: LruCache<FileKey, Entry>,
     bytes: u64,
 }
 
@@ -56,7 +74,7 @@ struct Entry {
 /// An open file of the read cache. It is not evicted while it is open.
 #[derive(Debug, Clone)]
 pub(crate) struct CachedFile {
-    pub(crate) id: FileId,
+    pub(crate) id: FileKey,
     pub(crate) size: u64,
     pub(crate) file: Arc<File>,
 }
@@ -74,7 +92,7 @@ impl ReadCache {
     }
 
     /// Opens the cached copy of the file version with this `id` and `size`, if there is one.
-    pub(crate) fn open(&self, id: FileId, size: u64) -> Option<CachedFile> {
+    pub(crate) fn open(&self, id: FileKey, size: u64) -> Option<CachedFile> {
         let mut index = self.index.lock();
         let entry = index.entries.peek_mut(&id).filter(|e| e.size == size)?;
         let Some(file) = entry.open() else {
@@ -98,7 +116,7 @@ impl ReadCache {
     /// reference, which does not count as another reader.
     pub(crate) fn take(
         &self,
-        id: FileId,
+        id: FileKey,
         size: u64,
         own: Option<&CachedFile>,
     ) -> Option<(DiskFile, Arc<File>)> {
@@ -114,8 +132,11 @@ impl ReadCache {
         Some((entry.disk, file))
     }
 
-    /// Deletes the copy of a file unless it is open.
-    pub(crate) fn evict(&self, id: FileId) {
+    /// Deletes the copy of a stored file unless it is open.
+    pub(crate) fn evict(&self, version: Option<&FileStatus>) {
+        let Some(id) = version.map(FileKey::of) else {
+            return;
+        };
         let mut index = self.index.lock();
         let is_closed = index.entries.peek(&id).is_some_and(Entry::is_closed);
         let removed = is_closed.then(|| index.remove(id));
@@ -188,7 +209,7 @@ impl ReadCache {
 
     /// Starts copying the file version with this `id` and `size` into the cache. Returns `None` if
     /// it cannot fit.
-    pub(crate) fn start_fill(self: &Arc<Self>, id: FileId, size: u64) -> Option<Fill> {
+    pub(crate) fn start_fill(self: &Arc<Self>, id: FileKey, size: u64) -> Option<Fill> {
         if !self.can_hold(size) {
             return None;
         }
@@ -222,7 +243,7 @@ impl Index {
         (entry.open.as_ptr() == Arc::as_ptr(&cached.file)).then_some(entry)
     }
 
-    fn remove(&mut self, id: FileId) -> Option<Entry> {
+    fn remove(&mut self, id: FileKey) -> Option<Entry> {
         let entry = self.entries.pop(&id)?;
         self.bytes -= entry.size;
         Some(entry)

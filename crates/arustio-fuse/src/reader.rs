@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::budget::{Budget, Reservation};
-use crate::read_cache::ReadCache;
+use crate::read_cache::{FileKey, ReadCache};
 use crate::tasks::Tasks;
 use copy::CacheCopy;
 pub(crate) use pattern::ReadPattern;
@@ -167,7 +167,11 @@ impl Reader {
         let (now, size) = (Instant::now(), self.version.size);
         state.last_used = now;
         if range.start == 0 && size > SMALL_FILE_BYTES && state.copy.is_none() {
-            state.copy = Some(CacheCopy::new(self.version.id, size, &self.memory));
+            state.copy = Some(CacheCopy::new(
+                FileKey::of(&self.version),
+                size,
+                &self.memory,
+            ));
         }
         let mut parts = Vec::new();
         let mut position = range.start;

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use crate::cache_dir::{CacheDir, DiskFile, read_at, write_at};
 use crate::locks::GateTicket;
-use crate::read_cache::{CachedFile, ReadCache};
+use crate::read_cache::{CachedFile, FileKey, ReadCache};
 use crate::reader::SMALL_FILE_BYTES;
 use state::{Blocked, Edit, Phase, State, WriteMode};
 use timer::Timer;
@@ -311,7 +311,7 @@ impl Staging {
     ) -> io::Result<Self> {
         let (label, size) = (version.path.as_str(), version.size);
         let cached = cache
-            .take(version.id, size, own.as_ref())
+            .take(FileKey::of(&version), size, own.as_ref())
             .and_then(|(mut disk, file)| {
                 dir.move_to_staging(&mut disk, label).ok()?;
                 *own = None;
@@ -555,7 +555,7 @@ impl Staging {
         };
 
         let cached = CachedFile {
-            id: base.id,
+            id: FileKey::of(base),
             size: base.size,
             file: Arc::clone(&local.file),
         };

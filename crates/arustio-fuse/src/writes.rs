@@ -472,7 +472,7 @@ impl Writes {
             None => {}
         }
         if inode.is_unlinked() {
-            self.contents.cache.evict(inode.id());
+            self.contents.cache.evict(inode.version().as_deref());
         }
         self.inodes.remove_if_unused(inode);
     }

@@ -21,6 +21,9 @@ pub const MAX_IDENTITY: usize = 1024;
 
 bits_id!(
     /// A 128-bit ID that permanently identifies one immutable sequence of bytes.
+    ///
+    /// The top 32 bits are the ID of the mount that holds the bytes. Every cache key therefore
+    /// includes its mount, and a block node can check access from the key alone.
     ContentId
 );
 bits_id!(
@@ -30,7 +33,25 @@ bits_id!(
     WriteId
 );
 
+/// The number of low bits of a content id that distinguish the contents of one mount.
+const CONTENT_BITS: u32 = 96;
+
 impl ContentId {
+    /// The highest mount ID that fits in a content id. The metadata service assigns no higher one.
+    pub const MAX_MOUNT: MountId = MountId::new(u32::MAX as u64);
+
+    /// Returns the mount that this content belongs to.
+    pub const fn mount(self) -> MountId {
+        MountId::new((self.0 >> CONTENT_BITS) as u64)
+    }
+
+    /// Returns this ID with its mount replaced by `mount`, which must not exceed
+    /// [`MAX_MOUNT`](Self::MAX_MOUNT).
+    #[must_use]
+    pub const fn in_mount(self, mount: MountId) -> Self {
+        Self((mount.get() as u128) << CONTENT_BITS | self.0 & ((1 << CONTENT_BITS) - 1))
+    }
+
     /// Derives the content id (the ID under which a file version's bytes are cached) of an object
     /// that was discovered in a store, by hashing all arguments with SHA-256.
     ///
@@ -57,7 +78,7 @@ impl ContentId {
         let digest = hash.finalize();
         let mut raw = [0; 16];
         raw.copy_from_slice(&digest[..16]);
-        Self(u128::from_be_bytes(raw))
+        Self(u128::from_be_bytes(raw)).in_mount(mount)
     }
 }
 
@@ -224,7 +245,18 @@ mod tests {
         assert_ne!(base, derive("a/be", "tag", 3));
         assert_ne!(base, derive("a/b", "etag", 4));
         // Golden value: cached blocks on disk are looked up by this ID, so it must never change.
-        assert_eq!(base.to_string(), "33e21a272e48c8eb4e682fde8307cf30");
+        assert_eq!(base.to_string(), "000000012e48c8eb4e682fde8307cf30");
+    }
+
+    #[test]
+    fn the_mount_replaces_only_the_top_bits() {
+        for mount in [MountId::new(1), ContentId::MAX_MOUNT] {
+            for chosen in [0, u128::MAX] {
+                let content = ContentId::new(chosen).in_mount(mount);
+                assert_eq!(content.mount(), mount);
+                assert_eq!(content.get() << 32, chosen << 32);
+            }
+        }
     }
 
     #[test]

@@ -166,7 +166,7 @@ impl InodeTable {
         {
             return Some(found_at(entry, current));
         }
-        let known = index.by_id.get(&status.id).cloned();
+        let known = index.with_id_of(&status).cloned();
         let is_newer = |inode: &Arc<Inode>| inode.state.lock().observed > observed.sent;
         if known.as_ref().is_some_and(is_newer) {
             return None;
@@ -208,12 +208,7 @@ impl InodeTable {
         let kind = Kind::of(status);
         let current = index.by_name.get(entry);
         let current = current.filter(|inode| inode.is_unpublished() || inode.id() == status.id);
-        let moved = || {
-            index
-                .by_id
-                .get(&status.id)
-                .filter(|i| i.can_appear_at(entry))
-        };
+        let moved = || index.with_id_of(status).filter(|i| i.can_appear_at(entry));
         match current.or_else(moved) {
             Some(inode) => (inode.number, inode.kind),
             None => (index.free_number(entry, status.id), kind),
@@ -516,6 +511,16 @@ fn found_at(entry: &Entry, inode: &Arc<Inode>) -> Arc<Inode> {
 }
 
 impl Index {
+    /// Returns the inode of the file that `status` describes. Writers can choose file ids, so a file
+    /// in another mount is never the same file, and must not share its cached pages.
+    fn with_id_of(&self, status: &FileStatus) -> Option<&Arc<Inode>> {
+        let is_in_mount = |inode: &&Arc<Inode>| {
+            let version = inode.version();
+            version.is_none_or(|version| version.mount == status.mount)
+        };
+        self.by_id.get(&status.id).filter(is_in_mount)
+    }
+
     /// Returns the inode number for a new inode: its file id, or a substitute while the kernel uses
     /// that number for another inode.
     fn free_number(&self, entry: &Entry, id: FileId) -> u64 {

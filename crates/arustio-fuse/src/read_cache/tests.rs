@@ -11,15 +11,22 @@ fn cache(limit: u64) -> (tempfile::TempDir, Arc<ReadCache>) {
     (base, Arc::new(ReadCache::new(Arc::new(dir), true)))
 }
 
+fn key(id: u64) -> FileKey {
+    FileKey {
+        mount: Some(MountId::new(1)),
+        id: FileId::new(id),
+    }
+}
+
 fn add(cache: &Arc<ReadCache>, id: u64, data: &'static str) -> io::Result<()> {
-    let fill = cache.start_fill(FileId::new(id), data.len() as u64);
+    let fill = cache.start_fill(key(id), data.len() as u64);
     fill.ok_or(Errno::FBIG)?.write(0, &[data.into()])
 }
 
 #[test]
 fn a_file_is_cached_only_when_it_is_complete() {
     let (_base, cache) = cache(100);
-    let id = FileId::new(2);
+    let id = key(2);
     let fill = cache.start_fill(id, 4).unwrap();
     fill.write(2, &["cd".into()]).unwrap();
     assert!(cache.open(id, 4).is_none());
@@ -28,16 +35,25 @@ fn a_file_is_cached_only_when_it_is_complete() {
     assert_eq!(read_at(&cached.file, 0, 9).unwrap(), "abcd");
     assert!(cache.open(id, 5).is_none(), "a longer version");
 
-    let abandoned = cache.start_fill(FileId::new(3), 4).unwrap();
+    let abandoned = cache.start_fill(key(3), 4).unwrap();
     abandoned.write(0, &["ab".into()]).unwrap();
     drop(abandoned);
     assert_eq!(cache.dir.space.available(), 96);
 }
 
 #[test]
+fn the_same_file_id_in_another_mount_is_a_cache_miss() {
+    let (_base, cache) = cache(100);
+    add(&cache, 2, "data").unwrap();
+    let mount = Some(MountId::new(2));
+    assert!(cache.open(FileKey { mount, ..key(2) }, 4).is_none());
+    assert!(cache.open(key(2), 4).is_some());
+}
+
+#[test]
 fn the_least_recently_used_closed_file_is_evicted() {
     let (_base, cache) = cache(12);
-    let open = |id| cache.open(FileId::new(id), 4);
+    let open = |id| cache.open(key(id), 4);
     (1..=3).for_each(|id| add(&cache, id, "data").unwrap());
     let _pinned = open(1).unwrap();
     open(3).unwrap();
@@ -51,7 +67,7 @@ fn the_least_recently_used_closed_file_is_evicted() {
 #[test]
 fn a_file_is_not_taken_while_another_reader_has_it() {
     let (_base, cache) = cache(100);
-    let id = FileId::new(2);
+    let id = key(2);
     add(&cache, 2, "ab").unwrap();
     let (own, other) = (cache.open(id, 2).unwrap(), cache.open(id, 2).unwrap());
     assert!(cache.take(id, 2, Some(&own)).is_none());
@@ -66,7 +82,7 @@ fn a_file_is_not_taken_while_another_reader_has_it() {
 #[test]
 fn m16_a_backing_file_can_grow_but_is_never_taken() {
     let (_base, cache) = cache(100);
-    let id = FileId::new(2);
+    let id = key(2);
     add(&cache, 2, "ab").unwrap();
     let mut reader = cache.open(id, 2).unwrap();
     cache.mark_as_backing_file(&reader);
@@ -84,14 +100,14 @@ fn a_file_that_another_process_deleted_is_a_cache_miss() {
     let (base, cache) = cache(100);
     add(&cache, 2, "data").unwrap();
     std::fs::remove_dir_all(base.path().join("mount")).unwrap();
-    assert!(cache.open(FileId::new(2), 4).is_none());
+    assert!(cache.open(key(2), 4).is_none());
     assert_eq!(cache.dir.space.available(), 100);
 }
 
 #[test]
 fn a_file_that_another_process_modified_is_dropped() {
     let (_base, cache) = cache(100);
-    let id = FileId::new(2);
+    let id = key(2);
     add(&cache, 2, "ab").unwrap();
     let path = cache
         .index

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arustio_types::FileId;
 use bytes::Bytes;
 
 use crate::budget::{Budget, Reservation};
-use crate::read_cache::{Fill, ReadCache};
+use crate::read_cache::{FileKey, Fill, ReadCache};
 
 /// Buffers are written to disk in batches of this size. A reader that stops earlier uses no disk space.
 const BATCH_BYTES: u64 = 2 << 20;
@@ -18,7 +17,7 @@ const MAX_GAP: u64 = 4 << 20;
 /// A copy of a file into the local read cache, built from the data of sequential reads.
 #[derive(Debug)]
 pub(super) struct CacheCopy {
-    id: FileId,
+    id: FileKey,
     size: u64,
     fill: Option<Arc<Fill>>,
     /// Buffers that arrived ahead of `end`, by offset.
@@ -31,7 +30,7 @@ pub(super) struct CacheCopy {
 }
 
 impl CacheCopy {
-    pub(super) fn new(id: FileId, size: u64, memory: &Arc<Budget>) -> Self {
+    pub(super) fn new(id: FileKey, size: u64, memory: &Arc<Budget>) -> Self {
         Self {
             id,
             size,

@@ -40,6 +40,9 @@ use crate::namespace::{StateHash, VerifyReport};
 /// Amount by which a restore advances every ID counter, so that IDs allocated after the backup was
 /// taken are not reused (guarantee N9).
 const COUNTER_SKIP: u64 = 1 << 32;
+/// Amount by which a restore advances the mount counter. It is smaller because a mount ID must fit
+/// in 32 bits of a content id. This allows about 1,000 restores in a row.
+const MOUNT_COUNTER_SKIP: u64 = 1 << 22;
 /// Minimum delay, in milliseconds, between a restore and the time at which a client may take over
 /// an unfinished write or store operation from the backup. It equals the duration of the session
 /// lease that clients request.
@@ -300,7 +303,7 @@ fn advance_counters(counters: Counters) -> Counters {
     let skip = |number: u64| number.saturating_add(COUNTER_SKIP);
     Counters {
         inode: skip(counters.inode),
-        mount: skip(counters.mount),
+        mount: counters.mount.saturating_add(MOUNT_COUNTER_SKIP),
         session: skip(counters.session),
         intent: skip(counters.intent),
         effect: skip(counters.effect),

@@ -58,7 +58,8 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> S
         key: mount_ctx.file_key(&request.path),
         expected,
         write_id: request.write_id,
-        content: request.content,
+        // The writer chooses the ID, so it must not be able to name another mount's blocks.
+        content: request.content.in_mount(mount_ctx.id()),
         block_size_log2: block_size.log2(),
         upload_ids: Vec::new(),
         holder: ctx.session,

@@ -4,7 +4,7 @@ use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
-use arustio_types::{ErrorKind, FsPath, InodeId, MountId};
+use arustio_types::{ContentId, ErrorKind, FsPath, InodeId, MountId};
 
 use super::resolve::{self, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
@@ -39,6 +39,10 @@ pub(crate) fn mount(txn: &mut Txn<'_>, ctx: &Context, spec: &MountSpec) -> Step<
     reject_overlap(&mounts, spec)?;
     let resolved = mount_point(txn, ctx, &spec.path)?;
     let id = MountId::new(txn.next_id(|next| &mut next.mount)?);
+    if id > ContentId::MAX_MOUNT {
+        let message = "this cluster has used all its mount ids; mount the store in a new cluster";
+        return Err(reject(ErrorKind::NoSpace, &spec.path, message));
+    }
     credential::store(txn, id, &spec.credential)?;
     let entry = MountEntry {
         id,

@@ -1,11 +1,13 @@
 //! Tests of file ids, timestamps, guards, parent pointers and `keep_parent` in the state machine.
 
-use arustio_meta::engine::record::{DentryRecord, DirRecord, InodeRecord, Parent, Record as _};
+use arustio_meta::engine::record::{
+    Counters, DentryRecord, DirRecord, InodeRecord, Parent, Record as _,
+};
 use arustio_meta::engine::{Batch, Durability, Family, KvEngine as _, key};
 use arustio_meta::namespace::limits::Limits;
 use arustio_meta::state_machine::StateMachine as _;
 use arustio_types::meta::{FileKind, FileStatus, Guard, Query, QueryResponse};
-use arustio_types::{ErrorKind, FileId, FsPath, InodeId, Timestamp};
+use arustio_types::{ContentId, ErrorKind, FileId, FsPath, InodeId, Timestamp};
 
 use crate::world::World;
 
@@ -80,6 +82,40 @@ fn locate(world: &World, directory: InodeId) -> Result<String, ErrorKind> {
         QueryResponse::Rejected(rejection) => Err(rejection.kind),
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn a_writer_cannot_choose_a_content_id_of_another_mount() {
+    let mut world = populated(Limits::SERVER);
+    world.run("c1 mount /other mem://other");
+    world.run("c1 merge /other");
+    let victim = stat(&world, "/data/a").content_id().unwrap();
+    let chosen = format!("content={}", victim.get());
+    let written = write(&mut world, "/other/f", &chosen, "");
+    let content = written.content_id().unwrap();
+    assert_eq!(Some(content.mount()), written.mount);
+    assert_ne!(content, victim);
+    assert_eq!(content.in_mount(victim.mount()), victim);
+}
+
+#[test]
+fn mounting_fails_when_the_mount_id_would_not_fit_in_a_content_id() {
+    let mut world = populated(Limits::SERVER);
+    let stored = world.engine.get(Family::Meta, key::COUNTERS).unwrap();
+    let mut counters = Counters::decode(&stored.unwrap()).unwrap();
+    counters.mount = ContentId::MAX_MOUNT.get();
+    let mut batch = Batch::new();
+    batch.put(Family::Meta, key::COUNTERS, counters.encode());
+    // Without a stored hash, the next start computes it again.
+    batch.delete(Family::Meta, key::STATE_HASH);
+    world.engine.write(batch, Durability::Buffered).unwrap();
+    world.run("restart");
+    world.run("c1 mount /last mem://last");
+    world.run("c1 merge /last a=A");
+    let content = stat(&world, "/last/a").content_id().unwrap();
+    assert_eq!(content.mount(), ContentId::MAX_MOUNT);
+    let response = world.run("c1 mount /more mem://more");
+    assert!(response.contains("used all its mount ids"), "{response}");
 }
 
 #[test]

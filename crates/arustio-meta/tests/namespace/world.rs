@@ -434,7 +434,10 @@ impl World {
                 },
                 parents: args.flag("parents"),
                 write_id: self.write_id(args),
-                content: ContentId::new(self.last_id),
+                content: ContentId::new(
+                    args.value("content")
+                        .map_or(self.last_id, |raw| raw.parse().unwrap()),
+                ),
                 write_type: args.value("type").map(|text| text.parse().unwrap()),
                 block_size: None,
                 proofs,

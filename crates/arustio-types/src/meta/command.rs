@@ -373,8 +373,8 @@ pub struct BeginWrite {
     /// A random ID for this write attempt. It is stored in the object's metadata, so that a retry
     /// can distinguish its own object from another writer's (guarantee W2).
     pub write_id: WriteId,
-    /// The ID under which the new data is cached, which the writer generates before it caches the
-    /// first byte.
+    /// Random bits for the ID under which the new data is cached. The metadata service adds the
+    /// mount, and returns the result in [`WriteGrant::content`].
     pub content: ContentId,
     /// Whether the data goes to the store, the cache or both, or `None` to use the path's
     /// `write.type` setting.

@@ -59,6 +59,8 @@ fn render_status(status: &FileStatus) -> String {
     let mut text = match status.kind {
         FileKind::File => {
             let content = status.content_id().unwrap();
+            assert_eq!(Some(content.mount()), status.mount, "{}", status.path);
+            let content = content.in_mount(arustio_types::MountId::default());
             let is_writer_assigned = content.get() < 1_000;
             let content = if is_writer_assigned {
                 content.get().to_string()

@@ -10,7 +10,7 @@ use arustio_types::meta::command::{
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 use arustio_types::{
-    ContentId, FsPath, LogIndex, ObjectVersion, SessionId, Timestamp, UfsKey, WriteId,
+    ContentId, FsPath, LogIndex, MountId, ObjectVersion, SessionId, Timestamp, UfsKey, WriteId,
 };
 
 use super::directories::{path, rejection_outcome};
@@ -167,7 +167,7 @@ impl Client {
                     written_contents
                         .get(&content)
                         .copied()
-                        .unwrap_or(content.get()),
+                        .unwrap_or(content.in_mount(MountId::default()).get()),
                 )
             }
             _ => CallOutcome::NotFound,
@@ -471,7 +471,7 @@ impl Client {
     async fn sync_start(
         &self,
         dir: &FsPath,
-    ) -> Option<(LogIndex, arustio_types::InodeId, arustio_types::MountId)> {
+    ) -> Option<(LogIndex, arustio_types::InodeId, MountId)> {
         let query = Query::List {
             path: dir.clone(),
             after: None,
