@@ -29,6 +29,7 @@ mod query;
 mod response;
 mod status;
 mod sync;
+mod users;
 
 #[cfg(test)]
 mod golden_tests;
@@ -44,6 +45,7 @@ use prost::Message;
 use crate::meta::v1 as wire;
 
 pub use node::{decode_node_change, encode_node_change};
+pub use users::{decode_access, encode_access};
 
 /// Maximum number of queries or commands in one batched request, counting the first one and those
 /// in the request's `more` field.

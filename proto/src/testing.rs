@@ -5,6 +5,7 @@
 //! value trees would otherwise overflow the stack of a test thread.
 
 mod queries;
+mod users;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -505,6 +506,7 @@ fn session_command() -> impl Strategy<Value = Command> {
             client: arustio_types::ClientId::new(client),
             in_doubt_for: at_most
         }),
+        users::access_change().prop_map(Command::ChangeAccess),
         mount_spec().prop_map(Command::Mount),
         mount_spec().prop_map(Command::UpdateMount),
         (path(), any::<bool>()).prop_map(|(path, force)| Command::Unmount { path, force }),

@@ -15,7 +15,8 @@
 //!
 //! A backup contains all replicated state except what belongs to a running Raft group: its
 //! membership, its sessions with their recorded outcomes, and credentials. For credentials, it
-//! records only which mounts had one. See `restore` for how the remaining state is adjusted.
+//! records only which mounts had one. It does contain users, with the hashes of their tokens, and
+//! grants. See `restore` for how the remaining state is adjusted.
 
 pub(crate) mod frame;
 pub mod restore;
@@ -48,7 +49,7 @@ const SOFTWARE: &str = concat!("arustio ", env!("CARGO_PKG_VERSION"));
 
 /// The column families that a backup contains, each with its ID in the file format. These IDs must
 /// never change.
-pub(crate) const FAMILIES: [(u32, Family); 9] = [
+pub(crate) const FAMILIES: [(u32, Family); 10] = [
     (1, Family::Dentries),
     (2, Family::Inodes),
     (3, Family::Mounts),
@@ -58,6 +59,7 @@ pub(crate) const FAMILIES: [(u32, Family); 9] = [
     (8, Family::Nodes),
     (10, Family::Jobs),
     (11, Family::Meta),
+    (12, Family::Access),
 ];
 
 /// The keys of the `meta` column family that a backup includes.

@@ -58,6 +58,8 @@ pub enum Family {
     Sessions,
     /// Records of server-side jobs.
     Jobs,
+    /// Users, the index of their access tokens, and grants.
+    Access,
     /// Engine-wide metadata. In the state engine: the format version, applied position, ID counters
     /// and the cluster's logical clock. In the log engine: the Raft hard state, membership and
     /// member identity.
@@ -79,6 +81,7 @@ impl Family {
         Family::Nodes,
         Family::Sessions,
         Family::Jobs,
+        Family::Access,
         Family::Meta,
         Family::Log,
     ];
@@ -96,6 +99,7 @@ impl Family {
             Family::Nodes => "nodes",
             Family::Sessions => "sessions",
             Family::Jobs => "jobs",
+            Family::Access => "access",
             Family::Meta => "meta",
             Family::Log => "log",
         }

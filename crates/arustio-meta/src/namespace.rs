@@ -6,7 +6,8 @@
 //! and a command to changes and an outcome. `txn` provides typed access to the records, `resolve`
 //! resolves paths, and `dentry` maintains the log indexes that are used to detect stale listings.
 //! `pending_ops` tracks intents and effects and decides which commands must wait for them.
-//! `move_conflicts` decides which commands need not wait for a directory move.
+//! `move_conflicts` decides which commands need not wait for a directory move. `caller` and
+//! `authorize` enforce the grants that `users` stores.
 //!
 //! # Invariants
 //! - A command is atomic, and a rejection changes nothing except the caller's session. There are
@@ -22,7 +23,10 @@
 //! The namespace never accesses a store or reads a clock: listings and times arrive in the
 //! commands.
 
+mod access;
 mod apply;
+mod authorize;
+mod caller;
 mod credential;
 mod delete;
 mod dentry;
@@ -40,7 +44,7 @@ mod move_conflicts;
 mod nodes;
 mod parents;
 mod pending_ops;
-pub mod permission;
+mod permission;
 mod proof;
 mod query;
 mod removals;
@@ -52,6 +56,7 @@ mod state_hash;
 pub(crate) mod tree;
 pub(crate) mod txn;
 mod usage;
+mod users;
 mod verify;
 
 use std::path::Path;
@@ -72,9 +77,11 @@ use crate::mutation::Mutation;
 use crate::mutation::Mutations;
 use crate::state_machine::{Applied, FeatureLevel, Growth, LogEntry, ReplicatedTime, StateMachine};
 
+pub use access::SyncAccess;
 pub use state_hash::StateHash;
 pub use verify::{VerifyProblem, VerifyReport, verify as verify_engine};
 
+use caller::Caller;
 use limits::Limits;
 use query::QueryView;
 use txn::{Read, Txn};
@@ -209,6 +216,7 @@ impl Namespace {
             txn: Txn::new(&*self.engine).with_settings(self.has_settings),
             applied: self.applied,
             identity: self.identity,
+            caller: Caller::system(),
         }
     }
 

@@ -179,6 +179,15 @@ impl SyncTable {
         }
     }
 
+    /// Returns the directory of the lock that `ticket` holds, or `None` if it holds none.
+    pub fn locked_dir(&self, ticket: u64) -> Option<InodeId> {
+        self.inner
+            .lock()
+            .tickets
+            .get(&ticket)
+            .map(|target| target.dir)
+    }
+
     /// Marks the subdirectories in `below` as refreshed from the object store by a recursive sync,
     /// as if each had been synced individually. `ticket` identifies the lock of that sync. Must be
     /// called before [`Self::finish`].

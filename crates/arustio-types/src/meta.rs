@@ -16,6 +16,7 @@ pub mod query;
 pub mod setting;
 pub mod status;
 pub mod sync;
+pub mod users;
 
 pub use command::{Command, Outcome, Rejection, RequestContext};
 pub use guard::Guard;

@@ -170,6 +170,7 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             effect: effect.get(),
             error: error.clone(),
         }),
+        Command::ChangeAccess(change) => Kind::ChangeAccess(change.into()),
         Command::RegisterNode {
             instance,
             address,
@@ -288,6 +289,7 @@ impl TryFrom<wire::Command> for Command {
                 effect: EffectId::new(failed.effect),
                 error: text(failed.error, MAX_TEXT_LEN, "effect_failed.error")?,
             },
+            Kind::ChangeAccess(change) => Self::ChangeAccess(change.try_into()?),
             Kind::RegisterNode(register) => Self::RegisterNode {
                 instance: required_bits(register.instance, "register_node.instance")?,
                 address: text(register.address, MAX_TEXT_LEN, "register_node.address")?,

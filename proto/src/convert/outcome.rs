@@ -54,6 +54,7 @@ impl From<&Outcome> for wire::Outcome {
             Outcome::NodeRegistered(node) => {
                 Kind::NodeRegistered(wire::NodeRegistered { node: node.get() })
             }
+            Outcome::Denied(visible) => return Self::from(&**visible),
             Outcome::Rejected(rejection) => Kind::Rejected(rejection.into()),
             Outcome::NeedsSync { dir, name } => Kind::NeedsSync(wire::NeedsSync {
                 dir: dir.as_str().to_owned(),

@@ -69,6 +69,7 @@ impl From<&QueryResponse> for wire::QueryResult {
                 incarnation: incarnation.get(),
                 applied: applied.get(),
             }),
+            QueryResponse::Denied(visible) => return Self::from(&**visible),
             QueryResponse::Rejected(rejection) => Kind::Rejected(rejection.into()),
         };
         Self { kind: Some(kind) }

@@ -7,11 +7,12 @@
 //!
 //! The documentation of each item names the column families that it applies to.
 
+use arustio_types::meta::users::Grantee;
 use arustio_types::{InodeId, LogIndex, MountId, NodeId, SessionId, UfsKey};
 
 const RECORD: u8 = 0;
 /// The key prefix of all primary records, as opposed to index entries, in the `intents`, `effects`,
-/// `sessions`, `nodes` and `jobs` column families. In `jobs`, these records are unlinked trees
+/// `sessions`, `nodes`, `access` and `jobs` column families. In `jobs`, these records are unlinked trees
 /// awaiting garbage collection.
 pub const RECORDS: &[u8] = &[RECORD];
 const BY_KEY: u8 = 1;
@@ -21,6 +22,12 @@ const LOST_FILE: u8 = 3;
 const SESSION_OUTCOME: u8 = 1;
 const SESSION_NONCE: u8 = 2;
 const SESSION_EXPIRY: u8 = 3;
+const SESSION_COUNT: u8 = 4;
+
+const TOKEN: u8 = 1;
+const GRANTS: u8 = 2;
+/// The key prefix of the grants of all users and groups, in the `access` column family.
+pub const ALL_GRANTS: &[u8] = &[GRANTS];
 
 const NODE_INSTANCE: u8 = 1;
 
@@ -228,6 +235,11 @@ pub fn session_expiry(expires_at: u64, id: SessionId) -> Vec<u8> {
     )
 }
 
+/// Returns the key, in the `sessions` column family, of the number of sessions that `owner` has.
+pub fn session_count(owner: &str) -> Vec<u8> {
+    tagged(SESSION_COUNT, &[owner.as_bytes()])
+}
+
 /// A parsed key of the `sessions` column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionEntry {
@@ -240,6 +252,8 @@ pub enum SessionEntry {
     /// A key of the index of sessions by expiry. Holds the expiry, in milliseconds on the cluster's
     /// logical clock, and the session.
     Expiry(u64, SessionId),
+    /// The key of the number of sessions of one user.
+    Count,
 }
 
 /// Parses a key of the `sessions` column family. Returns `None` if it is malformed.
@@ -252,6 +266,46 @@ pub fn session_entry(key: &[u8]) -> Option<SessionEntry> {
         (SESSION_OUTCOME, 16) => SessionEntry::Outcome(SessionId::new(first?), second?),
         (SESSION_NONCE, 16) => SessionEntry::Nonce,
         (SESSION_EXPIRY, 16) => SessionEntry::Expiry(first?, SessionId::new(second?)),
+        (SESSION_COUNT, 1..) => SessionEntry::Count,
+        _ => return None,
+    })
+}
+
+/// Returns the key of a user's record in the `access` column family.
+pub fn user(name: &str) -> Vec<u8> {
+    tagged(RECORD, &[name.as_bytes()])
+}
+
+/// Returns the index key, in the `access` column family, that maps a token's ID to its user's name.
+pub fn token(id: u64) -> Vec<u8> {
+    tagged(TOKEN, &[&id.to_be_bytes()])
+}
+
+/// Returns the key of all grants of one user or group, in the `access` column family.
+pub fn grants(grantee: &Grantee) -> Vec<u8> {
+    let is_group = u8::from(matches!(grantee, Grantee::Group(_)));
+    tagged(GRANTS, &[&[is_group], grantee.name().as_bytes()])
+}
+
+/// A parsed key of the `access` column family.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AccessKey<'k> {
+    /// The record of the user with this name.
+    User(&'k str),
+    /// The index entry of the token with this ID.
+    Token(u64),
+    /// The grants of a user or group.
+    Grants(Grantee),
+}
+
+/// Parses a key of the `access` column family. Returns `None` if it is malformed.
+pub fn access_key(key: &[u8]) -> Option<AccessKey<'_>> {
+    let text = |name| std::str::from_utf8(name).ok();
+    Some(match key {
+        [RECORD, name @ ..] => AccessKey::User(text(name)?),
+        [TOKEN, id @ ..] if id.len() == 8 => AccessKey::Token(number(id)?),
+        [GRANTS, 0, name @ ..] => AccessKey::Grants(Grantee::User(text(name)?.to_owned())),
+        [GRANTS, 1, name @ ..] => AccessKey::Grants(Grantee::Group(text(name)?.to_owned())),
         _ => return None,
     })
 }

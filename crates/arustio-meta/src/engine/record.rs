@@ -11,6 +11,7 @@
 pub mod inode;
 pub mod mount;
 pub mod session;
+pub mod users;
 
 use arustio_proto::common::v1::Bits128;
 use arustio_proto::convert::ConvertError;
@@ -28,6 +29,7 @@ pub use inode::{
 };
 pub use mount::{NodeOverrides, NodeRecord};
 pub use session::{Counters, IdentityRecord, SessionRecord};
+pub use users::{GrantsRecord, UserEntry};
 
 /// The first byte of every record. Development versions wrote 1 to 4.
 const FORMAT: u8 = 5;

@@ -1,7 +1,7 @@
 //! Dumps every record as one line of JSON, readable by people and by programs.
 //!
 //! Each line has the record's family, its decoded key and its fields. The dump shows that
-//! credentials, session nonces and request outcomes exist, but never their contents.
+//! credentials, token hashes, session nonces and request outcomes exist, but never their contents.
 
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -14,10 +14,10 @@ use arustio_types::meta::setting::PathConf;
 use arustio_types::{Classify, ErrorKind, FsPath, ObjectVersion};
 use serde_json::{Map, Value, json};
 
-use crate::engine::key::JobEntry;
+use crate::engine::key::{AccessKey, JobEntry};
 use crate::engine::record::{
-    Counters, DentryRecord, DirRecord, FileRecord, IdentityRecord, InodeRecord, Loaded, NodeRecord,
-    Record, SessionRecord,
+    Counters, DentryRecord, DirRecord, FileRecord, GrantsRecord, IdentityRecord, InodeRecord,
+    Loaded, NodeRecord, Record, SessionRecord, UserEntry,
 };
 use crate::engine::{EngineError, Family, KvEngine, KvEngineExt as _, Scan, key};
 use crate::error::StateMachineError;
@@ -147,6 +147,7 @@ fn record_to_json(
         }
         Family::Nodes => node(record_key, value),
         Family::Sessions => session(record_key, value),
+        Family::Access => access(record_key, value),
         Family::Jobs => {
             let job = match key::job_entry(record_key).ok_or_else(malformed_key)? {
                 JobEntry::Garbage(root) => ("free a tree that no name leads to", root),
@@ -386,16 +387,52 @@ fn session(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> 
                     "expires_at": record.expires_at,
                     "closed": record.closed,
                     "first_unacked": record.first_unacked,
+                    "owner": record.owner,
+                    "written_mounts": Vec::from_iter(record.written_mounts.iter().map(|id| id.get())),
                 })
             }
             key::SessionEntry::Outcome(id, sequence) => {
                 json!({"session": id.get(), "outcome_of": sequence, "bytes": value.len()})
             }
+            key::SessionEntry::Count => json!({
+                "sessions_of": String::from_utf8_lossy(&record_key[1..]),
+                "count": key::number(value).ok_or_else(malformed_key)?,
+            }),
             key::SessionEntry::Nonce => {
                 json!({"nonce_of": key::number(value).ok_or_else(malformed_key)?})
             }
             key::SessionEntry::Expiry(record_key, id) => {
                 json!({"expiry_of": id.get(), "at": record_key})
+            }
+        },
+    )
+}
+
+fn access(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
+    Ok(
+        match key::access_key(record_key).ok_or_else(malformed_key)? {
+            AccessKey::User(_) => {
+                let UserEntry { user, created_at } = UserEntry::decode(value)?;
+                let tokens = user.tokens.iter();
+                let tokens = tokens.map(
+                    |token| json!({"id": token.id, "expires": token.expires.map(|at| at.millis())}),
+                );
+                json!({
+                    "user": user.name,
+                    "admin": user.admin,
+                    "groups": user.groups,
+                    "tokens": Vec::from_iter(tokens),
+                    "created_at": created_at.get(),
+                })
+            }
+            AccessKey::Token(id) => {
+                json!({"token": id, "index_of": String::from_utf8_lossy(value)})
+            }
+            AccessKey::Grants(grantee) => {
+                let grants = GrantsRecord::decode(value)?.0.into_iter();
+                let grants = grants
+                    .map(|(id, access)| json!({"mount": id.get(), "access": access.to_string()}));
+                json!({"grantee": grantee.to_string(), "grants": Vec::from_iter(grants)})
             }
         },
     )

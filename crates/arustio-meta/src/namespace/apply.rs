@@ -1,10 +1,11 @@
-//! Applies one committed command: admits it, dispatches it and records its outcome. The rules
+//! Applies one committed command: authorizes and admits it, dispatches it and records its outcome. The rules
 //! themselves are in the other modules.
 
 use arustio_types::meta::RequestContext;
 use arustio_types::meta::command::{Command, Outcome};
 use arustio_types::{Incarnation, LogIndex};
 
+use super::caller::Caller;
 use super::delete::DeleteArgs;
 use super::directory::MkdirArgs;
 use super::limits::Limits;
@@ -12,8 +13,8 @@ use super::rename::RenameArgs;
 use super::session::Admission;
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::{
-    delete, directory, effect, guard, inode, intent, merge, mount_table, nodes, pending_ops,
-    removals, rename, session, settings, tree,
+    authorize, delete, directory, effect, guard, inode, intent, merge, mount_table, nodes,
+    pending_ops, removals, rename, session, settings, tree, users,
 };
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::Growth;
@@ -29,7 +30,11 @@ pub(crate) fn apply(
     request: &RequestContext,
     command: &Command,
 ) -> Read<Outcome> {
-    let record = match session::admit(txn, time, request.id, command)? {
+    let caller = Caller::identify(txn, &request.principal)?;
+    if let Some(denial) = authorize::denial_by_role(&caller, command) {
+        return Ok(denial);
+    }
+    let record = match session::admit(txn, &caller, time, request.id, command)? {
         Admission::Respond(outcome) => return Ok(*outcome),
         Admission::Apply { record } => record,
     };
@@ -49,7 +54,7 @@ pub(crate) fn apply(
         limits,
         mutations,
     };
-    let outcome = session::truncate_message(apply_atomically(txn, &ctx, command)?);
+    let outcome = session::truncate_message(apply_atomically(txn, &ctx, &caller, command)?);
     if record && !mutations.has(Mutation::DropSessions) {
         session::record(txn, request.id, &outcome);
     }
@@ -90,6 +95,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::UndoRename { .. }
         | Command::DropRename { .. }
         | Command::EffectFailed { .. }
+        | Command::ChangeAccess(_)
         | Command::RegisterNode { .. }
         | Command::ChangeNode { .. } => Growth::None,
     }
@@ -97,9 +103,14 @@ pub(crate) fn growth(command: &Command) -> Growth {
 
 /// Runs a command under a savepoint and rolls its changes back if it aborts, unless the abort is
 /// `RespondKeepingChanges`.
-fn apply_atomically(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Read<Outcome> {
+fn apply_atomically(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    caller: &Caller,
+    command: &Command,
+) -> Read<Outcome> {
     txn.savepoint();
-    match dispatch(txn, ctx, command) {
+    match dispatch(txn, ctx, caller, command) {
         Ok(outcome) => Ok(outcome),
         Err(CommandAbort::Respond(outcome)) => {
             txn.rollback();
@@ -110,18 +121,26 @@ fn apply_atomically(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Read
     }
 }
 
-fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome> {
-    if let Some(rejection) = guard::first_failure(txn, command.guards())? {
-        return Err(rejection.into());
+fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command) -> Step<Outcome> {
+    if let Some((rejection, hidden)) = guard::first_failure(txn, caller, command.guards())? {
+        return Err(authorize::reject(rejection, hidden));
+    }
+    if let Some(mount) = authorize::check_target(txn, ctx, caller, command)? {
+        session::record_write(txn, ctx.session, mount)?;
     }
     match command {
-        Command::OpenSession { nonce, ttl } => session::open(txn, ctx.time, *nonce, *ttl),
+        Command::OpenSession { nonce, ttl } => session::open(txn, caller, ctx.time, *nonce, *ttl),
         Command::KeepSession => session::renew(txn, ctx.time, ctx.session),
         Command::CloseSession => session::close(txn, ctx.session),
         Command::RevokeSessions {
             client,
             in_doubt_for: at_most,
-        } => session::revoke(txn, *client, pending_ops::in_doubt_deadline(ctx, *at_most)),
+        } => session::revoke(
+            txn,
+            caller,
+            *client,
+            pending_ops::in_doubt_deadline(ctx, *at_most),
+        ),
         Command::Mount(spec) => mount_table::mount(txn, ctx, spec),
         Command::UpdateMount(spec) => mount_table::update(txn, spec),
         Command::Unmount { path, force } => mount_table::unmount(txn, ctx, path, *force),
@@ -213,6 +232,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
         Command::UndoRename { effect } => effect::undo(txn, ctx, *effect),
         Command::DropRename { effect, report } => effect::drop_rename(txn, ctx, *effect, *report),
         Command::EffectFailed { effect, error } => effect::record_failure(txn, ctx, *effect, error),
+        Command::ChangeAccess(change) => users::change(txn, ctx, change),
         Command::RegisterNode {
             instance,
             address,

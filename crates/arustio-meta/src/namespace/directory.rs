@@ -135,7 +135,8 @@ pub(crate) fn keep_parent(
     record_marker_effect(txn, ctx, mount_ctx, &parent, write_id).map(Some)
 }
 
-fn mkdir_outcome(
+/// Returns the outcome of a `Mkdir` command for the directory `resolved`.
+pub(crate) fn mkdir_outcome(
     txn: &Txn<'_>,
     ctx: &Context,
     resolved: &ResolvedPath,

@@ -6,17 +6,26 @@
 use arustio_types::ErrorKind;
 use arustio_types::meta::{Guard, Rejection};
 
-use super::resolve::{self, Resolution};
+use super::caller::{Caller, Lookup};
+use super::resolve::Resolution;
 use super::txn::{Read, Txn};
 
 /// Checks a request's guards, each of which requires that a path still resolves to a given ID.
-/// Returns a `Moved` error for the first that fails, or `None` if all hold.
-pub(crate) fn first_failure(txn: &Txn<'_>, guards: &[Guard]) -> Read<Option<Rejection>> {
+/// Returns a `Moved` error for the first that fails, and whether its path is hidden from the
+/// caller. Returns `None` if all hold.
+pub(crate) fn first_failure(
+    txn: &Txn<'_>,
+    caller: &Caller,
+    guards: &[Guard],
+) -> Read<Option<(Rejection, bool)>> {
     for Guard { path, id } in guards {
-        let found = resolve::find(txn, path)?;
-        if !matches!(found, Resolution::Exists(resolved) if resolved.file_id() == *id) {
+        let Lookup { resolution, hidden } = caller.find(txn, path)?;
+        if !matches!(resolution, Resolution::Exists(resolved) if resolved.file_id() == *id) {
             let message = format!("the path no longer resolves to id {id}; look it up again");
-            return Ok(Some(Rejection::on(ErrorKind::Moved, path, message)));
+            return Ok(Some((
+                Rejection::on(ErrorKind::Moved, path, message),
+                hidden,
+            )));
         }
     }
     Ok(None)

@@ -3,7 +3,7 @@
 //! A page is read in two passes, first the directory entries and then their inode records, and each
 //! pass fills one buffer. What the entries have in common is resolved once, for the directory. An
 //! entry is resolved individually only if it is a mount point, is a directory whose objects are
-//! still being moved, or may have its own settings.
+//! still being moved, may have its own settings, or is in a masked directory (see `caller`).
 
 use std::ops::Range;
 
@@ -13,48 +13,52 @@ use arustio_types::meta::query::{MAX_LIST_ENTRIES, Page};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::status::{Content, FileKind, FileStatus, Persistence};
 use arustio_types::path::InvalidPath;
-use arustio_types::{ContentId, FileId, FsPath, InodeId, Timestamp};
+use arustio_types::{ContentId, FileId, InodeId, Timestamp};
 
-use super::query::{QueryView, absent_response};
-use super::resolve::{self, Resolution, ResolvedPath};
+use super::query::QueryView;
+use super::resolve::{self, ResolvedPath};
 use super::txn::Read;
 use super::{inode, settings};
 use crate::engine::record::inode::StoredInode;
 use crate::engine::record::{self, DentryRecord, InodeRecord, Record as _};
 use crate::error::StateMachineError;
 
-/// Returns one page of the listing of `path`: up to `limit` entries whose names sort after `after`.
+/// Returns one page of the listing of `resolved`: up to `limit` entries that the caller sees and
+/// whose names sort after `after`.
 pub(super) fn page(
     view: &QueryView<'_>,
-    path: &FsPath,
+    resolved: ResolvedPath,
     after: Option<&str>,
     limit: usize,
 ) -> Read<QueryResponse> {
-    let resolved = match resolve::find(&view.txn, path)? {
-        Resolution::Exists(resolved) if resolved.dir().is_some() => resolved,
-        Resolution::MissingPath(missing) => return absent_response(view, &missing),
-        Resolution::Exists(file) | Resolution::Blocked(file) => {
-            return Ok(QueryResponse::Rejected(resolve::not_a_directory(
-                path, &file,
-            )));
-        }
-    };
+    if resolved.dir().is_none() {
+        let rejection = resolve::not_a_directory(&resolved.path, &resolved);
+        return Ok(QueryResponse::Rejected(rejection));
+    }
     let limit = limit.clamp(1, MAX_LIST_ENTRIES);
-    let names = PageNames::read(view, resolved.id, after, limit)?;
-    let records = PageRecords::read(view, &names)?;
     let dir = ListedDir::new(view, resolved)?;
+    let mut names = PageNames::read(view, &dir.resolved, after, limit)?;
     let mut entries = Entries::with_capacity(dir.shared(), names.rows.len());
     let mut stored = StoredInode::default();
-    for (index, row) in names.rows.iter().enumerate() {
-        let name = names.text.get(row.name.clone()).unwrap_or_default();
-        record::decode_into::<InodeRecord>(&mut stored, records.get(index))?;
-        dir.push(&mut entries, name, &row.entry, &stored)?;
-    }
-    let last = names.rows.last().filter(|_| names.rows.len() == limit);
-    let next = last.and_then(|last| names.text.get(last.name.clone()));
+    // Each hidden entry is replaced, so that neither the page's length nor its cursor reveals it.
+    let next = loop {
+        let records = PageRecords::read(view, &names)?;
+        let mut hidden = 0;
+        for (index, row) in names.rows.iter().enumerate() {
+            let name = names.text.get(row.name.clone()).unwrap_or_default();
+            record::decode_into::<InodeRecord>(&mut stored, records.get(index))?;
+            hidden += usize::from(!dir.push(&mut entries, name, &row.entry, &stored)?);
+        }
+        match names.next {
+            Some(last) if hidden > 0 => {
+                names = PageNames::read(view, &dir.resolved, Some(&last), hidden)?;
+            }
+            next => break next,
+        }
+    };
     Ok(QueryResponse::Page(Page {
         entries,
-        next: next.map(str::to_owned),
+        next,
         position: view.applied.position.index,
         dir: dir.status,
     }))
@@ -65,6 +69,8 @@ pub(super) fn page(
 struct PageNames {
     text: String,
     rows: Vec<NameRow>,
+    /// The last name, if the page is full.
+    next: Option<String>,
 }
 
 #[derive(Debug)]
@@ -74,17 +80,36 @@ struct NameRow {
 }
 
 impl PageNames {
-    fn read(view: &QueryView<'_>, dir: InodeId, after: Option<&str>, limit: usize) -> Read<Self> {
+    fn read(
+        view: &QueryView<'_>,
+        dir: &ResolvedPath,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Read<Self> {
+        let QueryView { txn, caller, .. } = view;
         // Names never contain NUL, so appending one gives the smallest key after `after`.
         let start = after.map_or_else(String::new, |name| format!("{name}\0"));
         let mut names = Self::default();
-        view.txn
-            .each_name(dir, &start, None, limit, &mut |name, entry| {
-                let from = names.text.len();
-                names.text.push_str(name);
-                let name = from..names.text.len();
-                names.rows.push(NameRow { name, entry });
-            })?;
+        let mut push = |name: &str, entry| {
+            let from = names.text.len();
+            names.text.push_str(name);
+            if names.rows.len() + 1 == limit {
+                names.next = Some(name.to_owned());
+            }
+            let name = from..names.text.len();
+            names.rows.push(NameRow { name, entry });
+        };
+        if caller.is_masked(dir) {
+            for (name, entry) in caller
+                .masked_entries(txn, dir, &start)?
+                .into_iter()
+                .take(limit)
+            {
+                push(&name, entry);
+            }
+        } else {
+            txn.each_name(dir.id, &start, None, limit, &mut push)?;
+        }
         Ok(names)
     }
 }
@@ -132,6 +157,7 @@ struct ListedDir<'v> {
     /// Whether any path under the directory has settings, in which case each entry's settings must
     /// be looked up.
     has_settings_below: bool,
+    is_masked: bool,
 }
 
 impl<'v> ListedDir<'v> {
@@ -139,6 +165,7 @@ impl<'v> ListedDir<'v> {
         let conf = settings::effective(&view.txn, &resolved.path)?;
         Ok(Self {
             has_settings_below: settings::any_below(&view.txn, &resolved.path)?,
+            is_masked: view.caller.is_masked(&resolved),
             status: inode::status(&resolved, &conf, view.identity.incarnation),
             view,
             resolved,
@@ -154,25 +181,27 @@ impl<'v> ListedDir<'v> {
         SharedEntryFields::new(&self.status, prefix.unwrap_or_default(), derivation)
     }
 
+    /// Appends an entry. Returns `false` instead if it is hidden from the caller.
     fn push(
         &self,
         entries: &mut Entries,
         name: &str,
         dentry: &DentryRecord,
         stored: &StoredInode,
-    ) -> Read<()> {
+    ) -> Read<bool> {
         if !resolve::has_path(&self.resolved.path, name) {
-            return Ok(());
+            return Ok(true);
         }
         let dir = stored.dir.as_ref();
         let needs_resolving = dir.is_some_and(|dir| dir.mount.is_some() || dir.origin.is_some());
-        if self.has_settings_below || needs_resolving {
+        if self.has_settings_below || self.is_masked || needs_resolving {
             let record = InodeRecord::from_message(stored.clone());
             let record = record.map_err(record::corrupt::<InodeRecord>)?;
             return self.push_resolved(entries, name, dentry, record);
         }
         let entry = self.entry(name, dentry, stored)?;
-        entries.push(&entry).map_err(invalid_name)
+        entries.push(&entry).map_err(invalid_name)?;
+        Ok(true)
     }
 
     /// Builds a listing entry that inherits its mount, key prefix and settings from the directory.
@@ -236,9 +265,12 @@ impl<'v> ListedDir<'v> {
         name: &str,
         dentry: &DentryRecord,
         record: InodeRecord,
-    ) -> Read<()> {
+    ) -> Read<bool> {
         let txn = &self.view.txn;
         let resolved = resolve::resolve_entry(txn, &self.resolved, name, dentry, record)?;
+        let Some(resolved) = self.view.caller.visible(txn, Some(resolved))? else {
+            return Ok(false);
+        };
         let conf = if self.has_settings_below {
             settings::own(txn, &resolved.path)?.inherit_from(&self.conf)
         } else {
@@ -246,7 +278,8 @@ impl<'v> ListedDir<'v> {
         };
         let status = inode::status(&resolved, &conf, self.view.identity.incarnation);
         let entry = Entry::from_status(&status, entries.shared());
-        entries.push(&entry).map_err(invalid_name)
+        entries.push(&entry).map_err(invalid_name)?;
+        Ok(true)
     }
 }
 

@@ -219,14 +219,18 @@ fn entries_in_range(
             known.insert(name.to_owned(), entry);
         }
     }
-    let names = txn.names(dir.id, &range.from, range.to.as_deref(), limit + 1)?;
-    for (index, (name, entry)) in names.into_iter().enumerate() {
-        if index == limit {
+    let mut names = txn.names(dir.id, &range.from, range.to.as_deref(), limit + 1)?;
+    if names.len() > limit {
+        // The caller gets the name at which the range ends, and may not see a nested mount (A5).
+        while let Some((name, entry)) = names.pop() {
             covered.to = Some(name);
-            break;
+            let inode = txn.linked_inode(entry.child)?;
+            if names.len() <= 1 || !matches!(inode, InodeRecord::Dir(dir) if dir.mount.is_some()) {
+                break;
+            }
         }
-        known.insert(name, entry);
     }
+    known.extend(names);
     known.retain(|name, entry| {
         covered.contains(&child_key(name, entry.kind)) && resolve::has_path(&dir.path, name)
     });
@@ -470,6 +474,10 @@ impl MergeState<'_> {
     ) -> Read<()> {
         let Some(version) = marker else { return Ok(()) };
         let mut record = dentry::dir_record(txn, entry.child)?;
+        // A nested mount point belongs to its own mount, not to the listed store.
+        if record.mount.is_some() {
+            return Ok(());
+        }
         let known = record.marker.as_ref();
         if let Some(known) = known.filter(|known| known.version == version)
             && self.key_matches_path(name, entry.kind, known.key.as_ref())?

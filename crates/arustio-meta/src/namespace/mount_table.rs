@@ -8,7 +8,7 @@ use arustio_types::{ContentId, ErrorKind, FsPath, InodeId, MountId};
 
 use super::resolve::{self, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{credential, dentry, directory, inode, pending_ops, settings, tree};
+use super::{credential, dentry, directory, inode, pending_ops, settings, tree, users};
 use crate::engine::record::{DirRecord, InodeRecord, Loaded};
 use crate::engine::{Family, key};
 
@@ -105,6 +105,8 @@ fn mount_point(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Resolved
         Err(missing) => {
             if let Some(mount_ctx) = &missing.dir.mount_ctx {
                 pending_ops::await_name(txn, ctx, mount_ctx, path)?;
+                // Undoing a pending move from under `path` would put a file into the new mount.
+                pending_ops::await_below(txn, ctx, mount_ctx, path)?;
             }
             let count = missing.names.len();
             let mut made = directory::create_missing(txn, ctx, &missing, count, &Loaded::None)?;
@@ -250,6 +252,7 @@ pub(crate) fn unmount(
     let abandoned = abandon(txn, path, &entry, force)?;
     txn.delete(Family::Mounts, key::mount(entry.id));
     credential::delete(txn, entry.id);
+    users::delete_grants_on(txn, entry.id)?;
     settings::delete_below(txn, path)?;
     empty_mount_point(txn, ctx, path)?;
     Ok(Outcome::Unmounted {

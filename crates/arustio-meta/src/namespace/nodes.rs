@@ -43,6 +43,13 @@ pub(crate) fn register(
     let known = txn.get_u64(Family::Nodes, &key::node_instance(instance))?;
     let id = NodeId::new(match known {
         Some(id) => id,
+        None if txn.keys(Family::Nodes, key::RECORDS, MAX_NODES)?.len() == MAX_NODES => {
+            let message = format!(
+                "the limit of {MAX_NODES} block nodes has been reached; reuse the data directory \
+                 of a registered node"
+            );
+            return Err(Rejection::new(ErrorKind::NoSpace, message).into());
+        }
         None => txn.next_id(|next| &mut next.node)?,
     });
     let before: Option<NodeRecord> = txn.get(Family::Nodes, &key::node(id))?;

@@ -4,9 +4,11 @@
 //! Deleting a tree removes only the entry of its root and leaves all pointers in place. A walk
 //! therefore checks each pointer against the entry that it names.
 
+use std::collections::BTreeMap;
+
 use arustio_types::meta::Rejection;
 use arustio_types::path::MAX_PATH;
-use arustio_types::{ErrorKind, FsPath, InodeId};
+use arustio_types::{ErrorKind, FsPath, InodeId, MountId};
 
 use super::txn::{Read, Txn};
 use crate::engine::record::{InodeRecord, Parent};
@@ -21,8 +23,7 @@ pub(crate) fn path_of(txn: &Txn<'_>, directory: InodeId) -> Read<Result<FsPath, 
     let (mut current, mut names, mut path_bytes) = (directory, Vec::new(), 0);
     while current != root && path_bytes <= MAX_PATH {
         let Some(parent) = linked_parent(txn, current)? else {
-            let message = format!("no directory with inode {directory} exists");
-            return Ok(Err(Rejection::new(ErrorKind::NotFound, message)));
+            return Ok(Err(no_such_directory(directory)));
         };
         path_bytes += 1 + parent.name.len();
         names.push(parent.name);
@@ -36,6 +37,40 @@ pub(crate) fn path_of(txn: &Txn<'_>, directory: InodeId) -> Read<Result<FsPath, 
         );
         Rejection::new(ErrorKind::InvalidPath, message)
     }))
+}
+
+/// Returns the rejection for an inode that is not a directory in the namespace.
+pub(crate) fn no_such_directory(directory: InodeId) -> Rejection {
+    let message = format!("no directory with inode {directory} exists");
+    Rejection::new(ErrorKind::NotFound, message)
+}
+
+/// Returns the mount that contains a directory, by following its parent pointers to a mount point.
+/// `known` caches the result for every directory on the way, for further calls.
+pub(crate) fn mount_of(
+    txn: &Txn<'_>,
+    directory: InodeId,
+    known: &mut BTreeMap<InodeId, Option<MountId>>,
+) -> Read<Option<MountId>> {
+    let (mut current, mut visited) = (directory, Vec::new());
+    let mount = loop {
+        if let Some(mount) = known.get(&current) {
+            break *mount;
+        }
+        visited.push(current);
+        if let Some(InodeRecord::Dir(dir)) = txn.inode(current)?
+            && let Some(mount) = dir.mount
+        {
+            // The root of an unmounted tree keeps its mount ID until it is freed.
+            break txn.mount(mount)?.map(|entry| entry.id);
+        }
+        match linked_parent(txn, current)? {
+            Some(parent) if visited.len() <= MAX_PATH => current = parent.dir,
+            _ => break None,
+        }
+    };
+    known.extend(visited.into_iter().map(|dir| (dir, mount)));
+    Ok(mount)
 }
 
 /// Returns a directory's parent pointer, which consists of its parent and its name there. Returns

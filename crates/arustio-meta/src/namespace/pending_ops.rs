@@ -10,7 +10,7 @@ use std::time::Duration;
 use arustio_types::meta::command::{Outcome, PendingOn, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
-use arustio_types::{EffectId, FsPath, IntentId, MountId, SessionId, UfsKey};
+use arustio_types::{EffectId, FsPath, InodeId, IntentId, MountId, SessionId, UfsKey};
 
 use super::resolve::MountContext;
 use super::session;
@@ -188,6 +188,23 @@ pub(crate) fn enclosing_tree_effect(
         }
     }
     Ok(None)
+}
+
+/// Returns `true` if a pending effect on `mount` deletes the detached tree at `root`, whose objects
+/// have the key prefix `prefix`.
+pub(crate) fn deletes_tree(
+    txn: &Txn<'_>,
+    mount: MountId,
+    prefix: &UfsKey,
+    root: InodeId,
+) -> Read<bool> {
+    // Operations on the same prefix wait for each other, so there is at most one.
+    let index = key::tree_ops_on_prefix(mount, prefix.as_str());
+    let Some(id) = first_id(txn, Family::Effects, &index)? else {
+        return Ok(false);
+    };
+    let kind = txn.effect(EffectId::new(id))?.map(|effect| effect.kind);
+    Ok(matches!(kind, Some(EffectKind::DeleteTree { root: found, .. }) if found == root))
 }
 
 /// Returns an unfinished write or store operation on any object key under `dir`, including the

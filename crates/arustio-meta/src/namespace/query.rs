@@ -2,61 +2,84 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::ops::ControlFlow;
 
+use arustio_types::access::Permissions;
 use arustio_types::meta::Freshness;
 use arustio_types::meta::command::{PendingOp, Rejection};
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::query::{Absent, DetachedFile, MAX_PAGE, Query, QueryResponse, UsagePart};
-use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source};
+use arustio_types::meta::setting::PathConf;
+use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source, UfsKey};
 
+use super::caller::{Caller, admins_only};
 use super::detached::DetachedTree;
 use super::proof::first_missing;
 use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{Read, Txn};
-use super::{effect, guard, inode, listing, mount_table, nodes, parents, settings, tree, usage};
-use crate::engine::record::{IdentityRecord, InodeRecord, Record};
+use super::{
+    effect, guard, inode, listing, mount_table, nodes, parents, pending_ops, settings, tree, usage,
+};
+use crate::engine::record::{IdentityRecord, InodeRecord, Record as _};
 use crate::engine::{Family, key};
 use crate::state_machine::Applied;
 
-/// A read-only view of the state for one query: the records, the applied position and the cluster
-/// identity.
+/// The maximum number of pending operations that one query reads. If too many belong to mounts of
+/// other users, the page is short or empty, and has a cursor.
+const MAX_SCANNED_PENDING: usize = 10 * MAX_PAGE;
+
+/// A read-only view of the state for one query: the records, the applied position, the cluster
+/// identity and the caller.
 #[derive(Debug)]
 pub(crate) struct QueryView<'e> {
     pub(crate) txn: Txn<'e>,
     pub(crate) applied: Applied,
     pub(crate) identity: IdentityRecord,
+    pub(crate) caller: Caller,
 }
 
-/// Checks a query's guards (preconditions on its paths), runs it and returns its response.
+/// Checks the caller's access and the query's guards (preconditions on its paths), runs the query
+/// and returns its response.
+///
+/// The match has no default, so a new query does not compile until it states who may see what.
 pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> {
+    let QueryView { txn, caller, .. } = view;
+    if let Some(rejection) = caller.role_rejection(matches!(query, Query::Identity)) {
+        return Ok(QueryResponse::Rejected(rejection).denied());
+    }
     if let Query::Stat { guards, .. } | Query::List { guards, .. } = query
-        && let Some(rejection) = guard::first_failure(&view.txn, guards)?
+        && let Some((rejection, hidden)) = guard::first_failure(txn, caller, guards)?
     {
-        return Ok(QueryResponse::Rejected(rejection));
+        return Ok(denied_if(hidden, QueryResponse::Rejected(rejection)));
     }
     match query {
-        Query::Stat { path, .. } => stat(view, path),
+        Query::Stat { path, .. } => on_path(view, path, |found| status_response(view, found)),
         Query::List {
             path, after, limit, ..
-        } => listing::page(view, path, after.as_deref(), *limit),
-        Query::Locate { directory } => match parents::path_of(&view.txn, *directory)? {
-            Ok(path) => stat(view, &path),
-            Err(rejection) => Ok(QueryResponse::Rejected(rejection)),
-        },
-        Query::Mounts => Ok(QueryResponse::Mounts(mount_table::list(&view.txn)?)),
-        Query::OpenMount { mount } => open_mount(view, *mount),
-        Query::Conf { path } => Ok(QueryResponse::Conf {
-            own: settings::own(&view.txn, path)?,
-            effective: settings::effective(&view.txn, path)?,
-            origins: settings::origins(&view.txn, path)?,
+        } => on_path(view, path, |found| {
+            listing::page(view, found, after.as_deref(), *limit)
         }),
+        Query::Usage { path, after } => on_path(view, path, |found| {
+            Ok(QueryResponse::Usage(UsagePart {
+                position: view.applied.position.index,
+                ..usage::count_part(txn, caller, found, after.as_ref())?
+            }))
+        }),
+        Query::Locate { directory } => locate(view, *directory),
+        Query::Mounts => {
+            let mut mounts = mount_table::list(txn)?;
+            mounts.retain(|mount| caller.can_see(mount.id));
+            Ok(QueryResponse::Mounts(mounts))
+        }
+        Query::OpenMount { mount } => open_mount(view, *mount),
+        Query::Conf { path } => conf(view, path),
         Query::Pending { after, limit } => list_pending(view, *after, *limit),
         Query::Detached { root, after, limit } => list_detached(view, *root, *after, *limit),
-        Query::Usage { path, after } => usage(view, path, after.as_ref()),
-        Query::Nodes => Ok(QueryResponse::Nodes(nodes::entries(&view.txn)?)),
-        Query::ClusterView => Ok(QueryResponse::ClusterView(nodes::view(&view.txn)?)),
+        Query::Nodes if caller.is_admin() => Ok(QueryResponse::Nodes(nodes::entries(txn)?)),
+        Query::Nodes => Ok(QueryResponse::Rejected(admins_only("list block nodes")).denied()),
+        Query::ClusterView => Ok(QueryResponse::ClusterView(nodes::view(txn)?)),
         Query::Identity => Ok(QueryResponse::Identity {
             cluster: view.identity.cluster,
             incarnation: view.identity.incarnation,
@@ -72,18 +95,19 @@ pub(crate) fn query_batch(view: &QueryView<'_>, queries: &[Query]) -> Read<Vec<Q
     let respond = |request: &Query| {
         if let Query::Stat { path, guards } = request
             && guards.is_empty()
+            && view.caller.role_rejection(false).is_none()
             && let (Some(parent), Some(name)) = (path.parent(), path.name())
         {
             let dir = match dirs.entry(parent) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
-                    let dir = resolve::find(&view.txn, entry.key())?;
-                    entry.insert(dir)
+                    let dir = view.caller.find(&view.txn, entry.key())?;
+                    entry.insert(dir.resolution)
                 }
             };
             if let Resolution::Exists(dir) = dir
                 && dir.dir().is_some()
-                && let Some(resolved) = resolve::child(&view.txn, dir, name)?
+                && let Some(resolved) = view.caller.child(&view.txn, dir, name)?
             {
                 return status_response(view, resolved);
             }
@@ -93,12 +117,83 @@ pub(crate) fn query_batch(view: &QueryView<'_>, queries: &[Query]) -> Read<Vec<Q
     queries.iter().map(respond).collect()
 }
 
-fn stat(view: &QueryView<'_>, path: &FsPath) -> Read<QueryResponse> {
-    Ok(match resolve::find(&view.txn, path)? {
-        Resolution::Exists(resolved) => status_response(view, resolved)?,
-        Resolution::MissingPath(missing) => absent_response(view, &missing)?,
-        Resolution::Blocked(file) => QueryResponse::Rejected(resolve::not_a_directory(path, &file)),
-    })
+fn denied_if(hidden: bool, response: QueryResponse) -> QueryResponse {
+    if hidden { response.denied() } else { response }
+}
+
+/// Resolves `path` as the caller sees it. Returns the response of `respond` if it exists.
+fn on_path(
+    view: &QueryView<'_>,
+    path: &FsPath,
+    respond: impl FnOnce(ResolvedPath) -> Read<QueryResponse>,
+) -> Read<QueryResponse> {
+    let lookup = view.caller.find(&view.txn, path)?;
+    let missing = match lookup.resolution {
+        Resolution::Exists(resolved) => return respond(resolved),
+        Resolution::Blocked(file) => {
+            return Ok(QueryResponse::Rejected(resolve::not_a_directory(
+                path, &file,
+            )));
+        }
+        Resolution::MissingPath(missing) => missing,
+    };
+    let conf = if hides_settings(view, &missing, lookup.hidden) {
+        settings::effective(&view.txn, &missing.dir.path)?
+    } else {
+        settings::effective(&view.txn, &first_missing(&missing)?)?
+    };
+    let absent = QueryResponse::Absent(Absent {
+        dir: missing.dir.path.clone(),
+        dir_inode: missing.dir.id,
+        mount: missing.dir.mount_ctx.as_ref().map(MountContext::id),
+        name: missing.name().to_owned(),
+        position: view.applied.position.index,
+        interval: conf.effective_sync_interval(),
+    });
+    Ok(denied_if(lookup.hidden, absent))
+}
+
+/// Returns whether the caller may see only the settings that a missing path inherits from its
+/// deepest existing directory.
+fn hides_settings(view: &QueryView<'_>, missing: &MissingPath, hidden: bool) -> bool {
+    hidden || view.caller.is_masked(&missing.dir)
+}
+
+fn conf(view: &QueryView<'_>, path: &FsPath) -> Read<QueryResponse> {
+    let txn = &view.txn;
+    let (mut own, mut source, mut hidden) = (settings::own(txn, path)?, path.clone(), false);
+    if !view.caller.is_admin() {
+        let lookup = view.caller.find(txn, path)?;
+        if let Resolution::MissingPath(missing) = lookup.resolution
+            && hides_settings(view, &missing, lookup.hidden)
+        {
+            (own, source, hidden) = (PathConf::default(), missing.dir.path, lookup.hidden);
+        }
+    }
+    let conf = QueryResponse::Conf {
+        own,
+        effective: settings::effective(txn, &source)?,
+        origins: settings::origins(txn, &source)?,
+    };
+    Ok(denied_if(hidden, conf))
+}
+
+fn locate(view: &QueryView<'_>, directory: InodeId) -> Read<QueryResponse> {
+    let QueryView { txn, caller, .. } = view;
+    let hidden = || QueryResponse::Rejected(parents::no_such_directory(directory)).denied();
+    match parents::path_of(txn, directory)? {
+        Ok(path) => match caller.find(txn, &path)?.resolution {
+            Resolution::Exists(resolved) => status_response(view, resolved),
+            Resolution::MissingPath(_) | Resolution::Blocked(_) => Ok(hidden()),
+        },
+        Err(rejection) if rejection.kind == ErrorKind::NotFound || caller.is_admin() => {
+            Ok(QueryResponse::Rejected(rejection))
+        }
+        Err(too_long) => match parents::mount_of(txn, directory, &mut BTreeMap::new())? {
+            Some(mount) if caller.can_see(mount) => Ok(QueryResponse::Rejected(too_long)),
+            _ => Ok(hidden()),
+        },
+    }
 }
 
 fn status_response(view: &QueryView<'_>, resolved: ResolvedPath) -> Read<QueryResponse> {
@@ -117,29 +212,6 @@ fn status_response(view: &QueryView<'_>, resolved: ResolvedPath) -> Read<QueryRe
     Ok(QueryResponse::Status(status))
 }
 
-fn usage(view: &QueryView<'_>, path: &FsPath, after: Option<&FsPath>) -> Read<QueryResponse> {
-    Ok(match resolve::find(&view.txn, path)? {
-        Resolution::Exists(resolved) => QueryResponse::Usage(UsagePart {
-            position: view.applied.position.index,
-            ..usage::count_part(&view.txn, resolved, after)?
-        }),
-        Resolution::MissingPath(missing) => absent_response(view, &missing)?,
-        Resolution::Blocked(file) => QueryResponse::Rejected(resolve::not_a_directory(path, &file)),
-    })
-}
-
-pub(super) fn absent_response(view: &QueryView<'_>, missing: &MissingPath) -> Read<QueryResponse> {
-    let conf = settings::effective(&view.txn, &first_missing(missing)?)?;
-    Ok(QueryResponse::Absent(Absent {
-        dir: missing.dir.path.clone(),
-        dir_inode: missing.dir.id,
-        mount: missing.dir.mount_ctx.as_ref().map(MountContext::id),
-        name: missing.name().to_owned(),
-        position: view.applied.position.index,
-        interval: conf.effective_sync_interval(),
-    }))
-}
-
 fn page_size(limit: usize) -> usize {
     limit.clamp(1, MAX_PAGE)
 }
@@ -148,65 +220,88 @@ fn page_size(limit: usize) -> usize {
 /// the stored credential separately.
 fn open_mount(view: &QueryView<'_>, mount: MountId) -> Read<QueryResponse> {
     Ok(match view.txn.mount(mount)? {
-        Some(entry) => QueryResponse::OpenedMount {
+        Some(entry) if view.caller.can_see(mount) => QueryResponse::OpenedMount {
             entry,
             secrets: SecretOptions::default(),
         },
-        None => QueryResponse::Rejected(Rejection::new(
-            ErrorKind::Stale,
-            format!("mount {mount} no longer exists; look up the path again"),
-        )),
+        entry => {
+            let message = format!("mount {mount} no longer exists; look up the path again");
+            let stale = QueryResponse::Rejected(Rejection::new(ErrorKind::Stale, message));
+            denied_if(entry.is_some(), stale)
+        }
     })
 }
 
 /// Returns a page of the pending operations that follow `after`: first intents (unfinished writes),
-/// then effects (changes that a store still needs), each oldest first.
+/// then effects (changes that a store still needs), each oldest first. It omits the operations on
+/// mounts that the caller cannot write to.
 fn list_pending(
     view: &QueryView<'_>,
     after: Option<PendingOp>,
     limit: usize,
 ) -> Read<QueryResponse> {
     let limit = page_size(limit);
-    let (mut intents, mut effects) = (Vec::new(), Vec::new());
-    let start = match after {
-        Some(PendingOp::Effect(_)) => None,
-        Some(PendingOp::Intent(id)) => Some(id.get() + 1),
-        None => Some(0),
+    let (mut intents, mut effects, mut next) = (Vec::new(), Vec::new(), None);
+    let (first_intent, first_effect) = match after {
+        None => (Some(0), Some(0)),
+        Some(PendingOp::Intent(id)) => (id.get().checked_add(1), Some(0)),
+        Some(PendingOp::Effect(id)) => (None, id.get().checked_add(1)),
     };
-    if let Some(start) = start {
-        intents = page_of(view, Family::Intents, start, limit)?;
-    }
-    let remaining = limit - intents.len();
-    if remaining > 0 {
-        let start = match after {
-            Some(PendingOp::Effect(id)) => id.get() + 1,
-            _ => 0,
+    let mut scanned = 0;
+    for (family, first) in [
+        (Family::Intents, first_intent),
+        (Family::Effects, first_effect),
+    ] {
+        let Some(first) = first.filter(|_| next.is_none()) else {
+            continue;
         };
-        effects = page_of(view, Family::Effects, start, remaining)?;
+        let mut visit = |_: &[u8], value: &[u8]| {
+            let id = if family == Family::Intents {
+                let intent = Intent::decode(value)?;
+                let id = PendingOp::Intent(intent.id);
+                intents.extend(view.caller.can_write(intent.mount).then_some(intent));
+                id
+            } else {
+                let effect = Effect::decode(value)?;
+                let id = PendingOp::Effect(effect.id);
+                effects.extend(view.caller.can_write(effect.mount).then_some(effect));
+                id
+            };
+            scanned += 1;
+            if intents.len() + effects.len() < limit && scanned < MAX_SCANNED_PENDING {
+                return Ok(ControlFlow::Continue(()));
+            }
+            next = Some(id);
+            Ok(ControlFlow::Break(()))
+        };
+        let start = key::pending_op(first);
+        (view.txn).each(
+            family,
+            key::RECORDS,
+            &start,
+            MAX_SCANNED_PENDING,
+            &mut visit,
+        )?;
     }
-    let full = intents.len() + effects.len() == limit;
-    let last_intent = intents
-        .last()
-        .map(|last: &Intent| PendingOp::Intent(last.id));
-    let last_effect = effects
-        .last()
-        .map(|last: &Effect| PendingOp::Effect(last.id));
     Ok(QueryResponse::Pending {
         intents,
         effects,
         now: view.applied.time.millis(),
-        next: last_effect.or(last_intent).filter(|_| full),
+        next,
     })
 }
 
-fn page_of<R: Record>(
-    view: &QueryView<'_>,
-    family: Family,
-    start: u64,
-    limit: usize,
-) -> Read<Vec<R>> {
-    let txn = &view.txn;
-    txn.records(family, key::RECORDS, &key::pending_op(start), limit)
+/// Returns whether the caller can write to the mount of the detached tree at `root`.
+fn may_delete_tree(view: &QueryView<'_>, prefix: &UfsKey, root: InodeId) -> Read<bool> {
+    let Permissions::Mounts(mounts) = &view.caller.permissions else {
+        return Ok(true);
+    };
+    for mount in mounts.keys().filter(|mount| view.caller.can_write(**mount)) {
+        if pending_ops::deletes_tree(&view.txn, *mount, prefix, root)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns a page of the objects of the unlinked directory tree at `root`. A directory's contents
@@ -219,12 +314,13 @@ fn list_detached(
 ) -> Read<QueryResponse> {
     let txn = &view.txn;
     let tree = DetachedTree::load(txn, root)?;
-    let Some(prefix) = tree.prefix else {
-        let message = "the tree no longer exists; its deletion has completed";
-        return Ok(QueryResponse::Rejected(Rejection::new(
-            ErrorKind::NotFound,
-            message,
-        )));
+    let prefix = match tree.prefix {
+        Some(prefix) if may_delete_tree(view, &prefix, root)? => prefix,
+        prefix => {
+            let message = "the tree no longer exists; its deletion has completed";
+            let missing = QueryResponse::Rejected(Rejection::new(ErrorKind::NotFound, message));
+            return Ok(denied_if(prefix.is_some(), missing));
+        }
     };
     let limit = page_size(limit);
     let mut files = Vec::new();

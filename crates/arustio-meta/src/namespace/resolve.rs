@@ -219,6 +219,16 @@ pub(crate) enum Resolution {
     Blocked(ResolvedPath),
 }
 
+impl Resolution {
+    /// Returns the last component of the path that exists, which determines the path's mount.
+    pub(crate) fn deepest(&self) -> &ResolvedPath {
+        match self {
+            Self::Exists(resolved) | Self::Blocked(resolved) => resolved,
+            Self::MissingPath(missing) => &missing.dir,
+        }
+    }
+}
+
 /// Resolves the root of the namespace.
 pub(crate) fn root(txn: &Txn<'_>) -> Read<ResolvedPath> {
     let id = txn.root()?;

@@ -10,12 +10,17 @@
 //! The intents and effects that a session holds share its lease. A session that its client has
 //! closed accepts no more commands, but its record stays until the lease would have expired. This
 //! prevents a takeover of keys that one of its requests may still modify.
+//!
+//! A session belongs to the user who opened it, and appears expired to every other caller. It also
+//! appears expired to its owner once the owner cannot write to a mount that the session wrote to.
+//! Its lease then runs out, so that other clients can complete its operations there (A6).
 
 use std::time::Duration;
 
 use arustio_types::meta::command::{Command, Outcome, Rejection};
-use arustio_types::{ClientId, ErrorKind, RequestId, SessionId};
+use arustio_types::{ClientId, ErrorKind, MountId, RequestId, SessionId};
 
+use super::caller::Caller;
 use super::txn::{Read, Step, Txn};
 use crate::engine::record::SessionRecord;
 use crate::engine::{Family, Scan, key};
@@ -23,6 +28,12 @@ use crate::error::StateMachineError;
 
 /// The allowed range of a session's TTL (its lifetime without renewal), in milliseconds.
 const TTL_MILLIS: std::ops::RangeInclusive<u64> = 1..=24 * 60 * 60 * 1_000;
+/// The maximum TTL for a user who is not an administrator, in milliseconds. It bounds how long the
+/// user's unfinished operations block other writers after its grant is revoked.
+const MAX_USER_TTL_MILLIS: u64 = 15 * 60 * 1_000;
+/// The maximum number of sessions of one user. A closed session counts until its lease ends, so with
+/// the default TTL this allows more than 300 short-lived clients per second.
+const MAX_SESSIONS_PER_USER: u64 = 20_000;
 /// The maximum number of unacknowledged requests per session, and so of its stored outcomes.
 const MAX_UNACKED: u64 = 4_096;
 /// The maximum length of a recorded rejection message, in bytes. A message can quote arbitrary
@@ -55,13 +66,17 @@ pub(crate) enum Admission {
 /// the outcomes that the request acknowledges.
 pub(crate) fn admit(
     txn: &mut Txn<'_>,
+    caller: &Caller,
     now: u64,
     id: RequestId,
     command: &Command,
 ) -> Read<Admission> {
     let respond = |outcome| Ok(Admission::Respond(Box::new(outcome)));
     match command {
-        Command::OpenSession { .. } | Command::RegisterNode { .. } | Command::ChangeNode { .. }
+        Command::OpenSession { .. }
+        | Command::ChangeAccess(_)
+        | Command::RegisterNode { .. }
+        | Command::ChangeNode { .. }
             if id.sequence == 0 =>
         {
             return Ok(Admission::Apply { record: false });
@@ -71,6 +86,9 @@ pub(crate) fn admit(
     let Some(mut session) = load(txn, id.session)? else {
         return respond(Outcome::SessionExpired);
     };
+    if !may_use(txn, caller, &session)? {
+        return respond(Outcome::SessionExpired.denied());
+    }
     if matches!(command, Command::CloseSession) && session.closed {
         return respond(Outcome::Done);
     }
@@ -118,6 +136,31 @@ pub(crate) fn admit(
         )));
     }
     Ok(Admission::Apply { record: true })
+}
+
+fn may_use(txn: &Txn<'_>, caller: &Caller, session: &SessionRecord) -> Read<bool> {
+    for mount in &session.written_mounts {
+        if !caller.can_write(*mount) && txn.mount(*mount)?.is_some() {
+            return Ok(false);
+        }
+    }
+    Ok(session.owner == caller.session_owner)
+}
+
+/// Records that a user's session writes to `mount`.
+pub(crate) fn record_write(txn: &mut Txn<'_>, id: SessionId, mount: MountId) -> Read<()> {
+    let record = load(txn, id)?.filter(|record| !record.written_mounts.contains(&mount));
+    let Some(mut record) = record else {
+        return Ok(());
+    };
+    // Dropping unmounted mounts keeps the list within the size of the mount table.
+    for earlier in std::mem::replace(&mut record.written_mounts, vec![mount]) {
+        record
+            .written_mounts
+            .extend(txn.mount(earlier)?.map(|entry| entry.id));
+    }
+    txn.put(Family::Sessions, key::session(id), &record);
+    Ok(())
 }
 
 fn load(txn: &Txn<'_>, id: SessionId) -> Read<Option<SessionRecord>> {
@@ -175,19 +218,48 @@ fn delete_acknowledged(txn: &mut Txn<'_>, id: SessionId, from: u64, to: u64) -> 
 
 /// Opens a session. If a live session already has this nonce, returns that session, which makes
 /// retries idempotent.
-pub(crate) fn open(txn: &mut Txn<'_>, now: u64, nonce: u128, ttl: Duration) -> Step<Outcome> {
+pub(crate) fn open(
+    txn: &mut Txn<'_>,
+    caller: &Caller,
+    now: u64,
+    nonce: u128,
+    ttl: Duration,
+) -> Step<Outcome> {
     sweep(txn, now)?;
     let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     if !TTL_MILLIS.contains(&ttl) {
         let message = "the session TTL must be between one millisecond and one day";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
+    if ttl > MAX_USER_TTL_MILLIS && !caller.is_admin() {
+        let message = "a user's session TTL must not exceed 15 minutes; reduce session_ttl";
+        return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
+    }
     let known = txn.get_u64(Family::Sessions, &key::session_nonce(nonce))?;
     if let Some(id) = known.map(SessionId::new)
-        && load(txn, id)?.is_some_and(|record| !record.closed && now < record.expires_at)
+        && let Some(record) = load(txn, id)?
     {
-        return Ok(Outcome::SessionOpened { session: id });
+        if record.owner != caller.session_owner {
+            let message = "the nonce belongs to another user's session; create a new client";
+            let rejection = Rejection::new(ErrorKind::PermissionDenied, message);
+            return Err(Outcome::Rejected(rejection).denied().into());
+        }
+        if !record.closed && now < record.expires_at {
+            return Ok(Outcome::SessionOpened { session: id });
+        }
     }
+    let count = count_of(txn, &caller.session_owner)?;
+    if count >= MAX_SESSIONS_PER_USER {
+        let message = format!(
+            "this user has {MAX_SESSIONS_PER_USER} sessions; close some clients and retry later"
+        );
+        // This is not an abort, which would undo the sweep that lets a retry succeed.
+        return Ok(Outcome::Rejected(Rejection::new(
+            ErrorKind::Unavailable,
+            message,
+        )));
+    }
+    set_count(txn, &caller.session_owner, count + 1);
     let id = SessionId::new(txn.next_id(|next| &mut next.session)?);
     let record = SessionRecord {
         nonce,
@@ -195,11 +267,31 @@ pub(crate) fn open(txn: &mut Txn<'_>, now: u64, nonce: u128, ttl: Duration) -> S
         expires_at: now.saturating_add(ttl),
         closed: false,
         first_unacked: 1,
+        owner: caller.session_owner.clone(),
+        written_mounts: Vec::new(),
     };
     let id_bytes = id.get().to_be_bytes().to_vec();
     txn.put_raw(Family::Sessions, key::session_nonce(nonce), id_bytes);
     store(txn, id, &record);
     Ok(Outcome::SessionOpened { session: id })
+}
+
+/// Returns the number of session records of `owner`. Those of the system are not counted.
+fn count_of(txn: &Txn<'_>, owner: &str) -> Read<u64> {
+    if owner.is_empty() {
+        return Ok(0);
+    }
+    let count = txn.get_u64(Family::Sessions, &key::session_count(owner))?;
+    Ok(count.unwrap_or_default())
+}
+
+fn set_count(txn: &mut Txn<'_>, owner: &str, count: u64) {
+    let record_key = key::session_count(owner);
+    match (owner, count) {
+        ("", _) => {}
+        (_, 0) => txn.delete(Family::Sessions, record_key),
+        _ => txn.put_raw(Family::Sessions, record_key, count.to_be_bytes().to_vec()),
+    }
 }
 
 fn store(txn: &mut Txn<'_>, id: SessionId, record: &SessionRecord) {
@@ -227,15 +319,24 @@ pub(crate) fn close(txn: &mut Txn<'_>, id: SessionId) -> Step<Outcome> {
 }
 
 /// Closes all sessions of a client that has exited, and shortens their leases so that they expire
-/// no later than `lease_end`.
-pub(crate) fn revoke(txn: &mut Txn<'_>, client: ClientId, lease_end: u64) -> Step<Outcome> {
-    let mut revoked = Vec::new();
+/// no later than `lease_end`. Only an administrator can revoke the sessions of another user.
+pub(crate) fn revoke(
+    txn: &mut Txn<'_>,
+    caller: &Caller,
+    client: ClientId,
+    lease_end: u64,
+) -> Step<Outcome> {
+    let (mut revoked, mut has_foreign) = (Vec::new(), false);
     for record_key in txn.keys(Family::Sessions, &key::client_sessions(client), MAX_REVOKED)? {
         if let Some(id) = txn
             .get_u64(Family::Sessions, &record_key)?
             .map(SessionId::new)
             && let Some(mut record) = load(txn, id)?
         {
+            if record.owner != caller.session_owner && !caller.is_admin() {
+                has_foreign = true;
+                continue;
+            }
             txn.delete(Family::Sessions, key::session_expiry(record.expires_at, id));
             record.closed = true;
             record.expires_at = record.expires_at.min(lease_end);
@@ -243,7 +344,12 @@ pub(crate) fn revoke(txn: &mut Txn<'_>, client: ClientId, lease_end: u64) -> Ste
             revoked.push(id);
         }
     }
-    Ok(Outcome::SessionsRevoked(revoked))
+    let outcome = Outcome::SessionsRevoked(revoked);
+    Ok(if has_foreign {
+        outcome.denied()
+    } else {
+        outcome
+    })
 }
 
 /// Returns the time on the cluster's logical clock, in milliseconds, at which a session's lease
@@ -291,6 +397,8 @@ fn delete_session(txn: &mut Txn<'_>, id: SessionId) -> Read<bool> {
             txn.delete(Family::Sessions, nonce);
         }
         txn.delete(Family::Sessions, key::session(id));
+        let count = count_of(txn, &record.owner)?;
+        set_count(txn, &record.owner, count.saturating_sub(1));
     }
     Ok(true)
 }

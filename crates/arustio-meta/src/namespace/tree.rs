@@ -47,6 +47,15 @@ impl NamePages {
         }
     }
 
+    /// Creates a cursor that returns only `entries` of `dir`.
+    pub(crate) fn of_entries(dir: InodeId, entries: Vec<(String, DentryRecord)>) -> Self {
+        Self {
+            dir,
+            queue: entries.into(),
+            next: None,
+        }
+    }
+
     pub(crate) fn pop(&mut self, txn: &Txn<'_>) -> Read<Option<(String, DentryRecord)>> {
         if self.queue.is_empty()
             && let Some(start) = self.next.take()

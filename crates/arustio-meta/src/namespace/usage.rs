@@ -8,7 +8,8 @@ use arustio_types::FsPath;
 use arustio_types::meta::FileKind;
 use arustio_types::meta::query::{MAX_UNLOADED, UsagePart};
 
-use super::resolve::{self, ResolvedPath};
+use super::caller::Caller;
+use super::resolve::ResolvedPath;
 use super::tree::NamePages;
 use super::txn::{Read, Txn};
 use crate::engine::record::{InodeRecord, Loaded};
@@ -24,19 +25,23 @@ struct Frame {
 
 struct Walk<'t, 'e> {
     txn: &'t Txn<'e>,
+    caller: &'t Caller,
     part: UsagePart,
     stack: Vec<Frame>,
 }
 
 /// Counts one bounded part of the disk usage (files, directories and bytes) at and under
 /// `resolved`. `after` is the cursor returned with the previous part, or `None` for the first part.
+/// Only what `caller` sees is counted.
 pub(crate) fn count_part(
     txn: &Txn<'_>,
+    caller: &Caller,
     resolved: ResolvedPath,
     after: Option<&FsPath>,
 ) -> Read<UsagePart> {
     let mut walk = Walk {
         txn,
+        caller,
         part: UsagePart::default(),
         stack: Vec::new(),
     };
@@ -45,7 +50,7 @@ pub(crate) fn count_part(
             walk.part.files = 1;
             walk.part.bytes = file.size;
         }
-        (InodeRecord::Dir(_), None) => walk.enter(resolved),
+        (InodeRecord::Dir(_), None) => walk.enter(resolved)?,
         (InodeRecord::Dir(_), Some(after)) => walk.resume(resolved, after)?,
     }
     walk.run()?;
@@ -55,8 +60,10 @@ pub(crate) fn count_part(
 impl Walk<'_, '_> {
     /// Counts a directory and adds its stored totals. Its entries are visited only if it has
     /// subdirectories.
-    fn enter(&mut self, resolved: ResolvedPath) {
-        let Some(dir) = resolved.dir() else { return };
+    fn enter(&mut self, resolved: ResolvedPath) -> Read<()> {
+        let Some(dir) = resolved.dir() else {
+            return Ok(());
+        };
         self.part.directories += 1;
         self.part.files += dir.children.saturating_sub(dir.child_totals.directories);
         self.part.bytes = self.part.bytes.wrapping_add(dir.child_totals.bytes);
@@ -64,20 +71,23 @@ impl Walk<'_, '_> {
         if unloaded && self.part.unloaded.len() < MAX_UNLOADED {
             self.part.unloaded.push(resolved.path.clone());
         }
-        self.push_dir(resolved, String::new());
+        self.push_dir(resolved, String::new())
     }
 
-    fn push_dir(&mut self, resolved: ResolvedPath, start: String) {
-        if resolved
+    fn push_dir(&mut self, resolved: ResolvedPath, start: String) -> Read<()> {
+        let names = if self.caller.is_masked(&resolved) {
+            let entries = self.caller.masked_entries(self.txn, &resolved, &start)?;
+            NamePages::of_entries(resolved.id, entries)
+        } else if resolved
             .dir()
-            .is_none_or(|dir| dir.child_totals.directories == 0)
+            .is_some_and(|dir| dir.child_totals.directories > 0)
         {
-            return;
-        }
-        self.stack.push(Frame {
-            names: NamePages::new(resolved.id, start),
-            resolved,
-        });
+            NamePages::new(resolved.id, start)
+        } else {
+            return Ok(());
+        };
+        self.stack.push(Frame { resolved, names });
+        Ok(())
     }
 
     /// Rebuilds the directory stack so that the disk usage walk resumes at the cursor `after`. The
@@ -86,15 +96,14 @@ impl Walk<'_, '_> {
         let mut dir = root;
         let relative = after.relative_to(&dir.path).unwrap_or_default().to_owned();
         for name in relative.split('/').filter(|name| !name.is_empty()) {
-            let child = resolve::child(self.txn, &dir, name)?;
-            self.push_dir(dir, format!("{name}\0"));
+            let child = self.caller.child(self.txn, &dir, name)?;
+            self.push_dir(dir, format!("{name}\0"))?;
             match child.filter(|child| child.dir().is_some()) {
                 Some(child) => dir = child,
                 None => return Ok(()),
             }
         }
-        self.push_dir(dir, String::new());
-        Ok(())
+        self.push_dir(dir, String::new())
     }
 
     fn run(&mut self) -> Read<()> {
@@ -110,11 +119,11 @@ impl Walk<'_, '_> {
             if entry.kind == FileKind::Directory {
                 let dir = frame.resolved.clone();
                 match &path {
-                    Some(_) => {
-                        if let Some(child) = resolve::child(self.txn, &dir, &name)? {
-                            self.enter(child);
-                        }
-                    }
+                    Some(_) => match self.caller.child(self.txn, &dir, &name)? {
+                        Some(child) => self.enter(child)?,
+                        // A hidden mount must not become the cursor.
+                        None => continue,
+                    },
                     None => self.part.directories += 1,
                 }
             }

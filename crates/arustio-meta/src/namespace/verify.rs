@@ -11,6 +11,7 @@
 mod dentries;
 mod other_records;
 mod pending_ops;
+mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -175,6 +176,7 @@ pub fn verify(engine: &dyn KvEngine) -> Result<VerifyReport, StateMachineError> 
     let no_duplicate_links = verifier.check_link_counts()?;
     verifier.check_mounts()?;
     verifier.check_credentials()?;
+    verifier.check_access()?;
     verifier.check_settings()?;
     verifier.check_sessions()?;
     verifier.check_nodes()?;

@@ -104,6 +104,7 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         | Command::KeepSession
         | Command::CloseSession
         | Command::RevokeSessions { .. }
+        | Command::ChangeAccess(_)
         | Command::RegisterNode { .. }
         | Command::ChangeNode { .. } => {}
     }

@@ -4,6 +4,7 @@
 //! Every error is returned as a gRPC status whose details contain a [`Failure`], and every request
 //! is counted in the metrics.
 
+pub(crate) mod access;
 pub(crate) mod admin;
 pub(crate) mod forward;
 pub(crate) mod metadata;

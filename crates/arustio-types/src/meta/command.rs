@@ -23,6 +23,7 @@ use crate::meta::merge::{Merge, MergeReport};
 use crate::meta::mount::{MountEntry, MountSpec, WriteType};
 use crate::meta::setting::PathConf;
 use crate::meta::status::FileStatus;
+use crate::meta::users::AccessChange;
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
@@ -314,6 +315,9 @@ pub enum Command {
         error: String,
     },
 
+    /// Changes users, their tokens or their grants. It needs no session.
+    ChangeAccess(AccessChange),
+
     /// Registers a block node with the cluster.
     RegisterNode {
         /// The unique ID that was generated when the node's data directory was created.
@@ -541,6 +545,32 @@ pub enum Outcome {
     Superseded,
     /// The request's session is unknown or has expired (guarantee N2).
     SessionExpired,
+    /// Access control denied the command. The value is the outcome that the caller gets, which for
+    /// a hidden target is the same as for a missing one (guarantee A5).
+    ///
+    /// This variant exists for the server's audit log. It is encoded as its value, so a client
+    /// never receives it.
+    Denied(Box<Outcome>),
+}
+
+impl Outcome {
+    /// Marks this outcome as a denial.
+    pub fn denied(self) -> Self {
+        Self::Denied(Box::new(self))
+    }
+
+    /// Returns whether access control denied the command.
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Self::Denied(_))
+    }
+
+    /// Returns the outcome as the client receives it.
+    pub fn into_visible(self) -> Self {
+        match self {
+            Self::Denied(visible) => *visible,
+            other => other,
+        }
+    }
 }
 
 /// The unfinished write or pending store operation that blocks a command.

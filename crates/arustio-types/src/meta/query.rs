@@ -181,6 +181,32 @@ pub enum QueryResponse {
     },
     /// The query was rejected.
     Rejected(Rejection),
+    /// Access control denied the query. The value is the response that the caller gets, which for a
+    /// hidden target is the same as for a missing one (guarantee A5).
+    ///
+    /// This variant exists for the server's audit log. It is encoded as its value, so a client
+    /// never receives it.
+    Denied(Box<QueryResponse>),
+}
+
+impl QueryResponse {
+    /// Marks this response as a denial.
+    pub fn denied(self) -> Self {
+        Self::Denied(Box::new(self))
+    }
+
+    /// Returns whether access control denied the query.
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Self::Denied(_))
+    }
+
+    /// Returns the response as the client receives it.
+    pub fn into_visible(self) -> Self {
+        match self {
+            Self::Denied(visible) => *visible,
+            other => other,
+        }
+    }
 }
 
 /// Describes a path that is not in the namespace, with the information needed to check for it in

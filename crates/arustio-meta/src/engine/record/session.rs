@@ -2,7 +2,7 @@
 
 use arustio_proto::common::v1::Bits128;
 use arustio_proto::convert::ConvertError;
-use arustio_types::{ClusterId, Incarnation};
+use arustio_types::{ClusterId, Incarnation, MountId};
 
 use super::{Record, required_bits};
 use crate::state_machine::{Applied, LogPosition, ReplicatedTime};
@@ -22,6 +22,12 @@ pub struct SessionRecord {
     /// The lowest request sequence number whose response the client has not acknowledged. The
     /// stored results of earlier requests have been deleted.
     pub first_unacked: u64,
+    /// Identifies the user who opened the session, and who alone can use it. It is empty for a
+    /// caller with system authority.
+    pub owner: String,
+    /// The mounts to which a user has written in this session. The session is usable only while the
+    /// user can write to all of them (guarantee A6).
+    pub written_mounts: Vec<MountId>,
 }
 
 /// The stored message of a [`SessionRecord`].
@@ -37,6 +43,10 @@ pub struct StoredSession {
     closed: bool,
     #[prost(uint64, tag = "5")]
     first_unacked: u64,
+    #[prost(string, tag = "6")]
+    owner: String,
+    #[prost(uint64, repeated, tag = "7")]
+    written_mounts: Vec<u64>,
 }
 
 impl Record for SessionRecord {
@@ -50,6 +60,8 @@ impl Record for SessionRecord {
             expires_at: self.expires_at,
             closed: self.closed,
             first_unacked: self.first_unacked,
+            owner: self.owner.clone(),
+            written_mounts: self.written_mounts.iter().map(|id| id.get()).collect(),
         }
     }
 
@@ -60,6 +72,8 @@ impl Record for SessionRecord {
             expires_at: stored.expires_at,
             closed: stored.closed,
             first_unacked: stored.first_unacked,
+            owner: stored.owner,
+            written_mounts: (stored.written_mounts.into_iter().map(MountId::new)).collect(),
         })
     }
 }

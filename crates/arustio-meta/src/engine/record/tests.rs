@@ -335,6 +335,8 @@ fn auxiliary_records_match_their_golden_files() {
             expires_at: 61_000,
             closed: false,
             first_unacked: 3,
+            owner: String::new(),
+            written_mounts: Vec::new(),
         },
     );
     golden("counters", &Counters::default());

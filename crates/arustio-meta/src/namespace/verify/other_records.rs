@@ -76,6 +76,7 @@ impl Verifier<'_> {
     /// Checks that each session is indexed by its nonce and its expiry, and that deleted sessions
     /// have left no records.
     pub(super) fn check_sessions(&mut self) -> Read<()> {
+        let (mut counted, mut stored) = (BTreeMap::<Vec<u8>, u64>::new(), BTreeMap::new());
         each(
             self.engine,
             Family::Sessions,
@@ -86,7 +87,17 @@ impl Verifier<'_> {
                 match parsed {
                     key::SessionEntry::Record(id) => {
                         self.report.sessions += 1;
-                        self.check_session(id, &SessionRecord::decode(value)?)
+                        let record = SessionRecord::decode(value)?;
+                        if !record.owner.is_empty() {
+                            *counted
+                                .entry(key::session_count(&record.owner))
+                                .or_default() += 1;
+                        }
+                        self.check_session(id, &record)
+                    }
+                    key::SessionEntry::Count => {
+                        stored.insert(record_key.to_vec(), key::number(value).unwrap_or_default());
+                        Ok(())
                     }
                     key::SessionEntry::Outcome(id, sequence) => {
                         session::decode_outcome(value)?;
@@ -122,7 +133,12 @@ impl Verifier<'_> {
                     }
                 }
             },
-        )
+        )?;
+        if counted != stored {
+            self.report
+                .add_problem("the number of sessions per user does not match the sessions");
+        }
+        Ok(())
     }
 
     fn session_record(&self, id: SessionId) -> Read<Option<SessionRecord>> {

@@ -171,6 +171,7 @@ pub(super) fn render_outcome(outcome: &Outcome) -> String {
                 pending.on, pending.what
             )
         }
+        Outcome::Denied(visible) => format!("denied; {}", render_outcome(visible)),
         Outcome::Superseded => "superseded".to_owned(),
         Outcome::SessionExpired => "session expired".to_owned(),
     }
@@ -254,6 +255,7 @@ pub(super) fn render_response(response: &QueryResponse) -> String {
             let removed = if entry.removed { ", removed" } else { "" };
             format!("{}{removed}", render_node(&entry.node))
         })),
+        QueryResponse::Denied(visible) => format!("denied; {}", render_response(visible)),
         QueryResponse::Rejected(rejection) => format!("{}: {}", rejection.kind, rejection.message),
         QueryResponse::OpenedMount { entry, .. } => format!("opened m{}", entry.id),
         QueryResponse::Identity { applied, .. } => format!("applied {applied}"),

@@ -15,7 +15,6 @@ use std::time::Duration;
 use arustio_client::internal::net::Channel;
 use arustio_meta::MetadataStore;
 use arustio_meta::consensus::MonotonicClock;
-use arustio_meta::state_machine::StateMachine as _;
 use arustio_meta::store::{RaftRole, ReadOptions};
 use arustio_meta::sync_table::SyncTime;
 use arustio_proto::convert;
@@ -23,11 +22,13 @@ use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::meta::v1::metadata_service_server::MetadataService;
+use arustio_types::access::{Access, Authority};
 use arustio_types::client_usage::ClientUsage;
+use arustio_types::meta::command::Principal;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::query::Page;
-use arustio_types::meta::sync::{MAX_SYNCED_SUBDIRS, SyncLockResult};
+use arustio_types::meta::sync::MAX_SYNCED_SUBDIRS;
 use arustio_types::meta::{
     Command, Consistency, FileKind, FileStatus, Query, QueryResponse, RequestContext,
 };
@@ -105,10 +106,11 @@ impl MetadataService for MetadataHandler {
         if let Some(result) = self.forwarder.forward(destination, &request, send).await {
             return result;
         }
+        let principal = caller(&request);
         let request = request.into_inner();
         let work = async {
             let node = self.node.get_or_unavailable()?;
-            unless_stopped(&self.stop, &node.store, node.query(request)).await
+            unless_stopped(&self.stop, &node.store, node.query(&principal, request)).await
         };
         handle_request(&self.metrics, "query", work).await
     }
@@ -125,8 +127,13 @@ impl MetadataService for MetadataHandler {
         {
             return result;
         }
+        let principal = caller(&request);
         let request = request.into_inner();
-        let work = async { self.node.get_or_unavailable()?.begin_sync(request).await };
+        let work = async {
+            self.node
+                .get_or_unavailable()?
+                .begin_sync(&principal, request)
+        };
         handle_request(&self.metrics, "begin_sync", work).await
     }
 
@@ -142,15 +149,15 @@ impl MetadataService for MetadataHandler {
         {
             return result;
         }
+        let principal = caller(&request);
         let request = request.into_inner();
         let work = async {
-            // A sync lock granted by an earlier leader has lapsed, and its ticket matches no lock
-            // here.
-            let syncs = &self.node.get_or_unavailable()?.syncs;
+            let node = self.node.get_or_unavailable()?;
             let below = request.below.into_iter().take(MAX_SYNCED_SUBDIRS);
             let below: Vec<InodeId> = below.map(InodeId::new).collect();
-            syncs.record_synced_subdirs(request.ticket, &below);
-            syncs.finish(request.ticket, request.completed);
+            let released =
+                node.release_sync_lock(&principal, request.ticket, request.completed, &below)?;
+            released.result?;
             Ok(wire::EndSyncResponse {})
         };
         handle_request(&self.metrics, "end_sync", work).await
@@ -227,6 +234,18 @@ impl MetadataNode {
             decode_required(request.context, "the request's context")?;
         context.deadline = cap_timeout(context.deadline);
         let command = convert::decode_command_with_secrets(&request.command).map_err(failure)?;
+        // The checks before a proposal report details that only an authorized caller may see.
+        if context.principal.authority != Authority::System {
+            let denial = self
+                .store
+                .with_state(|state| state.denial_by_role(&context.principal, &command));
+            if let Some(denial) = denial.map_err(failure)? {
+                return Ok(wire::ProposeResponse {
+                    outcome: convert::encode_outcome(&denial).into(),
+                    ..wire::ProposeResponse::default()
+                });
+            }
+        }
         let command = self.prepare_command(command)?;
         if let Command::RegisterNode {
             instance, address, ..
@@ -259,7 +278,11 @@ impl MetadataNode {
         })
     }
 
-    async fn query(&self, request: wire::QueryRequest) -> Result<wire::QueryResponse, Failure> {
+    async fn query(
+        &self,
+        principal: &Principal,
+        request: wire::QueryRequest,
+    ) -> Result<wire::QueryResponse, Failure> {
         let consistency: Consistency = match request.consistency {
             Some(consistency) => decode_required(Some(consistency), "consistency")?,
             None => Consistency::default(),
@@ -273,10 +296,10 @@ impl MetadataNode {
                 millis => Duration::from_millis(millis),
             }),
         };
-        let response = self.run_query(query, options).await?;
+        let response = self.run_query(principal, query, options).await?;
         Ok(wire::QueryResponse {
             result: Some((&response).into()),
-            more: self.run_batched_queries(&more)?,
+            more: self.run_batched_queries(principal, &more)?,
         })
     }
 
@@ -284,11 +307,17 @@ impl MetadataNode {
     ///
     /// Stale reads suffice: the first query has already established the requested consistency, and
     /// the state never moves backward.
-    fn run_batched_queries(&self, queries: &[Query]) -> Result<Vec<wire::QueryResult>, Failure> {
+    fn run_batched_queries(
+        &self,
+        principal: &Principal,
+        queries: &[Query],
+    ) -> Result<Vec<wire::QueryResult>, Failure> {
         if queries.is_empty() {
             return Ok(Vec::new());
         }
-        let responses = self.store.with_state(|state| state.query_batch(queries));
+        let responses = self
+            .store
+            .with_state(|state| state.query_batch_as(principal, queries));
         let complete = |response| match response {
             QueryResponse::Status(status) => {
                 (&QueryResponse::Status(self.with_sync_age(status))).into()
@@ -307,12 +336,12 @@ impl MetadataNode {
     /// are alive.
     async fn run_query(
         &self,
+        principal: &Principal,
         query: Query,
         options: ReadOptions,
     ) -> Result<QueryResponse, Failure> {
-        let result = self.store.query(query, options).await;
-        Ok(match map_store_result(&self.store, result)? {
-            QueryResponse::OpenedMount { entry, .. } => self.open_mount(entry)?,
+        Ok(match self.query_as(principal, query, options).await? {
+            QueryResponse::OpenedMount { entry, .. } => self.open_mount(principal, entry)?,
             QueryResponse::Mounts(entries) => {
                 QueryResponse::Mounts(self.redact_credentials(entries)?)
             }
@@ -327,7 +356,20 @@ impl MetadataNode {
         })
     }
 
-    fn open_mount(&self, entry: MountEntry) -> Result<QueryResponse, Failure> {
+    /// Adds the mount's secrets if the caller can write to it.
+    fn open_mount(
+        &self,
+        principal: &Principal,
+        entry: MountEntry,
+    ) -> Result<QueryResponse, Failure> {
+        let permissions = self.store.with_state(|state| state.permissions(principal));
+        if !permissions
+            .map_err(failure)?
+            .allows(entry.id, Access::Write)
+        {
+            let secrets = SecretOptions::default();
+            return Ok(QueryResponse::OpenedMount { entry, secrets });
+        }
         let secrets = match self.credential(&entry)? {
             Credential::Sealed(sealed) => {
                 let unsealed = self.sealer.unseal(&entry.spec.path, &sealed);
@@ -365,7 +407,10 @@ impl MetadataNode {
         if status.is_dir() {
             status.checked_at = self.syncs.checked_at(status.inode, None);
         }
-        if let (Some(freshness), Some(name)) = (&mut status.freshness, status.path.name()) {
+        // The parent of a mount point belongs to another mount, which the caller may not see.
+        if let (Some(freshness), Some(name)) = (&mut status.freshness, status.path.name())
+            && !status.mount_point
+        {
             let last_sync = freshness
                 .dir
                 .and_then(|dir| self.syncs.last_sync_and_age(dir, name, self.now()));
@@ -384,38 +429,44 @@ impl MetadataNode {
 
     fn page_with_sync_times(&self, mut page: Page) -> Page {
         let dir: InodeId = page.dir.inode;
-        page.dir.checked_at = self.syncs.checked_at(dir, None);
+        // A directory in a mount that the caller may not see has no mount, and no sync times.
+        let is_mounted = page.dir.mount.is_some();
+        page.dir.checked_at = self.syncs.checked_at(dir, None).filter(|_| is_mounted);
         let dir_checked_at = page.dir.checked_at;
         if !self.syncs.has_child_entries(dir) && !page.entries.has_directories() {
             page.entries.set_checked(|_| dir_checked_at);
             return page;
         }
         page.entries.set_checked(|entry| {
-            let own_checked_at = (entry.kind == FileKind::Directory)
+            let own_checked_at = (entry.kind == FileKind::Directory && entry.mount.is_some())
                 .then(|| self.syncs.checked_at(entry.inode, None));
             let by_name = || self.syncs.checked_at(dir, Some(entry.name));
-            own_checked_at.flatten().or_else(by_name)
+            own_checked_at
+                .flatten()
+                .or_else(|| by_name().filter(|_| is_mounted))
         });
         page
     }
 
-    async fn begin_sync(
+    fn begin_sync(
         &self,
+        principal: &Principal,
         request: wire::BeginSyncRequest,
     ) -> Result<wire::BeginSyncResponse, Failure> {
         let request = decode_required(request.request, "the sync request")?;
         require_leader(&self.store)?;
-        // Read the index from the state, because the published status can lag behind command
-        // responses. A client that has just created a directory would otherwise sync it with an
-        // index from before its creation.
-        let applied = self
-            .store
-            .with_state(|state| state.applied().position.index);
-        let lock_result: SyncLockResult = self.syncs.acquire(&request, applied, self.now());
+        let lock_result = self
+            .acquire_sync_lock(principal, &request, self.now())?
+            .result?;
         Ok(wire::BeginSyncResponse {
             turn: Some((&lock_result).into()),
         })
     }
+}
+
+/// Returns the caller of a request. Every caller that the server admits has system authority.
+fn caller<T>(_request: &Request<T>) -> Principal {
+    Principal::default()
 }
 
 /// Returns a client that accepts the largest response of this service.

@@ -1,0 +1,134 @@
+//! The methods of [`Namespace`] that read users and grants, and that run queries as a caller.
+//!
+//! Each fails only if the state cannot be read.
+
+use std::collections::BTreeMap;
+
+use arustio_types::access::Permissions;
+use arustio_types::meta::command::Principal;
+use arustio_types::meta::users::{Grant, TokenRecord, User};
+use arustio_types::meta::{Command, Outcome, Query, QueryResponse, Rejection};
+use arustio_types::{InodeId, MountId};
+
+use super::caller::{Caller, needs_write_grant};
+use super::query::{self, QueryView};
+use super::txn::Txn;
+use super::{Namespace, authorize, parents, users};
+use crate::error::StateMachineError;
+
+/// Whether a caller may hold the sync lock of a directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SyncAccess {
+    /// The caller can write to the directory's mount.
+    Allowed,
+    /// The caller can only read the directory, or may send no such request.
+    Denied(Rejection),
+    /// The caller may not see the directory. It must get the same response as for `Missing`.
+    Hidden,
+    /// No mount contains the directory, usually because it was deleted.
+    Missing,
+}
+
+impl Namespace {
+    /// Returns the user with this name.
+    pub fn user(&self, name: &str) -> Result<Option<User>, StateMachineError> {
+        Ok(users::load(&self.txn(), name)?.map(|entry| entry.user))
+    }
+
+    /// Returns the access token with this ID, and its user. The caller checks its hash and expiry.
+    pub fn user_by_token(&self, id: u64) -> Result<Option<(User, TokenRecord)>, StateMachineError> {
+        users::by_token(&self.txn(), id)
+    }
+
+    /// Returns all users, sorted by name.
+    pub fn users(&self) -> Result<Vec<User>, StateMachineError> {
+        users::list(&self.txn())
+    }
+
+    /// Returns all grants, sorted by grantee and mount point.
+    pub fn grants(&self) -> Result<Vec<Grant>, StateMachineError> {
+        users::list_grants(&self.txn())
+    }
+
+    /// Returns the effective access of `principal`. A block node and a removed user have none.
+    pub fn permissions(&self, principal: &Principal) -> Result<Permissions, StateMachineError> {
+        Ok(Caller::identify(&self.txn(), principal)?.permissions)
+    }
+
+    /// Returns the mount that contains a directory. Returns `None` for a file, and for a directory
+    /// that was deleted or is outside all mounts.
+    pub fn mount_of_inode(&self, dir: InodeId) -> Result<Option<MountId>, StateMachineError> {
+        parents::mount_of(&self.txn(), dir, &mut BTreeMap::new())
+    }
+
+    /// Runs `query` on the namespace as `principal` sees it (guarantee A5).
+    pub fn query_as(
+        &self,
+        principal: &Principal,
+        query: &Query,
+    ) -> Result<QueryResponse, StateMachineError> {
+        query::query(&self.view_as(principal)?, query)
+    }
+
+    /// Runs `queries` like [`Self::query_batch`], on the namespace as `principal` sees it.
+    pub fn query_batch_as(
+        &self,
+        principal: &Principal,
+        queries: &[Query],
+    ) -> Result<Vec<QueryResponse>, StateMachineError> {
+        query::query_batch(&self.view_as(principal)?, queries)
+    }
+
+    /// Returns the denial of a command that `principal` could not run on any target, such as a
+    /// mount by a user. A server calls this before it does any work for the command. Applying a
+    /// command repeats this check.
+    pub fn denial_by_role(
+        &self,
+        principal: &Principal,
+        command: &Command,
+    ) -> Result<Option<Outcome>, StateMachineError> {
+        let caller = Caller::identify(&self.txn(), principal)?;
+        Ok(authorize::denial_by_role(&caller, command))
+    }
+
+    /// Returns, for each of `dirs`, whether `principal` may hold its sync lock and report it as
+    /// synced (guarantee A6).
+    pub fn sync_access(
+        &self,
+        principal: &Principal,
+        dirs: &[InodeId],
+    ) -> Result<Vec<SyncAccess>, StateMachineError> {
+        let txn = self.txn();
+        let caller = Caller::identify(&txn, principal)?;
+        if let Some(rejection) = caller.role_rejection(false) {
+            return Ok(vec![SyncAccess::Denied(rejection); dirs.len()]);
+        }
+        if caller.is_admin() {
+            return Ok(vec![SyncAccess::Allowed; dirs.len()]);
+        }
+        let mut known_mounts = BTreeMap::new();
+        let access = |dir: &InodeId| {
+            Ok(match parents::mount_of(&txn, *dir, &mut known_mounts)? {
+                Some(mount) if caller.can_write(mount) => SyncAccess::Allowed,
+                Some(mount) => match txn.mount(mount)?.filter(|_| caller.can_see(mount)) {
+                    Some(entry) => {
+                        SyncAccess::Denied(needs_write_grant(&entry.spec.path, &entry.spec.path))
+                    }
+                    None => SyncAccess::Hidden,
+                },
+                None => SyncAccess::Missing,
+            })
+        };
+        dirs.iter().map(access).collect()
+    }
+
+    fn view_as(&self, principal: &Principal) -> Result<QueryView<'_>, StateMachineError> {
+        let mut view = self.query_view();
+        view.caller = Caller::identify(&view.txn, principal)?;
+        Ok(view)
+    }
+
+    fn txn(&self) -> Txn<'_> {
+        Txn::new(&*self.engine)
+    }
+}

@@ -1,0 +1,58 @@
+//! Verifies the records of users, access tokens and grants.
+
+use arustio_types::meta::users::check_name;
+
+use super::{Verifier, each, malformed_key};
+use crate::engine::key::AccessKey;
+use crate::engine::record::{GrantsRecord, Record as _, UserEntry};
+use crate::engine::{Family, key};
+use crate::namespace::txn::Read;
+use crate::namespace::users;
+
+impl Verifier<'_> {
+    /// Checks that tokens and their index match, and that no grant outlives its user or mount.
+    pub(super) fn check_access(&mut self) -> Read<()> {
+        let engine = self.engine;
+        each(engine, Family::Access, &[], &mut |record_key, value| {
+            match key::access_key(record_key).ok_or_else(|| malformed_key(Family::Access))? {
+                AccessKey::User(name) => self.check_user(name, &UserEntry::decode(value)?)?,
+                AccessKey::Token(id) => {
+                    if users::by_token(&self.txn, id)?.is_none() {
+                        let problem = format!("token {id} is indexed, but no user has it");
+                        self.report.add_problem(problem);
+                    }
+                }
+                AccessKey::Grants(grantee) => {
+                    let mounts = GrantsRecord::decode(value)?.0;
+                    if mounts.is_empty() || mounts.keys().any(|id| !self.mounts.contains_key(id)) {
+                        self.report.add_problem(format!(
+                            "the grants of {grantee} are empty or name a mount that does not exist"
+                        ));
+                    }
+                    if users::needs_record(&grantee)
+                        && users::load(&self.txn, grantee.name())?.is_none()
+                    {
+                        let problem = format!("{grantee} has grants but is not a user");
+                        self.report.add_problem(problem);
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn check_user(&mut self, name: &str, entry: &UserEntry) -> Read<()> {
+        if entry.user.name != name || check_name(name).is_err() {
+            let problem = format!("the record of user {name:?} has another or an invalid name");
+            self.report.add_problem(problem);
+        }
+        for token in &entry.user.tokens {
+            let indexed = self.txn.raw(Family::Access, &key::token(token.id))?;
+            if indexed.as_deref() != Some(name.as_bytes()) {
+                let problem = format!("token {} of user {name} is not indexed", token.id);
+                self.report.add_problem(problem);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,167 @@
+//! Protobuf conversions for users, access tokens and grants.
+
+use arustio_types::access::Access;
+use arustio_types::meta::users::{AccessChange, Grantee, TokenRecord, User};
+
+use super::ConvertError;
+use super::field::{
+    MAX_TEXT_LEN, enum_from_code, list, message, messages, path, required, text, texts, timestamp,
+};
+use crate::meta::v1 as wire;
+
+/// The maximum number of groups or tokens in a message. The state machine has lower limits, and
+/// explains them when it rejects a user.
+const MAX_USER_LIST_LEN: usize = 1_024;
+
+/// Returns the protobuf enum value of a level of access.
+pub fn encode_access(access: Access) -> i32 {
+    i32::from(match access {
+        Access::Read => wire::AccessLevel::Read,
+        Access::ReadFill => wire::AccessLevel::ReadFill,
+        Access::Write => wire::AccessLevel::Write,
+    })
+}
+
+/// Converts a protobuf enum value into a level of access.
+///
+/// # Errors
+/// Fails if the value is unspecified or unknown to this release.
+pub fn decode_access(code: i32) -> Result<Access, ConvertError> {
+    let all = [Access::Read, Access::ReadFill, Access::Write];
+    enum_from_code(code, &all, encode_access, "access")
+}
+
+impl From<&TokenRecord> for wire::TokenRecord {
+    fn from(token: &TokenRecord) -> Self {
+        Self {
+            id: token.id,
+            hash: token.hash.to_vec().into(),
+            expires: token.expires.map(|at| at.millis()),
+        }
+    }
+}
+
+impl TryFrom<wire::TokenRecord> for TokenRecord {
+    type Error = ConvertError;
+    fn try_from(token: wire::TokenRecord) -> Result<Self, ConvertError> {
+        Ok(Self {
+            id: token.id,
+            hash: required(token.hash[..].try_into().ok(), "a token.hash of 32 bytes")?,
+            expires: token.expires.map(timestamp),
+        })
+    }
+}
+
+impl From<&User> for wire::UserRecord {
+    fn from(user: &User) -> Self {
+        Self {
+            name: user.name.clone(),
+            admin: user.admin,
+            groups: user.groups.clone(),
+            tokens: messages(&user.tokens),
+        }
+    }
+}
+
+impl TryFrom<wire::UserRecord> for User {
+    type Error = ConvertError;
+    fn try_from(user: wire::UserRecord) -> Result<Self, ConvertError> {
+        Ok(Self {
+            name: name(user.name)?,
+            admin: user.admin,
+            groups: texts(user.groups, MAX_USER_LIST_LEN, "user.groups")?,
+            tokens: list(user.tokens, MAX_USER_LIST_LEN, "user.tokens")?,
+        })
+    }
+}
+
+impl From<&Grantee> for wire::Grantee {
+    fn from(grantee: &Grantee) -> Self {
+        Self {
+            name: grantee.name().to_owned(),
+            is_group: matches!(grantee, Grantee::Group(_)),
+        }
+    }
+}
+
+impl TryFrom<wire::Grantee> for Grantee {
+    type Error = ConvertError;
+    fn try_from(grantee: wire::Grantee) -> Result<Self, ConvertError> {
+        let name = name(grantee.name)?;
+        Ok(if grantee.is_group {
+            Self::Group(name)
+        } else {
+            Self::User(name)
+        })
+    }
+}
+
+impl From<&AccessChange> for wire::AccessChange {
+    fn from(change: &AccessChange) -> Self {
+        use wire::access_change::{AddToken, Grant, Kind, RemoveToken, Revoke};
+        let kind = match change {
+            AccessChange::AddUser(user) => Kind::AddUser(user.into()),
+            AccessChange::RemoveUser { name } => Kind::RemoveUser(name.clone()),
+            AccessChange::AddToken {
+                name,
+                token,
+                revoke_others,
+            } => Kind::AddToken(AddToken {
+                name: name.clone(),
+                token: Some(token.into()),
+                revoke_others: *revoke_others,
+            }),
+            AccessChange::RemoveToken { name, id } => Kind::RemoveToken(RemoveToken {
+                name: name.clone(),
+                id: *id,
+            }),
+            AccessChange::Grant {
+                grantee,
+                path,
+                access,
+            } => Kind::Grant(Grant {
+                grantee: Some(grantee.into()),
+                path: path.as_str().to_owned(),
+                access: encode_access(*access),
+            }),
+            AccessChange::Revoke { grantee, path } => Kind::Revoke(Revoke {
+                grantee: Some(grantee.into()),
+                path: path.as_str().to_owned(),
+            }),
+        };
+        Self { kind: Some(kind) }
+    }
+}
+
+impl TryFrom<wire::AccessChange> for AccessChange {
+    type Error = ConvertError;
+    fn try_from(change: wire::AccessChange) -> Result<Self, ConvertError> {
+        use wire::access_change::Kind;
+        Ok(match required(change.kind, "change_access.kind")? {
+            Kind::AddUser(user) => Self::AddUser(user.try_into()?),
+            Kind::RemoveUser(user) => Self::RemoveUser { name: name(user)? },
+            Kind::AddToken(add) => Self::AddToken {
+                name: name(add.name)?,
+                token: message(add.token, "add_token.token")?,
+                revoke_others: add.revoke_others,
+            },
+            Kind::RemoveToken(remove) => Self::RemoveToken {
+                name: name(remove.name)?,
+                id: remove.id,
+            },
+            Kind::Grant(grant) => Self::Grant {
+                grantee: message(grant.grantee, "grant.grantee")?,
+                path: path(&grant.path, "grant.path")?,
+                access: decode_access(grant.access)?,
+            },
+            Kind::Revoke(revoke) => Self::Revoke {
+                grantee: message(revoke.grantee, "revoke.grantee")?,
+                path: path(&revoke.path, "revoke.path")?,
+            },
+        })
+    }
+}
+
+fn name(name: String) -> Result<String, ConvertError> {
+    text(name, MAX_TEXT_LEN, "a user or group name")
+}

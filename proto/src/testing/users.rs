@@ -1,0 +1,53 @@
+//! Proptest strategies for changes to users and grants. Names and token IDs come from small sets,
+//! so that successive changes refer to each other.
+
+use arustio_types::access::Access;
+use arustio_types::meta::users::{AccessChange, Grantee, TokenRecord, User};
+use proptest::collection::vec;
+use proptest::option::of;
+use proptest::prelude::*;
+
+use super::{path, timestamp};
+
+const NAME: &str = "(oidc:)?[ab]|[ :☃]?";
+
+pub(super) fn access_change() -> BoxedStrategy<AccessChange> {
+    let access = prop::sample::select(&[Access::Read, Access::ReadFill, Access::Write][..]);
+    let user = (NAME, any::<bool>(), vec(NAME, 0..2), vec(token(), 0..3));
+    prop_oneof![
+        user.prop_map(|(name, admin, groups, tokens)| AccessChange::AddUser(User {
+            name,
+            admin,
+            groups,
+            tokens
+        })),
+        NAME.prop_map(|name| AccessChange::RemoveUser { name }),
+        (NAME, token(), any::<bool>()).prop_map(|(name, token, revoke_others)| {
+            AccessChange::AddToken {
+                name,
+                token,
+                revoke_others,
+            }
+        }),
+        (NAME, 0..4_u64).prop_map(|(name, id)| AccessChange::RemoveToken { name, id }),
+        (grantee(), path(), access).prop_map(|(grantee, path, access)| AccessChange::Grant {
+            grantee,
+            path,
+            access
+        }),
+        (grantee(), path()).prop_map(|(grantee, path)| AccessChange::Revoke { grantee, path }),
+    ]
+    .boxed()
+}
+
+fn grantee() -> impl Strategy<Value = Grantee> {
+    prop_oneof![NAME.prop_map(Grantee::User), NAME.prop_map(Grantee::Group)]
+}
+
+fn token() -> impl Strategy<Value = TokenRecord> {
+    (0..4_u64, any::<u8>(), of(timestamp())).prop_map(|(id, byte, expires)| TokenRecord {
+        id,
+        hash: [byte; 32],
+        expires,
+    })
+}
