@@ -9,3 +9,7 @@ pub const FORWARDED_IN_CLUSTER: &str = "arustio-forwarded-in-cluster";
 /// value is the member ID of the server that executed the request. The client can connect to that
 /// member directly to save a hop.
 pub const FORWARDED_TO_MEMBER: &str = "arustio-forwarded-to-member";
+
+/// The gRPC metadata key with which a server states that it has authenticated the caller of a
+/// forwarded request. It is accepted only from a metadata server of the same cluster.
+pub const FORWARDED_AUTHENTICATED: &str = "arustio-forwarded-authenticated";

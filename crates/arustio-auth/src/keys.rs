@@ -62,6 +62,41 @@ impl fmt::Debug for ClusterKey {
     }
 }
 
+/// The keys of a cluster. Everything is signed with `current`, and verified with any of
+/// [`all`](Self::all), so that servers can switch to a new key one at a time.
+#[derive(Clone)]
+pub struct KeyRing {
+    /// The seed of the cluster CA's private key. It is derived from the cluster's first key and
+    /// survives rotation, because every token names that CA.
+    pub ca_seed: [u8; KEY_LEN],
+    /// The key that signs and encrypts.
+    pub current: ClusterKey,
+    /// The other keys that are accepted during a rotation.
+    pub accepted: Vec<ClusterKey>,
+}
+
+impl KeyRing {
+    /// Returns the ring of a cluster whose key has never been rotated.
+    pub fn from_first_key(key: ClusterKey) -> Self {
+        Self {
+            ca_seed: key.derive(Purpose::ClusterCa),
+            current: key,
+            accepted: Vec::new(),
+        }
+    }
+
+    /// Returns the current key, followed by the other accepted keys.
+    pub fn all(&self) -> impl Iterator<Item = &ClusterKey> {
+        std::iter::once(&self.current).chain(&self.accepted)
+    }
+}
+
+impl fmt::Debug for KeyRing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeyRing").finish_non_exhaustive()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,4 +4,5 @@
 //! from `ring`. `docs/security.md` in the source repository has the threat model.
 #![forbid(unsafe_code)]
 
+pub mod ca;
 pub mod keys;

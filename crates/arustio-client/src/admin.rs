@@ -33,7 +33,8 @@ use arustio_proto::admin::v1::change_group_request::Change as Asked;
 use arustio_proto::common::v1::Caller;
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 
-use crate::config::ClientConfig;
+use crate::config::{ClientConfig, env_var};
+use crate::credentials::Credentials;
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 use crate::metadata::leader_router::{
@@ -195,12 +196,17 @@ impl Admin {
     /// Creates an administration client for the servers in `config.addresses`. It connects on the
     /// first request.
     ///
+    /// If `config` has no token or CA, they are taken from the environment variables
+    /// `ARUSTIO_TOKEN`, `ARUSTIO_TOKEN_FILE` and `ARUSTIO_CA`.
+    ///
     /// # Errors
-    /// Returns `InvalidArgument` if an address is malformed.
+    /// Returns `InvalidArgument` if an address or the CA is malformed, and `Unauthenticated` if the
+    /// token is malformed or its file cannot be read.
     pub fn new(config: &ClientConfig) -> Result<Self> {
+        let credentials = Credentials::new(&config.clone().with_credentials_from(env_var))?;
         let entropy = Arc::new(Entropy::from_os());
         Ok(Self {
-            router: LeaderRouter::new(config, Arc::clone(&entropy))?,
+            router: LeaderRouter::new(config, credentials, Arc::clone(&entropy))?,
             client: entropy.bits(),
             entropy,
             timeout: config.request_timeout,

@@ -20,7 +20,8 @@ use crate::block::{BlockClient, FramedBlocks, LocalBlocks};
 use crate::cache::BlockCache;
 use crate::client::{Client, Services};
 use crate::commands::CommandRunner;
-use crate::config::{ClientConfig, Verify};
+use crate::config::{ClientConfig, Verify, env_var};
+use crate::credentials::Credentials;
 use crate::effects::{EffectRunner, WaitNotifier, WaitPolicy};
 use crate::entropy::Entropy;
 use crate::error::Result;
@@ -38,11 +39,13 @@ use crate::write::{WriteDependencies, WritePath};
 /// Connects to the metadata service at `host:port` and returns a client with default settings.
 ///
 /// Separate several servers of one cluster with commas: `a:7411,b:7411,c:7411`. This is short for
-/// [`Builder::new`] with [`addresses`](Builder::addresses).
+/// [`Builder::new`] with [`addresses`](Builder::addresses), so the token comes from the
+/// environment variable `ARUSTIO_TOKEN` or `ARUSTIO_TOKEN_FILE`.
 ///
 /// # Errors
-/// Returns `InvalidArgument` if an address is not of the form `host:port`, and `Unavailable` within
-/// a few seconds if no server responds.
+/// Returns `InvalidArgument` if an address is not of the form `host:port`, `Unauthenticated` if the
+/// token or the server's certificate is rejected, and `Unavailable` within a few seconds if no
+/// server responds.
 pub async fn connect(address: &str) -> Result<Client> {
     Builder::new().addresses(address.split(',')).connect().await
 }
@@ -69,6 +72,10 @@ pub struct Builder {
     config: ClientConfig,
     /// Overrides `config.addresses`.
     addresses: Option<Vec<String>>,
+    /// Overrides the credentials in `config`.
+    credentials: Option<Credentials>,
+    /// Returns the environment variables that supply the credentials if `config` has none.
+    variable: fn(&str) -> Option<String>,
     principal: Principal,
     notice: WaitNotifier,
     metadata: Option<Arc<dyn MetadataClient>>,
@@ -85,9 +92,13 @@ pub struct Builder {
 impl Builder {
     /// Creates a builder with default settings, for a client that behaves like one from [`connect`].
     ///
+    /// The settings start as [`ClientConfig::from_env`]. If [`config`](Self::config) replaces them
+    /// with settings that have no token or CA, `ARUSTIO_TOKEN`, `ARUSTIO_TOKEN_FILE` and
+    /// `ARUSTIO_CA` still apply.
+    ///
     /// The client finds credentials for stores through the process's environment variables, such as
     /// `AWS_PROFILE`, and reads blocks of a node on this host through shared file descriptors. Use
-    /// [`isolated`](Self::isolated) to opt out of both.
+    /// [`isolated`](Self::isolated) to opt out of all this.
     pub fn new() -> Self {
         let to_utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
@@ -95,11 +106,13 @@ impl Builder {
         Self {
             environment: Environment::from_vars(std::env::vars_os().filter_map(to_utf8)),
             system_id: boot_id(),
+            config: ClientConfig::from_env(),
+            variable: env_var,
             ..Self::isolated()
         }
     }
 
-    /// Creates a builder for a client that takes no store credentials or endpoints from the
+    /// Creates a builder for a client that takes no settings, credentials or endpoints from the
     /// process's environment variables, and reads all blocks through sockets.
     ///
     /// This suits tests. To restrict which stores the process's credentials are used for, see
@@ -108,6 +121,8 @@ impl Builder {
         Self {
             config: ClientConfig::default(),
             addresses: None,
+            credentials: None,
+            variable: |_| None,
             principal: Principal::default(),
             notice: Arc::new(|line| tracing::info!("{line}")),
             metadata: None,
@@ -151,6 +166,14 @@ impl Builder {
     #[must_use]
     pub fn notice(mut self, notice: WaitNotifier) -> Self {
         self.notice = notice;
+        self
+    }
+
+    /// Replaces the credentials that the settings and the environment specify.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn credentials(mut self, credentials: Credentials) -> Self {
+        self.credentials = Some(credentials);
         self
     }
 
@@ -210,21 +233,31 @@ impl Builder {
     /// Connects to the metadata service and returns the client.
     ///
     /// # Errors
-    /// Returns `InvalidArgument` if the settings fail [`ClientConfig::validate`], and `Unavailable`
-    /// within a few seconds if no metadata server responds.
+    /// Returns `InvalidArgument` if the settings fail [`ClientConfig::validate`], `Unauthenticated`
+    /// if the token or the server's certificate is rejected, and `Unavailable` within a few seconds
+    /// if no metadata server responds.
     pub async fn connect(self) -> Result<Client> {
-        let mut config = self.config;
+        let mut config = self.config.with_credentials_from(self.variable);
         if let Some(addresses) = self.addresses {
             config.addresses = addresses;
         }
         config.validate()?;
+        let credentials = match self.credentials {
+            Some(credentials) => credentials,
+            None => Credentials::new(&config)?,
+        };
         let entropy = Arc::new(Entropy::from_os());
         let mut epoch = Arc::default();
         let metadata = match self.metadata {
             Some(metadata) => metadata,
             None => {
                 let principal = self.principal.clone();
-                let remote = RemoteMetadata::new(&config, principal, Arc::clone(&entropy))?;
+                let remote = RemoteMetadata::with_credentials(
+                    &config,
+                    credentials,
+                    principal,
+                    Arc::clone(&entropy),
+                )?;
                 epoch = remote.epoch();
                 remote
             }

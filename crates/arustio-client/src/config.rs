@@ -30,12 +30,21 @@ pub struct ClientConfig {
     /// The addresses (`host:port`) of the cluster's metadata servers. A subset is enough, because
     /// running servers point the client to the others. Default: `127.0.0.1:7411`.
     pub addresses: Vec<String>,
-    /// The file that contains the access token of a server on this machine. It is read for each
-    /// connection.
+    /// An access token from `arustio admin user add`, or an OIDC token. The client sends it only
+    /// over TLS, after it has verified the server. It takes precedence over `token_file`.
     ///
-    /// By default the token is found automatically. Set this if the server runs as another user or
-    /// its port is forwarded.
+    /// Without a token or a token file, the client uses the local token of a server that the same
+    /// user runs on this machine.
+    pub token: Option<SecretToken>,
+    /// A file that contains the token. It is read again when it changes.
+    ///
+    /// It may also be the local token file of a server that runs as another user or whose port is
+    /// forwarded.
     pub token_file: Option<PathBuf>,
+    /// The cluster's certificate authority, as the path of a PEM file or as a fingerprint,
+    /// `sha256:HEX`. Only an OIDC token needs it, because an access token contains the fingerprint.
+    /// If it is set, it takes precedence over that fingerprint.
+    pub ca: Option<String>,
     /// How long connecting to a metadata server may take before the server is considered down.
     /// Default: 2.5 s.
     #[serde(with = "arustio_types::unit::duration")]
@@ -94,6 +103,86 @@ setters!(ClientConfig {
     sync: SyncConfig,
     ufs: UfsConfig,
 });
+
+impl ClientConfig {
+    /// Returns the default settings with the values of the environment variables `ARUSTIO_SERVER`
+    /// (addresses separated by commas), `ARUSTIO_TOKEN`, `ARUSTIO_TOKEN_FILE` and `ARUSTIO_CA`.
+    pub fn from_env() -> Self {
+        let mut config = Self::default();
+        if let Some(addresses) = env_var("ARUSTIO_SERVER") {
+            let addresses = addresses.split(',').map(str::trim);
+            config.addresses = addresses.map(str::to_owned).collect();
+        }
+        config.with_credentials_from(env_var)
+    }
+
+    /// Sets [`token`](#structfield.token).
+    #[must_use]
+    pub fn token(mut self, token: impl Into<SecretToken>) -> Self {
+        self.token = Some(token.into());
+        self
+    }
+
+    /// Sets [`ca`](#structfield.ca).
+    #[must_use]
+    pub fn ca(mut self, ca: impl Into<String>) -> Self {
+        self.ca = Some(ca.into());
+        self
+    }
+
+    /// Takes the token and the CA from the environment variables that `variable` returns, unless
+    /// they are already set.
+    pub(crate) fn with_credentials_from(mut self, variable: fn(&str) -> Option<String>) -> Self {
+        if self.token.is_none() && self.token_file.is_none() {
+            self.token = variable("ARUSTIO_TOKEN").map(SecretToken);
+            self.token_file = variable("ARUSTIO_TOKEN_FILE").map(PathBuf::from);
+        }
+        self.ca = self.ca.or_else(|| variable("ARUSTIO_CA"));
+        self
+    }
+}
+
+/// Returns the value of an environment variable of this process, unless it is missing or empty.
+pub(crate) fn env_var(name: &str) -> Option<String> {
+    let value = std::env::var_os(name).filter(|value| !value.is_empty())?;
+    Some(value.to_string_lossy().into_owned())
+}
+
+/// The text of a token. It is redacted when it is formatted or serialized.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[serde(transparent)]
+pub struct SecretToken(String);
+
+impl SecretToken {
+    /// Returns the text, which is a secret.
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<String> for SecretToken {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl From<&str> for SecretToken {
+    fn from(text: &str) -> Self {
+        Self(text.to_owned())
+    }
+}
+
+impl std::fmt::Debug for SecretToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("<redacted>")
+    }
+}
+
+impl Serialize for SecretToken {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str("<redacted>")
+    }
+}
 
 /// Serializes an optional duration in the same format as a required one, such as `10s`.
 mod optional_duration {
@@ -353,7 +442,9 @@ impl Default for ClientConfig {
     fn default() -> Self {
         Self {
             addresses: vec!["127.0.0.1:7411".to_owned()],
+            token: None,
             token_file: None,
+            ca: None,
             connect_timeout: Duration::from_millis(2500),
             request_timeout: Duration::from_secs(30),
             session_ttl: Duration::from_secs(60),

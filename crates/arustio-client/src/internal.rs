@@ -10,6 +10,10 @@ pub mod block {
     pub use crate::block::*;
 }
 
+pub mod credentials {
+    pub use crate::credentials::*;
+}
+
 pub mod entropy {
     pub use crate::entropy::*;
 }
@@ -25,6 +29,10 @@ pub mod mount_table {
 
 pub mod net {
     pub use crate::net::*;
+}
+
+pub mod tls {
+    pub use crate::tls::*;
 }
 
 pub mod token {

@@ -61,6 +61,7 @@ mod cache;
 mod client;
 mod commands;
 pub mod config;
+mod credentials;
 mod effects;
 mod entropy;
 mod error;
@@ -83,6 +84,7 @@ mod read;
 mod setters;
 mod store_retry;
 mod tasks;
+mod tls;
 mod token;
 #[cfg(all(feature = "tree", target_os = "linux"))]
 pub mod tree;

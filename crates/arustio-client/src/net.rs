@@ -4,11 +4,9 @@
 //! system default may be BBR, whose pacing halves loopback throughput. This is not configurable,
 //! and a failure to set it is harmless.
 //!
-//! Every request to a server on this machine carries that server's [token](crate::token).
+//! The caller's [`Credentials`] determine whether a channel uses TLS and which token it sends.
 
 use std::io;
-use std::path::Path;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use http::header::AUTHORIZATION;
@@ -16,35 +14,32 @@ use http::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio_util::either::Either;
 use tokio_util::io::InspectReader;
 use tonic::body::Body;
 use tonic::transport::channel::ResponseFuture;
 use tonic::transport::{self, Endpoint, Error};
 use tower::Service;
 
-use crate::token::Token;
+use crate::credentials::{ChannelCredentials, Credentials};
 
-/// A gRPC channel to an Arustio server. If the server is on this machine, each request carries its
-/// access token.
+/// A gRPC channel to an Arustio server. Each request carries the caller's token, if it has one.
 #[derive(Debug, Clone)]
 pub struct Channel {
     inner: transport::Channel,
-    token: Option<Arc<Token>>,
+    credentials: ChannelCredentials,
 }
 
 impl Channel {
-    /// Returns the same connection, but its requests do not carry the server's token.
-    #[must_use]
-    pub fn without_token(self) -> Self {
-        Self {
-            token: None,
-            ..self
-        }
+    /// Reads the token file again, after the server has rejected the token.
+    pub(crate) fn reload_token(&self) {
+        self.credentials.reload();
     }
 }
 
-fn token_for(endpoint: &Endpoint, token_file: Option<&Path>) -> Option<Arc<Token>> {
-    Token::for_address(endpoint.uri().authority()?.as_str(), token_file)
+fn credentials_for(endpoint: &Endpoint, credentials: &Credentials) -> ChannelCredentials {
+    let address = endpoint.uri().authority();
+    credentials.for_address(address.map_or("", |address| address.as_str()))
 }
 
 impl Service<Request<Body>> for Channel {
@@ -57,7 +52,7 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
-        if let Some(token) = self.token.as_ref().and_then(|token| token.header()) {
+        if let Some(token) = self.credentials.header() {
             request.headers_mut().insert(AUTHORIZATION, token);
         }
         self.inner.call(request)
@@ -65,26 +60,38 @@ impl Service<Request<Body>> for Channel {
 }
 
 /// Returns a channel that connects on first use and reconnects after the connection is lost.
-/// `token_file` overrides the default location of the server's token.
-pub fn channel(endpoint: &Endpoint, token_file: Option<&Path>) -> Channel {
-    let token = token_for(endpoint, token_file);
-    let connector = token.clone();
+pub fn channel(endpoint: &Endpoint, credentials: &Credentials) -> Channel {
+    let credentials = credentials_for(endpoint, credentials);
+    let connector = credentials.clone();
     let connector = tower::service_fn(move |uri| connect_uri(uri, connector.clone()));
     let inner = endpoint.connect_with_connector_lazy(connector);
-    Channel { inner, token }
+    Channel { inner, credentials }
 }
 
-/// Connects to `endpoint` immediately, within the endpoint's connect timeout.
+/// Connects to `endpoint` immediately, with the server's local token if this host has it.
 ///
 /// # Errors
 ///
-/// Fails if the connection cannot be established. No request has been sent in that case.
+/// Fails in the same cases as [`connect_channel_with`].
 pub async fn connect_channel(endpoint: &Endpoint) -> Result<Channel, Error> {
-    let token = token_for(endpoint, None);
-    let connector = token.clone();
+    connect_channel_with(endpoint, &Credentials::local()).await
+}
+
+/// Connects to `endpoint` immediately. The endpoint's connect timeout includes the TLS handshake.
+///
+/// # Errors
+///
+/// Fails if the connection cannot be established, or if the server is not trusted (see
+/// [`TlsError::find`](crate::tls::TlsError::find)). No request has been sent in either case.
+pub async fn connect_channel_with(
+    endpoint: &Endpoint,
+    credentials: &Credentials,
+) -> Result<Channel, Error> {
+    let credentials = credentials_for(endpoint, credentials);
+    let connector = credentials.clone();
     let connector = tower::service_fn(move |uri| connect_uri(uri, connector.clone()));
     let inner = endpoint.connect_with_connector(connector).await?;
-    Ok(Channel { inner, token })
+    Ok(Channel { inner, credentials })
 }
 
 /// Returns whether a request failed because no connection could be established, which proves that
@@ -117,13 +124,17 @@ pub fn use_cubic_on_loopback(stream: &TcpStream) {
 
 async fn connect_uri(
     uri: Uri,
-    token: Option<Arc<Token>>,
+    credentials: ChannelCredentials,
 ) -> io::Result<TokioIo<impl AsyncRead + AsyncWrite>> {
     let authority = uri.authority().ok_or_else(missing_address_error)?;
     let stream = connect(authority.as_str()).await?;
+    let stream = match &credentials.tls {
+        Some((name, trust)) => Either::Left(Box::new(trust().connect(stream, name).await?)),
+        None => Either::Right(stream),
+    };
     // The closure inspects nothing. It only ties `connected` to the stream's lifetime, so that the
     // token can detect when the connection closes.
-    let connected = token.map(|token| token.connected());
+    let connected = credentials.local_token.map(|token| token.connected());
     let stream = InspectReader::new(stream, move |_| _ = &connected);
     Ok(TokioIo::new(stream))
 }
@@ -189,7 +200,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
         let failure = async |endpoint: Endpoint| {
-            let mut channel = channel(&endpoint, None);
+            let mut channel = channel(&endpoint, &Credentials::none());
             let ready = std::future::poll_fn(|context| channel.poll_ready(context));
             ready.await.unwrap();
             let error = channel.call(Request::new(Body::empty())).await.unwrap_err();

@@ -6,7 +6,7 @@
 //! any configuration.
 //!
 //! A server generates a new token each time it starts, so a token is cached only for the lifetime
-//! of a connection. Tokens are only sent to loopback addresses.
+//! of a connection. It is sent in plaintext only to a loopback address.
 
 use std::env;
 use std::fs::{self, Metadata};
@@ -16,6 +16,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Weak};
 
+use arustio_types::token::{BearerToken, CaFingerprint, TokenKind};
 use http::HeaderValue;
 use parking_lot::Mutex;
 
@@ -66,8 +67,9 @@ pub fn check_token_dir(dir: &Path) -> io::Result<()> {
     ))
 }
 
-/// Returns the name of the token file of the server that listens at `address`.
-pub fn file_name(address: SocketAddr) -> String {
+/// Returns the name of the token file of the server that clients reach at `address`
+/// (`host:port`).
+pub fn file_name(address: impl std::fmt::Display) -> String {
     format!("{address}.token")
 }
 
@@ -75,8 +77,6 @@ pub fn file_name(address: SocketAddr) -> String {
 #[derive(Debug)]
 pub(crate) struct Token {
     candidate_files: Vec<PathBuf>,
-    /// The token file that the user specified, which overrides `candidate_files`.
-    explicit_file: Option<PathBuf>,
     cached: Mutex<CachedToken>,
 }
 
@@ -96,26 +96,22 @@ struct FileVersion {
 }
 
 impl Token {
-    /// Returns the token source for the server at `address`, or `None` if that is not a loopback
-    /// address.
-    pub(crate) fn for_address(address: &str, explicit_file: Option<&Path>) -> Option<Arc<Self>> {
+    /// Returns the token source for the server at `address`, or `None` if the address is malformed.
+    pub(crate) fn for_address(address: &str) -> Option<Arc<Self>> {
         let shared = PathBuf::from(SHARED_TOKEN_DIR);
         let dirs = user_token_dirs().iter().chain([&shared]);
-        let token = Self::in_dirs(dirs, address)?;
-        let explicit_file = explicit_file.map(Path::to_owned);
-        Some(Arc::new(Self {
-            explicit_file,
-            ..token
-        }))
+        Self::in_dirs(dirs, address).map(Arc::new)
     }
 
     fn in_dirs<'a>(dirs: impl Iterator<Item = &'a PathBuf> + Clone, address: &str) -> Option<Self> {
-        let names: Vec<String> = loopback_addresses(address).map(file_name).collect();
+        let mut names: Vec<String> = loopback_addresses(address).map(file_name).collect();
+        if names.is_empty() && !address.contains('/') {
+            names.push(file_name(address));
+        }
         let files = |name| dirs.clone().map(move |dir| dir.join(name));
         let files: Vec<PathBuf> = names.iter().flat_map(files).collect();
         (!files.is_empty()).then(|| Self {
             candidate_files: files,
-            explicit_file: None,
             cached: Mutex::default(),
         })
     }
@@ -144,8 +140,18 @@ impl Token {
         connection
     }
 
+    /// Returns the CA that the token names, or `None` if this user has no token for the server.
+    pub(crate) fn ca(&self) -> Option<CaFingerprint> {
+        // A block-only node without a certificate knows no CA, and writes zeros.
+        let ca = parse(&self.read()?)?.ca;
+        (ca != CaFingerprint([0; 32])).then_some(ca)
+    }
+
     fn read(&self) -> Option<HeaderValue> {
-        let file = self.explicit_file.as_ref().or_else(|| self.find())?;
+        Self::read_file(self.find()?)
+    }
+
+    fn read_file(file: &Path) -> Option<HeaderValue> {
         let metadata = fs::metadata(file).ok()?;
         if !metadata.is_file() || metadata.len() > MAX_TOKEN_FILE_BYTES {
             return None;
@@ -174,10 +180,26 @@ impl Token {
     }
 }
 
-/// Returns the raw token for the server at `address`, for protocols other than gRPC. The result is
-/// empty if there is no token.
+/// Returns whether `address` (`host:port`) is a loopback address or `localhost`.
+pub(crate) fn is_loopback(address: &str) -> bool {
+    loopback_addresses(address).next().is_some()
+}
+
+/// Parses the value of an `authorization` header, if it holds a local token.
+fn parse(header: &HeaderValue) -> Option<BearerToken> {
+    let text = header.to_str().ok()?.get(BEARER.len()..)?;
+    let token: BearerToken = text.parse().ok()?;
+    (token.kind == TokenKind::Local).then_some(token)
+}
+
+/// Returns the local token for a plaintext connection to `address`, for protocols other than gRPC.
+/// The result is empty if there is none, or if `address` is not a loopback address.
 pub(crate) fn bytes(address: &str, explicit_file: Option<&Path>) -> Vec<u8> {
-    let header = Token::for_address(address, explicit_file).and_then(|token| token.header());
+    let header = match explicit_file {
+        Some(file) => Token::read_file(file).filter(|header| parse(header).is_some()),
+        None => Token::for_address(address).and_then(|token| token.header()),
+    };
+    let header = header.filter(|_| is_loopback(address));
     let header = header.as_ref().map_or(&[][..], HeaderValue::as_bytes);
     header.strip_prefix(BEARER).unwrap_or_default().to_vec()
 }
@@ -215,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn token_is_only_sent_to_loopback_addresses() {
+    fn only_loopback_addresses_get_the_token_in_plaintext() {
         let found = |address| {
             loopback_addresses(address)
                 .map(file_name)
@@ -226,10 +248,7 @@ mod tests {
         assert_eq!(found("[::ffff:127.0.0.1]:1"), ["127.0.0.1:1.token"]);
         assert_eq!(found("LocalHost:1"), ["127.0.0.1:1.token", "[::1]:1.token"]);
         for other in ["10.0.0.1:7411", "node1:7411", "127.0.0.1", "x", ""] {
-            assert!(
-                Token::for_address(other, Some(Path::new("named"))).is_none(),
-                "{other}"
-            );
+            assert!(!is_loopback(other), "{other}");
         }
     }
 

@@ -1,6 +1,8 @@
-//! Authentication and secrets: access tokens, the cluster key and encrypted mount credentials.
+//! Authentication and secrets: tokens, certificates, the cluster key and mount credentials.
 
-pub(crate) mod member_auth;
+pub(crate) mod keys;
+pub(crate) mod peer;
 pub(crate) mod random;
 pub mod seal;
+pub(crate) mod tls;
 pub(crate) mod token;

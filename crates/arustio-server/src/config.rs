@@ -15,6 +15,7 @@ mod print;
 mod source_address;
 #[cfg(test)]
 mod tests;
+mod tls;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -34,6 +35,7 @@ pub(crate) use cluster::is_address;
 pub use cluster::{CheckedCluster, ClusterConfig};
 pub use load::{LoadedConfig, Sources, load};
 pub use print::print;
+pub use tls::TlsConfig;
 
 /// Maximum length of a UNIX socket path in bytes, a little below the lowest limit of any system.
 pub(crate) const MAX_SOCKET_PATH_BYTES: usize = 100;
@@ -56,6 +58,8 @@ pub struct ServerConfig {
     pub server: ProcessConfig,
     /// Cluster membership and the cluster key.
     pub cluster: ClusterConfig,
+    /// Certificates from files.
+    pub tls: TlsConfig,
     /// Log format and filter.
     pub log: LogConfig,
     /// The HTTP endpoints for health, metrics and version.
@@ -87,8 +91,8 @@ pub struct ProcessConfig {
     /// server's address in `cluster.members`, or else to the listen address. A block-only node that
     /// listens on all interfaces uses the local address of its route to the metadata servers.
     pub advertise: Option<String>,
-    /// Allows listening on non-loopback addresses without TLS, and disables client authentication.
-    /// Secrets and data are sent unencrypted, and anyone who can reach a port has full access.
+    /// Disables TLS and authentication for clients. Secrets and data are sent unencrypted, and
+    /// anyone who can reach a port has full access.
     pub insecure: bool,
     /// How long to wait for in-flight requests when the server shuts down.
     #[serde(with = "duration")]
@@ -415,6 +419,7 @@ impl ServerConfig {
             ));
         }
         let cluster = self.cluster.check(self.has(Role::Metadata))?;
+        self.tls.check(self.server.insecure)?;
         self.grpc.check()?;
         self.frames.check()?;
         let nodes = &self.metadata.nodes;
@@ -435,9 +440,8 @@ impl ServerConfig {
                           pass --data-dir";
             return Err(invalid_setting("server.data_dir", reason));
         };
-        let grpc =
-            resolve_listen_address("server.listen", &self.server.listen, self.server.insecure)?;
-        let http = resolve_listen_address("http.listen", &self.http.listen, self.server.insecure)?;
+        let grpc = resolve_listen_address("server.listen", &self.server.listen)?;
+        let http = resolve_listen_address("http.listen", &self.http.listen)?;
         let needs_address =
             grpc.ip().is_unspecified() && self.configured_address(&cluster).is_none();
         let detected_ip = if needs_address && !self.has(Role::Metadata) {
@@ -466,10 +470,9 @@ impl ServerConfig {
         })
     }
 
-    /// Resolves the HTTP address for a health check. Non-loopback addresses are allowed, because
-    /// the caller only connects to it.
+    /// Resolves the HTTP address for a health check.
     pub(crate) fn health_address(&self) -> Result<SocketAddr, ServerError> {
-        resolve_listen_address("http.listen", &self.http.listen, true)
+        resolve_listen_address("http.listen", &self.http.listen)
     }
 
     /// Returns the listen address for block data (the frame protocol). The default is derived from
@@ -477,7 +480,7 @@ impl ServerConfig {
     fn frames_address(&self, grpc: SocketAddr) -> Result<SocketAddr, ServerError> {
         let setting = "frames.listen";
         if let Some(listen) = &self.frames.listen {
-            return resolve_listen_address(setting, listen, self.server.insecure);
+            return resolve_listen_address(setting, listen);
         }
         let port = match grpc.port() {
             0 => Some(0),
@@ -528,25 +531,14 @@ fn check_window(setting: &'static str, window: ByteSize) -> Result<(), ServerErr
     }
 }
 
-/// Resolves a listen address. Rejects a non-loopback address unless `insecure` is set.
-fn resolve_listen_address(
-    setting: &'static str,
-    text: &str,
-    insecure: bool,
-) -> Result<SocketAddr, ServerError> {
+/// Resolves a listen address.
+fn resolve_listen_address(setting: &'static str, text: &str) -> Result<SocketAddr, ServerError> {
     use std::net::ToSocketAddrs as _;
     let resolved = text.to_socket_addrs().ok().and_then(|mut all| all.next());
     let Some(address) = resolved else {
         let reason = format!("{text:?} is not a valid listen address: expected HOST:PORT");
         return Err(invalid_setting(setting, reason));
     };
-    if !address.ip().is_loopback() && !insecure {
-        let reason = format!(
-            "{address} is reachable from other machines, and this release does not support TLS; \
-             listen on 127.0.0.1, or pass --insecure to send secrets and data unencrypted"
-        );
-        return Err(invalid_setting(setting, reason));
-    }
     Ok(address)
 }
 

@@ -22,6 +22,7 @@ use std::io::{self, BufWriter, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use arustio_auth::keys::ClusterKey;
 use arustio_meta::MemberIdentity;
 use arustio_meta::consensus::MemberInfo;
 use arustio_types::{ClusterId, Incarnation, NodeId};
@@ -246,6 +247,12 @@ impl DataDir {
     /// Fails if the key file is missing and may not be generated, is accessible to other users, or
     /// does not contain a valid key.
     pub fn sealer(&self, key: &KeyFile) -> Result<Sealer, ServerError> {
+        let key = self.cluster_key(key)?;
+        Ok(Sealer::new(key.reveal()).expect("a cluster key has 32 bytes"))
+    }
+
+    /// Loads the cluster key. Fails in the same cases as [`sealer`](Self::sealer).
+    pub(crate) fn cluster_key(&self, key: &KeyFile) -> Result<ClusterKey, ServerError> {
         let path = match &key.path {
             Some(path) => path.clone(),
             None => self.path.join("cluster.key"),
@@ -255,7 +262,8 @@ impl DataDir {
             None if key.may_generate => generate_key(&path)?,
             None => return Err(ServerError::KeyMissing { path }),
         };
-        Sealer::new(&bytes).ok_or_else(|| damaged_key(&path))
+        let bytes = bytes.try_into().map_err(|_| damaged_key(&path))?;
+        Ok(ClusterKey::new(bytes))
     }
 
     fn parse_hex(&self, text: &str, field: &str) -> Result<u128, ServerError> {

@@ -106,6 +106,12 @@ pub enum ServerError {
         /// The directories that were tried, and why each one failed.
         reasons: String,
     },
+    /// A TLS certificate cannot be issued or used.
+    #[error("cannot set up this server's TLS certificate: {reason}")]
+    Certificate {
+        /// What is wrong with the certificate or its key.
+        reason: String,
+    },
     /// The server cannot listen on an address.
     #[error(
         "cannot listen on {address} for {what}: {source}. Check whether another server is using \
@@ -235,7 +241,9 @@ impl Classify for ServerError {
             Self::InUse { .. } | Self::Rejected { .. } => ErrorKind::Conflict,
             Self::UnsupportedFormat { .. } => ErrorKind::Unsupported,
             Self::DataFile { .. } => ErrorKind::Corrupt,
-            Self::Io { .. } | Self::NoToken { .. } => ErrorKind::Internal,
+            Self::Io { .. } | Self::NoToken { .. } | Self::Certificate { .. } => {
+                ErrorKind::Internal
+            }
             Self::Listen { .. } => ErrorKind::Unavailable,
             Self::Engine(error) => error.kind(),
             Self::Metadata(error) => error.kind(),

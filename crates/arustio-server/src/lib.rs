@@ -10,7 +10,7 @@
 //! | `metadata` | The Raft member: bootstrap, transport, storage engines and background jobs |
 //! | `block` | The block cache, the frame endpoint and registration with the cluster |
 //! | `net` | Listeners, and the gRPC and HTTP endpoints |
-//! | `auth` | Access tokens, authentication between servers, and encryption of credentials |
+//! | `auth` | Access tokens, TLS certificates, and encryption of credentials |
 //!
 //! Start reading at [`run`], the entry point of the binary, and at `lifecycle::compose`, the only
 //! module that chooses implementations. A [`Server`] is an ordinary value: with
@@ -19,8 +19,6 @@
 //! This crate contains no namespace, cache or store logic. A service converts a request, calls the
 //! component behind it, and converts the response. Recovery is implemented in the client crate;
 //! this crate only schedules it.
-//!
-//! TLS is not implemented yet, so the server listens on loopback only unless `--insecure` is given.
 #![forbid(unsafe_code)]
 
 mod auth;
@@ -34,7 +32,9 @@ mod metadata;
 pub mod metrics;
 mod net;
 
+pub use auth::keys::Keys;
 pub use auth::seal;
+pub use auth::tls::ServerTls;
 pub use command::{run, telemetry};
 pub use config::{Args, CheckedServer, Role, ServerConfig};
 pub use error::ServerError;

@@ -29,6 +29,18 @@ const CHECKSUM_BYTES: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CaFingerprint(pub [u8; 32]);
 
+impl CaFingerprint {
+    /// Returns the fingerprint of a DER-encoded `SubjectPublicKeyInfo`.
+    pub fn of_public_key(public_key: &[u8]) -> Self {
+        Self(Sha256::digest(public_key).into())
+    }
+
+    /// Parses the 64 hexadecimal digits that follow `sha256:` in the text form.
+    pub fn from_hex(digits: &str) -> Option<Self> {
+        Some(Self(hex::decode(digits).ok()?.try_into().ok()?))
+    }
+}
+
 impl fmt::Display for CaFingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "sha256:{}", hex::encode(self.0))

@@ -38,9 +38,11 @@ use super::ClusterIdentity;
 use super::request_error::{RequestFailure, ServerError, ServerErrors, clean_message};
 use super::server_directory::ServerDirectory;
 use crate::config::ClientConfig;
+use crate::credentials::Credentials;
 use crate::entropy::Entropy;
 use crate::error::Result as FsResult;
 use crate::net::{Channel, is_connect_error};
+use crate::tls::TlsError;
 
 const RETRY_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(50),
@@ -143,7 +145,8 @@ struct Discovery {
     followers: Vec<String>,
     /// The `followers` that know a leader and forward requests to it.
     relays: Vec<String>,
-    /// The error from a server that rejected this client's credentials.
+    /// The error from a server that rejected this client's credentials, or that failed the TLS
+    /// handshake.
     auth_failure: Option<Failure>,
     server_errors: ServerErrors,
 }
@@ -157,6 +160,22 @@ struct FailedAttempt {
 }
 
 impl FailedAttempt {
+    fn from_status(server: &str, status: &tonic::Status) -> Self {
+        let mut failure = Failure::from(status);
+        if let Some(error) = TlsError::find(status) {
+            failure.kind = error.kind();
+            failure.message = format!("cannot connect securely to {server}: {error}");
+        }
+        let unsent = is_connect_error(status);
+        Self { failure, unsent }
+    }
+
+    /// Returns whether the server failed the TLS handshake. Other servers may still be usable, so
+    /// this fails a request only if none of them responds.
+    fn is_untrusted(&self) -> bool {
+        !self.failure.from_service && self.failure.kind == ErrorKind::Unauthenticated
+    }
+
     fn to_server_error(&self) -> ServerError {
         let failure = &self.failure;
         if self.unsent {
@@ -287,10 +306,14 @@ impl LeaderRouter {
     ///
     /// # Errors
     /// `InvalidArgument` if an address is malformed or none is configured.
-    pub(crate) fn new(config: &ClientConfig, entropy: Arc<Entropy>) -> FsResult<Arc<Self>> {
+    pub(crate) fn new(
+        config: &ClientConfig,
+        credentials: Credentials,
+        entropy: Arc<Entropy>,
+    ) -> FsResult<Arc<Self>> {
         let random = usize::try_from(entropy.bits() >> 96).unwrap_or_default();
         Ok(Arc::new(Self {
-            servers: Mutex::new(ServerDirectory::new(config, random)?),
+            servers: Mutex::new(ServerDirectory::new(config, credentials, random)?),
             connect_timeout: config.connect_timeout,
             entropy,
             retries: AtomicU64::new(0),
@@ -406,7 +429,8 @@ impl LeaderRouter {
         }
         state.attempts_in_doubt = u32::from(failed.is_in_doubt());
         state.server_errors.record(server, failed.to_server_error());
-        let final_failure = failed.failure.from_service.then_some(failed.failure);
+        let is_final = failed.failure.from_service || failed.is_untrusted();
+        let final_failure = is_final.then_some(failed.failure);
         Err(state.take_failure(final_failure))
     }
 
@@ -620,7 +644,7 @@ impl LeaderRouter {
                         Some(_) => failed.to_server_error(),
                         None => failed.to_first_contact_error(),
                     };
-                    if failed.is_auth_failure() {
+                    if failed.is_auth_failure() || failed.is_untrusted() {
                         discovery.auth_failure = Some(failed.failure);
                     }
                     error
@@ -701,17 +725,19 @@ impl LeaderRouter {
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
     {
         let channel = self.servers.lock().channel(server);
-        let channel = channel.map_err(|error| FailedAttempt {
-            failure: Failure::of(&error),
-            unsent: true,
+        let channel = channel.map_err(|error| {
+            let mut failure = Failure::of(&error);
+            // An address that the credentials exclude is skipped like an unreachable one.
+            if failure.kind == ErrorKind::Unauthenticated {
+                (failure.kind, failure.from_service) = (ErrorKind::Unavailable, false);
+            }
+            let unsent = true;
+            FailedAttempt { failure, unsent }
         })?;
         let try_once =
             async || match timeout(time_limit, request(channel.clone(), time_limit)).await {
                 Ok(Ok(response)) => Ok(response),
-                Ok(Err(status)) => Err(FailedAttempt {
-                    unsent: is_connect_error(&status),
-                    failure: Failure::from(&status),
-                }),
+                Ok(Err(status)) => Err(FailedAttempt::from_status(server, &status)),
                 Err(_) => {
                     let message = format!("no response within {:.1} s", time_limit.as_secs_f64());
                     let mut failure = Failure::new(ErrorKind::Timeout, message);
@@ -723,7 +749,10 @@ impl LeaderRouter {
         match try_once().await {
             // A server that has just restarted requires a new token, which the first attempt did
             // not have.
-            Err(failed) if failed.is_auth_failure() => try_once().await,
+            Err(failed) if failed.is_auth_failure() => {
+                channel.reload_token();
+                try_once().await
+            }
             result => result,
         }
     }

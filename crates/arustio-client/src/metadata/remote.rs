@@ -30,6 +30,7 @@ use super::request_batcher::{BatchFuture, RequestBatcher};
 use super::request_error::RequestFailure;
 use super::{ClusterIdentity, CommandReply, MetadataClient, PageResponse, UndecodedPage};
 use crate::config::ClientConfig;
+use crate::credentials::Credentials;
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 use crate::metadata::epoch::ViewEpochHint;
@@ -93,13 +94,27 @@ impl RemoteMetadata {
     /// Creates a client. It connects on the first request.
     ///
     /// # Errors
-    /// `InvalidArgument` if an address is malformed or none is configured.
+    /// `InvalidArgument` if an address is malformed or none is configured, and the errors of
+    /// [`Credentials::new`].
     pub fn new(
         config: &ClientConfig,
         principal: Principal,
         entropy: Arc<Entropy>,
     ) -> Result<Arc<Self>> {
-        let router = LeaderRouter::new(config, Arc::clone(&entropy))?;
+        Self::with_credentials(config, Credentials::new(config)?, principal, entropy)
+    }
+
+    /// Creates a client that uses `credentials` instead of those in `config`.
+    ///
+    /// # Errors
+    /// `InvalidArgument` if an address is malformed or none is configured.
+    pub fn with_credentials(
+        config: &ClientConfig,
+        credentials: Credentials,
+        principal: Principal,
+        entropy: Arc<Entropy>,
+    ) -> Result<Arc<Self>> {
+        let router = LeaderRouter::new(config, credentials, Arc::clone(&entropy))?;
         Ok(Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             router,

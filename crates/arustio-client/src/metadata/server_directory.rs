@@ -9,7 +9,6 @@
 //! A server that belongs to a different cluster than the first one that responded is never used.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_types::{ErrorKind, NodeId};
@@ -18,6 +17,7 @@ use tonic::transport::Endpoint;
 
 use super::ClusterIdentity;
 use crate::config::ClientConfig;
+use crate::credentials::Credentials;
 use crate::error::{FsError, Result};
 use crate::net::{self, Channel};
 
@@ -48,13 +48,17 @@ pub(super) struct ServerDirectory {
     identity: Option<ClusterIdentity>,
     channels: HashMap<String, Channel>,
     connect_timeout: Duration,
-    token_file: Option<PathBuf>,
+    credentials: Credentials,
 }
 
 impl ServerDirectory {
     /// Creates a directory without connecting. `random` selects the preferred server, which spreads
     /// clients across the servers.
-    pub(super) fn new(config: &ClientConfig, random: usize) -> Result<Self> {
+    pub(super) fn new(
+        config: &ClientConfig,
+        credentials: Credentials,
+        random: usize,
+    ) -> Result<Self> {
         let mut configured: Vec<String> = Vec::new();
         for address in &config.addresses {
             endpoint(address, config.connect_timeout)?;
@@ -70,7 +74,7 @@ impl ServerDirectory {
             preferred: configured.get(random % configured.len()).cloned(),
             configured,
             connect_timeout: config.connect_timeout,
-            token_file: config.token_file.clone(),
+            credentials,
             ..Self::default()
         })
     }
@@ -153,13 +157,17 @@ impl ServerDirectory {
     }
 
     /// Handles a hint from the server `from` that the leader's address is `leader`. If that address
-    /// is valid, differs from `from` and has not failed recently, remembers it and returns `true`.
+    /// is valid, differs from `from`, has not failed recently and suits the client's credentials,
+    /// remembers it and returns `true`.
     pub(super) fn accept_hint(&mut self, from: &str, leader: &str, now: Instant) -> bool {
         let in_cooldown = self
             .cooldown_until
             .get(leader)
             .is_some_and(|until| *until > now);
         if leader == from || in_cooldown || endpoint(leader, self.connect_timeout).is_err() {
+            return false;
+        }
+        if !self.allows(leader) {
             return false;
         }
         if !self.all().iter().any(|known| known == leader) {
@@ -195,15 +203,23 @@ impl ServerDirectory {
         if let Some(channel) = self.channels.get(address) {
             return Ok(channel.clone());
         }
-        let channel = net::channel(
-            &endpoint(address, self.connect_timeout)?,
-            self.token_file.as_deref(),
-        );
+        let endpoint = endpoint(address, self.connect_timeout)?;
+        if !self.allows(address) {
+            let message =
+                "the local token is not valid on this server; set ARUSTIO_TOKEN to use it";
+            return Err(FsError::new(ErrorKind::Unauthenticated, message));
+        }
+        let channel = net::channel(&endpoint, &self.credentials);
         // Drop the channels of evicted servers.
         let known = self.all();
         self.channels.retain(|address, _| known.contains(address));
         self.channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
+    }
+
+    fn allows(&self, address: &str) -> bool {
+        let is_configured = self.configured.iter().any(|known| known == address);
+        self.credentials.allows(address, is_configured)
     }
 }
 
@@ -238,7 +254,7 @@ mod tests {
             addresses: ["a:1", "b:1", "a:1", "c:1"].map(str::to_owned).to_vec(),
             ..ClientConfig::default()
         };
-        ServerDirectory::new(&config, 5).unwrap()
+        ServerDirectory::new(&config, Credentials::none(), 5).unwrap()
     }
 
     #[test]

@@ -15,8 +15,6 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use crate::auth::member_auth::MemberKey;
-
 const FORMAT: u8 = 1;
 const FINGERPRINT_LEN: usize = 4;
 const HEADER_LEN: usize = 1 + FINGERPRINT_LEN + NONCE_LEN;
@@ -24,7 +22,6 @@ const HEADER_LEN: usize = 1 + FINGERPRINT_LEN + NONCE_LEN;
 /// Encrypts (seals) and decrypts (unseals) mount credentials with the cluster key.
 pub struct Sealer {
     key: LessSafeKey,
-    member_key: MemberKey,
     fingerprint: [u8; FINGERPRINT_LEN],
 }
 
@@ -93,23 +90,13 @@ impl Sealer {
     pub fn new(key: &[u8]) -> Option<Self> {
         let hash = digest(&SHA256, &[b"arustio key fingerprint 1\0", key].concat());
         let fingerprint = *hash.as_ref().first_chunk()?;
-        let member_key = MemberKey::new(key);
         let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).ok()?);
-        Some(Self {
-            key,
-            member_key,
-            fingerprint,
-        })
+        Some(Self { key, fingerprint })
     }
 
     /// Returns a short hash that identifies the cluster key without revealing it.
     pub fn fingerprint(&self) -> [u8; FINGERPRINT_LEN] {
         self.fingerprint
-    }
-
-    /// Returns the key, derived from the cluster key, with which members authenticate each other.
-    pub(crate) fn member_key(&self) -> MemberKey {
-        self.member_key.clone()
     }
 
     /// Replaces a plaintext credential in `spec` with an encrypted one, so that the mount can be

@@ -1,17 +1,16 @@
-//! The access token that clients of a loopback server must present.
+//! The local token, with which a server's own user is an administrator on the server's host.
 //!
 //! Every user on a machine can connect to a loopback port. The server therefore generates a token
 //! at each start and writes it to a file that only its own user, or the service's group, can read.
-//! [`arustio_client::internal::token`] defines the directories and reads the token. Unless the server runs
-//! with `--insecure`, every port except health and metrics requires it. Cluster members
-//! authenticate with the cluster key instead.
+//! [`arustio_client::internal::token`] defines the directories and reads the token. It is valid
+//! only on the server that wrote it. A server that runs with `--insecure` has none.
 //!
 //! The system deletes a user's runtime directory at logout, while the server may keep running. The
 //! server therefore writes the same token again when one of its files is missing.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write as _};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,13 +20,16 @@ use arustio_client::internal::token::{
     SHARED_TOKEN_DIR, check_token_dir, file_name, user_token_dirs,
 };
 use arustio_proto::failure::Failure;
+use arustio_proto::forwarding::FORWARDED_AUTHENTICATED;
 use arustio_types::ErrorKind;
+use arustio_types::token::{BearerToken, CaFingerprint, TokenKind};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
+use crate::auth::peer::{Peer, PeerRole};
 use crate::auth::random::random;
 use crate::data_dir::write_atomically;
 use crate::error::ServerError;
@@ -40,10 +42,11 @@ const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Token {
     secret: Secret,
-    addresses: Vec<SocketAddr>,
+    /// The addresses (`host:port`) under which local clients find the token.
+    addresses: Vec<String>,
     /// Candidate directories in order of preference.
     directories: Vec<Directory>,
-    /// The files from which local clients read the access token, one per listening address.
+    /// The files from which local clients read the access token, one per address.
     files: Mutex<Vec<PathBuf>>,
 }
 
@@ -95,32 +98,54 @@ impl std::fmt::Debug for Secret {
 }
 
 impl Token {
-    /// Generates a token and writes one file for each listening address. Fails if no token
-    /// directory is usable.
-    pub(crate) fn write(addresses: &[SocketAddr]) -> Result<Self, ServerError> {
+    /// Generates a token that names the CA `ca`, and writes one file for each address. Fails if no
+    /// token directory is usable.
+    pub(crate) fn write(addresses: &[String], ca: CaFingerprint) -> Result<Self, ServerError> {
         let shared = Path::new(SHARED_TOKEN_DIR);
         // The shared directory is created for the system service. Use it only if this user owns it.
         let user = rustix::process::geteuid().as_raw();
         let is_ours = fs::metadata(shared).is_ok_and(|dir| dir.uid() == user);
         let shared = is_ours.then(|| (shared.to_owned(), 0o640));
         let user_dirs = user_token_dirs().iter().map(|dir| (dir.clone(), 0o600));
-        Self::write_to_first_usable(shared.into_iter().chain(user_dirs), addresses)
+        Self::write_to_first_usable(shared.into_iter().chain(user_dirs), addresses, ca)
+    }
+
+    /// Deletes the files that a killed server left for `addresses`. Clients would otherwise conclude
+    /// that the insecure server which now listens there uses TLS.
+    pub(crate) fn remove_stale_files(addresses: &[String]) {
+        let shared = PathBuf::from(SHARED_TOKEN_DIR);
+        let dirs = user_token_dirs().iter().chain([&shared]);
+        for dir in dirs.filter(|dir| check_token_dir(dir).is_ok()) {
+            for address in addresses {
+                let _ = fs::remove_file(dir.join(file_name(address)));
+            }
+        }
+    }
+
+    /// Returns the token's text, which is a secret, for the server's own clients.
+    pub(crate) fn reveal(&self) -> &str {
+        &self.secret.0
     }
 
     /// Generates a token and writes it to the first usable directory in `dirs`. Each directory is
     /// paired with the mode for its token files.
     fn write_to_first_usable(
         dirs: impl IntoIterator<Item = (PathBuf, u32)>,
-        addresses: &[SocketAddr],
+        addresses: &[String],
+        ca: CaFingerprint,
     ) -> Result<Self, ServerError> {
-        let secret: [u8; 32] = random()?;
+        let secret = BearerToken {
+            kind: TokenKind::Local,
+            ca,
+            body: random::<32>()?.to_vec(),
+        };
         let directories = dirs.into_iter().map(|(path, file_mode)| Directory {
             path,
             file_mode,
             access: Mutex::default(),
         });
         let token = Self {
-            secret: Secret(hex::encode(secret)),
+            secret: Secret(secret.reveal()),
             addresses: addresses.to_vec(),
             directories: directories.collect(),
             files: Mutex::default(),
@@ -151,7 +176,7 @@ impl Token {
             let paths = self
                 .addresses
                 .iter()
-                .map(|address| directory.path.join(file_name(*address)));
+                .map(|address| directory.path.join(file_name(address)));
             let paths: Vec<PathBuf> = paths.collect();
             match self.write_files(directory, &paths) {
                 Ok(()) => {
@@ -251,6 +276,19 @@ impl Drop for Token {
     }
 }
 
+/// Returns the addresses at which a client on this host reaches a listener that is bound to
+/// `listening`. The first is the one to prefer.
+pub(crate) fn local_addresses(listening: SocketAddr) -> Vec<String> {
+    let port = listening.port();
+    let ipv4 = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let addresses = match listening {
+        _ if !listening.ip().is_unspecified() => vec![listening],
+        SocketAddr::V4(_) => vec![ipv4, listening],
+        SocketAddr::V6(_) => vec![(Ipv6Addr::LOCALHOST, port).into(), ipv4, listening],
+    };
+    addresses.iter().map(ToString::to_string).collect()
+}
+
 /// A gRPC interceptor that requires the bearer token on every request, if the server has a token.
 #[derive(Debug, Clone)]
 pub(crate) struct TokenInterceptor(pub(crate) Option<Arc<Token>>);
@@ -258,6 +296,14 @@ pub(crate) struct TokenInterceptor(pub(crate) Option<Arc<Token>>);
 impl Interceptor for TokenInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(token) = &self.0 {
+            let peer = Peer::of(&request)?;
+            peer.require_private_connection()?;
+            let is_vouched_for = request.metadata().contains_key(FORWARDED_AUTHENTICATED);
+            match peer.role {
+                Some(PeerRole::Member) if is_vouched_for => return Ok(request),
+                Some(PeerRole::BlockNode) => return Ok(request),
+                Some(PeerRole::Member) | None => {}
+            }
             let presented = request.metadata().get("authorization");
             let presented =
                 presented.and_then(|presented| presented.as_bytes().strip_prefix(b"Bearer "));
@@ -274,9 +320,9 @@ mod tests {
     const ADDRESSES: [&str; 2] = ["127.0.0.1:7411", "127.0.0.1:7412"];
 
     fn write(dirs: &[&Path]) -> Result<Token, ServerError> {
-        let addresses = ADDRESSES.map(|address| address.parse().unwrap());
+        let addresses = ADDRESSES.map(str::to_owned);
         let dirs = dirs.iter().map(|dir| (dir.to_path_buf(), 0o600));
-        Token::write_to_first_usable(dirs, &addresses)
+        Token::write_to_first_usable(dirs, &addresses, CaFingerprint([1; 32]))
     }
 
     #[test]

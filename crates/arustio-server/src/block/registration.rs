@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_block::BlockStore;
+use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::net::Channel;
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
@@ -51,6 +52,8 @@ pub(crate) struct Registrar {
     pub(crate) data: DataEndpoints,
     /// Returns the current addresses of the metadata servers, with the most likely leader first.
     pub(crate) servers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
+    /// How the node authenticates the metadata servers and itself.
+    pub(crate) credentials: Credentials,
     pub(crate) heartbeat: Duration,
     /// The block cache, whose usage is reported in each heartbeat.
     pub(crate) store: Arc<dyn BlockStore>,
@@ -190,7 +193,7 @@ impl Registrar {
             Some(channel) => Some(channel),
             None if self.identity.node.lock().is_none() => None,
             None => match (self.servers)().first() {
-                Some(server) => connect(server).await.ok(),
+                Some(server) => connect(server, &self.credentials).await.ok(),
                 None => None,
             },
         };
@@ -200,7 +203,7 @@ impl Registrar {
     }
 
     async fn connect_and_heartbeat(&self, server: &str) -> Result<Channel, Failure> {
-        let channel = connect(server).await?;
+        let channel = connect(server, &self.credentials).await?;
         self.send_heartbeat(&channel, false).await?;
         Ok(channel)
     }

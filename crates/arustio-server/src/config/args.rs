@@ -75,8 +75,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     pub make_key: Option<PathBuf>,
 
-    /// Allow non-loopback addresses without TLS and disable client authentication. Secrets and data
-    /// are sent unencrypted.
+    /// Disable TLS and authentication for clients. Secrets and data are sent unencrypted.
     #[arg(long)]
     pub insecure: bool,
 

@@ -145,13 +145,25 @@ fn the_default_data_dir_depends_only_on_the_environment() {
 }
 
 #[test]
-fn a_non_loopback_address_requires_insecure() {
+fn a_non_loopback_address_needs_no_further_settings() {
     let mut config = ServerConfig::ephemeral("/d");
     config.server.listen = "0.0.0.0:7411".to_owned();
+    config.http.listen = "0.0.0.0:7413".to_owned();
+    config.validate().unwrap();
+}
+
+#[test]
+fn certificate_files_are_set_together_and_not_with_insecure() {
+    let mut config = ServerConfig::ephemeral("/d");
+    config.tls.cert_file = Some("/tls.crt".into());
+    config.tls.key_file = Some("/tls.key".into());
     let error = config.clone().validate().unwrap_err().to_string();
-    assert!(error.contains("--insecure"), "{error}");
+    assert!(error.contains("all three files"), "{error}");
+    config.tls.ca_file = Some("/ca.crt".into());
+    config.clone().validate().unwrap();
     config.server.insecure = true;
-    assert!(config.validate().is_ok());
+    let error = config.validate().unwrap_err().to_string();
+    assert!(error.contains("--insecure"), "{error}");
 }
 
 #[test]

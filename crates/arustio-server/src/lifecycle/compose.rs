@@ -5,17 +5,20 @@
 //! explains what the server is waiting for. The server is ready once the Raft group has a leader
 //! and block node registration and the background jobs have started. See [`Server`] for shutdown.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use arustio_client::ClientConfig;
+use arustio_client::internal::credentials::Credentials;
+use arustio_types::token::CaFingerprint;
 use tokio::net::TcpListener;
 
-use crate::auth::token::Token;
+use crate::auth::tls::ServerTls;
+use crate::auth::token::{Token, local_addresses};
 use crate::block::frames::{self, Listeners};
 use crate::block::node as block_node;
 use crate::block::registration::{self, Registrar};
-use crate::config::{CheckedServer, Role};
+use crate::config::{CheckedServer, Role, ServerConfig};
 use crate::data_dir::DataDir;
 use crate::error::ServerError;
 use crate::lifecycle::server::{MetadataPart, Server};
@@ -75,15 +78,6 @@ impl Server {
                 .transpose()?,
             http: local_address(&http)?,
         };
-        let protected_addresses: Vec<SocketAddr> = [addresses.grpc]
-            .into_iter()
-            .chain(addresses.frames)
-            .collect();
-        let token = if checked.settings.server.insecure {
-            None
-        } else {
-            Some(Arc::new(Token::write(&protected_addresses)?))
-        };
         let endpoints = block_node::data_endpoints(&checked, addresses, frames.as_ref());
         let advertised = checked.advertised(addresses.grpc);
         let metrics = Metrics::new();
@@ -98,6 +92,14 @@ impl Server {
         } else {
             None
         };
+        let tls = match &starter {
+            Some(starter) => Some(Arc::clone(&starter.tls)),
+            None => {
+                let settings = settings.clone();
+                blocking(move || ServerTls::from_files(&settings)).await?
+            }
+        };
+        let token = write_local_token(&settings, addresses, &advertised, tls.as_deref())?;
         let blocks = if settings.has(Role::Block) {
             Some(block_node::open(&settings, &data, &metrics, endpoints).await?)
         } else {
@@ -126,6 +128,7 @@ impl Server {
             readiness: Arc::new(readiness),
             metrics,
             token,
+            tls,
             startup: Tasks::default(),
             jobs: Tasks::default(),
             registration: Tasks::default(),
@@ -167,9 +170,13 @@ impl Server {
         let services = self.services();
         let stop = self.serving.stop_token();
         let config = self.settings.grpc.clone();
-        let token = self.token.clone();
-        self.serving
-            .spawn("grpc", services::serve(grpc, config, services, token, stop));
+        let (token, tls) = (self.token.clone(), self.tls.clone());
+        let task = services::serve(grpc, config, services, token, tls, stop);
+        self.serving.spawn("grpc", task);
+        if let Some(tls) = &self.tls {
+            let task = Arc::clone(tls).watch_files(self.serving.stop_token());
+            self.serving.spawn("certificates", task);
+        }
         if let Some((frames, blocks)) = frames.zip(self.blocks.as_ref()) {
             let deferred = self
                 .metadata
@@ -203,6 +210,7 @@ impl Server {
         let forwarder = Arc::new(Forwarder::new(
             Arc::clone(deferred),
             self.token.is_some(),
+            self.tls.as_ref()?.member_credentials(),
             metrics.clone(),
             self.serving.stop_token(),
         ));
@@ -254,7 +262,7 @@ impl Server {
             *blocks.identity.node.lock() = node;
             metadata_node.liveness.set_local_node(node);
         }
-        let (servers, own_address) = (self.servers.clone(), self.addresses.grpc.to_string());
+        let (servers, own_address) = (self.servers.clone(), self.own_address());
         let registrar = Registrar {
             identity: blocks.identity.clone(),
             address: self.advertised.clone(),
@@ -265,6 +273,10 @@ impl Server {
                     None => servers.clone(),
                 }
             }),
+            credentials: match &self.tls {
+                Some(tls) => tls.block_node_credentials(),
+                None => Credentials::local(),
+            },
             heartbeat: self.settings.metadata.nodes.heartbeat,
             store: Arc::clone(&blocks.store),
             rejection: blocks.rejection.clone(),
@@ -284,7 +296,8 @@ impl Server {
         }
         let deferred = Arc::clone(&metadata.deferred);
         let job = recovery::recover(
-            self.addresses.grpc.to_string(),
+            self.own_address(),
+            self.own_credentials()?,
             self.settings.recovery.parsed_stores()?,
             self.settings.recovery.interval,
             move || deferred.get().is_some_and(is_leader),
@@ -299,4 +312,51 @@ impl Server {
         self.jobs.spawn("garbage", job);
         Ok(())
     }
+
+    /// Returns the gRPC address at which this server's own clients reach it.
+    fn own_address(&self) -> String {
+        local_addresses(self.addresses.grpc).swap_remove(0)
+    }
+
+    /// Returns the credentials of this server's own clients. They do not depend on the token files,
+    /// which another server with the same loopback address in another container may overwrite.
+    fn own_credentials(&self) -> Result<Credentials, ServerError> {
+        let Some(token) = &self.token else {
+            return Ok(Credentials::none());
+        };
+        let credentials = Credentials::new(&ClientConfig::new().token(token.reveal()));
+        credentials.map_err(ServerError::start("use the local token"))
+    }
+}
+
+/// Generates the local token and writes its files. Returns `None` if the server is insecure.
+fn write_local_token(
+    settings: &ServerConfig,
+    addresses: Addresses,
+    advertised: &str,
+    tls: Option<&ServerTls>,
+) -> Result<Option<Arc<Token>>, ServerError> {
+    let listening = [addresses.grpc].into_iter().chain(addresses.frames);
+    let mut names: Vec<String> = listening.flat_map(local_addresses).collect();
+    let is_local_only = addresses.grpc.ip().is_loopback();
+    if !is_local_only && !names.iter().any(|name| name == advertised) {
+        names.push(advertised.to_owned());
+    }
+    if settings.server.insecure {
+        Token::remove_stale_files(&names);
+        return Ok(None);
+    }
+    let frames_are_local = addresses
+        .frames
+        .is_none_or(|frames| frames.ip().is_loopback());
+    if tls.is_none() && !frames_are_local {
+        let reason = "a block node that other machines can reach needs a certificate; start it \
+                      with --join and a join token, or set tls.cert_file";
+        return Err(ServerError::Setting {
+            setting: "server.listen".to_owned(),
+            reason: reason.to_owned(),
+        });
+    }
+    let ca = tls.map_or(CaFingerprint([0; 32]), ServerTls::fingerprint);
+    Ok(Some(Arc::new(Token::write(&names, ca)?)))
 }

@@ -15,6 +15,7 @@ use arustio_meta::namespace::Namespace;
 use arustio_types::unit::format_duration;
 use tokio::sync::watch;
 
+use crate::auth::tls::ServerTls;
 use crate::auth::token::Token;
 use crate::block::node::BlockNode;
 use crate::config::ServerConfig;
@@ -43,6 +44,8 @@ pub struct Server {
     pub(crate) metrics: Metrics,
     /// The access token that clients must present, or `None` if `server.insecure` is set.
     pub(crate) token: Option<Arc<Token>>,
+    /// This server's certificates, or `None` on a block-only node that has none.
+    pub(crate) tls: Option<Arc<ServerTls>>,
     pub(crate) startup: Tasks,
     pub(crate) jobs: Tasks,
     pub(crate) registration: Tasks,
@@ -72,6 +75,11 @@ impl Server {
     pub fn metadata(&self) -> Option<Arc<Consensus<Namespace>>> {
         let node = self.metadata.as_ref()?.deferred.get()?;
         Some(Arc::clone(&node.store))
+    }
+
+    /// Returns the server's certificates, or `None` on a block-only node that has none.
+    pub fn tls(&self) -> Option<&Arc<ServerTls>> {
+        self.tls.as_ref()
     }
 
     /// Returns a description of what the metadata node's startup is waiting for. Returns `None`

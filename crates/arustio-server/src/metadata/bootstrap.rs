@@ -17,11 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use arustio_meta::MemberIdentity;
 use arustio_meta::consensus::MemberInfo;
+use arustio_proto::failure::Failure;
 use arustio_types::{Classify, ClusterId, ErrorKind, Incarnation, NodeId};
-
-/// A short hash that identifies a cluster key (the secret that all servers of a cluster share)
-/// without revealing it.
-pub(crate) type Fingerprint = [u8; 4];
 
 /// The identity and initial members of a cluster. The record is the same on all initial members and
 /// never changes.
@@ -50,7 +47,6 @@ pub(crate) struct LocalMember {
     pub(crate) instance: u128,
     /// The gRPC address that this server advertises.
     pub(crate) address: String,
-    pub(crate) key: Fingerprint,
     /// The addresses in `cluster.members`, by member ID.
     pub(crate) listed: BTreeMap<NodeId, String>,
 }
@@ -71,13 +67,22 @@ impl LocalMember {
 pub(crate) struct PeerHello {
     pub(crate) member: NodeId,
     pub(crate) instance: u128,
-    pub(crate) key: Vec<u8>,
     pub(crate) listed: BTreeSet<NodeId>,
     /// The identity and initial members of the peer's cluster, or `None` while its data directory
     /// is empty.
     pub(crate) bootstrap: Option<BootstrapRecord>,
     /// The Raft membership as the peer knows it, or `None` until it has opened its log.
     pub(crate) members: Option<Members>,
+}
+
+/// The reason why a `Hello` request to another server failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum HelloError {
+    /// The server's certificate is not derived from this server's cluster key.
+    #[error("it has a different cluster key")]
+    OtherKey,
+    #[error(transparent)]
+    Failed(#[from] Failure),
 }
 
 /// One server's view of the Raft membership.
@@ -90,7 +95,7 @@ pub(crate) struct Members {
 }
 
 /// The result of the `Hello` RPC to each listed server: its response or an error message.
-pub(crate) type HelloResponses = BTreeMap<NodeId, Result<PeerHello, String>>;
+pub(crate) type HelloResponses = BTreeMap<NodeId, Result<PeerHello, HelloError>>;
 
 /// The next action for a server that does not belong to a cluster yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -174,14 +179,15 @@ fn copied_dir_error(local: &LocalMember, member_id: NodeId) -> JoinError {
 /// Checks that all peers have the same cluster key (shared secret) as this server, and returns
 /// `None` if they do.
 ///
-/// Returns `Fail` if a peer with a different key already belongs to a cluster, or if more than half
-/// of the listed servers have a different key. For any other mismatch, returns `Wait`, because it
-/// is unclear which key is wrong.
+/// Returns `Fail` if more than half of the listed servers have a different key. For any other
+/// mismatch, returns `Wait`, because it is unclear which key is wrong: a server with another key is
+/// not trusted to report whether it belongs to a cluster.
 fn check_cluster_key(local: &LocalMember, responses: &HelloResponses) -> Option<BootstrapStep> {
-    let others: Vec<_> = responders(responses)
-        .filter(|(_, hello)| hello.key != local.key)
+    let others: Vec<_> = responses
+        .iter()
+        .filter(|(_, response)| matches!(response, Err(HelloError::OtherKey)))
         .collect();
-    let (member_id, _) = *others.first()?;
+    let member_id = *others.first()?.0;
     let reason = format!(
         "member {member_id} at {} has a different cluster key than this server (member {}). All \
          members need the same key to decrypt mount credentials; copy the key file (cluster.key \
@@ -189,8 +195,7 @@ fn check_cluster_key(local: &LocalMember, responses: &HelloResponses) -> Option<
         listed_address(local, member_id),
         local.member
     );
-    let cluster_exists = others.iter().any(|(_, hello)| hello.bootstrap.is_some());
-    if cluster_exists || others.len() > local.listed.len() / 2 {
+    if others.len() > local.listed.len() / 2 {
         return Some(BootstrapStep::Fail(JoinError::new(
             ErrorKind::Unauthenticated,
             reason,
@@ -349,8 +354,8 @@ fn describe_unreachable(local: &LocalMember, responses: &HelloResponses) -> Stri
     let unreachable = local.others().filter_map(|(member_id, address)| {
         let why = match responses.get(&member_id) {
             Some(Ok(_)) => return None,
-            Some(Err(why)) => why.as_str(),
-            None => "not contacted yet",
+            Some(Err(why)) => why.to_string(),
+            None => "not contacted yet".to_owned(),
         };
         Some(format!(
             "member {member_id} at {address} is not responding ({why})"

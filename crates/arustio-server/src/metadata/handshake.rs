@@ -1,12 +1,14 @@
 //! The handshake between metadata servers, and conversions for its messages.
 //!
-//! A server responds to handshakes as soon as it starts. It reports its member ID, the instance ID
-//! of its data directory and the fingerprint of its cluster key. Once they are available, it also
-//! reports the cluster's bootstrap record and the Raft membership.
+//! Mutual TLS authenticates both servers. A server responds to `Hello` as soon as it starts. It
+//! reports its member ID and the instance ID of its data directory. Once they are available, it
+//! also reports the cluster's bootstrap record and the Raft membership.
 
 use std::time::Duration;
 
+use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::net::{self, Channel};
+use arustio_client::internal::tls::TlsError;
 use arustio_meta::MemberIdentity;
 use arustio_meta::consensus::{MemberInfo, Membership};
 use arustio_meta::namespace::limits::Limits;
@@ -21,33 +23,31 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-use crate::auth::member_auth::{Challenge, MemberKey, Side};
-use crate::auth::random::random;
-use crate::metadata::bootstrap::{BootstrapRecord, LocalMember, Members, PeerHello};
+use crate::metadata::bootstrap::{BootstrapRecord, HelloError, LocalMember, Members, PeerHello};
 
-/// The version of the server-to-server protocol. Development versions used 1 and 2.
-pub(crate) const PROTOCOL_VERSION: u32 = 3;
+/// The version of the server-to-server protocol. Development versions used 1 to 3.
+pub(crate) const PROTOCOL_VERSION: u32 = 4;
 /// The ID of the Raft group. There is only one.
 pub(crate) const RAFT_GROUP_ID: u64 = 0;
-/// Timeout for connecting to another server. A connection plus a handshake gets twice this time.
+/// Timeout for connecting to another server. It includes the TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Sanity limit on the length of the member lists in a `Hello` response.
 const MAX_MEMBERS: usize = 4096;
 
-/// Performs both sides of the handshake between metadata servers, using this server's identity, the
-/// cluster key and the bootstrap record (the cluster's identity and initial members).
+/// Performs both sides of the handshake between metadata servers, using this server's identity, its
+/// certificate and the bootstrap record (the cluster's identity and initial members).
 #[derive(Debug)]
 pub(crate) struct PeerHandshake {
     pub(crate) me: LocalMember,
-    key: MemberKey,
+    credentials: Credentials,
     bootstrap: Mutex<Option<BootstrapRecord>>,
 }
 
 impl PeerHandshake {
-    pub(crate) fn new(me: LocalMember, key: MemberKey) -> Self {
+    pub(crate) fn new(me: LocalMember, credentials: Credentials) -> Self {
         Self {
             me,
-            key,
+            credentials,
             bootstrap: Mutex::default(),
         }
     }
@@ -58,16 +58,11 @@ impl PeerHandshake {
         *self.bootstrap.lock() = Some(bootstrap.clone());
     }
 
-    /// Builds the `Hello` response. It includes an HMAC over the caller's challenge and this
-    /// connection's `challenge`, which proves that this server has the cluster key. `known` is the
-    /// Raft status and membership, once available.
+    /// Builds the `Hello` response. `known` is the Raft status and membership, once available.
     pub(crate) fn hello_response(
         &self,
         known: Option<(StoreStatus, &Membership)>,
-        caller_challenge: &[u8],
-        challenge: &Challenge,
     ) -> wire::HelloResponse {
-        let proof = self.key.prove(Side::Responder, caller_challenge, challenge);
         let listed = if self.me.listed.is_empty() {
             vec![self.me.member.get()]
         } else {
@@ -78,111 +73,57 @@ impl PeerHandshake {
             software: concat!("arustio-server ", env!("CARGO_PKG_VERSION")).to_owned(),
             member: self.me.member.get(),
             instance: Some(self.me.instance.into()),
-            key: self.me.key.to_vec().into(),
             listed,
             bootstrap: self.bootstrap.lock().as_ref().map(encode_bootstrap_record),
             members: known.map(|(status, members)| encode_members(status, members)),
-            challenge: challenge.to_vec().into(),
-            proof: proof.into(),
         }
     }
 
-    /// Returns whether the HMAC that the caller computed over `challenge` is valid, which shows
-    /// that the caller has the cluster key.
-    pub(crate) fn verify_proof(&self, request: &wire::ProveRequest, challenge: &Challenge) -> bool {
-        let key = &self.key;
-        key.check(Side::Caller, &request.challenge, challenge, &request.proof)
-    }
-
-    /// Connects to another metadata server and authenticates both sides with the cluster key. Fails
-    /// if the server is unreachable or has a different key.
+    /// Connects to another metadata server with mutual TLS. Fails if the server is unreachable or has
+    /// a different cluster key.
     pub(crate) async fn connect(&self, address: &str) -> Result<Channel, Failure> {
-        with_timeout(CONNECT_TIMEOUT * 2, async {
-            let channel = connect(address).await?;
-            let (response, own_challenge) = self.exchange_hello(&channel).await?;
-            // If the fingerprints match, `exchange_hello` has already verified the proof and the
-            // challenge.
-            let peer_challenge = response.challenge.as_ref().try_into().ok();
-            let Some(peer_challenge) = peer_challenge.filter(|_| response.key == self.me.key[..])
-            else {
-                return Err(self.key_mismatch(response.member));
-            };
-            let request = wire::ProveRequest {
-                proof: self
-                    .key
-                    .prove(Side::Caller, &own_challenge, peer_challenge)
-                    .into(),
-                challenge: own_challenge.to_vec().into(),
-            };
-            let mut client = RaftServiceClient::new(channel.clone());
-            client.prove(request).await?;
-            Ok(channel)
+        let connected = self.connect_and_hello(address).await;
+        connected.map(|(channel, _)| channel).map_err(|error| match error {
+            HelloError::Failed(failure) => failure,
+            HelloError::OtherKey => {
+                let message = format!(
+                    "the server at {address} has a different cluster key than this server (member \
+                     {}): copy the file (cluster.key in the data directory, or cluster.key_file) \
+                     from one member to all others",
+                    self.me.member
+                );
+                Failure::new(ErrorKind::Unauthenticated, message)
+            }
         })
-        .await
-    }
-
-    fn key_mismatch(&self, member: u64) -> Failure {
-        let message = format!(
-            "member {member} has a different cluster key than this server (member {}): copy the \
-             file (cluster.key in the data directory, or cluster.key_file) from one member to \
-             all others",
-            self.me.member
-        );
-        Failure::new(ErrorKind::Unauthenticated, message)
-    }
-
-    /// Sends a `Hello` request with a random challenge, and returns the response and that
-    /// challenge. Fails if the peer claims to have the same cluster key as this server but cannot
-    /// prove it.
-    async fn exchange_hello(
-        &self,
-        channel: &Channel,
-    ) -> Result<(wire::HelloResponse, Challenge), Failure> {
-        let own_challenge: Challenge = random()?;
-        let request = wire::HelloRequest {
-            protocol: PROTOCOL_VERSION,
-            member: self.me.member.get(),
-            key: self.me.key.to_vec().into(),
-            challenge: own_challenge.to_vec().into(),
-        };
-        let mut client = RaftServiceClient::new(channel.clone());
-        let response = client.hello(request).await?.into_inner();
-        check_protocol(response.protocol)?;
-        // A different key is reported by the caller, which explains which file to copy.
-        if response.key == self.me.key[..] {
-            self.verify_response(&response, &own_challenge)?;
-        }
-        Ok((response, own_challenge))
-    }
-
-    fn verify_response(
-        &self,
-        response: &wire::HelloResponse,
-        own_challenge: &Challenge,
-    ) -> Result<(), Failure> {
-        let challenge = response.challenge.as_ref().try_into().ok();
-        let proven = challenge.is_some_and(|challenge| {
-            let key = &self.key;
-            key.check(Side::Responder, own_challenge, challenge, &response.proof)
-        });
-        if !proven {
-            let message = "the peer failed to prove the cluster key, so it is not a member of \
-                           this cluster";
-            return Err(Failure::new(ErrorKind::Unauthenticated, message));
-        }
-        Ok(())
     }
 
     /// Queries the identity and cluster state of the server at `address`.
-    pub(crate) async fn hello(&self, address: &str) -> Result<PeerHello, String> {
-        let call = with_timeout(CONNECT_TIMEOUT * 2, async {
-            let channel = connect(address).await?;
-            self.exchange_hello(&channel).await
-        });
-        match call.await {
-            Ok((response, _)) => decode_hello(response),
-            Err(failure) => Err(failure.message),
-        }
+    pub(crate) async fn hello(&self, address: &str) -> Result<PeerHello, HelloError> {
+        let (_, response) = self.connect_and_hello(address).await?;
+        let invalid = |reason| Failure::new(ErrorKind::InvalidArgument, reason).into();
+        decode_hello(response).map_err(invalid)
+    }
+
+    /// Connects and exchanges `Hello` messages. In TLS 1.3, only a response shows that the server
+    /// has accepted this server's certificate.
+    async fn connect_and_hello(
+        &self,
+        address: &str,
+    ) -> Result<(Channel, wire::HelloResponse), HelloError> {
+        let connected = net::connect_channel_with(&endpoint(address)?, &self.credentials).await;
+        let channel = connected.map_err(|error| match TlsError::find(&error) {
+            Some(TlsError::UnknownCa { .. }) => HelloError::OtherKey,
+            _ => connect_failure(&error).into(),
+        })?;
+        let request = wire::HelloRequest {
+            protocol: PROTOCOL_VERSION,
+            member: self.me.member.get(),
+        };
+        let mut client = RaftServiceClient::new(channel.clone());
+        let call = async { Ok(client.hello(request).await?.into_inner()) };
+        let response = with_timeout(CONNECT_TIMEOUT, call).await?;
+        check_protocol(response.protocol)?;
+        Ok((channel, response))
     }
 
     /// Requests that the server at `address` record in the Raft membership that this member ID
@@ -232,16 +173,16 @@ async fn with_timeout<T>(
     timeout(limit, work).await.map_err(timed_out)?
 }
 
-/// Opens an unauthenticated connection to another server, waiting until it is established.
-pub(crate) async fn connect(address: &str) -> Result<Channel, Failure> {
-    let endpoint = endpoint(address)?;
-    let connected = timeout(CONNECT_TIMEOUT, net::connect_channel(&endpoint)).await;
-    let unreachable = |reason: &str| Failure::new(ErrorKind::Unavailable, reason);
-    match connected {
-        Ok(Ok(channel)) => Ok(channel),
-        Ok(Err(error)) => Err(unreachable(&root_cause(&error).to_string())),
-        Err(_) => Err(unreachable("connection timed out after 2 s")),
-    }
+/// Opens a connection to another server, waiting until it is established.
+pub(crate) async fn connect(address: &str, credentials: &Credentials) -> Result<Channel, Failure> {
+    let connected = net::connect_channel_with(&endpoint(address)?, credentials).await;
+    connected.map_err(|error| connect_failure(&error))
+}
+
+/// Converts a connection error. The kind is `Unavailable` even if the peer is not trusted, so that
+/// an impostor at one address cannot make this server exit.
+fn connect_failure(error: &tonic::transport::Error) -> Failure {
+    Failure::new(ErrorKind::Unavailable, root_cause(error).to_string())
 }
 
 /// Returns the connection settings for another server, or `InvalidArgument` for a malformed address.
@@ -379,7 +320,6 @@ fn decode_hello(response: wire::HelloResponse) -> Result<PeerHello, String> {
     Ok(PeerHello {
         member: NodeId::new(response.member),
         instance: bits(response.instance),
-        key: response.key.to_vec(),
         listed: response.listed.into_iter().map(NodeId::new).collect(),
         bootstrap,
         members,
@@ -396,7 +336,6 @@ mod tests {
             member,
             instance: 22,
             address: address.clone(),
-            key: [1; 4],
             listed: [(member, address)].into(),
         }
     }
@@ -412,8 +351,8 @@ mod tests {
             incarnation: Incarnation::new(4),
             initial_members: [(NodeId::new(2), info.clone())].into(),
         };
-        let handshake = PeerHandshake::new(local_member(2), MemberKey::new(&[1; 32]));
-        let respond = |known| handshake.hello_response(known, &[], &[2; 32]);
+        let handshake = PeerHandshake::new(local_member(2), Credentials::none());
+        let respond = |known| handshake.hello_response(known);
         let empty = decode_hello(respond(None)).unwrap();
         assert_eq!((empty.member, empty.instance), (NodeId::new(2), 22));
         assert!(empty.bootstrap.is_none() && empty.members.is_none());
@@ -430,16 +369,6 @@ mod tests {
         assert_eq!(known.members, members.members);
         assert_eq!(known.removed, members.removed);
         assert_eq!(known.leader, Some(NodeId::new(2)));
-    }
-
-    #[test]
-    fn a_replayed_proof_is_rejected() {
-        let handshake = PeerHandshake::new(local_member(1), MemberKey::new(&[1; 32]));
-        let own_challenge = [3; 32];
-        let valid = handshake.hello_response(None, &own_challenge, &[2; 32]);
-        handshake.verify_response(&valid, &own_challenge).unwrap();
-        let replayed = handshake.verify_response(&valid, &[4; 32]).unwrap_err();
-        assert_eq!(replayed.kind, ErrorKind::Unauthenticated);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use arustio_client::internal::credentials::Credentials;
 use arustio_client::{Builder, Client, FsError, PendingReport, RecoveryScanState};
 use arustio_ufs::uri::UfsUri;
 use tokio_util::sync::CancellationToken;
@@ -21,6 +22,7 @@ const MAX_OPS_PER_ROUND: usize = 256;
 /// Recovery runs only while `is_leader` returns `true`, because one server per group is enough.
 pub(crate) async fn recover(
     address: String,
+    credentials: Credentials,
     allowed_stores: Vec<UfsUri>,
     interval: Duration,
     is_leader: impl Fn() -> bool + Send,
@@ -28,6 +30,7 @@ pub(crate) async fn recover(
 ) {
     let mut recovery = Recovery {
         address,
+        credentials,
         allowed_stores,
         client: None,
         rounds: RecoveryScanState::default(),
@@ -53,6 +56,7 @@ pub(crate) async fn recover(
 
 struct Recovery {
     address: String,
+    credentials: Credentials,
     allowed_stores: Vec<UfsUri>,
     client: Option<Client>,
     rounds: RecoveryScanState,
@@ -79,7 +83,7 @@ impl Recovery {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                let builder = Builder::new();
+                let builder = Builder::new().credentials(self.credentials.clone());
                 let builder =
                     builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());
                 builder.addresses([self.address.clone()]).connect().await?

@@ -20,6 +20,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -30,9 +31,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
-use tonic::transport::server::Connected;
-
-use crate::auth::member_auth::Caller;
 
 /// Delay before retrying a failed `accept`, for example when the system is out of descriptors.
 pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -113,10 +111,18 @@ pub(crate) struct ConnectionLimiter {
     last_warning: Option<Instant>,
 }
 
-/// A TCP connection that releases its slot in the [`ConnectionLimiter`] when dropped.
+/// A connection that releases its slot in the [`ConnectionLimiter`] when dropped.
 #[derive(Debug)]
-pub(crate) struct LimitedStream {
-    stream: TcpStream,
+pub(crate) struct LimitedStream<S = TcpStream, P = ()> {
+    stream: S,
+    /// What the handshake has established about the peer.
+    pub(crate) peer: P,
+    slot: Slot,
+}
+
+/// A connection's share of the limit, and the conditions under which it is closed.
+#[derive(Debug)]
+pub(crate) struct Slot {
     /// How many more bytes a new connection must send to stay open, and the deadline for them.
     /// `None` once they have arrived.
     handshake: Option<(usize, Pin<Box<Sleep>>)>,
@@ -174,15 +180,15 @@ impl ConnectionLimiter {
             eviction_queue.push_back(token.clone());
             token
         });
-        Some(LimitedStream {
-            stream,
+        let slot = Slot {
             handshake: Some((MIN_FIRST_BYTES, Box::pin(sleep(FIRST_BYTES_TIMEOUT)))),
             evicted: eviction
                 .clone()
                 .map(|token| Box::pin(token.cancelled_owned())),
             _permits: permit,
             _close_guard: eviction.map(CancellationToken::drop_guard),
-        })
+        };
+        Some(slot.with_stream(stream, ()))
     }
 
     /// Acquires a connection slot for `peer`, or returns `None` if a limit is reached.
@@ -224,19 +230,18 @@ impl ConnectionLimiter {
     }
 }
 
-/// Applies `limiter` to incoming gRPC connections. Accept errors are logged and retried, so the
-/// stream never yields an error.
+/// Applies `limiter` to incoming gRPC connections. Accept errors are logged and retried.
 pub(crate) fn limit_incoming(
     incoming: impl Stream<Item = io::Result<TcpStream>> + Send,
     limiter: ConnectionLimiter,
-) -> impl Stream<Item = io::Result<LimitedStream>> {
+) -> impl Stream<Item = LimitedStream> {
     let incoming = Box::pin(incoming);
     stream::unfold((incoming, limiter), |(mut incoming, mut limiter)| async {
         loop {
             match incoming.next().await? {
                 Ok(stream) => {
                     if let Some(admitted) = limiter.admit(stream).await {
-                        return Some((Ok(admitted), (incoming, limiter)));
+                        return Some((admitted, (incoming, limiter)));
                     }
                 }
                 Err(error) => limiter.back_off(&error).await,
@@ -275,6 +280,19 @@ impl axum::serve::Listener for LimitedListener {
 }
 
 impl LimitedStream {
+    /// Separates the socket from its slot, so that a handshake can replace the socket.
+    pub(crate) fn into_parts(self) -> (TcpStream, Slot) {
+        (self.stream, self.slot)
+    }
+}
+
+impl Slot {
+    /// Returns `stream` as the connection that holds this slot.
+    pub(crate) fn with_stream<S, P>(self, stream: S, peer: P) -> LimitedStream<S, P> {
+        let slot = self;
+        LimitedStream { stream, peer, slot }
+    }
+
     /// Fails with `ConnectionAborted` if this connection was evicted. Otherwise registers the task
     /// to be woken on eviction.
     fn check_evicted(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
@@ -289,29 +307,37 @@ impl LimitedStream {
     }
 }
 
-impl Connected for LimitedStream {
-    type ConnectInfo = Caller;
+/// A shared counter of the bytes that are buffered for partially received messages.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct BufferedBytes(pub(crate) Arc<AtomicU64>);
 
-    fn connect_info(&self) -> Caller {
-        Caller::new()
+impl BufferedBytes {
+    /// Changes one request's share of the counter from `before` to `after` bytes. Returns `true` if
+    /// the total now exceeds `limit`.
+    pub(crate) fn update(&self, before: u64, after: u64, limit: u64) -> bool {
+        let delta = after.wrapping_sub(before);
+        self.0
+            .fetch_add(delta, Ordering::Relaxed)
+            .wrapping_add(delta)
+            > limit
     }
 }
 
-impl AsyncRead for LimitedStream {
+impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for LimitedStream<S, P> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check_evicted(cx)?;
+        self.slot.check_evicted(cx)?;
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        let Some((remaining, deadline)) = &mut self.handshake else {
+        let Some((remaining, deadline)) = &mut self.slot.handshake else {
             return read;
         };
         *remaining = remaining.saturating_sub(buf.filled().len() - before);
         if *remaining == 0 {
-            self.handshake = None;
+            self.slot.handshake = None;
             return read;
         }
         // Check the deadline even after a successful read, in case the peer trickles bytes.
@@ -322,13 +348,13 @@ impl AsyncRead for LimitedStream {
     }
 }
 
-impl AsyncWrite for LimitedStream {
+impl<S: AsyncWrite + Unpin, P: Unpin> AsyncWrite for LimitedStream<S, P> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check_evicted(cx)?;
+        self.slot.check_evicted(cx)?;
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
@@ -337,7 +363,7 @@ impl AsyncWrite for LimitedStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_evicted(cx)?;
+        self.slot.check_evicted(cx)?;
         Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
     }
 

@@ -33,18 +33,22 @@ use futures::{Stream, TryStreamExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Response, Status};
+use tower::util::MapRequestLayer;
 
 use self::receive_limits::ReceiveLimitLayer;
+use crate::auth::tls::ServerTls;
 use crate::auth::token::{Token, TokenInterceptor};
 use crate::config::GrpcConfig;
 use crate::error::failure;
 use crate::metrics::Metrics;
 use crate::net::connection_limit::{self, ConnectionLimiter};
+use crate::net::incoming::{ConnectionInfo, complete_handshakes};
 
 /// Largest HTTP/2 frame that a peer may send, in bytes. Large frames make snapshot transfers
 /// cheaper.
@@ -80,7 +84,7 @@ impl Services {
                 guard.clone(),
             ))
             .add_service(AdminServer::with_interceptor(self.admin, guard))
-            // No token check: Raft peers authenticate with the cluster key.
+            // No token check: Raft peers authenticate with their certificates.
             .add_service(raft)
     }
 }
@@ -91,6 +95,7 @@ pub(crate) async fn serve(
     config: GrpcConfig,
     services: Option<Services>,
     token: Option<Arc<Token>>,
+    tls: Option<Arc<ServerTls>>,
     stop: CancellationToken,
 ) {
     let routes = services.map(|services| services.routes(TokenInterceptor(token)));
@@ -98,6 +103,7 @@ pub(crate) async fn serve(
     let limiter = ConnectionLimiter::new("grpc", config.connections);
     let incoming =
         connection_limit::limit_incoming(incoming(listener, config.keepalive_interval), limiter);
+    let incoming = complete_handshakes(incoming, tls);
     let served = Server::builder()
         .concurrency_limit_per_connection(config.concurrency_per_connection)
         .http2_keepalive_interval(Some(config.keepalive_interval))
@@ -105,12 +111,21 @@ pub(crate) async fn serve(
         .max_frame_size(MAX_HTTP2_FRAME_SIZE)
         .initial_stream_window_size(window)
         .initial_connection_window_size(window.saturating_mul(4))
+        .layer(MapRequestLayer::new(insert_peer))
         .layer(ReceiveLimitLayer::default())
         .add_routes(routes.unwrap_or_default())
         .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
     if let Err(error) = served.await {
         tracing::error!("the gRPC server failed: {error}");
     }
+}
+
+/// Adds the connection's [`Peer`](crate::auth::peer::Peer) to a request as an extension.
+fn insert_peer(mut request: http::Request<Body>) -> http::Request<Body> {
+    if let Some(&ConnectionInfo { peer, .. }) = request.extensions().get() {
+        request.extensions_mut().insert(peer);
+    }
+    request
 }
 
 /// Returns the stream of accepted connections, with `TCP_NODELAY`, keepalive and congestion control

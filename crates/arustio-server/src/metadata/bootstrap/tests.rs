@@ -2,8 +2,6 @@
 
 use super::*;
 
-const KEY: Fingerprint = [1, 2, 3, 4];
-
 fn id(member_id: u64) -> NodeId {
     NodeId::new(member_id)
 }
@@ -17,7 +15,6 @@ fn local_member(member_id: u64) -> LocalMember {
         member: id(member_id),
         instance: u128::from(member_id),
         address: host(member_id),
-        key: KEY,
         listed: (1..=3)
             .map(|member_id| (id(member_id), host(member_id)))
             .collect(),
@@ -45,7 +42,6 @@ fn empty_peer(member_id: u64) -> PeerHello {
     PeerHello {
         member: id(member_id),
         instance: u128::from(member_id),
-        key: KEY.to_vec(),
         listed: (1..=3).map(id).collect(),
         bootstrap: None,
         members: None,
@@ -125,7 +121,10 @@ fn the_lowest_id_bootstraps_once_all_peers_report_empty_dirs() {
 fn a_quorum_is_not_enough_to_bootstrap() {
     let mut partial = responses_from([empty_peer(2)]);
     assert_waits_for(decide(&local_member(1), &partial), "member 3 at host3:1");
-    partial.insert(id(3), Err("connection refused".to_owned()));
+    partial.insert(
+        id(3),
+        Err(Failure::new(ErrorKind::Unavailable, "connection refused").into()),
+    );
     assert_waits_for(decide(&local_member(1), &partial), "connection refused");
 }
 
@@ -214,22 +213,18 @@ fn a_removed_member_id_cannot_rejoin() {
 }
 
 #[test]
-fn a_key_that_differs_from_the_cluster_or_the_majority_is_fatal() {
-    let mut mismatched = local_member(2);
-    mismatched.key = [9; 4];
-    let step = decide(&mismatched, &responses_from([bootstrapped_peer(1)]));
-    assert_fails_with(step, ErrorKind::Unauthenticated, "a different cluster key");
-    let step = decide(&mismatched, &responses_from([empty_peer(1), empty_peer(3)]));
+fn a_key_that_differs_from_the_majority_is_fatal() {
+    let other_key = |member_id| (id(member_id), Err(HelloError::OtherKey));
+    let step = decide(&local_member(2), &[other_key(1), other_key(3)].into());
     assert_fails_with(step, ErrorKind::Unauthenticated, "a different cluster key");
     // With only two conflicting keys, it is unclear which one is wrong.
     assert_waits_for(
-        decide(&mismatched, &responses_from([empty_peer(1)])),
+        decide(&local_member(2), &[other_key(1)].into()),
         "a different cluster key",
     );
-    let mut other = empty_peer(2);
-    other.key = vec![9; 4];
+    let responses = [other_key(2), (id(3), Ok(empty_peer(3)))].into();
     assert_waits_for(
-        decide(&local_member(1), &responses_from([other, empty_peer(3)])),
+        decide(&local_member(1), &responses),
         "member 2 at host2:1 has a different cluster key",
     );
 }

@@ -12,6 +12,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_auth::keys::KeyRing;
 use arustio_meta::consensus::{MemberInfo, MembershipChange, SystemMonotonic};
 use arustio_meta::error::{FatalError, StoreError};
 use arustio_meta::namespace::Namespace;
@@ -24,8 +25,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{MetadataNode, describe_missing_leader};
+use crate::auth::keys::Keys;
 use crate::auth::random::random;
 use crate::auth::seal::Sealer;
+use crate::auth::tls::ServerTls;
 use crate::config::{CheckedServer, MetadataConfig, ServerConfig, StateConfig};
 use crate::data_dir::{DataDir, DataDirOwner, KeyFile};
 use crate::error::ServerError;
@@ -58,6 +61,7 @@ pub(crate) struct MetadataNodeStarter {
     engine: Engine,
     sealer: Sealer,
     metrics: Metrics,
+    pub(crate) tls: Arc<ServerTls>,
     pub(crate) introduction: Arc<PeerHandshake>,
     pub(crate) deferred: Arc<Deferred<MetadataNode>>,
     /// Holds the error if this server cannot become or remain a member.
@@ -86,10 +90,13 @@ impl MetadataNodeStarter {
         let single_node = owner
             .as_ref()
             .is_none_or(DataDirOwner::bootstrapped_single_node);
-        let sealer = data.sealer(&KeyFile {
+        let key_file = KeyFile {
             path: cluster.key_file.clone(),
             may_generate: single_node && !cluster.has_others(),
-        })?;
+        };
+        let sealer = data.sealer(&key_file)?;
+        let keys = Keys::new(KeyRing::from_first_key(data.cluster_key(&key_file)?));
+        let tls = ServerTls::for_metadata_server(Arc::new(keys), &settings, Arc::new(SystemClock))?;
         if let Some(warning) = cluster.warning().filter(|_| owner.is_none()) {
             tracing::warn!("{warning}");
         }
@@ -97,10 +104,9 @@ impl MetadataNodeStarter {
             member,
             instance: data.instance()?,
             address,
-            key: sealer.fingerprint(),
             listed: cluster.listed.clone(),
         };
-        let introduction = Arc::new(PeerHandshake::new(local, sealer.member_key()));
+        let introduction = Arc::new(PeerHandshake::new(local, tls.member_credentials()));
         Ok(Self {
             settings,
             raft,
@@ -108,6 +114,7 @@ impl MetadataNodeStarter {
             engine,
             sealer,
             metrics,
+            tls,
             introduction,
             deferred: Arc::new(Deferred::new("startup to complete")),
             failure: watch::Sender::new(None),

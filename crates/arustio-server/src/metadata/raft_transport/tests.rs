@@ -1,10 +1,10 @@
 //! Tests of peer address selection and reconnect backoff in the Raft transport.
 
+use arustio_client::internal::credentials::Credentials;
 use arustio_meta::consensus::MemberInfo;
 use arustio_types::{ClusterId, Incarnation};
 
 use super::*;
-use crate::auth::member_auth::MemberKey;
 use crate::metadata::bootstrap::LocalMember;
 
 fn id(number: u64) -> NodeId {
@@ -17,7 +17,6 @@ fn transport() -> GrpcTransport {
         member: id(1),
         instance: 1,
         address: "host1:1".to_owned(),
-        key: [1; 4],
         listed: [fallback(2), fallback(3)].into(),
     };
     let identity = MemberIdentity {
@@ -25,7 +24,7 @@ fn transport() -> GrpcTransport {
         incarnation: Incarnation::new(1),
         member: id(1),
     };
-    let handshake = Arc::new(PeerHandshake::new(me, MemberKey::new(&[1; 32])));
+    let handshake = Arc::new(PeerHandshake::new(me, Credentials::none()));
     GrpcTransport::new(identity, handshake, ByteSize::mib(1), 1)
 }
 

@@ -7,16 +7,19 @@
 //! Invariants:
 //! - A forwarded request is never forwarded again.
 //! - A request that may have been sent and got no response fails as `undecided`.
-//! - The target's token is sent only for callers that have presented this server's token.
+//! - A request is marked as authenticated only if this server has authenticated its caller.
 
 use std::collections::HashMap;
 use std::future::pending;
 use std::sync::Arc;
 
+use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::net::{self, Channel};
 use arustio_meta::MetadataStore as _;
 use arustio_proto::failure::Failure;
-use arustio_proto::forwarding::{FORWARDED_IN_CLUSTER, FORWARDED_TO_MEMBER};
+use arustio_proto::forwarding::{
+    FORWARDED_AUTHENTICATED, FORWARDED_IN_CLUSTER, FORWARDED_TO_MEMBER,
+};
 use arustio_types::{ErrorKind, NodeId};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -68,6 +71,8 @@ pub(crate) struct Forwarder {
     node: Arc<Deferred<MetadataNode>>,
     /// Whether this server requires a token from its callers.
     checks_token: bool,
+    /// This server's credentials as a member.
+    credentials: Credentials,
     metrics: Metrics,
     stop: CancellationToken,
     /// Connections to other metadata servers, by address. Whenever a connection is added, the
@@ -81,12 +86,14 @@ impl Forwarder {
     pub(crate) fn new(
         node: Arc<Deferred<MetadataNode>>,
         checks_token: bool,
+        credentials: Credentials,
         metrics: Metrics,
         stop: CancellationToken,
     ) -> Self {
         Self {
             node,
             checks_token,
+            credentials,
             metrics,
             stop,
             channels: Mutex::default(),
@@ -99,7 +106,7 @@ impl Forwarder {
     /// it locally. That happens if:
     /// - this server is the destination;
     /// - another server has already forwarded the request; or
-    /// - the leader is unknown, is unreachable or rejects this server's token. The client might
+    /// - the leader is unknown, is unreachable or rejects this server. The client might
     ///   still be able to reach the leader directly.
     pub(super) async fn forward<Q: Clone, R, F>(
         &self,
@@ -124,9 +131,14 @@ impl Forwarder {
             return None;
         }
         let channel = self.channel(node, target)?;
+        let mut forwarded = forwarded_request(node, request);
+        if self.checks_token {
+            let metadata = forwarded.metadata_mut();
+            metadata.insert(FORWARDED_AUTHENTICATED, 1.into());
+        }
         let started = Instant::now();
         // Boxed to keep the future small for requests that are not forwarded.
-        let call = Box::pin(send(channel, forwarded_request(node, request)));
+        let call = Box::pin(send(channel, forwarded));
         let result = tokio::select! {
             biased;
             result = call => match result {
@@ -169,10 +181,7 @@ impl Forwarder {
         if let Some(channel) = channels.get(address) {
             return Some(channel.clone());
         }
-        let mut channel = net::channel(&endpoint(address).ok()?, None);
-        if !self.checks_token {
-            channel = channel.without_token();
-        }
+        let channel = net::channel(&endpoint(address).ok()?, &self.credentials);
         channels.retain(|known, _| {
             membership
                 .members

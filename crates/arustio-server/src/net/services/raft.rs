@@ -1,8 +1,8 @@
 //! The Raft gRPC service, which other metadata servers call.
 //!
 //! The handshake is available as soon as the server starts. All other RPCs require that this server
-//! has joined a group and opened its log. The caller must have proven the cluster key on the same
-//! connection, which is checked before the request is processed, and must belong to the same
+//! has joined a group and opened its log. The caller must have presented a member certificate,
+//! which is checked before the request is processed, and must belong to the same
 //! cluster and incarnation. A removed member is notified of its removal, since its own log may
 //! never receive that entry.
 
@@ -29,7 +29,7 @@ use super::{
     handle_request, handle_stream_request, map_store_result, required, stopping_error,
     unless_stopped, wrong_member_error,
 };
-use crate::auth::member_auth::Caller;
+use crate::auth::peer::Peer;
 use crate::config::is_address;
 use crate::lifecycle::deferred::Deferred;
 use crate::lifecycle::tasks::blocking;
@@ -62,9 +62,9 @@ impl RaftService for RaftHandler {
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
         let work = async {
-            // A peer that gets no challenge cannot authenticate, so it can send nothing else.
+            // An older peer has no certificate, and the version explains why.
             check_protocol(request.get_ref().protocol)?;
-            let caller = caller(&request)?;
+            Peer::of(&request)?.require_member()?;
             let known = self.node.get().map(|metadata_node| {
                 // Read the status first, so that the membership is at least as new as its applied
                 // index.
@@ -74,30 +74,9 @@ impl RaftService for RaftHandler {
             let known = known
                 .as_ref()
                 .map(|(status, members)| (*status, &**members));
-            let caller_challenge = &request.get_ref().challenge;
-            let challenge = caller.challenge()?;
-            Ok(self
-                .handshake
-                .hello_response(known, caller_challenge, challenge))
+            Ok(self.handshake.hello_response(known))
         };
         handle_request(&self.metrics, "raft_hello", work).await
-    }
-
-    async fn prove(
-        &self,
-        request: Request<wire::ProveRequest>,
-    ) -> Result<Response<wire::ProveResponse>, Status> {
-        let work = async {
-            let caller = caller(&request)?;
-            let challenge = caller.challenge()?;
-            if !self.handshake.verify_proof(request.get_ref(), challenge) {
-                let message = "the proof does not match this cluster's key";
-                return Err(Failure::new(ErrorKind::Unauthenticated, message));
-            }
-            caller.mark_authenticated();
-            Ok(wire::ProveResponse {})
-        };
-        handle_request(&self.metrics, "raft_prove", work).await
     }
 
     async fn bind(
@@ -105,7 +84,7 @@ impl RaftService for RaftHandler {
         request: Request<wire::BindRequest>,
     ) -> Result<Response<wire::BindResponse>, Status> {
         let work = async {
-            caller(&request)?.require_member()?;
+            Peer::of(&request)?.require_member()?;
             self.bind_member(request.into_inner()).await
         };
         handle_request(&self.metrics, "raft_bind", work).await
@@ -116,7 +95,7 @@ impl RaftService for RaftHandler {
         request: Request<Streaming<wire::MessagesRequest>>,
     ) -> Result<Response<wire::MessagesResponse>, Status> {
         let work = async {
-            caller(&request)?.require_member()?;
+            Peer::of(&request)?.require_member()?;
             tokio::select! {
                 result = self.receive_messages(request.into_inner()) => result,
                 () = self.stop.cancelled() => Err(stopping_error()),
@@ -132,23 +111,11 @@ impl RaftService for RaftHandler {
         request: Request<Streaming<wire::SnapshotRequest>>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let work = async {
-            caller(&request)?.require_member()?;
+            Peer::of(&request)?.require_member()?;
             self.begin_snapshot(request.into_inner()).await
         };
         handle_request(&self.metrics, "raft_snapshot", work).await
     }
-}
-
-/// Returns the state of the connection on which `request` arrived.
-fn caller<T>(request: &Request<T>) -> Result<&Caller, Failure> {
-    let caller = request.extensions().get::<Caller>();
-    let unknown = || {
-        Failure::new(
-            ErrorKind::Internal,
-            "the request has no connection information",
-        )
-    };
-    caller.ok_or_else(unknown)
 }
 
 fn invalid_argument(message: impl Into<String>) -> Failure {

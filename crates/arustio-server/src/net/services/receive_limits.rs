@@ -20,7 +20,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use crate::auth::member_auth::{BufferedBytes, Caller};
+use crate::net::connection_limit::BufferedBytes;
+use crate::net::incoming::ConnectionInfo;
 
 /// Maximum total size of partially received messages across all connections, in bytes.
 const MAX_BUFFERED_BYTES: u64 = 256 << 20;
@@ -63,10 +64,8 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for ReceiveLimitService<S
     }
 
     fn call(&mut self, request: Request<Body>) -> S::Future {
-        let caller = request.extensions().get::<Caller>();
-        let connection = caller
-            .map(|caller| caller.buffered.clone())
-            .unwrap_or_default();
+        let info = request.extensions().get::<ConnectionInfo>();
+        let connection = info.map(|info| info.buffered.clone()).unwrap_or_default();
         let total = self.total.clone();
         let request = request.map(|body| Body::new(LimitedBody::new(body, total, connection)));
         self.inner.call(request)

@@ -1,0 +1,81 @@
+//! Turns the TCP connections of the gRPC port into connections with a known [`Peer`].
+//!
+//! Each handshake runs in its own task, so a slow peer never delays the accept loop. The connection
+//! holds a slot of the port's limiter from before the handshake until it closes.
+
+use std::io;
+use std::sync::Arc;
+
+use futures::{Stream, StreamExt as _, stream};
+use tokio::task::JoinSet;
+use tonic::transport::server::Connected;
+
+use crate::auth::peer::Peer;
+use crate::auth::tls::ServerTls;
+use crate::net::accept::{Accepted, accept};
+use crate::net::connection_limit::{BufferedBytes, LimitedStream};
+
+/// The state of one gRPC connection. It is attached to every request on that connection.
+#[derive(Debug, Clone)]
+pub(crate) struct ConnectionInfo {
+    pub(crate) peer: Peer,
+    /// Bytes buffered for this connection's partially received messages.
+    pub(crate) buffered: BufferedBytes,
+}
+
+/// A gRPC connection after its handshake.
+pub(crate) type GrpcConnection = LimitedStream<Accepted, Peer>;
+
+impl Connected for GrpcConnection {
+    type ConnectInfo = ConnectionInfo;
+
+    fn connect_info(&self) -> ConnectionInfo {
+        ConnectionInfo {
+            peer: self.peer,
+            buffered: BufferedBytes::default(),
+        }
+    }
+}
+
+/// Returns the connections of `admitted` whose handshake succeeds. Dropping the stream aborts the
+/// handshakes that are in progress.
+pub(crate) fn complete_handshakes(
+    admitted: impl Stream<Item = LimitedStream> + Send,
+    tls: Option<Arc<ServerTls>>,
+) -> impl Stream<Item = io::Result<GrpcConnection>> {
+    let state = (Box::pin(admitted), JoinSet::new(), tls);
+    stream::unfold(state, |(mut admitted, mut handshakes, tls)| async {
+        loop {
+            tokio::select! {
+                biased;
+                Some(finished) = handshakes.join_next() => {
+                    if let Ok(Some(connection)) = finished {
+                        return Some((Ok(connection), (admitted, handshakes, tls)));
+                    }
+                }
+                stream = admitted.next() => {
+                    handshakes.spawn(handshake(stream?, tls.clone()));
+                }
+            }
+        }
+    })
+}
+
+async fn handshake(stream: LimitedStream, tls: Option<Arc<ServerTls>>) -> Option<GrpcConnection> {
+    let (stream, slot) = stream.into_parts();
+    let address = stream.peer_addr().ok()?;
+    let accepted = accept(stream, tls.as_ref().map(|tls| tls.grpc_config())).await;
+    // Any host can cause this error, so a higher level would let it flood the log.
+    let log = |error: &io::Error| tracing::debug!(%address, "a gRPC handshake failed: {error}");
+    let accepted = accepted.inspect_err(log).ok()?;
+    let (encrypted, chain) = match &accepted {
+        Accepted::Plain(_) => (false, None),
+        Accepted::Tls(stream) => (true, stream.get_ref().1.peer_certificates()),
+    };
+    let peer = Peer {
+        address,
+        encrypted,
+        role: chain.and_then(|chain| tls?.peer_role(chain)),
+    };
+    Some(slot.with_stream(accepted, peer))
+}
