@@ -434,6 +434,39 @@ fn a_dump_shows_every_record_once_and_no_secret() {
 }
 
 #[test]
+fn a5_users_and_grants_survive_a_restore_and_a_dump_omits_token_hashes() {
+    let mut original = populated_world();
+    original.run("c1 access add-user ann group=ml id=5");
+    original.run("c1 access grant ann /data write");
+    original.run("c1 access grant group:ml /mem fill");
+    let target = Target::empty();
+    let restored = target.restore(&write_backup(&*original.engine).0).unwrap();
+    assert!(restored.verified.is_consistent(), "{:?}", restored.verified);
+    let namespace = target.namespace();
+    let (user, token) = namespace.user_by_token(5).unwrap().unwrap();
+    assert_eq!((user.name.as_str(), token.hash), ("ann", [0xab; 32]));
+    let grants = namespace.grants().unwrap();
+    assert_eq!(
+        (grants.len(), &grants),
+        (2, &original.namespace.grants().unwrap())
+    );
+
+    let mut out = Vec::new();
+    assert_eq!(
+        inspect::dump(&*original.engine, &[Family::Access], &mut out).unwrap(),
+        4
+    );
+    let text = String::from_utf8(out).unwrap();
+    assert!(
+        text.contains(r#""user":"ann""#) && text.contains("group:ml"),
+        "{text}"
+    );
+    for hidden in ["abab", "171", "unreadable"] {
+        assert!(!text.contains(hidden), "{text}");
+    }
+}
+
+#[test]
 fn a_dump_of_a_path_shows_only_that_subtree() {
     let original = populated_world();
     let dump = |path: &str| {

@@ -7,6 +7,7 @@
     reason = "test helpers panic on malformed input, which is a bug in the test"
 )]
 
+mod access;
 mod costs;
 mod counting_engine;
 mod guarantees;

@@ -75,6 +75,10 @@ macro_rules! transcripts {
 }
 
 transcripts! {
+    a5_nested_mounts
+    a5_users
+    a6_hostile_writer
+    a6_sessions
     n2_sessions
     n4_rename
     n4_large_moves

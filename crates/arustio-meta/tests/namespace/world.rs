@@ -10,6 +10,8 @@
     reason = "test helpers panic on malformed input, which is a bug in the test"
 )]
 
+#[path = "world/access.rs"]
+mod access;
 #[path = "world/render.rs"]
 mod render;
 
@@ -43,7 +45,7 @@ use render::{render_outcome, render_response};
 /// The session TTL in milliseconds, unless the script specifies one.
 const DEFAULT_SESSION_TTL_MS: u64 = 60_000;
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Client {
     session: SessionId,
     sequence: u64,
@@ -59,6 +61,8 @@ pub(crate) struct World {
     pub(crate) namespace: Namespace,
     limits: Limits,
     clients: BTreeMap<String, Client>,
+    /// The identities of the clients that have logged in. Other clients have system authority.
+    principals: BTreeMap<String, Principal>,
     bookmarks: BTreeMap<String, LogIndex>,
     index: u64,
     now: u64,
@@ -92,6 +96,7 @@ impl World {
             namespace,
             limits,
             clients: BTreeMap::new(),
+            principals: BTreeMap::new(),
             bookmarks: BTreeMap::new(),
             index: 0,
             now: 0,
@@ -159,7 +164,8 @@ impl<'l> ScriptLine<'l> {
     }
 }
 
-const PAIR_KEYS: [&str; 27] = [
+const PAIR_KEYS: [&str; 28] = [
+    "content",
     "guard",
     "id",
     "source",
@@ -224,9 +230,27 @@ impl World {
             "weigh" => self.change_node(&args, NodeChange::Weight(args.at(2).parse().unwrap())),
             "drain" => self.change_node(&args, NodeChange::Draining(args.at(2) == "on")),
             "drop-node" => self.change_node(&args, NodeChange::Remove),
+            "login" => {
+                self.principals
+                    .insert(args.at(1).to_owned(), access::principal(&args));
+                "logged in".to_owned()
+            }
+            // `steal u2 u1` makes `u2` use the session and the requests of `u1`.
+            "steal" => {
+                let stolen = self.clients[args.at(2)].clone();
+                self.clients.insert(args.at(1).to_owned(), stolen);
+                "stolen".to_owned()
+            }
+            "users" => render::render_users(&self.namespace),
+            "as" => {
+                let query = Self::parse_query(line.trim().splitn(3, ' ').last().unwrap());
+                render_response(&self.query_as(args.at(1), &query))
+            }
             "stat" | "ls" | "du" | "mounts" | "pending" | "detached" | "get-conf" | "nodes"
-            | "all-nodes" => self.run_query(&args),
-            client => self.command(client, &args),
+            | "all-nodes" => {
+                render_response(&self.namespace.query(Self::parse_query(line)).unwrap())
+            }
+            client => self.command(client, line),
         }
     }
 
@@ -306,8 +330,28 @@ impl World {
         outcomes.pop().flatten().unwrap()
     }
 
+    /// Returns the identity with which the client `name` sends requests.
+    pub(crate) fn principal(&self, name: &str) -> Principal {
+        self.principals
+            .get(name)
+            .cloned()
+            .unwrap_or_else(|| Principal {
+                user: name.to_owned(),
+                groups: vec!["staff".to_owned()],
+                ..Principal::default()
+            })
+    }
+
+    /// Runs a query as the client `name`.
+    pub(crate) fn query_as(&self, name: &str, query: &Query) -> QueryResponse {
+        self.namespace
+            .query_as(&self.principal(name), query)
+            .unwrap()
+    }
+
     fn context(&mut self, name: &str, sequence: u64) -> RequestContext {
         let running = Timestamp::from_millis(1_000_000 + i64::try_from(self.index).unwrap());
+        let principal = self.principal(name);
         let client = self.clients.entry(name.to_owned()).or_default();
         RequestContext {
             id: RequestId {
@@ -315,11 +359,7 @@ impl World {
                 sequence,
                 first_unacked: sequence,
             },
-            principal: Principal {
-                user: name.to_owned(),
-                groups: vec!["staff".to_owned()],
-                ..Principal::default()
-            },
+            principal,
             now: self.stopped_clock.unwrap_or(running),
             ..RequestContext::default()
         }
@@ -332,7 +372,11 @@ impl World {
             nonce: name[1..].parse::<u128>().unwrap_or_default() << 64 | self.last_id,
             ttl: Duration::from_millis(ttl),
         };
-        let outcome = self.apply(&RequestContext::default(), &command);
+        let context = RequestContext {
+            principal: self.principal(name),
+            ..RequestContext::default()
+        };
+        let outcome = self.apply(&context, &command);
         if let Outcome::SessionOpened { session } = outcome {
             let client = Client {
                 session,
@@ -343,7 +387,8 @@ impl World {
         render_outcome(&outcome)
     }
 
-    fn command(&mut self, name: &str, args: &ScriptLine<'_>) -> String {
+    fn command(&mut self, name: &str, line: &str) -> String {
+        let args = &ScriptLine::parse(line);
         if args.at(1) == "open" {
             return self.open_session(name, args.number("ttl").unwrap_or(DEFAULT_SESSION_TTL_MS));
         }
@@ -357,19 +402,30 @@ impl World {
             let Some(at) = sent.len().checked_sub(ago) else {
                 return "nothing to repeat".to_owned();
             };
-            let (context, command) = sent[at].clone();
+            let (mut context, command) = sent[at].clone();
+            context.principal = self.principal(name);
             return render_outcome(&self.apply(&context, &command));
         }
-        let command = self.parse(args);
+        let command = self.parse_command(line);
+        render_outcome(&self.send(name, &command))
+    }
+
+    /// Applies a command as the next request of the client `name`.
+    pub(crate) fn send(&mut self, name: &str, command: &Command) -> Outcome {
         let client = self.clients.entry(name.to_owned()).or_default();
-        client.sequence += 1;
-        let sequence = client.sequence;
+        let sequence = match command {
+            Command::OpenSession { .. } | Command::RegisterNode { .. } => 0,
+            _ => {
+                client.sequence += 1;
+                client.sequence
+            }
+        };
         let context = self.context(name, sequence);
-        let outcome = self.apply(&context, &command);
+        let outcome = self.apply(&context, command);
         if let Some(client) = self.clients.get_mut(name) {
-            client.sent.push((context, command));
+            client.sent.push((context, command.clone()));
         }
-        render_outcome(&outcome)
+        outcome
     }
 
     fn position_named(&self, name: &str) -> LogIndex {
@@ -400,7 +456,9 @@ impl World {
         WriteId::new(args.number("write_id").map_or(self.last_id, u128::from))
     }
 
-    fn parse(&mut self, args: &ScriptLine<'_>) -> Command {
+    /// Parses a script line that starts with a client's name.
+    pub(crate) fn parse_command(&mut self, line: &str) -> Command {
+        let args = &ScriptLine::parse(line);
         let (proofs, guards) = (self.proofs(args), guards(args));
         let keep_parent = args.flag("keep_parent").then(|| self.write_id(args));
         match args.at(1) {
@@ -483,7 +541,8 @@ impl World {
                 expected: attributes(args),
                 guards,
             },
-            _ => pending_op_command(args),
+            "access" => Command::ChangeAccess(access::change(args)),
+            _ => access::node_or_session_command(args).unwrap_or_else(|| pending_op_command(args)),
         }
     }
 
@@ -533,8 +592,10 @@ impl World {
         }
     }
 
-    fn run_query(&self, args: &ScriptLine<'_>) -> String {
-        let query = match args.at(0) {
+    /// Parses a script line that is a query.
+    pub(crate) fn parse_query(line: &str) -> Query {
+        let args = &ScriptLine::parse(line);
+        match args.at(0) {
             "stat" => Query::Stat {
                 path: path(args.at(1)),
                 guards: guards(args),
@@ -569,9 +630,16 @@ impl World {
                 path: path(args.at(1)),
             },
             "all-nodes" => Query::Nodes,
-            _ => Query::ClusterView,
-        };
-        render_response(&self.namespace.query(query).unwrap())
+            "locate" => Query::Locate {
+                directory: args.at(1).parse().unwrap(),
+            },
+            "open-mount" => Query::OpenMount {
+                mount: args.at(1).parse().unwrap(),
+            },
+            "identity" => Query::Identity,
+            "nodes" => Query::ClusterView,
+            other => panic!("unknown query {other:?}"),
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use arustio_types::access::Access;
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::credential::Credential;
@@ -12,6 +13,7 @@ use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
+use arustio_types::meta::users::{TokenRecord, User};
 use arustio_types::{
     BlockSize, ClusterId, ContentId, EffectId, FileId, FsPath, Incarnation, InodeId, IntentId,
     LogIndex, MountId, NodeId, ObjectVersion, SessionId, Timestamp, UfsKey, WriteId,
@@ -338,6 +340,40 @@ fn auxiliary_records_match_their_golden_files() {
             owner: String::new(),
             written_mounts: Vec::new(),
         },
+    );
+    golden(
+        "user_session",
+        &SessionRecord {
+            nonce: 5,
+            ttl: 60_000,
+            expires_at: 61_000,
+            closed: false,
+            first_unacked: 3,
+            owner: "ann#9".to_owned(),
+            written_mounts: vec![MountId::new(2)],
+        },
+    );
+    let token = TokenRecord {
+        id: 7,
+        hash: [0xab; 32],
+        expires: Some(Timestamp::from_millis(1)),
+    };
+    let user = User {
+        name: "ann".to_owned(),
+        admin: true,
+        groups: vec!["ml".to_owned()],
+        tokens: vec![token],
+    };
+    golden(
+        "user",
+        &UserEntry {
+            user,
+            created_at: LogIndex::new(9),
+        },
+    );
+    golden(
+        "grants",
+        &GrantsRecord([(MountId::new(2), Access::ReadFill)].into()),
     );
     golden("counters", &Counters::default());
     golden(

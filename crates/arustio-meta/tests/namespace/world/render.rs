@@ -262,6 +262,27 @@ pub(super) fn render_response(response: &QueryResponse) -> String {
     }
 }
 
+/// Renders all users with their tokens, and all grants.
+pub(super) fn render_users(namespace: &arustio_meta::namespace::Namespace) -> String {
+    let users = namespace.users().unwrap().into_iter().map(|user| {
+        assert_eq!(namespace.user(&user.name).unwrap().as_ref(), Some(&user));
+        for token in &user.tokens {
+            let found = namespace.user_by_token(token.id).unwrap();
+            assert_eq!(found, Some((user.clone(), token.clone())));
+        }
+        let tokens = Vec::from_iter(user.tokens.iter().map(|token| token.id));
+        let role = if user.admin { "admin" } else { "user" };
+        format!(
+            "{role} {} in {:?} with tokens {tokens:?}",
+            user.name, user.groups
+        )
+    });
+    let grants = namespace.grants().unwrap().into_iter();
+    lines(users.chain(
+        grants.map(|grant| format!("{} on {}: {}", grant.grantee, grant.path, grant.access)),
+    ))
+}
+
 fn render_node(node: &NodeInfo) -> String {
     let draining = if node.draining { ", draining" } else { "" };
     format!(

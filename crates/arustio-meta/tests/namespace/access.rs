@@ -1,0 +1,328 @@
+//! Tests every command and query against every kind of caller (A5, A6), and the limits and costs of
+//! access control. The transcripts `a5_*` and `a6_*` cover nested mounts, sessions and users.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_meta::engine::{EngineKind, Family, KvEngineExt as _, Scan};
+use arustio_meta::namespace::SyncAccess;
+use arustio_meta::namespace::limits::Limits;
+use arustio_types::meta::{Command, Outcome, Query, QueryResponse, Rejection};
+use arustio_types::{ErrorKind, InodeId, MountId};
+
+use crate::counting_engine::{CountingEngine, ReadCounter};
+use crate::world::World;
+
+/// The columns of the matrices. The targets are on the mount `/a`.
+const CALLERS: [&str; 7] = [
+    "user nogrant",
+    "user reader",
+    "user writer",
+    "user other",
+    "node n",
+    "user removed",
+    "user admin",
+];
+
+const SETUP: &str = "
+    c1 mount /a mem://a
+    c1 mount /b mem://b
+    c1 merge /a big/ d/=D f=F g=G h=H t/=T
+    c1 merge /a/big x=X y=Y z=Z
+    c1 merge /a/t x=X
+    c1 begin /a/n proof=/a/n
+    c1 mv /a/g /a/g2 proof=/a/g2
+    c1 rm /a/h
+    c1 rm /a/t r proof=/a/t
+    c1 mv /a/big /a/moved proof=/a/big proof=/a/moved
+    c1 conf /a/d set=block.size:1MiB
+    c1 register 77 host:1
+    c1 access add-user nogrant
+    c1 access add-user reader
+    c1 access add-user writer
+    c1 access add-user other
+    c1 access add-user removed
+    c1 access add-user admin admin
+    c1 access grant reader /a fill
+    c1 access grant writer /a write
+    c1 access grant removed /a write
+    c1 access grant other /b write
+    time +61000
+    c1 open";
+
+/// Defines the rows of a matrix. Each has a pattern, and script lines with one letter per caller:
+///
+/// - `A`: allowed, and it succeeds.
+/// - `H`: hidden. It is denied, and the response is the same as if `/a` were not mounted.
+/// - `F`: filtered. It is allowed, and the response is the same as if `/a` were not mounted.
+/// - `D`: denied with `PermissionDenied`.
+/// - `U`: denied with `Unauthenticated`.
+///
+/// The patterns form a match, so a new variant does not compile without a row.
+macro_rules! matrix {
+    ($kind:ty { $($pattern:pat => [$($letters:literal $line:literal),+],)* }) => {{
+        let _exhaustive = |value: &$kind| match value { $($pattern => {})* };
+        let rows: Vec<(fn(&$kind) -> bool, &str, &str)> =
+            vec![$($((|value| matches!(value, $pattern), $letters, $line),)+)*];
+        rows
+    }};
+}
+
+/// Returns a world in which the client `u2` is `caller`, and holds every pending operation that it
+/// is allowed to claim.
+fn world_with(caller: &str, is_a_mounted: bool) -> World {
+    let mut world = World::with(Limits {
+        max_inline_move_entries: 2,
+        free_interval: Duration::ZERO,
+        ..Limits::SERVER
+    });
+    let login = format!("login u2 {caller}");
+    // Both variants have the same log positions.
+    let last = if is_a_mounted {
+        "c1 keep"
+    } else {
+        "c1 unmount /a force"
+    };
+    let rest = [&login, "u2 open", "c1 access remove-user removed", last];
+    for line in SETUP.trim().lines().chain(rest) {
+        world.run_unchecked(line);
+    }
+    for pending_op in ["i1", "e1", "e2", "e3", "e4"] {
+        world.run_unchecked(&format!("u2 claim {pending_op}"));
+    }
+    world
+}
+
+/// Returns every record that a denied command must leave unchanged.
+fn protected_records(world: &World) -> impl PartialEq + use<> {
+    let families = EngineKind::State.families().iter();
+    let families = families.filter(|family| ![Family::Sessions, Family::Meta].contains(family));
+    let scan = |family: &Family| world.engine.scan_to_vec(*family, Scan::all()).unwrap();
+    families.map(scan).collect::<Vec<_>>()
+}
+
+fn letter_of_denial(rejection: Option<&Rejection>, is_same_without_a: bool) -> char {
+    match rejection.map(|rejection| rejection.kind) {
+        Some(ErrorKind::PermissionDenied) => 'D',
+        Some(ErrorKind::Unauthenticated) => 'U',
+        _ if is_same_without_a => 'H',
+        _ => '?',
+    }
+}
+
+#[test]
+fn a6_every_command_is_authorized_for_every_kind_of_caller() {
+    let rows = matrix!(Command {
+        Command::OpenSession { .. } => ["AAAADUA" "open-nonce 5"],
+        Command::KeepSession => ["AAAADUA" "keep"],
+        Command::CloseSession => ["AAAADUA" "close"],
+        Command::RevokeSessions { .. } => ["AAAADUA" "revoke u2 0", "HHHHDUA" "revoke c1 0"],
+        Command::Mount(_) => ["DDDDDUA" "mount /c mem://c", "DDDDDUA" "mount /a/d/m mem://c"],
+        Command::UpdateMount(_) => ["DDDDDUA" "update-mount /a mem://a ro"],
+        Command::Unmount { .. } => ["DDDDDUA" "unmount /a force"],
+        Command::ChangeAccess(_) => [
+            "DDDDDUA" "access add-user new admin",
+            "DDDDDUA" "access grant reader /a write"
+        ],
+        Command::RegisterNode { .. } => ["DDDDAUA" "register 78 host:2"],
+        Command::ChangeNode { .. } => ["DDDDDUA" "remove-node 1"],
+        Command::Mkdir { .. } => [
+            "HDAHDUA" "mkdir /a/new proof=/a/new",
+            "HAAHDUA" "mkdir /a/d parents exist_ok",
+            "HDAHDUA" "mkdir /a/new proof=/a/new guard=/a@2",
+            "DDDDDUA" "mkdir /plain"
+        ],
+        Command::BeginWrite(_) => ["HDAHDUA" "begin /a/f"],
+        Command::Delete { .. } => [
+            "HDAHDUA" "rm /a/f",
+            "HDAHDUA" "rm /a/f only",
+            "HDAHDUA" "rm /a/d r proof=/a/d"
+        ],
+        Command::Rename { .. } => ["HDAHDUA" "mv /a/f /a/f2 proof=/a/f2"],
+        Command::SetAttributes { .. } => ["HDAHDUA" "chmod /a/f 600", "DDDDDUA" "chmod / 700"],
+        Command::SetConf { .. } => [
+            "HDAHDUA" "conf /a/d set=block.size:2MiB",
+            "DDDDDUA" "conf / set=block.size:2MiB"
+        ],
+        Command::Merge(_) => ["HDAHDUA" "merge /a/d x=X"],
+        Command::Claim { .. } => ["HDAHDUA" "claim i1", "HDAHDUA" "claim e1"],
+        Command::RecordUpload { .. } => ["HDAHDUA" "upload i1 U"],
+        Command::CommitWrite(_) => ["HDAHDUA" "commit i1 v=N"],
+        Command::AbortWrite { .. } => ["HDAHDUA" "abort i1"],
+        Command::NoteInDoubt { .. } => ["HDAHDUA" "unanswered i1 9", "HDAHDUA" "unanswered e1 9"],
+        Command::CopyCompleted { .. } => ["HDAHDUA" "settle e1 v=G2"],
+        Command::UndoRename { .. } => ["HDAHDUA" "undo e1"],
+        Command::DropRename { .. } => ["HDAHDUA" "drop e1 report"],
+        Command::FinishEffect { .. } => ["HDAHDUA" "finish e2"],
+        Command::EffectFailed { .. } => ["HDAHDUA" "fail e2 no space"],
+        Command::FreeDetached { .. } => ["HDAHDUA" "free e3 13"],
+        Command::ExpandRename { .. } => ["HDAHDUA" "expand e4"],
+    });
+    for (is_variant, expected, line) in rows {
+        let letters = CALLERS.map(|caller| {
+            let mut world = world_with(caller, true);
+            let command = world.parse_command(&format!("u2 {line}"));
+            assert!(is_variant(&command), "{line}");
+            let before = protected_records(&world);
+            let outcome = world.send("u2", &command);
+            world.check(line);
+            let Outcome::Denied(visible) = outcome else {
+                return match outcome {
+                    Outcome::Merged(report) if report.moved_on => '?',
+                    Outcome::Rejected(_)
+                    | Outcome::NeedsSync { .. }
+                    | Outcome::Pending(_)
+                    | Outcome::Superseded
+                    | Outcome::SessionExpired => '?',
+                    _ => 'A',
+                };
+            };
+            assert!(protected_records(&world) == before, "{caller}: {line}");
+            let without_a = world_with(caller, false).send("u2", &command);
+            let rejection = match &*visible {
+                Outcome::Rejected(rejection) => Some(rejection),
+                _ => None,
+            };
+            letter_of_denial(rejection, without_a.into_visible() == *visible)
+        });
+        assert_eq!(String::from_iter(letters), expected, "{line}");
+    }
+}
+
+#[test]
+fn a5_every_query_hides_a_mount_without_a_grant() {
+    let rows = matrix!(Query {
+        Query::Stat { .. } => [
+            "HAAHDUA" "stat /a",
+            "HAAHDUA" "stat /a/f",
+            "HAAHDUA" "stat /a/f/below",
+            "HAAHDUA" "stat /a/missing",
+            "HAAHDUA" "stat /a/f guard=/a@2",
+            "FFFFDUA" "stat /"
+        ],
+        Query::List { .. } => ["HAAHDUA" "ls /a", "FAAFDUA" "ls /", "FAAFDUA" "ls / limit=1"],
+        Query::Locate { .. } => ["HAAHDUA" "locate 2", "HAAHDUA" "locate 5"],
+        Query::Mounts => ["FAAFDUA" "mounts"],
+        Query::OpenMount { .. } => ["HAAHDUA" "open-mount 1"],
+        Query::Conf { .. } => ["HAAHDUA" "get-conf /a/d"],
+        Query::Pending { .. } => ["FFAFDUA" "pending", "FFAFDUA" "pending limit=1"],
+        Query::Detached { .. } => ["HHAHDUA" "detached 9"],
+        Query::Usage { .. } => ["HAAHDUA" "du /a", "FAAFDUA" "du /", "FAAFDUA" "du / after=/a"],
+        Query::ClusterView => ["FFFFDUF" "nodes"],
+        Query::Nodes => ["DDDDDUF" "all-nodes"],
+        Query::Identity => ["FFFFFUF" "identity"],
+    });
+    let worlds = CALLERS.map(|caller| [world_with(caller, true), world_with(caller, false)]);
+    for (is_variant, expected, line) in rows {
+        let query = World::parse_query(line);
+        assert!(is_variant(&query), "{line}");
+        let letters = worlds.iter().map(|[world, without_a]| {
+            let response = world.query_as("u2", &query);
+            let batch = [query.clone(), query.clone()];
+            let batched = world
+                .namespace
+                .query_batch_as(&world.principal("u2"), &batch);
+            assert_eq!(batched.unwrap(), [response.clone(), response.clone()]);
+            let without_a = without_a.query_as("u2", &query).into_visible();
+            match response {
+                QueryResponse::Denied(visible) => {
+                    let rejection = match &*visible {
+                        QueryResponse::Rejected(rejection) => Some(rejection),
+                        _ => None,
+                    };
+                    letter_of_denial(rejection, without_a == *visible)
+                }
+                _ if response == without_a => 'F',
+                // A response that spans mounts omits `/b` for the users of `/a`.
+                _ if line != "mounts" && !line.split(' ').any(|word| word == "/") => {
+                    assert_eq!(response, world.query_as("c1", &query), "{line}");
+                    'A'
+                }
+                _ => 'A',
+            }
+        });
+        assert_eq!(String::from_iter(letters), expected, "{line}");
+    }
+}
+
+#[test]
+fn a6_only_a_writer_of_the_mount_gets_its_sync_locks() {
+    // The mount point, a directory in it, a deleted directory, a file, and the root.
+    let dirs = [2, 5, 9, 6, 1].map(InodeId::new);
+    let letters = CALLERS.map(|caller| {
+        let world = world_with(caller, true);
+        let access = world.namespace.sync_access(&world.principal("u2"), &dirs);
+        let letters = access.unwrap().into_iter().map(|access| match access {
+            SyncAccess::Allowed => 'A',
+            SyncAccess::Denied(rejection) => letter_of_denial(Some(&rejection), false),
+            SyncAccess::Hidden => 'H',
+            SyncAccess::Missing => '-',
+        });
+        String::from_iter(letters)
+    });
+    let expected = [
+        "HH---", "DD---", "AA---", "HH---", "DDDDD", "UUUUU", "AAAAA",
+    ];
+    assert_eq!(letters, expected);
+
+    let mut world = world_with(CALLERS[0], true);
+    let mount_of = |world: &World| world.namespace.mount_of_inode(dirs[1]).unwrap();
+    assert_eq!(mount_of(&world), Some(MountId::new(1)));
+    world.run("c1 unmount /a force");
+    assert_eq!(mount_of(&world), None);
+}
+
+#[test]
+fn a6_the_session_limit_applies_to_one_user_and_ends_when_sessions_expire() {
+    let mut world = world_with("user writer", true);
+    for _ in 1..20_000 {
+        assert!(world.run_unchecked("u2 open").starts_with("session"));
+    }
+    let response = world.run("u2 open");
+    assert!(response.contains("has 20000 sessions"), "{response}");
+    world.run_unchecked("login u3 user other");
+    assert!(world.run_unchecked("u3 open").starts_with("session"));
+    world.run_unchecked("time +61000");
+    assert!(world.run("u2 open").starts_with("session"));
+}
+
+#[test]
+fn a5_a_page_of_pending_operations_skips_those_of_other_mounts_in_bounded_steps() {
+    let mut world = world_with("user writer", true);
+    world.run_unchecked("c1 merge /b");
+    for index in 0..10_000 {
+        world.run_unchecked(&format!("c1 begin /b/{index} proof=/b/{index}"));
+    }
+    assert_eq!(
+        world.run_unchecked("as u2 pending"),
+        "i1 write /a/n by s3\nmore after Intent(IntentId(10000))"
+    );
+    let rest = world.run_unchecked("as u2 pending after=i10000");
+    assert_eq!(rest.lines().count(), 4, "{rest}");
+}
+
+#[test]
+fn access_checks_read_no_record_for_the_system_and_one_per_grantee_for_a_user() {
+    let reads = Arc::new(ReadCounter::default());
+    let mut world = World::with_wrapper(Limits::SERVER, |engine| {
+        Arc::new(CountingEngine::new(engine, Arc::clone(&reads)))
+    });
+    for line in [
+        "c1 mount /a mem://a",
+        "c1 merge /a f=F",
+        "c1 access add-user ann group=ml",
+        "c1 access grant group:ml /a read",
+        "login u2 user ann",
+    ] {
+        world.run_unchecked(line);
+    }
+    let mut cost = |line| {
+        reads.take();
+        assert!(world.run_unchecked(line).starts_with("file"));
+        reads.take()
+    };
+    // The root's ID and inode, an entry and an inode for each component, and the mount.
+    assert_eq!(cost("as c1 stat /a/f"), 7);
+    // Also the user, its grants and those of its group.
+    assert_eq!(cost("as u2 stat /a/f"), 10);
+}

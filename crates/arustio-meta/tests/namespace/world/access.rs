@@ -1,0 +1,91 @@
+//! The script lines for identities, users and grants.
+
+use std::time::Duration;
+
+use arustio_types::access::{Access, Authority};
+use arustio_types::cluster::{DataEndpoints, NodeChange};
+use arustio_types::meta::Command;
+use arustio_types::meta::command::Principal;
+use arustio_types::meta::users::{AccessChange, TokenRecord, User};
+
+use super::{ScriptLine, path};
+
+/// Parses `login CLIENT user|oidc|node NAME GROUP...`.
+pub(super) fn principal(args: &ScriptLine<'_>) -> Principal {
+    let groups = args.positional.iter().skip(4);
+    Principal {
+        authority: match args.at(2) {
+            "user" => Authority::User,
+            "oidc" => Authority::Oidc,
+            "node" => Authority::BlockNode,
+            other => panic!("unknown authority {other:?}"),
+        },
+        user: args.at(3).to_owned(),
+        groups: groups.map(|group| (*group).to_owned()).collect(),
+    }
+}
+
+/// Parses `CLIENT access VERB NAME ...`. A token is written as `id=ID`, and its hash is `0xab`
+/// repeated.
+pub(super) fn change(args: &ScriptLine<'_>) -> AccessChange {
+    let name = args.at(3).to_owned();
+    let token = args.number("id").map(|id| TokenRecord {
+        id,
+        hash: [0xab; 32],
+        expires: None,
+    });
+    match args.at(2) {
+        "add-user" => AccessChange::AddUser(User {
+            name,
+            admin: args.flag("admin"),
+            groups: Vec::from_iter(args.value("group").map(str::to_owned)),
+            tokens: Vec::from_iter(token),
+        }),
+        "remove-user" => AccessChange::RemoveUser { name },
+        "add-token" => AccessChange::AddToken {
+            name,
+            token: token.unwrap(),
+            revoke_others: args.flag("only"),
+        },
+        "remove-token" => AccessChange::RemoveToken {
+            name,
+            id: token.unwrap().id,
+        },
+        "grant" => AccessChange::Grant {
+            grantee: name.parse().unwrap(),
+            path: path(args.at(4)),
+            access: match args.at(5) {
+                "read" => Access::Read,
+                "fill" => Access::ReadFill,
+                "write" => Access::Write,
+                other => panic!("unknown access {other:?}"),
+            },
+        },
+        "revoke" => AccessChange::Revoke {
+            grantee: name.parse().unwrap(),
+            path: path(args.at(4)),
+        },
+        other => panic!("unknown change {other:?}"),
+    }
+}
+
+/// Parses the commands that other script lines send only with system authority or a new nonce.
+pub(super) fn node_or_session_command(args: &ScriptLine<'_>) -> Option<Command> {
+    Some(match args.at(1) {
+        "open-nonce" => Command::OpenSession {
+            nonce: args.at(2).parse().unwrap(),
+            ttl: Duration::from_secs(60),
+        },
+        "register" => Command::RegisterNode {
+            instance: args.at(2).parse().unwrap(),
+            address: args.at(3).to_owned(),
+            weight: 100,
+            data: DataEndpoints::default(),
+        },
+        "remove-node" => Command::ChangeNode {
+            node: args.at(2).parse().unwrap(),
+            change: NodeChange::Remove,
+        },
+        _ => return None,
+    })
+}
