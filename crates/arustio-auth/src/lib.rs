@@ -4,5 +4,7 @@
 //! from `ring`. `docs/security.md` in the source repository has the threat model.
 #![forbid(unsafe_code)]
 
+pub mod access_token;
 pub mod ca;
 pub mod keys;
+pub mod oidc;
