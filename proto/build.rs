@@ -8,12 +8,13 @@ use std::io;
 
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
-const PROTO_FILES: [&str; 8] = [
+const PROTO_FILES: &[&str] = &[
     "proto/arustio/common/v1/common.proto",
     "proto/arustio/meta/v1/types.proto",
     "proto/arustio/meta/v1/command.proto",
     "proto/arustio/meta/v1/query.proto",
     "proto/arustio/meta/v1/service.proto",
+    "proto/arustio/users/v1/users.proto",
     "proto/arustio/node/v1/node.proto",
     "proto/arustio/raft/v1/raft.proto",
     "proto/arustio/admin/v1/admin.proto",
@@ -31,10 +32,10 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// instead of copying it. Secrets get no derived `Debug` implementation.
 fn prost_config() -> prost_build::Config {
     let mut config = prost_build::Config::new();
-    config
-        .btree_map(["."])
-        .bytes(["."])
-        .skip_debug([".arustio.meta.v1.ClearSecrets"]);
+    config.btree_map(["."]).bytes(["."]).skip_debug([
+        ".arustio.meta.v1.ClearSecrets",
+        ".arustio.users.v1.NewToken",
+    ]);
     config
 }
 

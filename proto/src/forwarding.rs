@@ -10,6 +10,6 @@ pub const FORWARDED_IN_CLUSTER: &str = "arustio-forwarded-in-cluster";
 /// member directly to save a hop.
 pub const FORWARDED_TO_MEMBER: &str = "arustio-forwarded-to-member";
 
-/// The gRPC metadata key with which a server states that it has authenticated the caller of a
-/// forwarded request. It is accepted only from a metadata server of the same cluster.
-pub const FORWARDED_AUTHENTICATED: &str = "arustio-forwarded-authenticated";
+/// The gRPC metadata key with which a server states who sent a forwarded request (ADR 0052). It is
+/// accepted only from a metadata server of the same cluster.
+pub const FORWARDED_CALLER: &str = "arustio-forwarded-caller";

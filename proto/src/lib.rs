@@ -1,7 +1,7 @@
 //! Arustio's wire and storage formats, and their conversions to the core types.
 //!
 //! The `.proto` files under `proto/` define the formats. The modules [`common`], [`meta`],
-//! [`node`], [`raft`] and [`admin`] are generated from them, and [`convert`] converts the messages
+//! [`users`], [`node`], [`raft`] and [`admin`] are generated from them, and [`convert`] converts the messages
 //! to and from the types in `arustio-types`. Other crates should use those conversions instead of
 //! building messages field by field.
 //!
@@ -69,6 +69,10 @@ package!(
     meta
 );
 package!(
+    /// The user service, which issues access tokens and lists users and grants.
+    users
+);
+package!(
     /// The node service, which receives block node heartbeats.
     node
 );
@@ -80,6 +84,12 @@ package!(
     /// The admin service, used by operators to inspect and change the cluster.
     admin
 );
+
+impl std::fmt::Debug for users::v1::NewToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NewToken").finish_non_exhaustive()
+    }
+}
 
 impl std::fmt::Debug for meta::v1::ClearSecrets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

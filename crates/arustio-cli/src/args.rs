@@ -8,6 +8,7 @@
 mod bench;
 mod fuse;
 pub mod help;
+mod users;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -20,6 +21,7 @@ pub use self::bench::{
 };
 pub use self::fuse::{FuseCommand, FuseMountArgs};
 use self::help::examples;
+pub use self::users::{GrantArgs, GrantLevel, UserCommand};
 
 /// Arustio is a distributed file system: one namespace over object stores, with a shared cache.
 #[derive(Debug, Parser)]
@@ -40,8 +42,9 @@ pub struct Global {
     /// 127.0.0.1:7411]
     #[arg(long, global = true, env = "ARUSTIO_SERVER", value_delimiter = ',')]
     pub server: Vec<String>,
-    /// Path of the token file, set by the FUSE mount option `-o token=@FILE`
-    #[arg(skip)]
+    /// File that contains the access token or OIDC token, which is read again when it changes;
+    /// overrides `ARUSTIO_TOKEN`, `ARUSTIO_TOKEN_FILE` and `arustio login`
+    #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Path of the configuration file [default: $XDG_CONFIG_HOME/arustio/config.toml]
     #[arg(long, global = true, env = "ARUSTIO_CONFIG")]
@@ -74,7 +77,19 @@ pub enum CommandGroup {
         #[command(subcommand)]
         verb: FuseCommand,
     },
-    /// Inspect and manage the cluster's servers
+    /// Verify a token and store it, with the server's address, for later commands and FUSE mounts
+    ///
+    /// The token is read from stdin, with a prompt on a terminal. It is stored in the private file
+    /// `$XDG_CONFIG_HOME/arustio/login.toml`. An OIDC token also needs `ARUSTIO_CA`.
+    #[command(after_help = examples(&["arustio login --server node1:7411"]))]
+    Login,
+    /// Delete the token that `login` has stored
+    #[command(after_help = examples(&["arustio logout"]))]
+    Logout,
+    /// Show the current user and its grants
+    #[command(after_help = examples(&["arustio whoami"]))]
+    Whoami,
+    /// Inspect and manage the cluster's servers, users and grants
     Admin {
         /// The `admin` subcommand to run.
         #[command(subcommand)]
@@ -698,6 +713,30 @@ pub enum AdminCommand {
         #[command(subcommand)]
         verb: NodeCommand,
     },
+    /// Add, list or remove users, and rotate their tokens
+    User {
+        /// The `admin user` subcommand to run.
+        #[command(subcommand)]
+        verb: UserCommand,
+    },
+    /// Give a user or group access to a mount
+    #[command(after_help = examples(&[
+        "arustio admin grant alice /data read",
+        "arustio admin grant oidc:system:serviceaccount:ml:trainer /data read --fill",
+        "arustio admin grant group:research /results write",
+    ]))]
+    Grant(GrantArgs),
+    /// Remove the grant of a user or group on a mount
+    #[command(after_help = examples(&["arustio admin revoke alice /data"]))]
+    Revoke {
+        /// User or group, as in `grant`
+        name: String,
+        /// Mount point
+        path: OsString,
+    },
+    /// List all grants
+    #[command(after_help = examples(&["arustio admin grants"]))]
+    Grants,
     /// Show the cluster's status and cache usage
     Report {
         /// The report to show; defaults to the summary.

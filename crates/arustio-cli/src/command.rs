@@ -16,6 +16,7 @@ mod find;
 pub(crate) mod fuse;
 mod load;
 mod location;
+pub(crate) mod login;
 mod mounts;
 mod sync;
 mod usage;

@@ -56,7 +56,7 @@ const FOREIGN_OPTIONS: [(&str, &str); 4] = [
 ];
 
 /// The global options that take a separate value argument.
-const OPTIONS_WITH_VALUE: [&str; 2] = ["--server", "--config"];
+const OPTIONS_WITH_VALUE: [&str; 3] = ["--server", "--config", "--token-file"];
 
 /// Rewrites the arguments to their canonical form. Inserts `fs` before a bare `fs` subcommand,
 /// turns `find`'s `-name` and `-type` into long options, and translates calls from `mount(8)`.

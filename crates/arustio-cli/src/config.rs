@@ -1,5 +1,5 @@
 //! Loads the CLI's settings. Flags override the environment, which overrides the configuration
-//! file.
+//! file, which overrides the stored login.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,6 +9,7 @@ use arustio_types::ErrorKind;
 use arustio_types::redact::{redact_toml_error, redact_url};
 
 use crate::args::Global;
+use crate::saved_login::{SavedLogin, user_config_dir};
 
 /// The maximum edit distance at which a known key is suggested for an unknown one.
 const MAX_SUGGESTION_DISTANCE: usize = 3;
@@ -26,20 +27,61 @@ pub(crate) fn load_for_one_pass(global: &Global) -> Result<ClientConfig, FsError
     Ok(config)
 }
 
-/// Loads the configuration file, applies the global options and validates the server addresses.
+/// Loads the configuration file, applies the environment, the global options and the stored login,
+/// and validates the server addresses.
 pub(crate) fn load(global: &Global) -> Result<ClientConfig, FsError> {
+    let (mut config, login) = load_with_login(global)?;
+    if let Some(login) = login
+        && config.token.is_none()
+        && config.token_file.is_none()
+    {
+        config.token = Some(login.token.into());
+        config.ca = config.ca.or(Some(login.ca));
+    }
+    Ok(config)
+}
+
+/// Loads the settings like [`load`], but takes only the addresses from the stored login.
+pub(crate) fn load_for_login(global: &Global) -> Result<ClientConfig, FsError> {
+    load_with_login(global).map(|(config, _)| config)
+}
+
+/// Returns the settings, and the stored login if it is for one of their servers.
+fn load_with_login(global: &Global) -> Result<(ClientConfig, Option<SavedLogin>), FsError> {
     let mut config = match find(global) {
         Some(path) => read(&path)?,
         None => ClientConfig::default(),
     };
+    let login = SavedLogin::load()?;
     if !global.server.is_empty() {
         config.addresses = global.server.clone();
+    } else if let Some(login) = &login
+        && config.addresses == ClientConfig::default().addresses
+    {
+        config.addresses.clone_from(&login.addresses);
     }
-    config.token_file = global.token_file.clone().or(config.token_file);
     for address in &config.addresses {
         check_address(address)?;
     }
-    Ok(config)
+    let environment = ClientConfig::from_env();
+    if global.token_file.is_some() {
+        (config.token, config.token_file) = (None, global.token_file.clone());
+    } else if environment.token.is_some() || environment.token_file.is_some() {
+        (config.token, config.token_file) = (environment.token, environment.token_file);
+    }
+    config.token_file = config.token_file.map(absolute_if_exists);
+    let ca = environment.ca.or(config.ca);
+    config.ca = ca.map(|ca| absolute_if_exists(ca.into()).display().to_string());
+    let is_configured = |address: &String| config.addresses.contains(address);
+    let login = login.filter(|login| login.addresses.iter().any(is_configured));
+    Ok((config, login))
+}
+
+/// Returns the absolute path of an existing file, because a FUSE mount changes its working
+/// directory. Links are not resolved, because Kubernetes renews a token by replacing one.
+fn absolute_if_exists(path: PathBuf) -> PathBuf {
+    let absolute = std::path::absolute(&path).ok();
+    absolute.filter(|path| path.exists()).unwrap_or(path)
 }
 
 /// Formats the effective settings as TOML, or as one JSON object with `--json`.
@@ -76,10 +118,7 @@ fn find(global: &Global) -> Option<PathBuf> {
     if global.config.is_some() {
         return global.config.clone();
     }
-    let user = std::env::var_os("XDG_CONFIG_HOME")
-        .map(PathBuf::from)
-        .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config")))
-        .map(|dir| dir.join("arustio").join("config.toml"));
+    let user = user_config_dir().map(|dir| dir.join("config.toml"));
     let system = Some(PathBuf::from("/etc/arustio/config.toml"));
     [user, system].into_iter().flatten().find(|p| p.is_file())
 }

@@ -16,6 +16,7 @@ mod path_args;
 mod process;
 mod progress;
 mod run;
+mod saved_login;
 
 pub use command::batch::EXIT_PARTIAL_FAILURE;
 pub use run::{EXIT_INTERRUPTED, main};

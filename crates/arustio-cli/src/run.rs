@@ -101,6 +101,12 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
             clap_complete::generate(shell, &mut command, "arustio", &mut std::io::stdout());
             Ok(0)
         }
+        CommandGroup::Login => tokio::select! {
+            result = Box::pin(command::login::login(&cli.global)) => result,
+            _ = tokio::signal::ctrl_c() => Ok(EXIT_INTERRUPTED),
+        },
+        CommandGroup::Logout => command::login::logout(&cli.global),
+        CommandGroup::Whoami => Box::pin(command::login::whoami(&cli.global)).await,
         CommandGroup::Fs { verb } => {
             let mut config = config::load_for_one_pass(&cli.global)?;
             config.read.cache &= !verb.no_cache();

@@ -22,6 +22,7 @@
 mod nodes;
 mod state;
 mod summary;
+mod users;
 mod verify;
 
 use std::sync::Arc;
@@ -44,6 +45,7 @@ use crate::metadata::leader_router::{
 pub use nodes::{BlockNode, BlockNodes, NodeTier};
 pub use state::{BackupStream, CompletedBackup, DumpStream};
 pub use summary::ClusterSummary;
+pub use users::{IssuedToken, NewUser, TokenSummary, UserSummary};
 pub use verify::{MemberCheck, StateHashes, StateReport, Verification};
 
 /// The hint in the error for a Raft group change whose outcome is unknown. It tells the operator

@@ -171,6 +171,8 @@ impl Client {
         fn read_link(path: impl AsRef<str>) -> String;
         /// Creates a symbolic link at `link`.
         fn symlink(target: impl AsRef<str>, link: impl AsRef<str>) -> ();
+        /// Returns the user as whom this client is authenticated, and that user's grants.
+        fn whoami() -> crate::CallerIdentity;
         /// Shuts down this client and all of its clones.
         fn close() -> ();
     }

@@ -32,6 +32,7 @@ use crate::fs::{
     PendingItem, PendingReport, RecoveryControl, RenameOptions, RenameSummary, StatOptions,
     SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
 };
+use crate::identity::CallerIdentity;
 use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
 use crate::namespace::{NamespaceOps, SyncPolicy};
@@ -115,6 +116,16 @@ impl Client {
             .report_final(&*self.services.metadata)
             .await;
         Ok(())
+    }
+
+    /// Returns the user as whom this client is authenticated, and that user's grants.
+    ///
+    /// # Errors
+    /// Returns `Unauthenticated` if the token has expired or was revoked, and `Unavailable` if the
+    /// metadata service has no leader.
+    pub async fn whoami(&self) -> Result<CallerIdentity> {
+        self.check_open()?;
+        self.services.metadata.whoami().await
     }
 
     /// Takes over and finishes up to `limit` pending operations (unfinished writes and store

@@ -66,6 +66,7 @@ mod effects;
 mod entropy;
 mod error;
 mod fs;
+mod identity;
 #[doc(hidden)]
 pub mod internal;
 mod metadata;
@@ -115,6 +116,7 @@ pub use fs::{
     RecoveryControl, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions,
     SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
 };
+pub use identity::CallerIdentity;
 pub use read::sequential::SequentialReader;
 pub use write::sequential::SequentialWriter;
 

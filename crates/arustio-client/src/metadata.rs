@@ -29,6 +29,7 @@ use async_trait::async_trait;
 use futures::future::try_join_all;
 
 use crate::error::{FsError, Result};
+use crate::identity::CallerIdentity;
 pub use remote::RemoteMetadata;
 
 /// A client of the metadata service.
@@ -51,6 +52,13 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
     /// Returns the cluster's ID and its incarnation, which changes with each restore from a backup.
     /// A client calls this once, at startup.
     async fn identity(&self) -> Result<ClusterIdentity>;
+
+    /// Returns the identity that the service has verified for this client, and its grants. The
+    /// default implementation fails with `Unsupported`.
+    async fn whoami(&self) -> Result<CallerIdentity> {
+        let message = "this metadata client has no users";
+        Err(FsError::new(ErrorKind::Unsupported, message))
+    }
 
     /// Proposes a command that changes the namespace, and returns its outcome. Retries under the
     /// request ID of `context` until its deadline.

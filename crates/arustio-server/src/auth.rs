@@ -1,6 +1,12 @@
-//! Authentication and secrets: tokens, certificates, the cluster key and mount credentials.
+//! Authentication and secrets: tokens, certificates, the cluster key, mount credentials and the
+//! audit log.
 
+pub(crate) mod assertion;
+pub(crate) mod audit;
+pub(crate) mod authenticator;
+pub(crate) mod caller;
 pub(crate) mod keys;
+pub(crate) mod oidc;
 pub(crate) mod peer;
 pub(crate) mod random;
 pub mod seal;

@@ -8,6 +8,7 @@
 //! [`ServerConfig::validate`] turns the settings into a [`CheckedServer`], from which a server can
 //! be started.
 
+mod access;
 pub(crate) mod args;
 mod cluster;
 mod load;
@@ -30,6 +31,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::ServerError;
 
+pub use access::{AuditConfig, IssuerConfig, OidcConfig};
+pub(crate) use access::{is_loopback_url, issuer_url};
 pub use args::Args;
 pub(crate) use cluster::is_address;
 pub use cluster::{CheckedCluster, ClusterConfig};
@@ -62,6 +65,10 @@ pub struct ServerConfig {
     pub tls: TlsConfig,
     /// Log format and filter.
     pub log: LogConfig,
+    /// The audit log.
+    pub audit: AuditConfig,
+    /// Users who authenticate with OpenID Connect.
+    pub oidc: OidcConfig,
     /// The HTTP endpoints for health, metrics and version.
     pub http: HttpConfig,
     /// gRPC connection and buffer limits.
@@ -422,6 +429,8 @@ impl ServerConfig {
         self.tls.check(self.server.insecure)?;
         self.grpc.check()?;
         self.frames.check()?;
+        self.audit.check()?;
+        self.oidc.check()?;
         let nodes = &self.metadata.nodes;
         if nodes.heartbeat.is_zero() || nodes.expiry < nodes.heartbeat * 2 {
             let reason =

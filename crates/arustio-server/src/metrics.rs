@@ -40,6 +40,7 @@ pub struct Metrics {
     registry: Arc<Mutex<Registry>>,
     requests: Family<Labels<2>, Counter>,
     latency: Family<Labels<1>, Histogram>,
+    audit_dropped: Counter,
     traffic: BlockTraffic,
     clients: ClientMetrics,
 }
@@ -70,10 +71,17 @@ impl Metrics {
             Unit::Seconds,
             latency.clone(),
         );
+        let audit_dropped = Counter::default();
+        registry.register(
+            "arustio_server_audit_dropped_records",
+            "Audit records that were lost, because of a flood of denials or a slow or full disk",
+            audit_dropped.clone(),
+        );
         let traffic = BlockTraffic::register(&mut registry);
         let clients = ClientMetrics::register(&mut registry);
         Self {
             registry: Arc::new(Mutex::new(registry)),
+            audit_dropped,
             traffic,
             clients,
             requests,
@@ -99,6 +107,11 @@ impl Metrics {
         let kind = error_kind.map_or("ok", ErrorKind::name);
         let labels = [("method", method), ("kind", kind)];
         self.requests.get_or_create(&labels).inc();
+    }
+
+    /// Returns the counter of lost audit records.
+    pub(crate) fn audit_dropped(&self) -> Counter {
+        self.audit_dropped.clone()
     }
 
     /// Returns the block traffic counters for one transport.

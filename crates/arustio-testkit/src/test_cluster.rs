@@ -16,6 +16,7 @@
 
 mod group;
 mod server;
+mod users;
 
 use std::time::Duration;
 

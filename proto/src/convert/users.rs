@@ -98,7 +98,7 @@ impl TryFrom<wire::Grantee> for Grantee {
 
 impl From<&AccessChange> for wire::AccessChange {
     fn from(change: &AccessChange) -> Self {
-        use wire::access_change::{AddToken, Grant, Kind, RemoveToken, Revoke};
+        use wire::access_change::{AddToken, Grant, Kind, RemoveToken, Revoke, RotateToken};
         let kind = match change {
             AccessChange::AddUser(user) => Kind::AddUser(user.into()),
             AccessChange::RemoveUser { name } => Kind::RemoveUser(name.clone()),
@@ -110,6 +110,15 @@ impl From<&AccessChange> for wire::AccessChange {
                 name: name.clone(),
                 token: Some(token.into()),
                 revoke_others: *revoke_others,
+            }),
+            AccessChange::RotateToken {
+                name,
+                token,
+                others_expire,
+            } => Kind::RotateToken(RotateToken {
+                name: name.clone(),
+                token: Some(token.into()),
+                others_expire: others_expire.millis(),
             }),
             AccessChange::RemoveToken { name, id } => Kind::RemoveToken(RemoveToken {
                 name: name.clone(),
@@ -144,6 +153,11 @@ impl TryFrom<wire::AccessChange> for AccessChange {
                 name: name(add.name)?,
                 token: message(add.token, "add_token.token")?,
                 revoke_others: add.revoke_others,
+            },
+            Kind::RotateToken(rotate) => Self::RotateToken {
+                name: name(rotate.name)?,
+                token: message(rotate.token, "rotate_token.token")?,
+                others_expire: timestamp(rotate.others_expire),
             },
             Kind::RemoveToken(remove) => Self::RemoveToken {
                 name: name(remove.name)?,

@@ -29,6 +29,13 @@ pub(super) fn access_change() -> BoxedStrategy<AccessChange> {
                 revoke_others,
             }
         }),
+        (NAME, token(), timestamp()).prop_map(|(name, token, others_expire)| {
+            AccessChange::RotateToken {
+                name,
+                token,
+                others_expire,
+            }
+        }),
         (NAME, 0..4_u64).prop_map(|(name, id)| AccessChange::RemoveToken { name, id }),
         (grantee(), path(), access).prop_map(|(grantee, path, access)| AccessChange::Grant {
             grantee,

@@ -32,9 +32,9 @@ pub const FUSE_OPTIONS: [(&str, &str); 13] = [
     ),
     (
         "token=@FILE",
-        "The token of a local server that another user runs, such as \
+        "A file with an access token, an OIDC token or a server's local token, such as \
       `/run/user/1000/arustio/127.0.0.1:7411.token` when root mounts from `/etc/fstab`. \
-      Overrides `token_file` in `config.toml`.",
+      It is read again when it changes. Same as `--token-file`.",
     ),
     (
         "timeout=DURATION",

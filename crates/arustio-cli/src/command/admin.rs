@@ -2,11 +2,12 @@
 //!
 //! These commands call the metadata servers directly, without a file system client, because they
 //! must work while there is no leader. Backup, verify and dump are in `metadata`, block node
-//! commands in `nodes`, and the cluster overview in `report`.
+//! commands in `nodes`, users and grants in `users`, and the cluster overview in `report`.
 
 mod metadata;
 mod nodes;
 mod report;
+pub(super) mod users;
 
 use arustio_client::FsError;
 use arustio_client::admin::{Admin, GroupChange, GroupMember, MetadataGroup};
@@ -31,6 +32,10 @@ pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsErr
     let result = match verb {
         AdminCommand::Raft { verb } => raft(&admin, &mut out, verb).await,
         AdminCommand::Node { verb } => nodes::run(&admin, &mut out, verb).await,
+        AdminCommand::User { verb } => users::run(&admin, &mut out, global, verb).await,
+        AdminCommand::Grant(args) => users::grant(&admin, &mut out, args).await,
+        AdminCommand::Revoke { name, path } => users::revoke(&admin, &mut out, &name, &path).await,
+        AdminCommand::Grants => users::list_grants(&admin, &mut out).await,
         AdminCommand::Report { verb } => match verb.unwrap_or(ReportCommand::Summary) {
             ReportCommand::Summary => report::summary(&admin, &mut out).await,
             ReportCommand::Capacity => nodes::report(&admin, &mut out).await,

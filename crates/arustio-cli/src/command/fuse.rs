@@ -133,13 +133,14 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
         );
         return Err(failed(std::io::ErrorKind::InvalidInput, &dir, message).during("mount at"));
     }
+    // Relative paths are resolved before a detached mount changes its working directory.
+    let mut client = crate::config::load_for_one_pass(global)?;
     if args.detached {
         let detached = background::leave_terminal();
         detached
             .map_err(|error| failed(error.kind(), &dir, error.to_string()).during("mount at"))?;
     }
     raise_open_file_limit();
-    let mut client = crate::config::load_for_one_pass(global)?;
     config.configure_client(&mut client);
     // Short waits for other clients are routine in a mount, and a wait that fails is logged.
     global.quiet = true;

@@ -14,6 +14,8 @@ use arustio_proto::convert::{MAX_REQUESTS_PER_BATCH, decode_outcome, encode_comm
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::meta::v1::query_result::Kind;
+use arustio_proto::users::v1::WhoAmIRequest;
+use arustio_proto::users::v1::user_service_client::UserServiceClient;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::command::Principal;
@@ -33,6 +35,7 @@ use crate::config::ClientConfig;
 use crate::credentials::Credentials;
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
+use crate::identity::{CallerIdentity, decode_identity};
 use crate::metadata::epoch::ViewEpochHint;
 use crate::net::Channel;
 
@@ -329,6 +332,21 @@ impl MetadataClient for RemoteMetadata {
     async fn identity(&self) -> Result<ClusterIdentity> {
         let identity = self.router.identity(self.request_timeout).await;
         identity.map_err(RequestFailure::into_query_error)
+    }
+
+    async fn whoami(&self) -> Result<CallerIdentity> {
+        let call = self.leader_call();
+        let call = CallOptions {
+            target: RouteTarget::PreferLeader,
+            ..call
+        };
+        let response = self.router.call(call, |channel, time_left| async move {
+            let service = UserServiceClient::new(channel);
+            let mut service = service.max_decoding_message_size(MAX_RESPONSE_BYTES);
+            service.who_am_i(request(WhoAmIRequest {}, time_left)).await
+        });
+        let response = response.await;
+        decode_identity(response.map_err(RequestFailure::into_query_error)?.value)
     }
 
     async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply> {

@@ -21,3 +21,4 @@ mod nodes;
 mod restarts;
 mod trees;
 mod untrusted_peers;
+mod users;

@@ -32,6 +32,7 @@ fn server_settings_page_is_up_to_date() {
     page.block(FORMATS);
     let source = source::read(&[
         "arustio-server/src/config.rs",
+        "arustio-server/src/config/access.rs",
         "arustio-server/src/config/cluster.rs",
         "arustio-block/src/config.rs",
         "arustio-meta/src/config.rs",
@@ -50,8 +51,10 @@ fn client_settings_page_is_up_to_date() {
          `/etc/arustio/config.toml`.",
     );
     page.block(
-        "Flags override the environment, which overrides the file. Only `addresses` has both a \
-         flag and a variable: `--server` and `ARUSTIO_SERVER`. `arustio --print-config` shows the \
+        "Flags override the environment, which overrides the file. The variables are \
+         `ARUSTIO_SERVER`, `ARUSTIO_TOKEN`, `ARUSTIO_TOKEN_FILE` and `ARUSTIO_CA`, and the flags are \
+         `--server` and `--token-file`. The address and token from `arustio login` apply if none of \
+         these sets one. `arustio --print-config` shows the \
          effective settings. `arustio fs` and FUSE mounts limit `local.bytes` to 32MiB, and a FUSE \
          mount derives `request_timeout`, `pending_wait`, `store_timeout` and `busy_timeout` from \
          [`-o timeout`](mount-options.md#fuse-options).",

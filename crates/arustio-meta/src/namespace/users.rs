@@ -47,6 +47,21 @@ pub(crate) fn change(txn: &mut Txn<'_>, ctx: &Context, change: &AccessChange) ->
             tokens.push(token.clone());
             store(txn, &entry)?;
         }
+        AccessChange::RotateToken {
+            name,
+            token,
+            others_expire,
+        } => {
+            let mut entry = existing(txn, name)?;
+            let tokens = &mut entry.user.tokens;
+            unindex_tokens(txn, tokens);
+            tokens.retain(|other| other != token && other.expires.is_none_or(|at| at > ctx.now));
+            for other in tokens.iter_mut() {
+                other.expires = other.expires.into_iter().chain([*others_expire]).min();
+            }
+            tokens.push(token.clone());
+            store(txn, &entry)?;
+        }
         AccessChange::RemoveToken { name, id } => {
             let mut entry = existing(txn, name)?;
             let tokens = &mut entry.user.tokens;

@@ -20,16 +20,12 @@ use arustio_client::internal::token::{
     SHARED_TOKEN_DIR, check_token_dir, file_name, user_token_dirs,
 };
 use arustio_proto::failure::Failure;
-use arustio_proto::forwarding::FORWARDED_AUTHENTICATED;
 use arustio_types::ErrorKind;
 use arustio_types::token::{BearerToken, CaFingerprint, TokenKind};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
-use tonic::service::Interceptor;
-use tonic::{Request, Status};
 
-use crate::auth::peer::{Peer, PeerRole};
 use crate::auth::random::random;
 use crate::data_dir::write_atomically;
 use crate::error::ServerError;
@@ -287,30 +283,6 @@ pub(crate) fn local_addresses(listening: SocketAddr) -> Vec<String> {
         SocketAddr::V6(_) => vec![(Ipv6Addr::LOCALHOST, port).into(), ipv4, listening],
     };
     addresses.iter().map(ToString::to_string).collect()
-}
-
-/// A gRPC interceptor that requires the bearer token on every request, if the server has a token.
-#[derive(Debug, Clone)]
-pub(crate) struct TokenInterceptor(pub(crate) Option<Arc<Token>>);
-
-impl Interceptor for TokenInterceptor {
-    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(token) = &self.0 {
-            let peer = Peer::of(&request)?;
-            peer.require_private_connection()?;
-            let is_vouched_for = request.metadata().contains_key(FORWARDED_AUTHENTICATED);
-            match peer.role {
-                Some(PeerRole::Member) if is_vouched_for => return Ok(request),
-                Some(PeerRole::BlockNode) => return Ok(request),
-                Some(PeerRole::Member) | None => {}
-            }
-            let presented = request.metadata().get("authorization");
-            let presented =
-                presented.and_then(|presented| presented.as_bytes().strip_prefix(b"Bearer "));
-            token.check(presented.unwrap_or_default())?;
-        }
-        Ok(request)
-    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,8 @@ use crate::error::ServerError;
 
 /// Settings whose default depends on the machine or on other settings, each with a description of
 /// that default.
-const COMPUTED_DEFAULTS: [(&str, &str); 8] = [
+const COMPUTED_DEFAULTS: [(&str, &str); 9] = [
+    ("audit.file", "audit.log in the data directory"),
     (
         "block.disk.capacity",
         "the smaller of 10GiB and 10% of free disk space",

@@ -10,9 +10,13 @@ use std::sync::atomic::Ordering;
 
 use arustio_client::ClientConfig;
 use arustio_client::internal::credentials::Credentials;
+use arustio_types::SystemClock;
 use arustio_types::token::CaFingerprint;
 use tokio::net::TcpListener;
 
+use crate::auth::audit::Audit;
+use crate::auth::authenticator::Authenticator;
+use crate::auth::oidc::Issuers;
 use crate::auth::tls::ServerTls;
 use crate::auth::token::{Token, local_addresses};
 use crate::block::frames::{self, Listeners};
@@ -32,8 +36,9 @@ use crate::metrics::Metrics;
 use crate::net::http::{self, HttpState, Readiness};
 use crate::net::listen::{Addresses, listen, local_address, ready_line};
 use crate::net::services::admin::StateScanner;
+use crate::net::services::admission::Admission;
 use crate::net::services::forward::Forwarder;
-use crate::net::services::{self, Services, admin, metadata, node, raft};
+use crate::net::services::{self, Services, admin, metadata, node, raft, users};
 
 impl Server {
     /// Starts a server and waits until it accepts requests.
@@ -82,6 +87,10 @@ impl Server {
         let advertised = checked.advertised(addresses.grpc);
         let metrics = Metrics::new();
         let settings = checked.settings.clone();
+        let clock = Arc::new(SystemClock);
+        let audit = Audit::open(&settings.audit, data.path(), clock, metrics.audit_dropped())?;
+        let (audit, audit_writer) = audit.unzip();
+        let audit = audit.unwrap_or_default();
         let servers = checked.cluster.metadata.clone();
         let starter = if settings.has(Role::Metadata) {
             let (data, metrics) = (Arc::clone(&data), metrics.clone());
@@ -129,6 +138,8 @@ impl Server {
             metrics,
             token,
             tls,
+            audit,
+            audit_writer: Tasks::default(),
             startup: Tasks::default(),
             jobs: Tasks::default(),
             registration: Tasks::default(),
@@ -138,6 +149,10 @@ impl Server {
             blocks,
             data,
         };
+        if let Some(writer) = audit_writer {
+            let tasks = &server.audit_writer;
+            tasks.spawn("audit", writer.run(tasks.stop_token()));
+        }
         server.serve(grpc, http, frames);
         if let Some(starter) = starter {
             let stop = server.startup.stop_token();
@@ -170,8 +185,7 @@ impl Server {
         let services = self.services();
         let stop = self.serving.stop_token();
         let config = self.settings.grpc.clone();
-        let (token, tls) = (self.token.clone(), self.tls.clone());
-        let task = services::serve(grpc, config, services, token, tls, stop);
+        let task = services::serve(grpc, config, services, self.tls.clone(), stop);
         self.serving.spawn("grpc", task);
         if let Some(tls) = &self.tls {
             let task = Arc::clone(tls).watch_files(self.serving.stop_token());
@@ -214,8 +228,30 @@ impl Server {
             metrics.clone(),
             self.serving.stop_token(),
         ));
+        let tls = self.tls.as_ref()?;
+        let authenticator = Authenticator::new(
+            Arc::clone(deferred),
+            self.token.clone(),
+            Arc::clone(tls),
+            Issuers::start(&self.settings.oidc, &self.serving),
+            Arc::new(SystemClock),
+        );
         Some(Services {
+            admission: Arc::new(Admission {
+                authenticator,
+                audit: self.audit.clone(),
+                metrics: metrics.clone(),
+            }),
+            users: users::UserHandler {
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                tls: Arc::clone(tls),
+                clock: Arc::new(SystemClock),
+                audit: self.audit.clone(),
+                metrics: metrics.clone(),
+            },
             metadata: metadata::MetadataHandler {
+                audit: self.audit.clone(),
                 node: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
                 metrics: metrics.clone(),
@@ -228,6 +264,7 @@ impl Server {
                 metrics: metrics.clone(),
             },
             admin: admin::AdminHandler {
+                audit: self.audit.clone(),
                 node: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
                 metrics: metrics.clone(),

@@ -2,8 +2,8 @@
 //!
 //! Shutdown reverses the startup order. The server reports that it is not ready, stops its
 //! background jobs and heartbeats, transfers leadership, and drains in-flight requests. It then
-//! closes the Raft transport, the metadata node, the block cache and the HTTP endpoints, and
-//! finally unlocks the data directory.
+//! closes the Raft transport, the metadata node, the block cache, the audit log and the HTTP
+//! endpoints, and finally unlocks the data directory.
 
 use std::future::pending;
 use std::path::PathBuf;
@@ -15,6 +15,7 @@ use arustio_meta::namespace::Namespace;
 use arustio_types::unit::format_duration;
 use tokio::sync::watch;
 
+use crate::auth::audit::Audit;
 use crate::auth::tls::ServerTls;
 use crate::auth::token::Token;
 use crate::block::node::BlockNode;
@@ -46,6 +47,8 @@ pub struct Server {
     pub(crate) token: Option<Arc<Token>>,
     /// This server's certificates, or `None` on a block-only node that has none.
     pub(crate) tls: Option<Arc<ServerTls>>,
+    pub(crate) audit: Audit,
+    pub(crate) audit_writer: Tasks,
     pub(crate) startup: Tasks,
     pub(crate) jobs: Tasks,
     pub(crate) registration: Tasks,
@@ -151,6 +154,7 @@ impl Server {
         if let Some(blocks) = &self.blocks {
             blocks.store.close().await;
         }
+        self.close("audit records", &self.audit_writer).await;
         self.close("HTTP requests", &self.http).await;
     }
 

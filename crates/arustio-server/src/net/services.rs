@@ -6,11 +6,15 @@
 
 pub(crate) mod access;
 pub(crate) mod admin;
+pub(crate) mod admission;
+mod audit_entries;
 pub(crate) mod forward;
 pub(crate) mod metadata;
 pub(crate) mod node;
 pub(crate) mod raft;
 pub(crate) mod receive_limits;
+mod rpc_table;
+pub(crate) mod users;
 
 use std::future::Future;
 use std::io;
@@ -28,6 +32,7 @@ use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1::metadata_service_server::MetadataServiceServer;
 use arustio_proto::node::v1::node_service_server::NodeServiceServer;
 use arustio_proto::raft::v1::raft_service_server::RaftServiceServer;
+use arustio_proto::users::v1::user_service_server::UserServiceServer;
 use arustio_types::{Classify, ErrorKind, NodeId};
 use futures::{Stream, TryStreamExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -35,15 +40,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::service::Routes;
-use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Response, Status};
 use tower::util::MapRequestLayer;
 
+use self::admission::{Admission, AdmissionLayer};
 use self::receive_limits::ReceiveLimitLayer;
 use crate::auth::tls::ServerTls;
-use crate::auth::token::{Token, TokenInterceptor};
 use crate::config::GrpcConfig;
 use crate::error::failure;
 use crate::metrics::Metrics;
@@ -65,6 +69,8 @@ const MAX_RAFT_MESSAGE_SIZE: usize =
 /// The gRPC services of a metadata server.
 #[derive(Debug)]
 pub(crate) struct Services {
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) users: users::UserHandler,
     pub(crate) metadata: metadata::MetadataHandler,
     pub(crate) node: node::NodeHandler,
     pub(crate) admin: admin::AdminHandler,
@@ -72,19 +78,16 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    fn routes(self, guard: TokenInterceptor) -> Routes {
+    fn routes(self) -> Routes {
         let metadata = MetadataServiceServer::new(self.metadata)
             .max_decoding_message_size(MAX_COMMAND_BYTES + MESSAGE_OVERHEAD)
             .max_encoding_message_size(MAX_OUTCOME_BYTES + MESSAGE_OVERHEAD);
         let raft = RaftServiceServer::new(self.raft)
             .max_decoding_message_size(MAX_RAFT_MESSAGE_SIZE + MESSAGE_OVERHEAD);
-        Routes::new(InterceptedService::new(metadata, guard.clone()))
-            .add_service(NodeServiceServer::with_interceptor(
-                self.node,
-                guard.clone(),
-            ))
-            .add_service(AdminServer::with_interceptor(self.admin, guard))
-            // No token check: Raft peers authenticate with their certificates.
+        Routes::new(metadata)
+            .add_service(UserServiceServer::new(self.users))
+            .add_service(NodeServiceServer::new(self.node))
+            .add_service(AdminServer::new(self.admin))
             .add_service(raft)
     }
 }
@@ -94,11 +97,11 @@ pub(crate) async fn serve(
     listener: TcpListener,
     config: GrpcConfig,
     services: Option<Services>,
-    token: Option<Arc<Token>>,
     tls: Option<Arc<ServerTls>>,
     stop: CancellationToken,
 ) {
-    let routes = services.map(|services| services.routes(TokenInterceptor(token)));
+    let admission = services.as_ref().map(|all| Arc::clone(&all.admission));
+    let routes = services.map(Services::routes);
     let window = u32::try_from(config.window.get()).unwrap_or(u32::MAX);
     let limiter = ConnectionLimiter::new("grpc", config.connections);
     let incoming =
@@ -112,6 +115,7 @@ pub(crate) async fn serve(
         .initial_stream_window_size(window)
         .initial_connection_window_size(window.saturating_mul(4))
         .layer(MapRequestLayer::new(insert_peer))
+        .layer(AdmissionLayer(admission))
         .layer(ReceiveLimitLayer::default())
         .add_routes(routes.unwrap_or_default())
         .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());

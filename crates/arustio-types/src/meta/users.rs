@@ -133,6 +133,16 @@ pub enum AccessChange {
         /// Whether to revoke the user's other tokens.
         revoke_others: bool,
     },
+    /// Adds an access token to a user, and lets the user's other tokens expire. Deletes those that
+    /// have already expired.
+    RotateToken {
+        /// The user's name.
+        name: String,
+        /// The new token.
+        token: TokenRecord,
+        /// The time at which the other tokens expire at the latest.
+        others_expire: Timestamp,
+    },
     /// Revokes one access token.
     RemoveToken {
         /// The user's name.

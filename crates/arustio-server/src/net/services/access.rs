@@ -25,7 +25,6 @@ const DIRS_PER_ACCESS_CHECK: usize = 1_024;
 #[derive(Debug)]
 pub(crate) struct Checked<T> {
     pub(crate) result: Result<T, Failure>,
-    #[expect(dead_code, reason = "the audit log will read it (#42)")]
     pub(crate) denied: bool,
 }
 

@@ -32,6 +32,8 @@ pub(crate) use state_scan::StateScanner;
 
 use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result, required};
+use crate::auth::audit::Audit;
+use crate::auth::caller::Caller;
 use crate::config::is_address;
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::node::MetadataNode;
@@ -50,6 +52,7 @@ const MAX_ADDRESS_DISPLAY_LEN: usize = 259;
 pub(crate) struct AdminHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
     pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) audit: Audit,
     pub(crate) metrics: Metrics,
     pub(crate) scanner: StateScanner,
 }
@@ -89,7 +92,8 @@ impl AdminService for AdminHandler {
         if let Some(result) = self.forwarder.forward(destination, &request, send).await {
             return result;
         }
-        let request = request.into_inner();
+        let (caller, request) = Caller::take(request)?;
+        let (action, target) = describe_change(request.change.as_ref());
         let work = async {
             let change = decode_change(request.change)?;
             let deadline = request_timeout(request.deadline_millis);
@@ -107,6 +111,7 @@ impl AdminService for AdminHandler {
             };
             Ok(wire::ChangeGroupResponse { group: Some(group) })
         };
+        let work = self.audit.run(&caller, action, target, work);
         handle_request(&self.metrics, "change_group", work).await
     }
 
@@ -121,7 +126,7 @@ impl AdminService for AdminHandler {
         if let Some(result) = self.forwarder.forward(destination, &request, send).await {
             return result;
         }
-        let request = request.into_inner();
+        let (caller, request) = Caller::take(request)?;
         let work = async {
             let deadline = request_timeout(request.deadline_millis);
             let store = self.store()?;
@@ -131,6 +136,8 @@ impl AdminService for AdminHandler {
             let leader = map_store_result(store, transferred)?.get();
             Ok(wire::TransferLeadershipResponse { leader })
         };
+        let target = member_target(request.to);
+        let work = self.audit.run(&caller, "raft.transfer", target, work);
         handle_request(&self.metrics, "transfer_leadership", work).await
     }
 
@@ -147,6 +154,8 @@ impl AdminService for AdminHandler {
                 index: position.index.get(),
             })
         };
+        let caller = Caller::of(&request)?;
+        let work = self.audit.run(caller, "raft.snapshot", String::new(), work);
         handle_request(&self.metrics, "take_snapshot", work).await
     }
 
@@ -163,8 +172,10 @@ impl AdminService for AdminHandler {
         if let Some(result) = self.forwarder.forward(destination, &request, send).await {
             return result.map(|response| self.forwarder.relay_stream(response));
         }
-        let request = request.into_inner();
-        handle_request(&self.metrics, "back_up_state", self.back_up(request)).await
+        let (caller, request) = Caller::take(request)?;
+        let (target, work) = (member_target(request.member), self.back_up(request));
+        let work = self.audit.run(&caller, "metadata.backup", target, work);
+        handle_request(&self.metrics, "back_up_state", work).await
     }
 
     type DumpStateStream = ResponseStream<wire::DumpStateResponse>;
@@ -179,8 +190,10 @@ impl AdminService for AdminHandler {
         if let Some(result) = self.forwarder.forward(destination, &request, send).await {
             return result.map(|response| self.forwarder.relay_stream(response));
         }
-        let request = request.into_inner();
-        handle_request(&self.metrics, "dump_state", self.dump(request)).await
+        let (caller, request) = Caller::take(request)?;
+        let (target, work) = (request.path.clone(), self.dump(request));
+        let work = self.audit.run(&caller, "metadata.dump", target, work);
+        handle_request(&self.metrics, "dump_state", work).await
     }
 
     type VerifyStateStream = ResponseStream<wire::VerifyStateResponse>;
@@ -195,8 +208,10 @@ impl AdminService for AdminHandler {
         if let Some(result) = self.forwarder.forward(destination, &request, send).await {
             return result.map(|response| self.forwarder.relay_stream(response));
         }
-        let request = request.into_inner();
+        let (caller, request) = Caller::take(request)?;
+        let target = member_target(request.member);
         let work = async { self.verify(request) };
+        let work = self.audit.run(&caller, "metadata.verify", target, work);
         handle_request(&self.metrics, "verify_state", work).await
     }
 
@@ -213,8 +228,10 @@ impl AdminService for AdminHandler {
         {
             return result;
         }
-        let request = request.into_inner();
-        handle_request(&self.metrics, "take_mark", self.take_checkpoint(request)).await
+        let (caller, request) = Caller::take(request)?;
+        let work = self.take_checkpoint(request);
+        let work = (self.audit).run(&caller, "metadata.checkpoint", String::new(), work);
+        handle_request(&self.metrics, "take_mark", work).await
     }
 
     async fn get_mark(
@@ -260,13 +277,9 @@ impl AdminService for AdminHandler {
         {
             return result;
         }
-        let request = request.into_inner();
-        handle_request(
-            &self.metrics,
-            "change_node",
-            self.apply_node_change(request),
-        )
-        .await
+        let (caller, request) = Caller::take(request)?;
+        let work = self.apply_node_change(&caller, request);
+        handle_request(&self.metrics, "change_node", work).await
     }
 
     async fn get_summary(
@@ -359,6 +372,25 @@ fn encode_members(
             .map(|(_, progress)| *progress),
     };
     all.into_iter().map(member).collect()
+}
+
+/// Returns the action and target of a membership change, for the audit log.
+fn describe_change(change: Option<&Asked>) -> (&'static str, String) {
+    match change {
+        Some(Asked::Add(add)) => ("raft.add", format!("member {} at {}", add.id, add.address)),
+        Some(Asked::Promote(promote)) if promote.replacing != 0 => {
+            let target = format!("member {} replacing {}", promote.id, promote.replacing);
+            ("raft.promote", target)
+        }
+        Some(Asked::Promote(promote)) => ("raft.promote", member_target(promote.id)),
+        Some(Asked::Remove(remove)) => ("raft.remove", member_target(remove.id)),
+        None => ("raft.change", String::new()),
+    }
+}
+
+/// Formats a member ID field for the audit log.
+fn member_target(number: u64) -> String {
+    optional_member_id(number).map_or_else(String::new, |id| format!("member {id}"))
 }
 
 fn decode_change(request: Option<Asked>) -> Result<MembershipChange, Failure> {

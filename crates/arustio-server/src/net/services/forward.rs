@@ -7,7 +7,7 @@
 //! Invariants:
 //! - A forwarded request is never forwarded again.
 //! - A request that may have been sent and got no response fails as `undecided`.
-//! - A request is marked as authenticated only if this server has authenticated its caller.
+//! - A request names the caller that this server has authenticated, and carries no token.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -17,9 +17,7 @@ use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::net::{self, Channel};
 use arustio_meta::MetadataStore as _;
 use arustio_proto::failure::Failure;
-use arustio_proto::forwarding::{
-    FORWARDED_AUTHENTICATED, FORWARDED_IN_CLUSTER, FORWARDED_TO_MEMBER,
-};
+use arustio_proto::forwarding::{FORWARDED_CALLER, FORWARDED_IN_CLUSTER, FORWARDED_TO_MEMBER};
 use arustio_types::{ErrorKind, NodeId};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -30,6 +28,8 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
 use super::kind_of;
+use crate::auth::assertion;
+use crate::auth::caller::Caller;
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::handshake::endpoint;
 use crate::metadata::node::MetadataNode;
@@ -132,10 +132,10 @@ impl Forwarder {
         }
         let channel = self.channel(node, target)?;
         let mut forwarded = forwarded_request(node, request);
-        if self.checks_token {
-            let metadata = forwarded.metadata_mut();
-            metadata.insert(FORWARDED_AUTHENTICATED, 1.into());
-        }
+        match Caller::of(request).and_then(|caller| assertion::encode(caller, self.checks_token)) {
+            Ok(caller) => forwarded.metadata_mut().insert(FORWARDED_CALLER, caller),
+            Err(failure) => return Some(Err(failure.into())),
+        };
         let started = Instant::now();
         // Boxed to keep the future small for requests that are not forwarded.
         let call = Box::pin(send(channel, forwarded));
@@ -194,7 +194,7 @@ impl Forwarder {
 }
 
 /// Returns a copy of `request` for another server. It keeps the timeout and drops all other
-/// metadata, in particular this server's token.
+/// metadata, in particular the caller's token.
 fn forwarded_request<Q: Clone>(node: &MetadataNode, request: &Request<Q>) -> Request<Q> {
     let mut metadata = MetadataMap::new();
     metadata.insert(FORWARDED_IN_CLUSTER, cluster_id(node));

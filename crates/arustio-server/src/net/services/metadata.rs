@@ -30,21 +30,24 @@ use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::query::Page;
 use arustio_types::meta::sync::MAX_SYNCED_SUBDIRS;
 use arustio_types::meta::{
-    Command, Consistency, FileKind, FileStatus, Query, QueryResponse, RequestContext,
+    Command, Consistency, FileKind, FileStatus, Outcome, Query, QueryResponse, RequestContext,
 };
-use arustio_types::{ErrorKind, InodeId, SystemClock, WallClock};
+use arustio_types::{ErrorKind, InodeId, LogIndex, SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, OpenRequest};
 use async_trait::async_trait;
 use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use super::audit_entries::{CommandRecord, audit_query};
 use super::forward::{Destination, Forwarder};
 use super::node::check_no_conflict;
 use super::{
     MESSAGE_OVERHEAD, decode_required, handle_request, map_store_result, require_leader,
     unless_stopped,
 };
+use crate::auth::audit::{self, Audit};
+use crate::auth::caller::Caller;
 use crate::error::failure;
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::node::MetadataNode;
@@ -58,6 +61,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct MetadataHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
     pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) audit: Audit,
     pub(crate) metrics: Metrics,
     /// Cancelled on shutdown, which fails requests that are waiting for other members.
     pub(crate) stop: CancellationToken,
@@ -89,10 +93,11 @@ impl MetadataService for MetadataHandler {
         {
             return result;
         }
-        let request = request.into_inner();
         let work = async {
+            let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
-            unless_stopped(&self.stop, &node.store, node.propose_all(request)).await
+            let proposed = node.propose_all(&self.audit, &caller, request);
+            unless_stopped(&self.stop, &node.store, proposed).await
         };
         handle_request(&self.metrics, "propose", work).await
     }
@@ -106,11 +111,11 @@ impl MetadataService for MetadataHandler {
         if let Some(result) = self.forwarder.forward(destination, &request, send).await {
             return result;
         }
-        let principal = caller(&request);
-        let request = request.into_inner();
         let work = async {
+            let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
-            unless_stopped(&self.stop, &node.store, node.query(&principal, request)).await
+            let response = node.query(&self.audit, &caller, request);
+            unless_stopped(&self.stop, &node.store, response).await
         };
         handle_request(&self.metrics, "query", work).await
     }
@@ -127,12 +132,10 @@ impl MetadataService for MetadataHandler {
         {
             return result;
         }
-        let principal = caller(&request);
-        let request = request.into_inner();
         let work = async {
-            self.node
-                .get_or_unavailable()?
-                .begin_sync(&principal, request)
+            let (caller, request) = Caller::take(request)?;
+            let node = self.node.get_or_unavailable()?;
+            node.begin_sync(&self.audit, &caller, request)
         };
         handle_request(&self.metrics, "begin_sync", work).await
     }
@@ -149,14 +152,17 @@ impl MetadataService for MetadataHandler {
         {
             return result;
         }
-        let principal = caller(&request);
-        let request = request.into_inner();
         let work = async {
+            let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
             let below = request.below.into_iter().take(MAX_SYNCED_SUBDIRS);
             let below: Vec<InodeId> = below.map(InodeId::new).collect();
-            let released =
-                node.release_sync_lock(&principal, request.ticket, request.completed, &below)?;
+            let (principal, ticket) = (&caller.principal, request.ticket);
+            let released = node.release_sync_lock(principal, ticket, request.completed, &below)?;
+            if released.denied {
+                let target = format!("ticket {ticket}");
+                (self.audit).record(&caller, "sync.unlock", &target, audit::Outcome::Denied);
+            }
             released.result?;
             Ok(wire::EndSyncResponse {})
         };
@@ -209,15 +215,20 @@ impl MetadataNode {
     /// write.
     async fn propose_all(
         &self,
+        audit: &Audit,
+        caller: &Caller,
         mut request: wire::ProposeRequest,
     ) -> Result<wire::ProposeResponse, Failure> {
         let more = std::mem::take(&mut request.more);
         check_batch_size(more.len())?;
-        let first = self.propose(request);
+        let first = self.propose(audit, caller, request);
         if more.is_empty() {
             return first.await;
         }
-        let more = join_all(more.into_iter().map(|other| self.propose(other)));
+        let more = join_all(
+            more.into_iter()
+                .map(|other| self.propose(audit, caller, other)),
+        );
         let (first, more) = tokio::join!(first, more);
         let more = more.into_iter().map(isolate_rejection);
         Ok(wire::ProposeResponse {
@@ -228,22 +239,40 @@ impl MetadataNode {
 
     async fn propose(
         &self,
+        audit: &Audit,
+        caller: &Caller,
         request: wire::ProposeRequest,
     ) -> Result<wire::ProposeResponse, Failure> {
         let mut context: RequestContext =
             decode_required(request.context, "the request's context")?;
         context.deadline = cap_timeout(context.deadline);
+        context.principal = caller.effective_principal(context.principal);
         let command = convert::decode_command_with_secrets(&request.command).map_err(failure)?;
+        let record = CommandRecord::start(audit, caller, &command);
+        let result = self.execute(context, command).await;
+        record.finish(result.as_ref().map(|(outcome, _)| outcome));
+        let (outcome, position) = result?;
+        Ok(wire::ProposeResponse {
+            outcome: convert::encode_outcome(&outcome).into(),
+            position: position.get(),
+            more: Vec::new(),
+            rejected: false,
+        })
+    }
+
+    /// Checks and proposes a command. Returns its outcome, and its log index if it was proposed.
+    async fn execute(
+        &self,
+        context: RequestContext,
+        command: Command,
+    ) -> Result<(Outcome, LogIndex), Failure> {
         // The checks before a proposal report details that only an authorized caller may see.
         if context.principal.authority != Authority::System {
             let denial = self
                 .store
                 .with_state(|state| state.denial_by_role(&context.principal, &command));
             if let Some(denial) = denial.map_err(failure)? {
-                return Ok(wire::ProposeResponse {
-                    outcome: convert::encode_outcome(&denial).into(),
-                    ..wire::ProposeResponse::default()
-                });
+                return Ok((denial, LogIndex::default()));
             }
         }
         let command = self.prepare_command(command)?;
@@ -255,12 +284,7 @@ impl MetadataNode {
         }
         let proposed = self.store.propose(context, command).await;
         let proposed = map_store_result(&self.store, proposed)?;
-        Ok(wire::ProposeResponse {
-            outcome: convert::encode_outcome(&proposed.outcome).into(),
-            position: proposed.position.index.get(),
-            more: Vec::new(),
-            rejected: false,
-        })
+        Ok((proposed.outcome, proposed.position.index))
     }
 
     /// Validates the mount in a `Mount` or `UpdateMount` command and encrypts its credential, so
@@ -280,7 +304,8 @@ impl MetadataNode {
 
     async fn query(
         &self,
-        principal: &Principal,
+        audit: &Audit,
+        caller: &Caller,
         request: wire::QueryRequest,
     ) -> Result<wire::QueryResponse, Failure> {
         let consistency: Consistency = match request.consistency {
@@ -296,10 +321,12 @@ impl MetadataNode {
                 millis => Duration::from_millis(millis),
             }),
         };
-        let response = self.run_query(principal, query, options).await?;
+        let principal = &caller.principal;
+        let response = self.run_query(principal, query.clone(), options).await?;
+        audit_query(audit, caller, &query, &response);
         Ok(wire::QueryResponse {
             result: Some((&response).into()),
-            more: self.run_batched_queries(principal, &more)?,
+            more: self.run_batched_queries(audit, caller, &more)?,
         })
     }
 
@@ -309,7 +336,8 @@ impl MetadataNode {
     /// the state never moves backward.
     fn run_batched_queries(
         &self,
-        principal: &Principal,
+        audit: &Audit,
+        caller: &Caller,
         queries: &[Query],
     ) -> Result<Vec<wire::QueryResult>, Failure> {
         if queries.is_empty() {
@@ -317,18 +345,18 @@ impl MetadataNode {
         }
         let responses = self
             .store
-            .with_state(|state| state.query_batch_as(principal, queries));
+            .with_state(|state| state.query_batch_as(&caller.principal, queries))
+            .map_err(failure)?;
+        for (query, response) in queries.iter().zip(&responses) {
+            audit_query(audit, caller, query, response);
+        }
         let complete = |response| match response {
             QueryResponse::Status(status) => {
                 (&QueryResponse::Status(self.with_sync_age(status))).into()
             }
             other => (&other).into(),
         };
-        Ok(responses
-            .map_err(failure)?
-            .into_iter()
-            .map(complete)
-            .collect())
+        Ok(responses.into_iter().map(complete).collect())
     }
 
     /// Runs a query and completes the response with data that the replicated state does not hold:
@@ -450,23 +478,22 @@ impl MetadataNode {
 
     fn begin_sync(
         &self,
-        principal: &Principal,
+        audit: &Audit,
+        caller: &Caller,
         request: wire::BeginSyncRequest,
     ) -> Result<wire::BeginSyncResponse, Failure> {
         let request = decode_required(request.request, "the sync request")?;
         require_leader(&self.store)?;
-        let lock_result = self
-            .acquire_sync_lock(principal, &request, self.now())?
-            .result?;
+        let checked = self.acquire_sync_lock(&caller.principal, &request, self.now())?;
+        if checked.denied {
+            let target = format!("inode {}", request.target.dir);
+            audit.record(caller, "sync.lock", &target, audit::Outcome::Denied);
+        }
+        let lock_result = checked.result?;
         Ok(wire::BeginSyncResponse {
             turn: Some((&lock_result).into()),
         })
     }
-}
-
-/// Returns the caller of a request. Every caller that the server admits has system authority.
-fn caller<T>(_request: &Request<T>) -> Principal {
-    Principal::default()
 }
 
 /// Returns a client that accepts the largest response of this service.

@@ -14,10 +14,12 @@ use arustio_types::{ErrorKind, NodeId};
 use tokio::time::Instant;
 
 use super::{AdminHandler, request_timeout};
+use crate::auth::caller::Caller;
 use crate::block::registration::context;
 use crate::error::failure;
 use crate::metadata::liveness::LastHeartbeat;
 use crate::metadata::node::MetadataNode;
+use crate::net::services::audit_entries::CommandRecord;
 use crate::net::services::{map_store_result, node, require_leader, required};
 
 impl AdminHandler {
@@ -45,14 +47,19 @@ impl AdminHandler {
 
     pub(super) async fn apply_node_change(
         &self,
+        caller: &Caller,
         request: wire::ChangeNodeRequest,
     ) -> Result<wire::ChangeNodeResponse, Failure> {
         let change = required(request.change, "the change")?;
         let command = convert::decode_node_change(change).map_err(failure)?;
         let store = &self.node.get_or_unavailable()?.store;
         let deadline = request_timeout(request.deadline_millis);
-        let proposed = store.propose(context(deadline), command).await;
-        match map_store_result(store, proposed)?.outcome {
+        let mut context = context(deadline);
+        context.principal = caller.principal.clone();
+        let record = CommandRecord::start(&self.audit, caller, &command);
+        let result = map_store_result(store, store.propose(context, command).await);
+        record.finish(result.as_ref().map(|proposed| &proposed.outcome));
+        match result?.outcome.into_visible() {
             // The change is committed, even if listing fails because this server is no longer the
             // leader.
             Outcome::Done => Ok(wire::ChangeNodeResponse {

@@ -1,0 +1,83 @@
+//! The arguments of the commands for users and grants. The doc comments are the `--help` text.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use arustio_types::unit::parse_duration;
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::help::examples;
+
+/// The subcommands of `arustio admin user`.
+#[derive(Debug, Subcommand)]
+pub enum UserCommand {
+    /// Create a user and print its access token, which cannot be shown again
+    ///
+    /// OIDC users need no record. Adding `oidc:NAME` makes one an administrator or puts it into
+    /// groups, and issues no token.
+    #[command(after_help = examples(&[
+        "arustio admin user add alice --group research",
+        "arustio admin user add ops --admin --expires 90d --json",
+    ]))]
+    Add {
+        /// Name of the user
+        name: String,
+        /// Let the user administer the cluster and access every mount
+        #[arg(long)]
+        admin: bool,
+        /// Group whose grants the user gets; may be repeated
+        #[arg(long = "group", value_name = "GROUP", value_delimiter = ',')]
+        groups: Vec<String>,
+        /// How long the token is valid, such as 12h or 90d [default: no expiry]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        expires: Option<Duration>,
+    },
+    /// List the users with their groups and the expiry of their tokens
+    #[command(alias = "ls")]
+    #[command(after_help = examples(&["arustio admin user list"]))]
+    List,
+    /// Remove a user with its tokens and grants
+    #[command(alias = "rm")]
+    #[command(after_help = examples(&["arustio admin user remove alice"]))]
+    Remove {
+        /// Name of the user
+        name: String,
+    },
+    /// Print a new access token for a user, and revoke its other tokens
+    #[command(alias = "rotate")]
+    #[command(after_help = examples(&["arustio admin user rotate-token alice --keep-old 1h"]))]
+    RotateToken {
+        /// Name of the user
+        name: String,
+        /// How long the new token is valid, such as 12h or 90d [default: no expiry]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        expires: Option<Duration>,
+        /// Keep the other tokens valid for up to this long, so that running jobs can switch
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        keep_old: Option<Duration>,
+    },
+}
+
+/// The arguments of `arustio admin grant`.
+#[derive(Debug, Args)]
+pub struct GrantArgs {
+    /// User (`alice`), group (`group:research`), OIDC user (`oidc:NAME`) or OIDC group
+    /// (`group:oidc:NAME`)
+    pub name: String,
+    /// Mount point
+    pub path: OsString,
+    /// Level of access, which replaces any previous grant of NAME on this mount
+    pub access: GrantLevel,
+    /// Let a reader also fill the cache, which determines what other users read
+    #[arg(long)]
+    pub fill: bool,
+}
+
+/// The level of access in `arustio admin grant`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum GrantLevel {
+    /// Stat, list and read files
+    Read,
+    /// All file operations
+    Write,
+}

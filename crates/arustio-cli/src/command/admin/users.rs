@@ -1,0 +1,238 @@
+//! `arustio admin user`, `grant`, `revoke` and `grants`.
+//!
+//! A new token is the only text on stdout, so that a script can capture it.
+
+use std::ffi::OsStr;
+
+use arustio_client::FsError;
+use arustio_client::admin::{Admin, IssuedToken, NewUser, UserSummary};
+use arustio_types::access::Access;
+use arustio_types::meta::users::{Grant, Grantee};
+use arustio_types::unit::format_duration;
+use arustio_types::{ErrorKind, FsPath, SystemClock, WallClock as _};
+use serde_json::{Value, json};
+
+use super::columns;
+use crate::args::{Global, GrantArgs, GrantLevel, UserCommand};
+use crate::output::{Output, local_time, printable, rfc3339};
+use crate::path_args::fs_path;
+
+/// What an administrator has to know after taking access away.
+const REVOCATION_NOTE: &str = "Metadata access ends now, and access to cached blocks within 5 \
+    minutes. A credential for the store that was already issued stays valid until it expires or is \
+    changed.";
+
+/// Runs an `arustio admin user` subcommand.
+pub(super) async fn run(
+    admin: &Admin,
+    out: &mut Output,
+    global: &Global,
+    verb: UserCommand,
+) -> Result<(), FsError> {
+    match verb {
+        UserCommand::Add {
+            name,
+            admin: is_admin,
+            groups,
+            expires,
+        } => {
+            let user = NewUser::new(name).admin(is_admin).groups(groups);
+            let user = user.token_lifetime(expires);
+            let token = admin.add_user(&user).await?;
+            let mut summary = format!("created user {}", user.name);
+            if !user.admin {
+                summary += &format!(
+                    "; grant access with: arustio admin grant {} PATH read",
+                    user.name
+                );
+            }
+            let object = json!({"name": user.name, "admin": user.admin, "groups": user.groups});
+            print_token(out, global, token.as_ref(), object, &summary)
+        }
+        UserCommand::RotateToken {
+            name,
+            expires,
+            keep_old,
+        } => {
+            let keep_old = keep_old.unwrap_or_default();
+            let token = admin.rotate_token(&name, expires, keep_old).await?;
+            let summary = if keep_old.is_zero() {
+                format!("the previous tokens of {name} are revoked")
+            } else {
+                let keep_old = format_duration(keep_old);
+                format!("the previous tokens of {name} expire within {keep_old}")
+            };
+            print_token(out, global, Some(&token), json!({"name": name}), &summary)
+        }
+        UserCommand::Remove { name } => {
+            admin.remove_user(&name).await?;
+            let text = format!("removed user {name} with its tokens and grants.");
+            print_revocation(out, &json!({"name": name, "removed": true}), &text)
+        }
+        UserCommand::List => print_users(out, &admin.users().await?),
+    }
+}
+
+/// Runs `arustio admin grant`, and prints the consequences of the grant.
+pub(super) async fn grant(admin: &Admin, out: &mut Output, args: GrantArgs) -> Result<(), FsError> {
+    let (grantee, path) = (parse_grantee(&args.name)?, fs_path(&args.path)?);
+    let access = match (args.access, args.fill) {
+        (GrantLevel::Read, false) => Access::Read,
+        (GrantLevel::Read, true) => Access::ReadFill,
+        (GrantLevel::Write, _) => Access::Write,
+    };
+    admin.grant(&grantee, &path, access).await?;
+    let consequences = match access {
+        Access::Read => {
+            "A reader never gets the store's credentials. Its cache misses are read from the store \
+             and are not cached; add --fill for trusted jobs, or load the data with: arustio fs \
+             load"
+        }
+        Access::ReadFill => {
+            "A reader never gets the store's credentials. With --fill it also fills the cache, and \
+             so determines what other users read from this mount: grant it to trusted jobs only."
+        }
+        Access::Write => {
+            "A writer gets temporary credentials for this mount's prefix if the store has STS. \
+             Otherwise it gets the mount's own credentials, and keeps them after the grant is \
+             revoked."
+        }
+    };
+    if out.is_json() {
+        let mut object = access_json(&grantee, &path, access);
+        object["note"] = json!(consequences);
+        return out.object(&object);
+    }
+    out.line(&printable(&format!("granted {grantee} {access} on {path}")))?;
+    out.line(consequences)
+}
+
+/// Runs `arustio admin revoke`.
+pub(super) async fn revoke(
+    admin: &Admin,
+    out: &mut Output,
+    name: &str,
+    path: &OsStr,
+) -> Result<(), FsError> {
+    let (grantee, path) = (parse_grantee(name)?, fs_path(path)?);
+    admin.revoke(&grantee, &path).await?;
+    let object = json!({"name": name, "path": path.as_str(), "revoked": true});
+    let text =
+        format!("revoked the grant of {grantee} on {path}; any grant of a group still applies.");
+    print_revocation(out, &object, &text)
+}
+
+/// Runs `arustio admin grants`.
+pub(super) async fn list_grants(admin: &Admin, out: &mut Output) -> Result<(), FsError> {
+    let grants = admin.grants().await?;
+    if out.is_json() {
+        return (grants.iter()).try_for_each(|grant| out.object(&grant_json(grant)));
+    }
+    (grant_table(&grants).iter()).try_for_each(|line| out.line(line))
+}
+
+pub(crate) fn grant_json(grant: &Grant) -> Value {
+    access_json(&grant.grantee, &grant.path, grant.access)
+}
+
+pub(crate) fn grant_table(grants: &[Grant]) -> Vec<String> {
+    let mut rows = vec![["NAME", "PATH", "ACCESS"].map(str::to_owned)];
+    rows.extend(grants.iter().map(|grant| {
+        let (name, path) = (grant.grantee.to_string(), grant.path.as_str());
+        [printable(&name), printable(path), grant.access.to_string()]
+    }));
+    columns(&rows)
+}
+
+fn access_json(grantee: &Grantee, path: &FsPath, access: Access) -> Value {
+    json!({
+        "name": grantee.to_string(),
+        "path": path.as_str(),
+        "access": if access == Access::Write { "write" } else { "read" },
+        "fill": access >= Access::ReadFill,
+    })
+}
+
+fn parse_grantee(name: &str) -> Result<Grantee, FsError> {
+    name.parse().map_err(|error| {
+        let message = format!("invalid name: {error}, and for a group, group:NAME");
+        FsError::new(ErrorKind::InvalidArgument, message)
+    })
+}
+
+/// Prints a new token. `object` has the other fields of the JSON output.
+fn print_token(
+    out: &mut Output,
+    global: &Global,
+    token: Option<&IssuedToken>,
+    mut object: Value,
+    summary: &str,
+) -> Result<(), FsError> {
+    if out.is_json() {
+        object["token"] = json!(token.map(IssuedToken::reveal));
+        object["expires"] = json!(token.and_then(|token| token.expires).map(rfc3339));
+        return out.object(&object);
+    }
+    let Some(token) = token else {
+        return out.line(&printable(summary));
+    };
+    if !global.quiet {
+        let expiry = token
+            .expires
+            .map(|at| format!(" and expires at {}", local_time(at)));
+        eprintln!(
+            "{}\nThe token is shown only once{}. Pass it to `arustio login`, or set ARUSTIO_TOKEN.",
+            printable(summary),
+            expiry.unwrap_or_default()
+        );
+    }
+    out.line(&printable(token.reveal()))
+}
+
+fn print_revocation(out: &mut Output, object: &Value, text: &str) -> Result<(), FsError> {
+    if out.is_json() {
+        return out.object(object);
+    }
+    out.line(&printable(text))?;
+    out.line(REVOCATION_NOTE)
+}
+
+fn print_users(out: &mut Output, users: &[UserSummary]) -> Result<(), FsError> {
+    if out.is_json() {
+        return users
+            .iter()
+            .try_for_each(|user| out.object(&user_json(user)));
+    }
+    let now = SystemClock.now();
+    let list = |items: &[String]| match items {
+        [] => "-".to_owned(),
+        items => printable(&items.join(", ")),
+    };
+    let mut rows = vec![["NAME", "ROLE", "GROUPS", "TOKENS"].map(str::to_owned)];
+    for user in users {
+        let tokens = user.tokens.iter().map(|token| match token.expires {
+            None => "no expiry".to_owned(),
+            Some(at) if at <= now => "expired".to_owned(),
+            Some(at) => format!("until {}", local_time(at)),
+        });
+        rows.push([
+            printable(&user.name),
+            if user.admin { "admin" } else { "user" }.to_owned(),
+            list(&user.groups),
+            list(&tokens.collect::<Vec<_>>()),
+        ]);
+    }
+    columns(&rows).iter().try_for_each(|line| out.line(line))
+}
+
+fn user_json(user: &UserSummary) -> Value {
+    let tokens = user.tokens.iter().map(
+        |token| json!({"id": format!("{:016x}", token.id), "expires": token.expires.map(rfc3339)}),
+    );
+    json!({
+        "name": user.name,
+        "admin": user.admin,
+        "groups": user.groups,
+        "tokens": tokens.collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,117 @@
+//! The commands for users, grants and logging in.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+
+use serde_json::{Value, json};
+
+use super::env::{CommandOutput, TestEnv};
+
+impl TestEnv {
+    /// Runs a command line with the server's local token.
+    async fn as_root(&self, line: &str) -> CommandOutput {
+        self.run(&line.split(' ').collect::<Vec<_>>()).await
+    }
+
+    /// Runs a command line with a separate configuration directory and only the given variables.
+    async fn as_user(&self, variables: &[(&str, &str)], stdin: &str, line: &str) -> CommandOutput {
+        let mut command = self.command();
+        command.args(line.split(' ')).env_remove("ARUSTIO_SERVER");
+        command.env("XDG_CONFIG_HOME", self.path("user"));
+        command.envs(variables.iter().copied());
+        command.stdin(fs::File::open(self.file("stdin", stdin.as_bytes())).unwrap());
+        self.finish(command).await
+    }
+}
+
+fn parse(output: CommandOutput) -> Value {
+    output.ok().parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_is_added_granted_rotated_and_removed() {
+    let env = TestEnv::mounted().await;
+    let added = parse(
+        env.as_root("admin user add ann --group ml --expires 90d --json")
+            .await,
+    );
+    assert!(added["expires"].is_string());
+    let token = added["token"].as_str().unwrap();
+    let ann = async |token: &str, line: &str| {
+        let variables = [("ARUSTIO_SERVER", &*env.address), ("ARUSTIO_TOKEN", token)];
+        env.as_user(&variables, "", line).await
+    };
+    let again = env.as_root("admin user add ann").await;
+    again.fails("AlreadyExists", 4, &["ann"]);
+    ann(token, "fs mkdir /data/a")
+        .await
+        .fails("NotFound", 3, &[]);
+
+    let granted = env.as_root("admin grant ann /data read").await.ok();
+    assert!(granted.contains("not cached"), "{granted}");
+    env.as_root("admin grant ann /data read --fill").await.ok();
+    let identity = parse(ann(token, "whoami --json").await);
+    let grant = json!({"name": "ann", "path": "/data", "access": "read", "fill": true});
+    assert_eq!(identity["user"], "ann");
+    assert_eq!(identity["grants"], json!([grant]));
+    assert_eq!(parse(env.as_root("admin grants --json").await), grant);
+    env.as_root("admin revoke ann /data").await.ok();
+    env.as_root("admin grant group:ml /data write").await.ok();
+    ann(token, "fs mkdir /data/a").await.ok();
+    let identity = ann(token, "whoami").await.ok();
+    assert!(identity.contains("group:ml  /data  write"), "{identity}");
+    let denied = ann(token, "admin user list").await;
+    denied.fails("PermissionDenied", 5, &["administrator"]);
+
+    let new = env
+        .as_root("admin user rotate-token ann --keep-old 1h")
+        .await
+        .ok();
+    let list = env.as_root("admin user list").await.ok();
+    assert!(list.contains("ann   user  ml      until "), "{list}");
+    assert!(!list.contains("arustio_"), "{list}");
+    ann(token, "whoami").await.ok();
+    ann(&new, "whoami").await.ok();
+    env.as_root("admin user remove ann").await.ok();
+    let removed = ann(&new, "fs ls /data").await;
+    removed.fails("Unauthenticated", 5, &["removed"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn login_stores_a_verified_token_for_later_commands() {
+    let env = TestEnv::start().await;
+    let ann = env.as_root("admin user add ann").await.ok();
+    let bob = env.as_root("admin user add bob").await.ok();
+    let login = format!("login --server {}", env.address);
+    let stored = env.path("user/arustio/login.toml");
+    let truncated = env.as_user(&[], &ann[..100], &login).await;
+    truncated.fails("Unauthenticated", 5, &["truncated"]);
+    assert!(!stored.exists());
+    env.as_user(&[], &ann, &login).await.ok();
+    assert_eq!(fs::metadata(&stored).unwrap().mode() & 0o777, 0o600);
+
+    let user = async |variables: &[(&str, &str)], options: &str| {
+        let line = format!("whoami --json{options}");
+        parse(env.as_user(variables, "", &line).await)["user"].clone()
+    };
+    assert_eq!(user(&[], "").await, "ann");
+    let file = env.file("token", bob.as_bytes());
+    assert_eq!(user(&[("ARUSTIO_TOKEN", &bob)], "").await, "bob");
+    assert_eq!(user(&[("ARUSTIO_TOKEN_FILE", &file)], "").await, "bob");
+    let option = format!(" --token-file {file}");
+    assert_eq!(user(&[("ARUSTIO_TOKEN", &ann)], &option).await, "bob");
+    let settings = env.as_user(&[], "", "--print-config").await.ok();
+    assert!(!settings.contains("arustio_user"), "{settings}");
+
+    // The token is not used for another server.
+    let other = TestEnv::start().await;
+    assert_eq!(
+        user(&[("ARUSTIO_SERVER", &other.address)], "").await,
+        "system"
+    );
+    env.as_user(&[], "", "logout").await.ok();
+    assert_eq!(
+        user(&[("ARUSTIO_SERVER", &env.address)], "").await,
+        "system"
+    );
+}

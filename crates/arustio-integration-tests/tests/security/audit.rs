@@ -1,0 +1,123 @@
+//! The audit log of running servers.
+
+use std::fs;
+
+use arustio_proto::convert;
+use arustio_proto::meta::v1 as meta;
+use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use arustio_testkit::test_cluster::{SECRET, TestCluster, TestServer, eventually, p};
+use arustio_types::access::Access;
+use arustio_types::meta::users::AccessChange;
+use arustio_types::meta::{Command, RequestContext};
+use serde_json::Value;
+use tokio::net::{TcpListener, TcpSocket};
+
+use crate::users::{channel_to, present};
+
+/// Returns the text and the records of a stopped server's audit log.
+fn read_log(server: &TestServer) -> (String, Vec<Value>) {
+    let text = fs::read_to_string(server.data_dir().join("audit.log")).unwrap();
+    let records = text.lines().map(|line| line.parse().unwrap()).collect();
+    (text, records)
+}
+
+/// Returns the user, action, target and outcome of a record.
+fn summary(record: &Value) -> String {
+    let fields = ["user", "action", "target", "outcome"];
+    let fields = fields.map(|field| record[field].as_str().unwrap());
+    fields.join(" | ")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a8_mutations_admin_actions_credentials_and_denials_are_recorded_without_secrets() {
+    let (mut cluster, root) = TestCluster::mounted().await;
+    root.create_dir("/private").await.unwrap();
+    let token = cluster.add_user("ann", false, &["ml"]).await;
+    cluster.grant("ann", "/data", Access::Write).await;
+    cluster.admin().snapshot().await.unwrap();
+    let ann = cluster.connect_as(&token).await;
+    ann.write("/data/a", "text").await.unwrap();
+    ann.rename("/data/a", "/data/b").await.unwrap();
+    ann.create_dir("/data/b").await.unwrap_err();
+    ann.create_dir("/outside").await.unwrap_err();
+    ann.metadata("/private").await.unwrap_err();
+    let admin = arustio_client::admin::Admin::new(&cluster.config_as(&token)).unwrap();
+    admin.users().await.unwrap_err();
+    ann.close().await.unwrap();
+    cluster.admin().remove_user("ann").await.unwrap();
+    present(&cluster, &token).await.unwrap_err();
+    cluster.stop_all().await;
+
+    let (text, records) = read_log(&cluster.servers[0]);
+    let summaries: Vec<_> = records.iter().map(summary).collect();
+    for expected in [
+        "system | mount | /data | ok",
+        "system | user.add | ann --group ml | ok",
+        "system | grant | ann /data write | ok",
+        "system | raft.snapshot |  | ok",
+        "ann | write.commit | /data/a | ok",
+        "ann | rename | /data/a -> /data/b | ok",
+        "ann | mkdir | /data/b | failed",
+        "ann | mkdir | /outside | denied",
+        "ann | rpc | users.v1.UserService/ListUsers | denied",
+        "system | user.remove | ann | ok",
+        "anonymous | rpc | users.v1.UserService/WhoAmI | denied",
+    ] {
+        let count = summaries.iter().filter(|line| *line == expected).count();
+        assert_eq!(count, 1, "{expected}: {summaries:#?}");
+    }
+    let has = |start: &str| summaries.iter().any(|line| line.starts_with(start));
+    assert!(has("ann | stat | /private | denied"), "{summaries:#?}");
+    assert!(has("ann | credential."), "{summaries:#?}");
+    assert!(!text.contains(SECRET) && !text.contains(&token[token.len() - 40..]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a8_every_command_of_a_forwarded_batch_is_recorded_with_the_original_peer() {
+    let mut cluster = TestCluster::bootstrapped(3).await;
+    let token = cluster.add_user("ann", false, &[]).await;
+    let follower = cluster.follower().await;
+    // This proxy gives the client an address that no server uses.
+    let target = cluster.servers[follower].address().parse().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        let (mut inbound, _) = listener.accept().await?;
+        let socket = TcpSocket::new_v4()?;
+        socket.bind(([127, 0, 0, 42], 0).into())?;
+        let mut outbound = socket.connect(target).await?;
+        tokio::io::copy_bidirectional(&mut inbound, &mut outbound).await
+    });
+    let channel = channel_to(&address, &cluster.config_as(&token));
+    let request = |command: Command| meta::ProposeRequest {
+        context: Some((&RequestContext::default()).into()),
+        command: convert::encode_command_with_secrets(&command).into(),
+        more: Vec::new(),
+    };
+    let name = "ann".to_owned();
+    let (path, force) = (p("/data"), false);
+    let batch = meta::ProposeRequest {
+        more: vec![request(Command::Unmount { path, force })],
+        ..request(Command::ChangeAccess(AccessChange::RemoveUser { name }))
+    };
+    let response = eventually(async || {
+        let mut service = MetadataServiceClient::new(channel.clone());
+        service.propose(batch.clone()).await
+    });
+    assert_eq!(response.await.into_inner().more.len(), 1);
+    cluster.stop_all().await;
+
+    assert!(!read_log(&cluster.servers[follower]).0.contains("unmount"));
+    let records = cluster.servers.iter().flat_map(|server| read_log(server).1);
+    let records: Vec<_> = records.filter(|record| record["user"] == "ann").collect();
+    let mut summaries: Vec<_> = records.iter().map(summary).collect();
+    summaries.sort();
+    let expected = [
+        "ann | unmount | /data | denied",
+        "ann | user.remove | ann | denied",
+    ];
+    assert_eq!(summaries, expected);
+    for record in records {
+        assert!(record["peer"].as_str().unwrap().starts_with("127.0.0.42:"));
+    }
+}

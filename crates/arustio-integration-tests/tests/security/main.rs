@@ -1,0 +1,11 @@
+//! Tests of authentication and access control. Each denial has a matching case that is allowed.
+
+#![forbid(unsafe_code)]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers may panic, but clippy only exempts the test functions themselves"
+)]
+
+mod audit;
+mod oidc;
+mod users;
