@@ -21,7 +21,7 @@ use arustio_auth::keys::KeyRing;
 use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::tls::{self, TlsSide, Trust};
 use arustio_types::token::{BLOCK_NAME, CaFingerprint, MEMBER_NAME, METADATA_NAME};
-use arustio_types::{Timestamp, WallClock};
+use arustio_types::{ManualClock, Timestamp, WallClock};
 use parking_lot::{Mutex, RwLock};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -36,11 +36,15 @@ use crate::config;
 use crate::error::ServerError;
 use crate::lifecycle::tasks::blocking;
 
-/// The age at which a server renews the certificates that it issued itself. Renewal takes less than
-/// a millisecond, and renewing early leaves most of their lifetime to clients whose clock is ahead.
+/// The age at which a server renews the certificates that it issued itself. Renewal is cheap,
+/// and renewing early leaves most of their lifetime to clients whose clock is ahead.
 const RENEWAL_AGE: Duration = Duration::from_secs(3_600);
 /// How often the certificate files are checked for changes.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a member's open connection is checked for a retired key, and how long it then stays
+/// open, so that the requests of the rotation itself can finish.
+const RETIRED_KEY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The certificates of one server.
 #[derive(Debug)]
@@ -133,8 +137,8 @@ impl ServerTls {
         Ok(Self::new(Certificates::new(ca, Some(certificate))?, None))
     }
 
-    /// Sets up a block-only node from the `tls.*` files. Returns `None` if they are not set, or if
-    /// the node runs with `--insecure`. Does blocking I/O.
+    /// Sets up a block-only node from the `tls.*` files. Returns `None` if they are not set.
+    /// Does blocking I/O.
     pub(crate) fn from_files(
         settings: &config::ServerConfig,
     ) -> Result<Option<Arc<Self>>, ServerError> {
@@ -238,6 +242,25 @@ impl ServerTls {
     pub(crate) fn peer_role(&self, chain: &[CertificateDer<'_>]) -> Option<PeerRole> {
         let (leaf, chain) = chain.split_first()?;
         self.certificates.verify_client(leaf, chain).ok()
+    }
+
+    /// Waits until the cluster key behind a member's certificate `chain` has been retired. The chain
+    /// must have just been verified. Its expiry is ignored, as for every open connection.
+    pub(crate) async fn wait_until_retired(self: Arc<Self>, chain: Vec<CertificateDer<'static>>) {
+        let Some(issuer) = &self.certificates.issuer else {
+            return;
+        };
+        let verified_at: Arc<dyn WallClock> = Arc::new(ManualClock::new(issuer.clock.now()));
+        let is_accepted = || {
+            self.certificates.issued().is_some_and(|issued| {
+                let members = issued.members.clone().with_clock(Arc::clone(&verified_at));
+                verify(&members, &chain, MEMBER_NAME, TlsSide::Client).is_ok()
+            })
+        };
+        while is_accepted() {
+            tokio::time::sleep(RETIRED_KEY_CHECK_INTERVAL).await;
+        }
+        tokio::time::sleep(RETIRED_KEY_CHECK_INTERVAL).await;
     }
 
     /// Loads the `tls.*` files whenever they change, until `stop` is canceled. While they are
@@ -381,7 +404,7 @@ fn certified_key(
     CertifiedKey::from_der(chain, key, &tls::provider()).map(Arc::new)
 }
 
-/// Verifies one of this server's own chains as its peers will.
+/// Verifies a chain that starts with its leaf certificate.
 fn verify(
     trust: &Trust,
     chain: &[CertificateDer<'_>],

@@ -126,7 +126,7 @@ pub(crate) struct Slot {
     /// How many more bytes a new connection must send to stay open, and the deadline for them.
     /// `None` once they have arrived.
     handshake: Option<(usize, Pin<Box<Sleep>>)>,
-    /// Completes when this connection is evicted in favor of a new one.
+    /// Completes when this connection is evicted in favor of a new one, or is no longer trusted.
     evicted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     _permits: (OwnedSemaphorePermit, Option<HostPermit>),
     /// Cancels this connection's eviction token on drop, so that the limiter does not pick a closed
@@ -287,6 +287,15 @@ impl LimitedStream {
 }
 
 impl Slot {
+    /// Closes the connection when the returned token is canceled. The token is also canceled when the
+    /// connection closes. The limiter must not use eviction.
+    pub(crate) fn close_token(&mut self) -> CancellationToken {
+        let token = CancellationToken::new();
+        self.evicted = Some(Box::pin(token.clone().cancelled_owned()));
+        self._close_guard = Some(token.clone().drop_guard());
+        token
+    }
+
     /// Returns `stream` as the connection that holds this slot.
     pub(crate) fn with_stream<S, P>(self, stream: S, peer: P) -> LimitedStream<S, P> {
         let slot = self;

@@ -1,7 +1,8 @@
 //! Turns the TCP connections of the gRPC port into connections with a known [`Peer`].
 //!
 //! Each handshake runs in its own task, so a slow peer never delays the accept loop. The connection
-//! holds a slot of the port's limiter from before the handshake until it closes.
+//! holds a slot of the port's limiter from before the handshake until it closes. A member's
+//! connection is closed after the cluster key that it was authenticated with has been retired.
 
 use std::io;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use futures::{Stream, StreamExt as _, stream};
 use tokio::task::JoinSet;
 use tonic::transport::server::Connected;
 
-use crate::auth::peer::Peer;
+use crate::auth::peer::{Peer, PeerRole};
 use crate::auth::tls::ServerTls;
 use crate::net::accept::{Accepted, accept};
 use crate::net::connection_limit::{BufferedBytes, LimitedStream};
@@ -62,7 +63,7 @@ pub(crate) fn complete_handshakes(
 }
 
 async fn handshake(stream: LimitedStream, tls: Option<Arc<ServerTls>>) -> Option<GrpcConnection> {
-    let (stream, slot) = stream.into_parts();
+    let (stream, mut slot) = stream.into_parts();
     let address = stream.peer_addr().ok()?;
     let accepted = accept(stream, tls.as_ref().map(|tls| tls.grpc_config())).await;
     // Any host can cause this error, so a higher level would let it flood the log.
@@ -75,7 +76,16 @@ async fn handshake(stream: LimitedStream, tls: Option<Arc<ServerTls>>) -> Option
     let peer = Peer {
         address,
         encrypted,
-        role: chain.and_then(|chain| tls?.peer_role(chain)),
+        role: chain.and_then(|chain| tls.as_ref()?.peer_role(chain)),
     };
+    if peer.role == Some(PeerRole::Member) {
+        let retired = tls?.wait_until_retired(chain?.to_vec());
+        let close = slot.close_token();
+        // The connection owns this task, because closing it cancels the token.
+        tokio::spawn(async move {
+            close.run_until_cancelled(retired).await;
+            close.cancel();
+        });
+    }
     Some(slot.with_stream(accepted, peer))
 }
