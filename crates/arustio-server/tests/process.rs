@@ -163,10 +163,10 @@ fn print_config_shows_sources_and_invalid_settings_are_rejected() {
     assert_eq!(wrong.status.code(), Some(2), "{text}");
     assert!(text.contains("did you mean `listen`?"), "{text}");
 
-    let open = output(dir.path(), &["--http-listen", "0.0.0.0:0"]);
-    let text = String::from_utf8(open.stderr).unwrap();
-    assert_eq!(open.status.code(), Some(2), "{text}");
-    assert!(text.contains("--insecure"), "{text}");
+    let no_port = output(dir.path(), &["--http-listen", "0.0.0.0"]);
+    let text = String::from_utf8(no_port.stderr).unwrap();
+    assert_eq!(no_port.status.code(), Some(2), "{text}");
+    assert!(text.contains("HOST:PORT"), "{text}");
 }
 
 #[test]

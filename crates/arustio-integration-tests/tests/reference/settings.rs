@@ -34,6 +34,7 @@ fn server_settings_page_is_up_to_date() {
         "arustio-server/src/config.rs",
         "arustio-server/src/config/access.rs",
         "arustio-server/src/config/cluster.rs",
+        "arustio-server/src/config/tls.rs",
         "arustio-block/src/config.rs",
         "arustio-meta/src/config.rs",
     ]);
@@ -196,7 +197,7 @@ fn type_name(source: &str, rust_type: &str) -> String {
     let name = match rust_type {
         "bool" => "boolean",
         "u32" | "u64" | "usize" => "integer",
-        "String" => "string",
+        "String" | "SecretToken" => "string",
         "PathBuf" => "path",
         "Duration" => "duration",
         "ByteSize" => "size",

@@ -8,4 +8,5 @@
 
 mod audit;
 mod oidc;
+mod tls;
 mod users;

@@ -252,11 +252,8 @@ fn the_frames_address_defaults_to_the_grpc_port_plus_one() {
         no_port_error.to_string().contains("--frames-listen"),
         "{no_port_error}"
     );
-    let insecure_error = checked(&["--frames-listen", "0.0.0.0:7412"]).unwrap_err();
-    assert!(
-        insecure_error.to_string().contains("--insecure"),
-        "{insecure_error}"
-    );
+    let separate = checked(&["--frames-listen", "0.0.0.0:7412"]).unwrap();
+    assert_eq!(separate.frames.unwrap().to_string(), "0.0.0.0:7412");
 }
 
 #[test]
