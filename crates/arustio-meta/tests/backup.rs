@@ -359,10 +359,10 @@ fn a_backup_with_any_flipped_bit_is_rejected() {
 fn newer_formats_and_non_backup_files_are_rejected_with_advice() {
     let (bytes, _) = write_backup(&*populated_world().engine);
     let mut newer = bytes.clone();
-    newer[11] = 3;
+    newer[11] = 4;
     let error = expect_rejected(&newer);
     assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert!(error.to_string().contains("format 3"), "{error}");
+    assert!(error.to_string().contains("format 4"), "{error}");
     let error = expect_rejected(b"{\"not\": \"a backup\"}");
     assert!(
         error.to_string().contains("admin metadata backup"),
@@ -398,7 +398,7 @@ fn a_backup_of_a_development_version_is_rejected_with_advice() {
 #[test]
 fn the_golden_backup_is_restored() {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/backup");
-    let path = dir.join("format2.backup");
+    let path = dir.join("format3.backup");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(&path, write_backup(&*populated_world().engine).0).unwrap();
