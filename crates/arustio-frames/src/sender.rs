@@ -4,7 +4,7 @@
 //! and sent by [`FrameSender::run`]. Sending never awaits, so a cancelled caller cannot leave a
 //! partial frame behind, and a small response needs no task switch.
 //!
-//! Payloads are not copied in user space, and on Linux, data backed by a memfd is sent with
+//! Without TLS, payloads are not copied in user space, and on Linux, data backed by a memfd is sent with
 //! `sendfile` and a frame can carry a file descriptor, attached to its first byte. The frames of a
 //! cancelled read are dropped unless they have started sending. A single lock is held briefly
 //! during each system call, and never across an await.
@@ -29,6 +29,9 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use tokio::io::Interest;
 use tokio::net::{tcp, unix};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
+
+use crate::tls::TlsWriter;
+
 /// Maximum number of buffers in one vectored write.
 const MAX_IO_SLICES: usize = 16;
 /// Minimum size for using `sendfile`. For smaller payloads, a copy is cheaper than the extra system
@@ -42,6 +45,8 @@ pub enum WriteHalf {
     Tcp(tcp::OwnedWriteHalf),
     /// The write half of a UNIX socket.
     Unix(unix::OwnedWriteHalf),
+    /// The write half of a TLS connection.
+    Tls(TlsWriter),
 }
 
 #[cfg(target_os = "linux")]
@@ -57,6 +62,7 @@ impl WriteHalf {
             }),
             Self::Tcp(half) => half.try_write_vectored(slices),
             Self::Unix(half) => half.try_write_vectored(slices),
+            Self::Tls(writer) => writer.try_write(slices),
         }
     }
 
@@ -103,6 +109,7 @@ impl WriteHalf {
         match self {
             Self::Tcp(half) => half.try_write_vectored(slices),
             Self::Unix(half) => half.try_write_vectored(slices),
+            Self::Tls(writer) => writer.try_write(slices),
         }
     }
 
@@ -120,6 +127,7 @@ impl WriteHalf {
         let socket = match self {
             Self::Tcp(half) => half.as_ref().as_fd(),
             Self::Unix(half) => half.as_ref().as_fd(),
+            Self::Tls(writer) => writer.half.as_ref().as_fd(),
         };
         // An error means that the connection is already closed.
         let _ = rustix::net::shutdown(socket, how);
@@ -129,6 +137,15 @@ impl WriteHalf {
         match self {
             Self::Tcp(half) => half.writable().await,
             Self::Unix(half) => half.writable().await,
+            Self::Tls(writer) => writer.half.writable().await,
+        }
+    }
+
+    /// Sends the data that earlier writes have accepted but not passed to the socket.
+    fn try_flush(&self) -> io::Result<()> {
+        match self {
+            Self::Tcp(_) | Self::Unix(_) => Ok(()),
+            Self::Tls(writer) => writer.try_flush(),
         }
     }
 }
@@ -151,6 +168,8 @@ pub struct FrameSender {
 struct Queue {
     frames: VecDeque<Frame>,
     bytes: usize,
+    /// Whether the write half may hold TLS records that the socket has not accepted yet.
+    needs_flush: bool,
     closed: bool,
 }
 
@@ -209,8 +228,8 @@ impl FrameSender {
     /// Creates a sender with an empty queue. The caller must also drive [`run`](Self::run).
     pub fn new(half: WriteHalf) -> Self {
         Self {
+            use_sendfile: cfg!(target_os = "linux") && !matches!(half, WriteHalf::Tls(_)),
             half,
-            use_sendfile: cfg!(target_os = "linux"),
             queue: Mutex::default(),
             frames_queued: Notify::new(),
             queue_shrank: Notify::new(),
@@ -296,7 +315,7 @@ impl FrameSender {
         if queue.closed {
             return Err(SenderClosed);
         }
-        let idle = queue.frames.is_empty();
+        let idle = queue.is_idle();
         queue.bytes += segments
             .iter()
             .map(|segment| segment.bytes.len())
@@ -311,7 +330,7 @@ impl FrameSender {
         if idle {
             queue.flush(&self.half);
         }
-        if !queue.frames.is_empty() {
+        if !queue.is_idle() {
             self.frames_queued.notify_one();
         }
         if queue.closed {
@@ -345,7 +364,7 @@ impl FrameSender {
             queue_shrank.as_mut().enable();
             {
                 let queue = self.queue.lock();
-                if queue.bytes < limit || queue.closed {
+                if queue.bytes + usize::from(queue.needs_flush) < limit || queue.closed {
                     return;
                 }
             }
@@ -365,7 +384,7 @@ impl FrameSender {
                     if queue.closed {
                         return;
                     }
-                    if queue.frames.is_empty() {
+                    if queue.is_idle() {
                         break;
                     }
                 }
@@ -383,6 +402,9 @@ impl FrameSender {
     /// Shuts down the write side of the socket. Data already written to the socket is still
     /// delivered.
     pub fn finish(&self) {
+        if let WriteHalf::Tls(writer) = &self.half {
+            writer.notify_close();
+        }
         self.half.shutdown(Shutdown::Write);
     }
 
@@ -401,12 +423,26 @@ impl FrameSender {
 }
 
 impl Queue {
+    /// Returns whether the socket has accepted all data.
+    fn is_idle(&self) -> bool {
+        self.frames.is_empty() && !self.needs_flush
+    }
+
     /// Writes queued data until the queue is empty or the socket would block.
     fn flush(&mut self, half: &WriteHalf) {
-        while !self.frames.is_empty() {
-            match self.write_next(half) {
-                Ok(0) => return self.fail(),
-                Ok(written) => self.advance(written),
+        while !self.is_idle() {
+            let written = if self.frames.is_empty() {
+                half.try_flush().map(|()| None)
+            } else {
+                self.write_next(half).map(Some)
+            };
+            match written {
+                Ok(None) => self.needs_flush = false,
+                Ok(Some(0)) => return self.fail(),
+                Ok(Some(written)) => {
+                    self.needs_flush = matches!(half, WriteHalf::Tls(_));
+                    self.advance(written);
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => return self.fail(),
@@ -506,6 +542,7 @@ impl Queue {
 
     fn fail(&mut self) {
         self.closed = true;
+        self.needs_flush = false;
         self.frames.clear();
         self.bytes = 0;
     }
