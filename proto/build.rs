@@ -15,6 +15,7 @@ const PROTO_FILES: &[&str] = &[
     "proto/arustio/meta/v1/query.proto",
     "proto/arustio/meta/v1/service.proto",
     "proto/arustio/users/v1/users.proto",
+    "proto/arustio/node/v1/block_token.proto",
     "proto/arustio/node/v1/node.proto",
     "proto/arustio/raft/v1/raft.proto",
     "proto/arustio/admin/v1/admin.proto",
@@ -35,6 +36,7 @@ fn prost_config() -> prost_build::Config {
     config.btree_map(["."]).bytes(["."]).skip_debug([
         ".arustio.meta.v1.ClearSecrets",
         ".arustio.users.v1.NewToken",
+        ".arustio.node.v1.IssueBlockTokenResponse",
     ]);
     config
 }

@@ -39,5 +39,5 @@ pub const MAX_BATCH_BLOCK_LEN: u32 = 256 << 10;
 /// Maximum number of fill leases in one response. A fill lease assigns a client to fetch one
 /// uncached byte range from the object store.
 pub const MAX_GRANTS: usize = 32;
-/// Maximum length of an access token, in bytes.
-pub const MAX_TOKEN_LEN: usize = 4096;
+/// Maximum length of the token in a `Hello`, in bytes. A block token for 10,000 mounts fits.
+pub const MAX_TOKEN_LEN: usize = 64 << 10;

@@ -96,3 +96,10 @@ impl std::fmt::Debug for meta::v1::ClearSecrets {
         write!(f, "ClearSecrets({} set)", self.values.len())
     }
 }
+
+impl std::fmt::Debug for node::v1::IssueBlockTokenResponse {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("IssueBlockTokenResponse")
+            .finish_non_exhaustive()
+    }
+}

@@ -554,11 +554,14 @@ fn node_entry() -> impl Strategy<Value = NodeEntry> {
 }
 
 fn endpoints() -> impl Strategy<Value = DataEndpoints> {
-    (of(TEXT), of(TEXT), of(TEXT)).prop_map(|(frames, socket, host)| DataEndpoints {
-        frames,
-        socket,
-        host,
-    })
+    (of(TEXT), of(TEXT), of(TEXT), any::<Option<u32>>()).prop_map(
+        |(frames, socket, host, socket_owner)| DataEndpoints {
+            socket_owner,
+            frames,
+            socket,
+            host,
+        },
+    )
 }
 
 /// Generates an attribute change, including invalid ones such as an overlong owner name.

@@ -304,6 +304,11 @@ impl FillCoordinator {
         Ok(FillOutcome::Late { matches_cache })
     }
 
+    /// Returns the block that `lease` is for, or `None` if the lease no longer exists.
+    pub fn leased_block(&self, lease: LeaseId) -> Option<BlockKey> {
+        self.table.lock().leased_block(lease)
+    }
+
     /// Renews a fill lease (the right to fetch a missing range) whose holder has no bytes to send
     /// yet. Returns `false` if the lease no longer exists.
     pub fn renew(&self, lease: LeaseId) -> bool {

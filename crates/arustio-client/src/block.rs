@@ -4,12 +4,13 @@
 //! failure here costs time but never data. [`BlockClient`] is the interface. [`FramedBlocks`]
 //! implements it over sockets, and [`LocalBlocks`] reads blocks directly from the file descriptors
 //! of a node on this host. The `lease` module defines the fill lease messages with which readers
-//! coordinate after a cache miss. The `cache` module decides which node to contact and which blocks
+//! coordinate after a cache miss, and `tokens` holds the client's block token. The `cache` module decides which node to contact and which blocks
 //! to send to it.
 
 pub mod framed;
 pub mod lease;
 pub mod local;
+pub(crate) mod tokens;
 
 use std::fmt;
 use std::fs::File;

@@ -16,6 +16,7 @@ use arustio_ufs::uri::UfsUri;
 
 use crate::block::framed::fd_passing;
 use crate::block::local::boot_id;
+use crate::block::tokens::{BlockTokens, CacheAccess};
 use crate::block::{BlockClient, FramedBlocks, LocalBlocks};
 use crate::cache::BlockCache;
 use crate::client::{Client, Services};
@@ -25,9 +26,8 @@ use crate::credentials::Credentials;
 use crate::effects::{EffectRunner, WaitNotifier, WaitPolicy};
 use crate::entropy::Entropy;
 use crate::error::Result;
-use crate::metadata::epoch::ViewEpochHint;
 use crate::metadata::session::{SessionConfig, Sessions};
-use crate::metadata::{ClusterIdentity, MetadataClient, RemoteMetadata};
+use crate::metadata::{MetadataClient, RemoteMetadata};
 use crate::mounts::{MountTable, StoreAccess};
 use crate::namespace::NamespaceOps;
 use crate::read::ReadPath;
@@ -254,7 +254,7 @@ impl Builder {
                 let principal = self.principal.clone();
                 let remote = RemoteMetadata::with_credentials(
                     &config,
-                    credentials,
+                    credentials.clone(),
                     principal,
                     Arc::clone(&entropy),
                 )?;
@@ -264,9 +264,20 @@ impl Builder {
         };
         let identity = metadata.identity().await?;
         let tasks = ClientTasks::on_current_runtime();
+        let tokens = BlockTokens::new(Arc::clone(&metadata), tasks.clone());
+        let cache_access = if credentials.has_configured_token() {
+            CacheAccess::Granted(Arc::clone(&tokens))
+        } else {
+            CacheAccess::Unrestricted
+        };
         let blocks = match self.blocks {
             Some(blocks) => blocks,
-            None => default_block_client(&config, identity, epoch, self.system_id),
+            None => {
+                let framed = FramedBlocks::new(identity)
+                    .with_epoch_tracker(epoch)
+                    .with_tokens(credentials, tokens);
+                default_block_client(&config, framed, self.system_id)
+            }
         };
         let registry = match self.registry {
             Some(registry) => registry,
@@ -290,6 +301,7 @@ impl Builder {
         ));
         let cache = Arc::new(BlockCache::new(
             blocks,
+            cache_access,
             Arc::clone(&metadata),
             Arc::clone(&usage),
             tasks.clone(),
@@ -380,15 +392,11 @@ impl Builder {
 
 fn default_block_client(
     config: &ClientConfig,
-    cluster: ClusterIdentity,
-    epoch: Arc<ViewEpochHint>,
+    framed: FramedBlocks,
     system_id: Option<String>,
 ) -> Arc<dyn BlockClient> {
     let buffers = BufferPool::default();
-    let framed = FramedBlocks::new(cluster)
-        .with_epoch_tracker(epoch)
-        .with_token_file(config.token_file.clone())
-        .with_buffer_pool(buffers.clone());
+    let framed = framed.with_buffer_pool(buffers.clone());
     let local = config.local.enabled && config.read.verify != Verify::Always;
     match system_id.filter(|_| local) {
         Some(system_id) => {

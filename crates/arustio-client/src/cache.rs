@@ -17,16 +17,18 @@ mod usage;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use arustio_types::access::Access;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
-use arustio_types::{BlockKey, NodeId};
+use arustio_types::{BlockKey, ErrorKind, MountId, NodeId};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
+use crate::block::tokens::CacheAccess;
 use crate::block::{BlockClient, BlockExtent, BlockLease, BlockSelector, NodeWrite};
 use crate::budget::Budget;
 use crate::config::ReadConfig;
-use crate::error::Result;
+use crate::error::{FsError, Result};
 use crate::metadata::MetadataClient;
 use crate::tasks::ClientTasks;
 use crate::usage_reporter::UsageCounters;
@@ -42,6 +44,7 @@ const MOUNT_REMOVAL_TIMEOUT_FACTOR: u32 = 10;
 #[derive(Debug)]
 pub(crate) struct BlockCache {
     nodes: Arc<dyn BlockClient>,
+    access: CacheAccess,
     selection: Arc<NodeSelector>,
     hedges: Hedges,
     filler: Filler,
@@ -60,6 +63,7 @@ pub(crate) struct BlockCache {
 impl BlockCache {
     pub(crate) fn new(
         nodes: Arc<dyn BlockClient>,
+        access: CacheAccess,
         metadata: Arc<dyn MetadataClient>,
         usage: Arc<UsageCounters>,
         tasks: ClientTasks,
@@ -69,12 +73,14 @@ impl BlockCache {
         let filler = Filler::new(
             Arc::clone(&metadata),
             Arc::clone(&nodes),
+            access.clone(),
             Arc::clone(&selection),
             tasks,
             config,
         );
         Self {
             nodes,
+            access,
             selection,
             hedges: Hedges::new(config.hedge),
             filler,
@@ -90,6 +96,34 @@ impl BlockCache {
     /// correctness never depends on it.
     pub(crate) async fn view(&self) -> Result<Arc<ClusterView>> {
         self.metadata.cluster_view().await
+    }
+
+    /// Returns whether this client may read the cached blocks of `mount`. If not, it reads the store.
+    pub(crate) async fn may_read(&self, mount: MountId) -> bool {
+        self.access.allows(mount, Access::Read).await
+    }
+
+    /// Returns whether this client may take fill leases and cache blocks of `mount`, according to the
+    /// token that [`may_read`](Self::may_read) has obtained.
+    pub(crate) fn may_fill(&self, mount: MountId) -> bool {
+        self.access.may_fill(mount)
+    }
+
+    /// Fails with `PermissionDenied` unless this client may change the cached blocks of `file`.
+    pub(crate) async fn require_fill(&self, file: &FileStatus) -> Result<()> {
+        let Some(mount) = file.mount else {
+            return Ok(());
+        };
+        if self.access.check(mount, Access::ReadFill).await? {
+            return Ok(());
+        }
+        let message = "changing the cache needs a grant with --fill; an administrator can run: \
+                       arustio admin grant NAME MOUNT read --fill";
+        Err(FsError::on(
+            ErrorKind::PermissionDenied,
+            &file.path,
+            message,
+        ))
     }
 
     /// Returns a lane number (stream ID) for a new sequential read. Nodes use it to distinguish the

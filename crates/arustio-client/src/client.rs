@@ -458,6 +458,7 @@ impl Client {
             recursive: true,
             ..ListOptions::default()
         };
+        self.services.cache.require_fill(&status).await?;
         let mut summary = FreeSummary::default();
         let mut entries = self
             .services
@@ -467,6 +468,11 @@ impl Client {
         while let Some(batch) = entries.next().await {
             let batch = batch.into_iter().collect::<Result<Vec<_>>>()?;
             let files: Vec<FileStatus> = batch.into_iter().filter(|e| !e.is_dir()).collect();
+            if !status.mount_point {
+                for file in &files {
+                    self.services.cache.require_fill(file).await?;
+                }
+            }
             summary.files += files.len() as u64;
             let cached = self.services.cache.cached_bytes(&files).await;
             summary.bytes += cached.into_iter().flatten().sum::<u64>();

@@ -151,6 +151,11 @@ impl Credentials {
         }
     }
 
+    /// Returns whether the client was given a credential, and so must not use local tokens.
+    pub(crate) fn has_configured_token(&self) -> bool {
+        matches!(self.0, Source::Tls { .. })
+    }
+
     /// Returns whether requests may be sent to the server at `address`. `is_configured` means that
     /// the address comes from the settings and not from another server.
     pub(crate) fn allows(&self, address: &str, is_configured: bool) -> bool {

@@ -17,8 +17,10 @@ pub(crate) mod session;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::LogIndex;
+use arustio_types::access::Permissions;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::entries::Entries;
@@ -26,6 +28,7 @@ use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, Syn
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{ClusterId, ErrorKind, FsPath, Incarnation};
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::future::try_join_all;
 
 use crate::error::{FsError, Result};
@@ -102,6 +105,13 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
     /// Returns the cluster's block nodes. The view may be a few seconds old; correctness never
     /// depends on it.
     async fn cluster_view(&self) -> Result<Arc<ClusterView>>;
+
+    /// Returns a new token that proves the caller's grants to block nodes. The default implementation
+    /// fails with `Unsupported`.
+    async fn block_token(&self) -> Result<IssuedBlockToken> {
+        let message = "this metadata client cannot request block tokens";
+        Err(FsError::new(ErrorKind::Unsupported, message))
+    }
 
     /// Returns the total number of request retries so far, or 0 if the implementation never
     /// retries.
@@ -185,6 +195,24 @@ impl fmt::Debug for UndecodedPage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("UndecodedPage")
             .field("next", &self.next)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A block token, and what it allows.
+pub struct IssuedBlockToken {
+    /// The signed token. Omitted from `Debug` output.
+    pub secret: Bytes,
+    /// The access that block nodes allow with the token. `Write` is reported as `ReadFill`.
+    pub permissions: Permissions,
+    /// How long the token is valid after it was requested.
+    pub lifetime: Duration,
+}
+
+impl fmt::Debug for IssuedBlockToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IssuedBlockToken")
+            .field("lifetime", &self.lifetime)
             .finish_non_exhaustive()
     }
 }

@@ -194,11 +194,8 @@ fn parse(header: &HeaderValue) -> Option<BearerToken> {
 
 /// Returns the local token for a plaintext connection to `address`, for protocols other than gRPC.
 /// The result is empty if there is none, or if `address` is not a loopback address.
-pub(crate) fn bytes(address: &str, explicit_file: Option<&Path>) -> Vec<u8> {
-    let header = match explicit_file {
-        Some(file) => Token::read_file(file).filter(|header| parse(header).is_some()),
-        None => Token::for_address(address).and_then(|token| token.header()),
-    };
+pub(crate) fn bytes(address: &str) -> Vec<u8> {
+    let header = Token::for_address(address).and_then(|token| token.header());
     let header = header.filter(|_| is_loopback(address));
     let header = header.as_ref().map_or(&[][..], HeaderValue::as_bytes);
     header.strip_prefix(BEARER).unwrap_or_default().to_vec()

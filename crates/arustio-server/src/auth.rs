@@ -4,6 +4,7 @@
 pub(crate) mod assertion;
 pub(crate) mod audit;
 pub(crate) mod authenticator;
+pub(crate) mod block_token;
 pub(crate) mod caller;
 pub(crate) mod keys;
 pub(crate) mod oidc;

@@ -293,7 +293,7 @@ pub struct MetadataConfig {
     pub state: StateConfig,
 }
 
-/// The `[metadata.nodes]` section: failure detection for block nodes.
+/// The `[metadata.nodes]` section: failure detection and access tokens for block nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodesConfig {
@@ -304,6 +304,10 @@ pub struct NodesConfig {
     /// of the cluster view. Must be at least twice `heartbeat`.
     #[serde(with = "duration")]
     pub expiry: Duration,
+    /// How long block nodes accept a client's block token. A revoked grant gives access to cached
+    /// blocks for at most this long. Must be between 1s and 4m.
+    #[serde(with = "duration")]
+    pub token_lifetime: Duration,
 }
 
 impl Default for NodesConfig {
@@ -311,6 +315,7 @@ impl Default for NodesConfig {
         Self {
             heartbeat: Duration::from_secs(2),
             expiry: Duration::from_secs(10),
+            token_lifetime: Duration::from_secs(180),
         }
     }
 }
@@ -436,6 +441,11 @@ impl ServerConfig {
             let reason =
                 "must be at least twice metadata.nodes.heartbeat, which must be greater than 0";
             return Err(invalid_setting("metadata.nodes.expiry", reason));
+        }
+        // A request on a block node can take another minute, and revocation must take at most five.
+        if !(Duration::from_secs(1)..=Duration::from_secs(240)).contains(&nodes.token_lifetime) {
+            let reason = "must be between 1s and 4m";
+            return Err(invalid_setting("metadata.nodes.token_lifetime", reason));
         }
         if self.recovery.interval < Duration::from_millis(10) {
             return Err(invalid_setting(

@@ -57,6 +57,8 @@ pub struct DataEndpoints {
     /// An identifier of the running operating system that hosts the node. A client that computes
     /// the same identifier for itself is on the same host, and can try the node's UNIX socket.
     pub host: Option<String>,
+    /// The ID of the user who listens on the UNIX socket. Clients check it before they send a token.
+    pub socket_owner: Option<u32>,
 }
 
 /// A versioned list of the live block nodes.

@@ -504,6 +504,7 @@ fn pending_op_commands() -> Vec<(&'static str, Command)> {
                     frames: Some("127.0.0.1:7412".to_owned()),
                     socket: Some("/var/lib/arustio/block.sock".to_owned()),
                     host: Some("3f0e".to_owned()),
+                    socket_owner: None,
                 },
             },
         ),

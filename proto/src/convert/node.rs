@@ -15,6 +15,7 @@ pub(super) fn encode_endpoints(data: &DataEndpoints) -> Option<wire::DataEndpoin
         frames: data.frames.clone(),
         socket: data.socket.clone(),
         host: data.host.clone(),
+        socket_owner: data.socket_owner,
     })
 }
 
@@ -26,6 +27,7 @@ pub(super) fn decode_endpoints(
         frames: optional_text(data.frames, "data.frames")?,
         socket: optional_text(data.socket, "data.socket")?,
         host: optional_text(data.host, "data.host")?,
+        socket_owner: data.socket_owner,
     })
 }
 

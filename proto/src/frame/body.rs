@@ -65,7 +65,7 @@ pub struct Hello {
     pub node: NodeId,
     /// The unique ID of the responding node's data directory.
     pub instance: u128,
-    /// The client's access token, or empty if none is required. Omitted from `Debug` output.
+    /// The client's block token or the node's local token, or empty if none is required. Omitted from `Debug` output.
     pub token: Vec<u8>,
 }
 

@@ -24,7 +24,8 @@ const FAILURE_CODE_BASE: u16 = 0x100;
 /// discriminants are the wire codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum FrameOperation {
-    /// The handshake, which must be the first frame in each direction.
+    /// The handshake, which must be the first frame in each direction. A later one renews the
+    /// connection's token.
     Hello = 1,
     /// Reads a byte range of a block.
     Read,

@@ -327,6 +327,11 @@ impl LeaseTable {
         true
     }
 
+    /// Returns the block that a lease is for, or `None` if the lease no longer exists.
+    pub fn leased_block(&self, id: LeaseId) -> Option<BlockKey> {
+        self.leases.get(&id).copied()
+    }
+
     /// Ends a lease before all its bytes are cached. Returns `false` if the lease no longer exists.
     pub fn end(&mut self, id: LeaseId, reason: LeaseEndReason, now: Instant) -> bool {
         let Some(key) = self.remove(id) else {

@@ -8,6 +8,7 @@
 //! A node that is unreachable, or that uses an incompatible protocol version, is retried with
 //! exponential backoff. Until then it is treated as down, and callers fall back to the store.
 //!
+//! - `auth`: which token a connection presents, and whether it uses TLS.
 //! - `connection`: one connection and its in-flight requests.
 //! - `fd_passing`: sends blocks to a node on this host as file descriptors.
 //! - `pool`: the connection pool of one node, with reconnect backoff.
@@ -15,6 +16,7 @@
 //! A node on this host also shares descriptors with clients over its UNIX socket. See
 //! [`local`](super::local) for how they are used.
 
+mod auth;
 mod connection;
 pub(crate) mod fd_passing;
 mod pool;
@@ -22,7 +24,6 @@ mod pool;
 pub(crate) mod tests;
 
 use std::collections::HashMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,13 +36,16 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::tokens::BlockTokens;
 use super::{
     BlockClient, BlockExtent, BlockFillResult, BlockLease, BlockPart, BlockRead, BlockSelector,
     BlockWriteResult, CacheBypassReason, LeaseAction, NodeError, NodeWrite, PartSink,
     ReadOrLeaseRequest, ReadOrLeaseResponse, SharedBlockFile, WholeBlock,
 };
+use crate::credentials::Credentials;
 use crate::metadata::ClusterIdentity;
 use crate::metadata::epoch::ViewEpochHint;
+use auth::NodeAuth;
 use connection::{FrameRequest, FrameResponse, NodeEndpoint};
 use fd_passing::FdPassingConfig;
 use pool::Pool;
@@ -57,7 +61,7 @@ pub struct FramedBlocks {
     epoch: Arc<ViewEpochHint>,
     cluster: ClusterIdentity,
     buffers: BufferPool,
-    token_file: Option<PathBuf>,
+    auth: NodeAuth,
     /// If set, complete blocks are passed to nodes on this host as file descriptors.
     fd_passing: Option<FdPassingConfig>,
     pools: Mutex<HashMap<NodeEndpoint, Arc<Pool>>>,
@@ -71,7 +75,7 @@ impl FramedBlocks {
             epoch: Arc::default(),
             cluster,
             buffers: BufferPool::default(),
-            token_file: None,
+            auth: NodeAuth::default(),
             fd_passing: None,
             pools: Mutex::default(),
         }
@@ -92,11 +96,15 @@ impl FramedBlocks {
         self
     }
 
-    /// Sets the file that holds the access token for nodes on this machine. With `None`, the token
-    /// is looked up in the default directories.
+    /// Sets the credentials with which nodes are verified, and the source of block tokens. Without
+    /// them, the client uses plaintext and presents only the local tokens of nodes on this host.
     #[must_use]
-    pub fn with_token_file(mut self, token_file: Option<PathBuf>) -> Self {
-        self.token_file = token_file;
+    pub(crate) fn with_tokens(
+        mut self,
+        credentials: Credentials,
+        tokens: Arc<BlockTokens>,
+    ) -> Self {
+        self.auth = NodeAuth(Some((credentials, tokens)));
         self
     }
 
@@ -112,7 +120,7 @@ impl FramedBlocks {
             endpoint.clone(),
             self.cluster,
             self.buffers.clone(),
-            self.token_file.clone(),
+            self.auth.clone(),
         ));
         pools.insert(endpoint, Arc::clone(&pool));
         pool
@@ -529,10 +537,9 @@ impl BlockClient for FramedBlocks {
         key: BlockKey,
         timeout: Duration,
     ) -> Result<Option<SharedBlockFile>, NodeError> {
-        let Some(path) = node.data.socket.clone() else {
+        let Some(endpoint) = NodeEndpoint::unix(node) else {
             return Err(rejected(node, "the node has no UNIX socket"));
         };
-        let endpoint = NodeEndpoint::Unix(path);
         let request = FrameRequest::new(Header::request(FrameOperation::Pass, 0).with_key(&key));
         let response = self.request_at(endpoint, node, request, timeout).await?;
         match response.header.status {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use arustio_types::access::Access;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{Checksum, EvictionHint, NodeId};
 use bytes::Bytes;
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 
 use super::fill_demand::FillDemand;
 use super::selection::NodeSelector;
+use crate::block::tokens::CacheAccess;
 use crate::block::{
     BlockClient, BlockExtent, BlockLease, BlockSelector, BlockWriteResult, LeaseAction, NodeError,
     NodeWrite,
@@ -151,6 +153,7 @@ struct ObsoleteBlocks {
 pub(crate) struct Filler {
     metadata: Arc<dyn MetadataClient>,
     blocks: Arc<dyn BlockClient>,
+    access: CacheAccess,
     selector: Arc<NodeSelector>,
     /// Limits the bytes in flight to nodes.
     buffer_budget: Budget,
@@ -165,6 +168,7 @@ impl Filler {
     pub(super) fn new(
         metadata: Arc<dyn MetadataClient>,
         blocks: Arc<dyn BlockClient>,
+        access: CacheAccess,
         selector: Arc<NodeSelector>,
         tasks: ClientTasks,
         read: &ReadConfig,
@@ -172,6 +176,7 @@ impl Filler {
         Self {
             metadata,
             blocks,
+            access,
             selector,
             buffer_budget: Budget::new(read.fill_buffer.get()),
             obsolete: Arc::default(),
@@ -221,6 +226,14 @@ impl Filler {
         let Ok(view) = self.metadata.cluster_view().await else {
             return 0;
         };
+        let mount = match selector {
+            BlockSelector::Block(key) => key.content.mount(),
+            BlockSelector::Content(content) => content.mount(),
+            BlockSelector::Mount(mount) => mount,
+        };
+        if !self.access.allows(mount, Access::ReadFill).await {
+            return view.nodes.len() as u64;
+        }
         let mut unreachable = 0;
         for node in &view.nodes {
             if let Err(error) = self.blocks.remove(node, selector, timeout).await {
@@ -286,11 +299,23 @@ impl Filler {
         if files.is_empty() {
             return false;
         }
-        if let Ok(view) = self.metadata.cluster_view().await {
+        let mut allowed = Vec::with_capacity(files.len());
+        for file in files {
+            if self
+                .access
+                .allows(file.content.mount(), Access::ReadFill)
+                .await
+            {
+                allowed.push(file);
+            }
+        }
+        if !allowed.is_empty()
+            && let Ok(view) = self.metadata.cluster_view().await
+        {
             let unwanted = Some(EvictionHint::Unwanted);
             let requests = view.nodes.iter().map(|node| {
                 self.blocks
-                    .cached_bytes(node, &files, unwanted, self.timeout)
+                    .cached_bytes(node, &allowed, unwanted, self.timeout)
             });
             for error in join_all(requests).await.into_iter().filter_map(Result::err) {
                 tracing::debug!(%error, "failed to send an eviction hint; the blocks will be \
@@ -303,6 +328,9 @@ impl Filler {
     /// Sends `write` to all nodes that are assigned to cache its block, other than `except`.
     /// Returns `true` if any of them accepted it.
     async fn write_to_owners(&self, write: NodeWrite, except: Option<NodeId>) -> bool {
+        if !self.access.allows(write.mount, Access::ReadFill).await {
+            return false;
+        }
         let Ok(view) = self.metadata.cluster_view().await else {
             return false;
         };

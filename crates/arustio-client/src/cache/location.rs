@@ -16,7 +16,11 @@ impl BlockCache {
             return Err(FsError::on(ErrorKind::IsADirectory, &status.path, message));
         };
         let view = self.view().await?;
-        let extents: Vec<_> = usage::extent(&status).into_iter().collect();
+        let may_read = self.may_read(content.mount()).await;
+        let extents: Vec<_> = usage::extent(&status)
+            .filter(|_| may_read)
+            .into_iter()
+            .collect();
         let timeout = self.config.node_timeout;
         let share = |node: &NodeInfo| {
             let (node, extents) = (node.clone(), &extents);

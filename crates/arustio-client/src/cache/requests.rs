@@ -173,7 +173,9 @@ impl BlockCache {
         tracing::debug!(%error, "a block node returned a corrupt block");
         let (block, timeout) = (BlockSelector::Block(key), self.config.node_timeout);
         // Best effort: the node's own checks will also find the corrupt block.
-        let _ = self.nodes.remove(node, block, timeout).await;
+        if self.may_fill(key.content.mount()) {
+            let _ = self.nodes.remove(node, block, timeout).await;
+        }
         self.selection.record_success(node.id);
         result
     }

@@ -26,6 +26,11 @@ impl BlockCache {
     async fn count_batch(&self, files: &[FileStatus]) -> Vec<Option<u64>> {
         let unknown = || vec![None; files.len()];
         let extents: Vec<BlockExtent> = files.iter().filter_map(extent).collect();
+        for extent in &extents {
+            if !self.may_read(extent.content.mount()).await {
+                return unknown();
+            }
+        }
         let Ok(view) = self.view().await else {
             return unknown();
         };

@@ -14,15 +14,18 @@ use arustio_proto::convert::{MAX_REQUESTS_PER_BATCH, decode_outcome, encode_comm
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::meta::v1::query_result::Kind;
+use arustio_proto::node::v1::IssueBlockTokenRequest;
+use arustio_proto::node::v1::block_token_service_client::BlockTokenServiceClient;
 use arustio_proto::users::v1::WhoAmIRequest;
 use arustio_proto::users::v1::user_service_client::UserServiceClient;
+use arustio_types::access::{Access, Permissions};
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::query::Page;
 use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse, RequestContext};
-use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex};
+use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -30,7 +33,9 @@ use tokio::time::{Instant, timeout_at};
 use super::leader_router::{CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request};
 use super::request_batcher::{BatchFuture, RequestBatcher};
 use super::request_error::RequestFailure;
-use super::{ClusterIdentity, CommandReply, MetadataClient, PageResponse, UndecodedPage};
+use super::{
+    ClusterIdentity, CommandReply, IssuedBlockToken, MetadataClient, PageResponse, UndecodedPage,
+};
 use crate::config::ClientConfig;
 use crate::credentials::Credentials;
 use crate::entropy::Entropy;
@@ -510,6 +515,31 @@ impl MetadataClient for RemoteMetadata {
             return Ok(cached);
         }
         self.fetch_view().await
+    }
+
+    /// Uses the short timeout of the cluster view, because reads can proceed without a token.
+    async fn block_token(&self) -> Result<IssuedBlockToken> {
+        let timeout = self.view_timeout.min(self.request_timeout);
+        let call = CallOptions::new(RouteTarget::Leader, RetryPolicy::Always, timeout);
+        let result = self.router.call(call, |channel, time_left| async move {
+            let message = request(IssueBlockTokenRequest {}, time_left);
+            let mut service = BlockTokenServiceClient::new(channel);
+            service.issue_block_token(message).await
+        });
+        let result = result.await.map_err(RequestFailure::into_query_error);
+        let issued = result?.value;
+        let with = |access| move |mount| (MountId::new(mount), access);
+        let read = issued.read_mounts.into_iter().map(with(Access::Read));
+        let fill = issued.fill_mounts.into_iter().map(with(Access::ReadFill));
+        Ok(IssuedBlockToken {
+            secret: issued.token,
+            permissions: if issued.admin {
+                Permissions::Admin
+            } else {
+                Permissions::Mounts(read.chain(fill).collect())
+            },
+            lifetime: Duration::from_millis(issued.lifetime_millis),
+        })
     }
 
     fn retry_count(&self) -> u64 {

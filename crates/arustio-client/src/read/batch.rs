@@ -159,7 +159,9 @@ impl ReadPath {
             };
             let is_open = match can_open.get(&mount) {
                 Some(is_open) => *is_open,
-                None => self.mounts.mounted(mount).await.is_ok(),
+                None => {
+                    self.mounts.mounted(mount).await.is_ok() && self.cache.may_read(mount).await
+                }
             };
             can_open.insert(mount, is_open);
             if is_open {

@@ -77,7 +77,7 @@ impl Fetcher {
         let config = &self.read_path.config;
         let is_end_aligned = range.end.is_multiple_of(CHUNK) || range.end == self.content.length();
         let is_chunk_aligned = range.start.is_multiple_of(CHUNK) && is_end_aligned;
-        is_chunk_aligned && config.cache && !config.fill_wait.is_zero()
+        is_chunk_aligned && config.cache && !config.fill_wait.is_zero() && self.may_fill()
     }
 }
 

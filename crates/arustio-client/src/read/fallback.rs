@@ -104,6 +104,9 @@ impl Fetcher {
     /// verified on receipt, but the checksum is recomputed because the ranges sent may differ from
     /// those received.
     fn copy_to_owners(&self, request: &BlockRead, parts: &[BlockPart]) {
+        if !self.may_fill() {
+            return;
+        }
         let mut runs: Vec<NodeWrite> = Vec::new();
         for part in parts {
             match runs.last_mut() {

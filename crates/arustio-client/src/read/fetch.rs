@@ -190,6 +190,9 @@ impl Fetcher {
         sink: Option<&PartSink>,
     ) -> Vec<BlockPart> {
         let cache = &self.read_path.cache;
+        if !cache.may_read(key.content.mount()).await {
+            return Vec::new();
+        }
         let Ok(view) = cache.view().await else {
             return Vec::new();
         };
@@ -341,7 +344,16 @@ impl Fetcher {
         }
     }
 
+    /// Returns whether this client may cache the content's blocks.
+    pub(super) fn may_fill(&self) -> bool {
+        let mount = self.content.content_id.mount();
+        self.read_path.cache.may_fill(mount)
+    }
+
     fn try_fill(&self, block_piece: BlockPiece) {
+        if !self.may_fill() {
+            return;
+        }
         let Some(write) = self.to_node_write(block_piece) else {
             return;
         };

@@ -89,10 +89,13 @@ async fn run(
     let entries = futures::stream::iter(listings).flatten();
     let files = entries.try_filter(|entry| std::future::ready(!entry.is_dir()));
     let loads = files.map_ok(|file| {
-        // Spawn a task per file, so that checksums are computed on several cores.
-        let work = tokio::spawn(Arc::clone(&job).load_and_report(file));
-        let work = AbortOnDropHandle::new(work);
-        async move { work.await.map_err(|_| task_panicked_error()) }
+        let job = Arc::clone(&job);
+        async move {
+            job.read_path.cache.require_fill(&file).await?;
+            // Spawn a task per file, so that checksums are computed on several cores.
+            let work = AbortOnDropHandle::new(tokio::spawn(job.load_and_report(file)));
+            work.await.map_err(|_| task_panicked_error())
+        }
     });
     let loads = loads.try_buffer_unordered(FILE_CONCURRENCY);
     loads

@@ -221,16 +221,18 @@ impl Handle {
         let permit = is_sequential
             .then(|| self.read_path.cache.try_reserve_prefetch(prefetch_bytes))
             .flatten();
-        let alignment = match permit {
-            Some(_) => prefetch_bytes,
-            None => config.min_fetch.get(),
-        };
         // Query only the gaps, so that prefetched data is not read twice.
         for gap in &missing {
             pieces.extend(fetcher.read_cached(gap).await);
         }
         pieces.sort_by_key(|piece| piece.offset);
         let gaps = plan::gaps(&range, pieces.iter().map(Piece::range));
+        let alignment = match permit {
+            Some(_) => prefetch_bytes,
+            None if fetcher.may_fill() => config.min_fetch.get(),
+            // Extra bytes would be neither cached nor buffered.
+            None => 1,
+        };
         let fetched = fetch_gaps(fetcher, &gaps, alignment).await?;
         let wanted = |gap: &Range<u64>| {
             fetched

@@ -7,9 +7,10 @@ use arustio_client::internal::block::{BlockClient as _, BlockExtent, BlockSelect
 use arustio_proto::frame::body::Hello;
 use arustio_proto::frame::{Flags, FrameOperation, HEADER_LEN, Header, Status};
 use arustio_types::{ByteSize, ErrorKind};
+use tokio::net::UnixStream;
 
 use super::peer::{
-    BlockNode as _, TEST_TIMEOUT, forged, framed, hello, key, payload_text, read, start,
+    BlockNode as _, Peer, TEST_TIMEOUT, forged, framed, hello, key, payload_text, read, start,
     whole_write,
 };
 
@@ -60,8 +61,9 @@ async fn peer_without_a_valid_token_is_rejected_with_a_reason() {
         );
         assert!(peer.receive().await.is_none());
     }
-    // No token is needed on the UNIX socket, where the kernel identifies the peer.
-    assert!(server.unix_peer().await.responds_to_ping().await);
+    let mut unix = Peer::new(UnixStream::connect(server.socket()).await.unwrap());
+    let (header, _) = unix.request(hello(&Hello::default())).await.unwrap();
+    assert_eq!(header.status, Status::Failed(ErrorKind::Unauthenticated));
     // The client library finds the token automatically.
     let (blocks, node) = (framed(), server.node());
     let removed = blocks.remove(&node, BlockSelector::Block(key(1, 0)), TEST_TIMEOUT);

@@ -68,6 +68,7 @@ impl BlockNode for TestServer {
                 frames: frames.map(|frames| frames.to_string()),
                 socket: Some(self.socket().to_str().unwrap().to_owned()),
                 host: boot_id(),
+                socket_owner: None,
             },
         }
     }

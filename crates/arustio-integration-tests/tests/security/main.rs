@@ -7,6 +7,7 @@
 )]
 
 mod audit;
+mod blocks;
 mod oidc;
 mod tls;
 mod users;

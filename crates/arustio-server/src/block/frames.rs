@@ -7,6 +7,7 @@
 //! store's buffers without copying.
 //!
 //! - [`socket`]: the UNIX socket in the data directory.
+//! - `access`: tokens, and the permissions that each request needs.
 //! - `connection`: handshake, request loop and shutdown.
 //! - `request`: request handlers.
 //! - `pass`: access control and bookkeeping for shared file descriptors.
@@ -14,10 +15,11 @@
 //! - `running`: in-flight reads that a client can cancel.
 //!
 //! # Limitations
-//! Reads are not authorized, like everything else in this release. Data on the disk tier is read
+//! Data on the disk tier is read
 //! into memory rather than sent with `sendfile`: block files only have checksums for whole chunks,
 //! and the client verifies every byte that it receives through a socket.
 
+mod access;
 mod connection;
 mod fd_sharing;
 mod fill;
@@ -32,18 +34,22 @@ use std::sync::atomic::AtomicU64;
 
 use arustio_block::{BlockStore, FillCoordinator};
 use arustio_client::internal::net;
-use arustio_frames::{BufferPool, FdReader, ReceivedFds, WriteHalf};
+use arustio_frames::{BufferPool, FdReader, ReceivedFds, WriteHalf, split_tls};
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_types::{ClusterId, Incarnation};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::auth::audit::Audit;
+use crate::auth::tls::ServerTls;
 use crate::auth::token::Token;
 use crate::block::resources::{BlockNodeIdentity, ByteBudget, SharedBytes};
 use crate::config::FramesConfig;
 use crate::metrics::{FrameTransport, Metrics, TrafficMetrics};
+use crate::net::accept::{Accepted, accept};
 use crate::net::connection_limit::{self, ConnectionLimiter};
+use access::Link;
 use fd_sharing::{SharedBlocks, may_receive_descriptors};
 use socket::Socket;
 
@@ -63,8 +69,11 @@ pub(crate) struct Endpoint {
     /// missing ranges from the store) under its own ID.
     pub(crate) last_holder_id: AtomicU64,
     pub(crate) identity: BlockNodeIdentity,
-    /// The token that TCP peers must present, if any.
+    /// The server's local token. `None` with `--insecure`, which allows every peer everything.
     pub(crate) token: Option<Arc<Token>>,
+    /// The node's certificate. Without one, only peers on this host are served.
+    pub(crate) tls: Option<Arc<ServerTls>>,
+    pub(crate) audit: Audit,
     pub(crate) cluster: ClusterIdentityFn,
     pub(crate) receive_budget: ByteBudget,
     pub(crate) send_budget: ByteBudget,
@@ -150,23 +159,7 @@ async fn accept_connection(
     let (endpoint, stop) = (Arc::clone(endpoint), stop.clone());
     connections.spawn(async move {
         match stream {
-            Stream::Tcp(stream, peer) => {
-                // Disable Nagle's algorithm. If this fails, small responses are delayed but still
-                // arrive.
-                let _ = stream.set_nodelay(true);
-                net::use_cubic_on_loopback(&stream);
-                let (read, write) = stream.into_split();
-                let write = WriteHalf::Tcp(write);
-                let peer = Peer {
-                    name: peer.to_string(),
-                    is_local: peer.ip().is_loopback(),
-                    token: endpoint.token.clone(),
-                    shared_blocks: None,
-                    descriptors: ReceivedFds::default(),
-                    traffic: endpoint.metrics.traffic(FrameTransport::Tcp),
-                };
-                connection::serve(endpoint, read, write, peer, stop).await;
-            }
+            Stream::Tcp(stream, peer) => Box::pin(serve_tcp(endpoint, stream, peer, stop)).await,
             Stream::Unix(stream) => {
                 let peer = Peer::from_unix_stream(&stream, &endpoint);
                 let (read, write) = stream.into_split();
@@ -179,14 +172,46 @@ async fn accept_connection(
     });
 }
 
+/// Performs the TLS handshake if the peer starts one, and serves the connection.
+async fn serve_tcp(
+    endpoint: Arc<Endpoint>,
+    stream: TcpStream,
+    address: SocketAddr,
+    stop: CancellationToken,
+) {
+    // Disable Nagle's algorithm. If this fails, small responses are delayed but still arrive.
+    let _ = stream.set_nodelay(true);
+    net::use_cubic_on_loopback(&stream);
+    let traffic = endpoint.metrics.traffic(FrameTransport::Tcp);
+    let peer = |link| Peer {
+        name: address.to_string(),
+        link,
+        shared_blocks: None,
+        descriptors: ReceivedFds::default(),
+        traffic,
+    };
+    let config = endpoint.tls.as_ref().map(|tls| tls.frames_config());
+    match stop.run_until_cancelled(accept(stream, config)).await {
+        Some(Ok(Accepted::Plain(stream))) => {
+            let (read, write) = stream.into_split();
+            let peer = peer(Link::Plaintext(address));
+            connection::serve(endpoint, read, WriteHalf::Tcp(write), peer, stop).await;
+        }
+        Some(Ok(Accepted::Tls(stream))) => {
+            let (socket, session) = stream.into_inner();
+            let (read, write) = split_tls(socket, session);
+            let peer = peer(Link::Tls(address));
+            connection::serve(endpoint, read, WriteHalf::Tls(write), peer, stop).await;
+        }
+        Some(Err(error)) => tracing::debug!(%address, "a frame handshake failed: {error}"),
+        None => {}
+    }
+}
+
 /// The client at the other end of a connection for block data (the frame protocol).
 struct Peer {
     name: String,
-    /// Whether the peer runs on this host.
-    is_local: bool,
-    /// The token that the peer must present. `None` if none is required, as on the UNIX socket,
-    /// where the kernel identifies the peer.
-    token: Option<Arc<Token>>,
+    link: Link,
     /// The cached blocks that are protected from eviction because the peer holds their file
     /// descriptors. `None` if the peer may not receive descriptors.
     shared_blocks: Option<Arc<SharedBlocks>>,
@@ -206,8 +231,7 @@ impl Peer {
         let user = uid.map_or_else(|| "unknown".to_owned(), |uid| uid.to_string());
         Self {
             name: format!("localhost, user {user}"),
-            is_local: true,
-            token: None,
+            link: Link::Unix,
             shared_blocks: can_receive_fds
                 .then(|| Arc::new(SharedBlocks::new(config.passes_per_connection))),
             descriptors: ReceivedFds::default(),

@@ -16,7 +16,9 @@ use arustio_types::meta::Outcome;
 use arustio_types::{ByteSize, NodeId, SystemClock};
 use tokio::sync::watch;
 
+use crate::auth::audit::Audit;
 use crate::auth::random::random;
+use crate::auth::tls::ServerTls;
 use crate::auth::token::Token;
 use crate::block::frames::socket::Socket;
 use crate::block::frames::{Endpoint, Listeners};
@@ -57,6 +59,8 @@ impl BlockNode {
         &self,
         metadata: Option<Arc<Deferred<MetadataNode>>>,
         token: Option<Arc<Token>>,
+        tls: Option<Arc<ServerTls>>,
+        audit: Audit,
         config: FramesConfig,
         metrics: &Metrics,
     ) -> Endpoint {
@@ -68,6 +72,8 @@ impl BlockNode {
             last_holder_id: AtomicU64::new(0),
             identity: self.identity.clone(),
             token,
+            tls,
+            audit,
             cluster: Box::new(move || {
                 let metadata_node = metadata.as_ref().and_then(|deferred| deferred.get());
                 let identity = metadata_node.map(|metadata_node| metadata_node.store.identity());
@@ -184,6 +190,7 @@ pub(crate) fn data_endpoints(
     let socket = unix.and_then(|unix| unix.path().to_str().map(str::to_owned));
     DataEndpoints {
         frames: Some(checked.advertised_frames(listening)),
+        socket_owner: unix.map(|_| rustix::process::geteuid().as_raw()),
         host: socket.as_ref().and_then(|_| boot_id()),
         socket,
     }

@@ -92,6 +92,7 @@ pub(crate) async fn run_heartbeats(registrar: Registrar, stop: CancellationToken
     let mut last_logged = String::new();
     loop {
         let mut new_leader = None;
+        let attempt_started = Instant::now();
         // Give an in-flight request time to finish. It may register the node, and the node needs
         // its ID to report that it is leaving.
         let shutdown_deadline = async {
@@ -102,6 +103,8 @@ pub(crate) async fn run_heartbeats(registrar: Registrar, stop: CancellationToken
             failed = registrar.heartbeat_leader(&mut leader, &mut new_leader, &mut next_server) => failed,
             () = shutdown_deadline => break,
         };
+        let token_verifier = &registrar.identity.token_verifier;
+        token_verifier.record_attempt(attempt_started);
         starting = starting && new_leader.is_none() && started.elapsed() < STARTUP_PERIOD;
         match failed {
             Some((server, failure)) if starting => {
@@ -129,6 +132,7 @@ pub(crate) async fn run_heartbeats(registrar: Registrar, stop: CancellationToken
         }
         tokio::select! {
             () = tokio::time::sleep(if starting { startup_interval } else { registrar.heartbeat }) => {}
+            () = token_verifier.heartbeat_needed() => {}
             () = stop.cancelled() => break,
         }
     }
@@ -226,10 +230,14 @@ impl Registrar {
         let mut request = tonic::Request::new(heartbeat);
         request.set_timeout(RPC_TIMEOUT);
         let mut service = NodeServiceClient::new(channel.clone());
+        let sent = Instant::now();
         let result = timeout(RPC_TIMEOUT, service.heartbeat(request)).await;
         let timed_out = |_| Failure::new(ErrorKind::Timeout, "the heartbeat timed out");
         let response = result.map_err(timed_out)??.into_inner();
         self.identity.set_epoch(response.epoch);
+        if let Some(issuer) = &response.token_issuer {
+            self.identity.token_verifier.record_issuer(issuer, sent);
+        }
         if response.unknown {
             *self.identity.node.lock() = None;
         }

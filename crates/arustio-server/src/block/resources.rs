@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use crate::auth::block_token::TokenVerifier;
 use crate::error::failure;
 
 /// Granularity of byte budgets: the number of bytes that one semaphore permit represents.
@@ -43,6 +44,8 @@ pub(crate) struct BlockNodeIdentity {
     /// The epoch (version number of the set of block nodes) from the latest heartbeat response. The
     /// node includes it in its responses, so that a client with an older node list refreshes it.
     pub(crate) epoch: Arc<AtomicU64>,
+    /// Verifies block tokens with the keys and the time from heartbeat responses.
+    pub(crate) token_verifier: Arc<TokenVerifier>,
 }
 
 impl BlockNodeIdentity {

@@ -16,6 +16,7 @@ use tokio::net::TcpListener;
 
 use crate::auth::audit::Audit;
 use crate::auth::authenticator::Authenticator;
+use crate::auth::block_token::{TokenClock, TokenIssuer};
 use crate::auth::oidc::Issuers;
 use crate::auth::tls::ServerTls;
 use crate::auth::token::{Token, local_addresses};
@@ -38,7 +39,7 @@ use crate::net::listen::{Addresses, listen, local_address, ready_line};
 use crate::net::services::admin::StateScanner;
 use crate::net::services::admission::Admission;
 use crate::net::services::forward::Forwarder;
-use crate::net::services::{self, Services, admin, metadata, node, raft, users};
+use crate::net::services::{self, Services, admin, block_token, metadata, node, raft, users};
 
 impl Server {
     /// Starts a server and waits until it accepts requests.
@@ -114,7 +115,9 @@ impl Server {
         } else {
             None
         };
+        let token_clock = TokenClock::start()?;
         let metadata = starter.as_ref().map(|starter| MetadataPart {
+            token_clock,
             deferred: Arc::clone(&starter.deferred),
             introduction: Arc::clone(&starter.introduction),
             failure: starter.failure.subscribe(),
@@ -197,8 +200,11 @@ impl Server {
                 .as_ref()
                 .map(|part| Arc::clone(&part.deferred));
             let config = self.settings.frames.clone();
-            let endpoint =
-                Arc::new(blocks.endpoint(deferred, self.token.clone(), config, &self.metrics));
+            // An insecure metadata server has certificates too, but only for other members.
+            let tls = self.tls.clone().filter(|_| self.token.is_some());
+            let (token, audit) = (self.token.clone(), self.audit.clone());
+            let endpoint = blocks.endpoint(deferred, token, tls, audit, config, &self.metrics);
+            let endpoint = Arc::new(endpoint);
             let stop = self.serving.stop_token();
             self.serving
                 .spawn("frames", frames::serve(frames, endpoint, stop));
@@ -228,6 +234,9 @@ impl Server {
             metrics.clone(),
             self.serving.stop_token(),
         ));
+        let keys = Arc::clone(self.tls.as_ref()?.keys()?);
+        let issuer = TokenIssuer::new(keys, part.token_clock, settings.nodes.token_lifetime);
+        let issuer = Arc::new(issuer);
         let tls = self.tls.as_ref()?;
         let authenticator = Authenticator::new(
             Arc::clone(deferred),
@@ -250,6 +259,14 @@ impl Server {
                 audit: self.audit.clone(),
                 metrics: metrics.clone(),
             },
+            block_tokens: block_token::BlockTokenHandler {
+                node: Arc::clone(deferred),
+                issuer: Arc::clone(&issuer),
+                forwarder: Arc::clone(&forwarder),
+                audit: self.audit.clone(),
+                metrics: metrics.clone(),
+                stop: self.serving.stop_token(),
+            },
             metadata: metadata::MetadataHandler {
                 audit: self.audit.clone(),
                 node: Arc::clone(deferred),
@@ -261,6 +278,7 @@ impl Server {
                 metadata_node: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
                 heartbeat_interval: settings.nodes.heartbeat,
+                token_issuer: issuer,
                 metrics: metrics.clone(),
             },
             admin: admin::AdminHandler {

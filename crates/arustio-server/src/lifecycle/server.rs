@@ -16,6 +16,7 @@ use arustio_types::unit::format_duration;
 use tokio::sync::watch;
 
 use crate::auth::audit::Audit;
+use crate::auth::block_token::TokenClock;
 use crate::auth::tls::ServerTls;
 use crate::auth::token::Token;
 use crate::block::node::BlockNode;
@@ -62,6 +63,7 @@ pub struct Server {
 
 #[derive(Debug)]
 pub(crate) struct MetadataPart {
+    pub(crate) token_clock: TokenClock,
     pub(crate) deferred: Arc<Deferred<MetadataNode>>,
     pub(crate) introduction: Arc<PeerHandshake>,
     pub(crate) failure: watch::Receiver<Option<Arc<ServerError>>>,

@@ -8,6 +8,7 @@ pub(crate) mod access;
 pub(crate) mod admin;
 pub(crate) mod admission;
 mod audit_entries;
+pub(crate) mod block_token;
 pub(crate) mod forward;
 pub(crate) mod metadata;
 pub(crate) mod node;
@@ -30,6 +31,7 @@ use arustio_proto::admin::v1::admin_server::AdminServer;
 use arustio_proto::convert::{MAX_COMMAND_BYTES, MAX_OUTCOME_BYTES};
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1::metadata_service_server::MetadataServiceServer;
+use arustio_proto::node::v1::block_token_service_server::BlockTokenServiceServer;
 use arustio_proto::node::v1::node_service_server::NodeServiceServer;
 use arustio_proto::raft::v1::raft_service_server::RaftServiceServer;
 use arustio_proto::users::v1::user_service_server::UserServiceServer;
@@ -73,6 +75,7 @@ pub(crate) struct Services {
     pub(crate) users: users::UserHandler,
     pub(crate) metadata: metadata::MetadataHandler,
     pub(crate) node: node::NodeHandler,
+    pub(crate) block_tokens: block_token::BlockTokenHandler,
     pub(crate) admin: admin::AdminHandler,
     pub(crate) raft: raft::RaftHandler,
 }
@@ -88,6 +91,10 @@ impl Services {
             .add_service(UserServiceServer::new(self.users))
             .add_service(NodeServiceServer::new(self.node))
             .add_service(AdminServer::new(self.admin))
+            .add_service(
+                BlockTokenServiceServer::new(self.block_tokens)
+                    .max_decoding_message_size(MESSAGE_OVERHEAD),
+            )
             .add_service(raft)
     }
 }

@@ -14,17 +14,18 @@ use std::fmt;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arustio_frames::{
-    Buffer, BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf,
+    Buffer, BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf, split_tls,
 };
 use arustio_proto::frame::body::{self, Hello, Versions};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status};
-use arustio_types::NodeId;
+use arustio_types::cluster::NodeInfo;
+use arustio_types::token::BLOCK_NAME;
+use arustio_types::{ErrorKind, NodeId};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
@@ -33,9 +34,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::auth::{NodeAuth, NodeToken, check_socket_owner};
+use crate::block::tokens::{BlockToken, BlockTokens};
 use crate::block::{BlockPart, PartSink};
 use crate::metadata::ClusterIdentity;
-use crate::{net, token};
+use crate::net;
 
 /// The connection is closed if the node accepts no data for this long.
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,14 +51,31 @@ const SEND_WINDOW_BYTES: usize = 16 << 20;
 pub(super) enum NodeEndpoint {
     /// A TCP address, as `host:port`.
     Tcp(String),
-    /// The path of a UNIX socket on this host.
-    Unix(String),
+    /// A UNIX socket on this host.
+    Unix {
+        path: String,
+        /// The user who runs the node.
+        owner: Option<u32>,
+        /// The node's TCP address, after which its local token is named.
+        frames: Option<String>,
+    },
+}
+
+impl NodeEndpoint {
+    /// Returns the UNIX socket of `node`, if it has one.
+    pub(super) fn unix(node: &NodeInfo) -> Option<Self> {
+        Some(Self::Unix {
+            path: node.data.socket.clone()?,
+            owner: node.data.socket_owner,
+            frames: node.data.frames.clone(),
+        })
+    }
 }
 
 impl fmt::Display for NodeEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tcp(endpoint) | Self::Unix(endpoint) => f.write_str(endpoint),
+            Self::Tcp(endpoint) | Self::Unix { path: endpoint, .. } => f.write_str(endpoint),
         }
     }
 }
@@ -140,6 +160,8 @@ impl Drop for ReleaseGuard {
 pub(super) enum ConnectError {
     /// Nothing responds at the address, or the peer is not the expected block node.
     Unreachable(String),
+    /// The node rejected the token.
+    Denied(String),
     /// The node uses an incompatible protocol version.
     IncompatibleVersion(String),
 }
@@ -157,8 +179,20 @@ pub(super) struct Connection {
     /// The optional protocol features that the node supports, as the feature bits of its `Hello`
     /// handshake message.
     features: u32,
+    /// Renews the connection's block token, if it uses one.
+    renewal: Option<Renewal>,
     _reader: AbortOnDropHandle<()>,
     _writer: AbortOnDropHandle<()>,
+}
+
+/// The state with which a connection presents newer block tokens.
+#[derive(Debug)]
+struct Renewal {
+    tokens: Arc<BlockTokens>,
+    /// The connection's `Hello`, without a token.
+    hello: Hello,
+    /// When the newest token that was sent on the connection had been requested.
+    presented: Mutex<Instant>,
 }
 
 #[derive(Debug)]
@@ -211,23 +245,85 @@ impl Connection {
         node: NodeId,
         cluster: ClusterIdentity,
         buffers: &BufferPool,
-        token_file: Option<&Path>,
+        auth: &NodeAuth,
     ) -> Result<Self, ConnectError> {
-        let descriptors = ReceivedFds::default();
+        let hello = Hello {
+            cluster: cluster.cluster,
+            incarnation: cluster.incarnation,
+            node,
+            ..Hello::default()
+        };
+        // Boxed because a TLS handshake is large, and every request's future contains this one.
+        let connect = || Box::pin(Self::connect(endpoint, &hello, buffers, auth));
+        let (mut token, mut opened) = connect().await?;
+        // A node that has restarted does not know the tokens of a former leader.
+        if let (Err(ConnectError::Denied(_)), NodeToken::Block(rejected), Some((_, tokens))) =
+            (&opened, &token, &auth.0)
+            && tokens.replace(rejected).await.is_some()
+        {
+            (token, opened) = connect().await?;
+        }
+        let mut connection = opened?;
+        if let (NodeToken::Block(token), Some((_, tokens))) = (token, &auth.0) {
+            connection.renewal = Some(Renewal {
+                tokens: Arc::clone(tokens),
+                hello,
+                presented: Mutex::new(token.requested),
+            });
+        }
+        Ok(connection)
+    }
+
+    /// Connects to `endpoint` and verifies the node. Returns the token that was then presented, and
+    /// the result of the `Hello` exchange.
+    async fn connect(
+        endpoint: &NodeEndpoint,
+        hello: &Hello,
+        buffers: &BufferPool,
+        auth: &NodeAuth,
+    ) -> io::Result<(NodeToken, Result<Self, ConnectError>)> {
+        let (descriptors, buffers) = (ReceivedFds::default(), buffers.clone());
+        let with_token = |token: &NodeToken| Hello {
+            token: token.secret().to_vec(),
+            ..hello.clone()
+        };
         match endpoint {
             NodeEndpoint::Tcp(address) => {
-                let (read, write) = net::connect(address).await?.into_split();
-                let receiver = FrameReceiver::new(read, buffers.clone());
-                let hello = hello(node, cluster, token::bytes(address, token_file));
-                Self::handshake(receiver, WriteHalf::Tcp(write), descriptors, hello).await
+                let socket = net::connect(address).await?;
+                let peer = socket.peer_addr()?;
+                let loopback = (peer.ip().to_canonical().is_loopback()).then(|| peer.to_string());
+                let token = auth.token(loopback.as_deref()).await?;
+                let hello = with_token(&token);
+                let opened = if let NodeToken::Block(_) = token {
+                    let trust = auth.0.as_ref().and_then(|(own, _)| own.trust());
+                    let trust = trust.ok_or_else(|| io::Error::other("the CA is unknown"))?;
+                    let (socket, session) = trust.connect(socket, BLOCK_NAME).await?.into_inner();
+                    let (read, write) = split_tls(socket, session);
+                    let receiver = FrameReceiver::new(read, buffers);
+                    Self::handshake(receiver, WriteHalf::Tls(write), descriptors, hello).await
+                } else {
+                    let (read, write) = socket.into_split();
+                    let receiver = FrameReceiver::new(read, buffers);
+                    Self::handshake(receiver, WriteHalf::Tcp(write), descriptors, hello).await
+                };
+                Ok((token, opened))
             }
-            NodeEndpoint::Unix(path) => {
-                let (read, write) = UnixStream::connect(path).await?.into_split();
-                let read = FdReader::new(read, descriptors.clone());
-                let receiver = FrameReceiver::new(read, buffers.clone());
-                // No token is needed: the kernel reports the peer's credentials on a UNIX socket.
-                let hello = hello(node, cluster, Vec::new());
-                Self::handshake(receiver, WriteHalf::Unix(write), descriptors, hello).await
+            NodeEndpoint::Unix {
+                path,
+                owner,
+                frames,
+            } => {
+                let socket = UnixStream::connect(path).await?;
+                let token = auth.token(frames.as_deref()).await?;
+                if !matches!(token, NodeToken::None) {
+                    check_socket_owner(&socket, *owner)?;
+                }
+                let (read, write) = socket.into_split();
+                let receiver =
+                    FrameReceiver::new(FdReader::new(read, descriptors.clone()), buffers);
+                let (write, hello) = (WriteHalf::Unix(write), with_token(&token));
+                let opened = Self::handshake(receiver, write, descriptors, hello).await;
+                Ok((token, opened))
             }
         }
     }
@@ -261,6 +357,7 @@ impl Connection {
         Ok(Self {
             shared,
             features,
+            renewal: None,
             _reader: AbortOnDropHandle::new(reader),
             _writer: writer,
         })
@@ -281,12 +378,55 @@ impl Connection {
         !self.shared.sender.is_closed() && self.shared.in_flight.lock().close_reason.is_none()
     }
 
-    /// Sends a request and waits for its response. Cancel safe: dropping the future unregisters the
-    /// request.
+    /// Sends a request and waits for its response. Renews the connection's block token first if the
+    /// client has a newer one, and retries once with a new token if the node denies the request.
+    /// Cancel safe: dropping the future unregisters the request.
     ///
     /// # Errors
     /// Returns the reason if the connection closes before the response arrives.
     pub(super) async fn request(
+        &self,
+        request: &FrameRequest,
+        deadline: Instant,
+    ) -> Result<FrameResponse, String> {
+        let Some(renewal) = &self.renewal else {
+            return self.exchange(request, deadline).await;
+        };
+        let token = renewal.tokens.current().await;
+        let token = token.ok_or("the metadata service issued no block token")?;
+        self.present(renewal, &token);
+        let response = self.exchange(request, deadline).await?;
+        let is_denied = matches!(
+            response.header.status,
+            Status::Failed(ErrorKind::Unauthenticated | ErrorKind::PermissionDenied)
+        );
+        if is_denied && let Some(newer) = renewal.tokens.replace(&token).await {
+            self.present(renewal, &newer);
+            return self.exchange(request, deadline).await;
+        }
+        Ok(response)
+    }
+
+    /// Sends `token` in a `Hello`, unless the connection already has it or a newer one. The node
+    /// verifies it before it reads the next request, so there is no need to wait for the response.
+    fn present(&self, renewal: &Renewal, token: &BlockToken) {
+        let mut presented = renewal.presented.lock();
+        if token.requested <= *presented {
+            return;
+        }
+        *presented = token.requested;
+        let hello = Hello {
+            token: token.secret().to_vec(),
+            ..renewal.hello.clone()
+        };
+        let (shared, payload) = (&self.shared, Bytes::from(hello.encode()));
+        let id = shared.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let header = Header::request(FrameOperation::Hello, id).with_payload(&payload);
+        // If the connection is closed, the request that follows fails too.
+        let _ = shared.sender.send(&header, [payload], Vec::new());
+    }
+
+    async fn exchange(
         &self,
         request: &FrameRequest,
         deadline: Instant,
@@ -635,18 +775,6 @@ impl InFlightRequest {
     }
 }
 
-/// Builds the handshake message, which names the expected cluster and node and carries the access
-/// token.
-fn hello(node: NodeId, cluster: ClusterIdentity, token: Vec<u8>) -> Hello {
-    Hello {
-        cluster: cluster.cluster,
-        incarnation: cluster.incarnation,
-        node,
-        token,
-        ..Hello::default()
-    }
-}
-
 /// Sends `hello`, validates the node's response, and returns the node's feature bits.
 async fn exchange_hello<R: AsyncRead + Unpin>(
     sender: &FrameSender,
@@ -677,6 +805,9 @@ async fn exchange_hello<R: AsyncRead + Unpin>(
                 "{:?}",
                 header.status
             )));
+        }
+        Status::Failed(ErrorKind::Unauthenticated) => {
+            return Err(ConnectError::Denied(body::decode_text(&payload)));
         }
         other => {
             return Err(ConnectError::Unreachable(format!(

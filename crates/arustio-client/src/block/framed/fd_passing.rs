@@ -71,8 +71,7 @@ impl FramedBlocks {
         timeout: Duration,
     ) -> Result<FrameResponse, NodeError> {
         let deadline = Instant::now() + timeout;
-        if let Some(socket) = self.fd_passing_socket(node, write) {
-            let endpoint = NodeEndpoint::Unix(socket);
+        if let Some(endpoint) = self.fd_passing_socket(node, write) {
             let response = self
                 .send_as_file(endpoint, node, write, &request, deadline)
                 .await?;
@@ -83,17 +82,14 @@ impl FramedBlocks {
         self.request(node, request, time_left(deadline)).await
     }
 
-    /// Returns the path of the node's UNIX socket if `write` can be passed to it as a file
+    /// Returns the node's UNIX socket if `write` can be passed to it as a file
     /// descriptor.
-    fn fd_passing_socket(&self, node: &NodeInfo, write: &NodeWrite) -> Option<String> {
+    fn fd_passing_socket(&self, node: &NodeInfo, write: &NodeWrite) -> Option<NodeEndpoint> {
         let config = self.fd_passing.as_ref()?;
         let same_host = node.data.host.as_ref() == Some(&config.host);
         let is_eligible_block =
             write.len() == write.block_length && write.len() >= config.min_block_bytes;
-        node.data
-            .socket
-            .clone()
-            .filter(|_| same_host && is_eligible_block)
+        NodeEndpoint::unix(node).filter(|_| same_host && is_eligible_block)
     }
 
     /// Sends `write` as a memfd. Returns `None` if that is not possible and the caller must send a

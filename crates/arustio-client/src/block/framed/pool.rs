@@ -8,7 +8,6 @@
 //! a backoff expires, which doubles with each failure. Only one caller connects at a time. The
 //! others use an existing connection, or wait if there is none.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use arustio_types::{Backoff, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::auth::NodeAuth;
 use super::connection::{ConnectError, Connection, NodeEndpoint};
 use crate::metadata::ClusterIdentity;
 
@@ -37,7 +37,7 @@ pub(super) struct Pool {
     place: NodeEndpoint,
     cluster: ClusterIdentity,
     buffers: BufferPool,
-    token_file: Option<PathBuf>,
+    auth: NodeAuth,
     state: Mutex<State>,
     connecting: tokio::sync::Mutex<()>,
 }
@@ -78,13 +78,13 @@ impl Pool {
         endpoint: NodeEndpoint,
         cluster: ClusterIdentity,
         buffers: BufferPool,
-        token_file: Option<PathBuf>,
+        auth: NodeAuth,
     ) -> Self {
         Self {
             place: endpoint,
             cluster,
             buffers,
-            token_file,
+            auth,
             state: Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
         }
@@ -159,13 +159,7 @@ impl Pool {
         deadline: Instant,
         fallback: Option<Arc<Connection>>,
     ) -> Result<Arc<Connection>, String> {
-        let opening = Connection::open(
-            &self.place,
-            node,
-            self.cluster,
-            &self.buffers,
-            self.token_file.as_deref(),
-        );
+        let opening = Connection::open(&self.place, node, self.cluster, &self.buffers, &self.auth);
         let opened = tokio::time::timeout_at(deadline, opening).await;
         let timed_out = |_| ConnectError::Unreachable(CONNECT_TIMEOUT_MESSAGE.to_owned());
         match opened.map_err(timed_out).and_then(|opened| opened) {
@@ -200,7 +194,9 @@ impl State {
     /// Records a failed connection attempt and starts the backoff. Returns the error message.
     fn record_failure(&mut self, reason: ConnectError, now: Instant) -> String {
         let (delay, reason) = match reason {
-            ConnectError::Unreachable(reason) => (RECONNECT_BACKOFF.delay(self.failures), reason),
+            ConnectError::Unreachable(reason) | ConnectError::Denied(reason) => {
+                (RECONNECT_BACKOFF.delay(self.failures), reason)
+            }
             // The version only changes when the node is replaced, so use the maximum backoff.
             ConnectError::IncompatibleVersion(reason) => (RECONNECT_BACKOFF.max, reason),
         };

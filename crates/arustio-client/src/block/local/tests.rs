@@ -60,6 +60,7 @@ impl Node {
                 frames: None,
                 socket: Some(self.path.to_str().unwrap().to_owned()),
                 host: Some(HOST.to_owned()),
+                socket_owner: None,
             },
         }
     }

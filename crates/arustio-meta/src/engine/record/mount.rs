@@ -88,6 +88,8 @@ pub struct StoredNode {
     draining: bool,
     #[prost(bool, tag = "10")]
     removed: bool,
+    #[prost(uint32, optional, tag = "11")]
+    socket_owner: Option<u32>,
 }
 
 impl Record for NodeRecord {
@@ -103,6 +105,7 @@ impl Record for NodeRecord {
             frames: self.data.frames.clone(),
             socket: self.data.socket.clone(),
             host: self.data.host.clone(),
+            socket_owner: self.data.socket_owner,
             weight_override: self.overrides.weight,
             draining: self.overrides.draining,
             removed: self.overrides.removed,
@@ -119,6 +122,7 @@ impl Record for NodeRecord {
                 frames: stored.frames,
                 socket: stored.socket,
                 host: stored.host,
+                socket_owner: stored.socket_owner,
             },
             overrides: NodeOverrides {
                 weight: stored.weight_override,

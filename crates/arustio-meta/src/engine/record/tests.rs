@@ -310,6 +310,7 @@ fn auxiliary_records_match_their_golden_files() {
                 frames: Some("127.0.0.1:7001".to_owned()),
                 socket: Some("/data/block.sock".to_owned()),
                 host: None,
+                socket_owner: None,
             },
             overrides: NodeOverrides::default(),
         },

@@ -30,12 +30,12 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::access::{Authorization, Link};
 use super::fd_sharing::SharedBlocks;
 use super::fill;
 use super::request::{self, Reply};
 use super::running::{ReadGuard, RunningReads};
 use super::{Endpoint, Peer};
-use crate::auth::token::Token;
 use crate::block::resources::ByteBudget;
 use crate::metrics::{OpenConnection, TrafficMetrics};
 
@@ -74,7 +74,7 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
     stop: CancellationToken,
 ) {
     let sender = FrameSender::new(write);
-    let sender = Arc::new(if peer.is_local {
+    let sender = Arc::new(if peer.link.is_local() {
         sender.without_sendfile()
     } else {
         sender
@@ -96,7 +96,8 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
         lookahead: Lookahead::default(),
         descriptors: peer.descriptors,
         shared_blocks: peer.shared_blocks,
-        token: peer.token,
+        link: peer.link,
+        authorization: Arc::new(Authorization::anonymous(peer.link)),
         fill_waiter_permits: Arc::new(Semaphore::new(MAX_FILL_WAITERS)),
         closed: CancellationToken::new(),
         holder: FillHolder(holder),
@@ -136,8 +137,9 @@ struct Connection<R> {
     /// The cached blocks that are protected from eviction because the peer holds their file
     /// descriptors. `None` if the peer may not receive descriptors.
     shared_blocks: Option<Arc<SharedBlocks>>,
-    /// The token that the peer must present, if any.
-    token: Option<Arc<Token>>,
+    link: Link,
+    /// What the peer may do. Each `Hello` with a valid token replaces it.
+    authorization: Arc<Authorization>,
     /// Limits the number of reads that wait for another client to fetch their data from the store
     /// into the cache.
     fill_waiter_permits: Arc<Semaphore>,
@@ -284,14 +286,14 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             return Err(FrameError::ChecksumMismatch.into());
         }
         let client_hello = Hello::decode(&payload.bytes)?;
-        let token_check = self
-            .token
-            .as_ref()
-            .map(|token| token.check(&client_hello.token));
-        if let Some(Err(rejection)) = token_check {
-            self.reject(header, rejection.kind, &rejection.message)?;
-            return Ok(false);
-        }
+        let verified = Authorization::from_token(&self.endpoint, self.link, &client_hello.token);
+        let authorization = match verified.await {
+            Ok(authorization) => authorization,
+            Err(denial) => {
+                self.reject(header, denial.kind, &denial.message)?;
+                return Ok(false);
+            }
+        };
         let (cluster, incarnation) = (self.endpoint.cluster)();
         let unknown = ClusterId::default();
         if cluster != client_hello.cluster && cluster != unknown && client_hello.cluster != unknown
@@ -300,6 +302,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             self.reject(header, ErrorKind::Conflict, message)?;
             return Ok(false);
         }
+        self.authorization = Arc::new(authorization);
         // A peer with no protocol version in common detects that from this response and
         // disconnects.
         let server_hello = Hello {
@@ -330,6 +333,10 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             );
             return self.unsupported(&header, &message).await;
         }
+        if let Err(denial) = self.authorization.check(&self.endpoint, &header) {
+            self.skip(&header).await?;
+            return self.reject(&header, denial.kind, &denial.message);
+        }
         if header.flags.has(Flags::IN_FILE) {
             return self.write_from_memfd(request).await;
         }
@@ -340,7 +347,10 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             FrameOperation::Stat => {
                 let payload = self.read_payload(&header).await?;
                 let endpoint = Arc::clone(&self.endpoint);
-                let work = async move { request::stat(&endpoint, &header, &payload).await };
+                let authorization = Arc::clone(&self.authorization);
+                let work = async move {
+                    request::stat(&endpoint, &authorization, &header, &payload).await
+                };
                 self.spawn_request(header, work).await
             }
             FrameOperation::Remove => {

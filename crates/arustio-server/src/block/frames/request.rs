@@ -14,6 +14,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Endpoint;
+use super::access::Authorization;
 use super::fd_sharing::SharedBlocks;
 use crate::block::resources;
 use crate::error::failure;
@@ -373,6 +374,7 @@ pub(super) fn apply_eviction_hint(endpoint: &Endpoint, header: &Header, key: Blo
 /// blocks of one file) listed in the payload.
 pub(super) async fn stat(
     endpoint: &Endpoint,
+    authorization: &Authorization,
     header: &Header,
     payload: &ReceivedPayload,
 ) -> Result<Reply, Failure> {
@@ -384,6 +386,8 @@ pub(super) async fn stat(
     }
     let extents = body::decode_extents(&payload.bytes);
     let extents = extents.map_err(|error| invalid(error.to_string()))?;
+    let mounts = extents.iter().map(|extent| extent.content.mount());
+    authorization.check_items(endpoint, header, mounts)?;
     let first = |extent: &BlockExtent| {
         let key = BlockKey {
             content: extent.content,

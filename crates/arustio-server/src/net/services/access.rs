@@ -31,10 +31,6 @@ pub(crate) struct Checked<T> {
 impl MetadataNode {
     /// Returns the access of `principal`, including every change that was acknowledged before this
     /// call.
-    #[expect(
-        dead_code,
-        reason = "block tokens and presigned reads will call it (#42)"
-    )]
     pub(crate) async fn permissions(&self, principal: &Principal) -> Result<Permissions, Failure> {
         let readable = self.store.wait_until_readable(ReadOptions::default()).await;
         map_store_result(&self.store, readable)?;

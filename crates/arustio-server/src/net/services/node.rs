@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status};
 
 use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result, require_leader};
+use crate::auth::block_token::TokenIssuer;
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::liveness::{LastHeartbeat, Liveness, NodeConflict};
 use crate::metadata::node::MetadataNode;
@@ -36,6 +37,7 @@ pub(crate) struct NodeHandler {
     pub(crate) metadata_node: Arc<Deferred<MetadataNode>>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) heartbeat_interval: Duration,
+    pub(crate) token_issuer: Arc<TokenIssuer>,
     pub(crate) metrics: Metrics,
 }
 
@@ -96,6 +98,7 @@ impl NodeHandler {
             epoch: liveness.live_view(term, view).epoch,
             next_in: Some(self.heartbeat_interval.into()),
             unknown: !known,
+            token_issuer: Some(self.token_issuer.describe()),
         })
     }
 }

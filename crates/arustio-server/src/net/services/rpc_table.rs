@@ -66,6 +66,7 @@ const RPCS: &[Rpc] = &[
     rpc("meta.v1.MetadataService/TellUsed", Callers::Users),
 
     rpc("node.v1.NodeService/Heartbeat", Callers::BlockNodes),
+    rpc("node.v1.BlockTokenService/IssueBlockToken", Callers::Users),
 
     rpc("users.v1.UserService/WhoAmI", Callers::Users),
     rpc("users.v1.UserService/AddUser", Callers::Admins),

@@ -60,6 +60,7 @@ impl Node {
                 frames: Some(self.tcp.local_addr().unwrap().to_string()),
                 socket: Some(socket.to_str().unwrap().to_owned()),
                 host: Some(HOST.to_owned()),
+                socket_owner: None,
             },
         }
     }

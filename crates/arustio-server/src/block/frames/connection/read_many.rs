@@ -43,6 +43,10 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             }
         };
         let endpoint = Arc::clone(&self.endpoint);
+        let mounts = blocks.iter().map(|block| block.key.content.mount());
+        if let Err(denial) = self.authorization.check_items(&endpoint, &header, mounts) {
+            return self.reject(&header, denial.kind, &denial.message);
+        }
         let in_memory = |block: WholeBlock| {
             (
                 block,

@@ -1,0 +1,521 @@
+//! Tests of access control on block nodes (A9, A10), with a hostile frame client and with the library.
+
+mod hostile;
+
+use std::time::{Duration, Instant};
+
+use arustio_client::{Builder, CacheControl as _, Client, ErrorKind, FileReader, LoadOptions};
+use arustio_proto::frame::{FrameOperation, Header, Status};
+use arustio_server::{Role, ServerConfig};
+use arustio_testkit::s3::Profile;
+use arustio_testkit::test_cluster::{SECRET, TestCluster, TestServer, eventually, p, with_timeout};
+use arustio_types::access::Access;
+use arustio_types::{MountId, token::BLOCK_NAME};
+use arustio_ufs::registry::Environment;
+use futures::TryStreamExt as _;
+use hostile::{Connection, Probe, Transport, block_token, frames_address, trust};
+use rustix::fs::OFlags;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+
+const LIFETIME: Duration = Duration::from_secs(2);
+const UNAUTHENTICATED: Status = Status::Failed(ErrorKind::Unauthenticated);
+const DENIED: Status = Status::Failed(ErrorKind::PermissionDenied);
+const FILE: &str = "/a/file";
+const FILE_BYTES: usize = 100_000;
+
+fn short_tokens(config: &mut ServerConfig) {
+    config.metadata.nodes.token_lifetime = LIFETIME;
+}
+
+/// A cluster with the mounts `/a` and `/b`, and the uncached file [`FILE`].
+struct Fixture {
+    cluster: TestCluster,
+    admin: Client,
+    a: MountId,
+    b: MountId,
+}
+
+impl Fixture {
+    async fn start(configure: impl FnOnce(&mut ServerConfig)) -> Self {
+        let cluster = TestCluster::start_with(Profile::Aws, |config| {
+            // Nothing is evicted, and writes never wait for the disk tier's startup scan.
+            config.block.disk.capacity = Some(arustio_types::ByteSize::default());
+            config.block.fill.lease = Duration::from_secs(60);
+            configure(config);
+        });
+        Self::mount(cluster.await).await
+    }
+
+    async fn mount(cluster: TestCluster) -> Self {
+        cluster.put("a/file", vec![7; FILE_BYTES]);
+        let admin = cluster.client().await;
+        let mut ids = Vec::new();
+        for name in ["a", "b"] {
+            let (path, uri) = (format!("/{name}"), format!("s3://test-bucket/{name}"));
+            cluster.mount(&admin, &path, &uri).await.unwrap();
+            ids.push(admin.metadata(&path).await.unwrap().mount.unwrap());
+        }
+        admin.metadata(FILE).await.unwrap();
+        Self {
+            cluster,
+            admin,
+            a: ids[0],
+            b: ids[1],
+        }
+    }
+
+    fn server(&self) -> &TestServer {
+        &self.cluster.servers[0]
+    }
+
+    /// Adds a user with `grants`, and returns their access token.
+    async fn user(&self, name: &str, grants: &[(&str, Access)]) -> String {
+        let token = self.cluster.add_user(name, false, &[]).await;
+        for (path, access) in grants {
+            self.cluster.grant(name, path, *access).await;
+        }
+        token
+    }
+
+    async fn block_token(&self, access_token: &str) -> Vec<u8> {
+        block_token(self.cluster.config_as(access_token)).await
+    }
+
+    /// Connects with the server's local token.
+    async fn connect_as_admin(&self) -> Connection {
+        let mut connection = Connection::open(self.server(), Transport::Plaintext).await;
+        let token = hostile::local_token(self.server());
+        assert_eq!(connection.hello(&token).await.0, Status::Ok);
+        connection
+    }
+
+    /// Presents new block tokens until the node accepts one before it expires, and returns that.
+    async fn present(&self, connection: &mut Connection, access_token: &str) -> Vec<u8> {
+        with_timeout(async {
+            loop {
+                let token = self.block_token(access_token).await;
+                if connection.hello(&token).await.0 == Status::Ok {
+                    return token;
+                }
+                connection.reconnect_if_closed(self.server()).await;
+            }
+        })
+        .await
+    }
+
+    async fn cached_bytes(&self) -> Option<u64> {
+        let file = [self.admin.metadata(FILE).await.unwrap()];
+        self.admin.cached_bytes(&file).await.unwrap()[0]
+    }
+
+    fn audit_log(&self) -> String {
+        std::fs::read_to_string(self.server().data_dir().join("audit.log")).unwrap()
+    }
+}
+
+async fn load(fs: &Client) -> arustio_client::Result<()> {
+    let events = fs.load(vec![p(FILE)], LoadOptions::default());
+    events.try_for_each(async |_| Ok(())).await
+}
+
+/// Reads the whole file, and returns whether it came from the cache.
+async fn is_cache_hit(file: &dyn FileReader) -> bool {
+    let before = file.stats().cache_bytes;
+    // These reads are never sequential, so the handle buffers nothing.
+    assert_eq!(
+        file.read_at(1, FILE_BYTES).await.unwrap(),
+        vec![7; FILE_BYTES - 1]
+    );
+    file.stats().cache_bytes > before
+}
+
+async fn wait_for_cache_hit(file: &dyn FileReader) {
+    eventually(async || is_cache_hit(file).await.then_some(()).ok_or("a cache miss")).await;
+}
+
+#[tokio::test]
+async fn a9_every_frame_operation_needs_its_grant_on_the_mount_of_the_content_id() {
+    let fixture = Fixture::start(|_| ()).await;
+    let mut callers = vec![
+        ("stranger", fixture.user("stranger", &[]).await, None),
+        (
+            "root",
+            fixture.cluster.add_user("root", true, &[]).await,
+            Some(Access::Write),
+        ),
+    ];
+    // These users may write to `/b`, which some probes name to get at the blocks of `/a`.
+    for (name, access) in [
+        ("neighbor", None),
+        ("reader", Some(Access::Read)),
+        ("filler", Some(Access::ReadFill)),
+        ("writer", Some(Access::Write)),
+    ] {
+        let mut grants = vec![("/b", Access::Write)];
+        grants.extend(access.map(|access| ("/a", access)));
+        callers.push((name, fixture.user(name, &grants).await, access));
+    }
+    let mut admin = fixture.connect_as_admin().await;
+    for (name, access_token, access) in callers {
+        for transport in [Transport::Tls, Transport::Unix] {
+            let mut connection = Connection::open(fixture.server(), transport).await;
+            fixture.present(&mut connection, &access_token).await;
+            for probe in Probe::ALL {
+                let target = admin.prepare(fixture.a, fixture.b).await;
+                let status = connection.run(probe, &target).await;
+                let case = format!("{name}, {transport:?}, {probe:?}");
+                if access >= probe.needed_access() {
+                    assert_eq!(status, Some(probe.success(transport)), "{case}");
+                } else {
+                    assert_eq!(status, Some(DENIED), "{case}");
+                    admin.assert_unchanged(&target, &case).await;
+                }
+                admin.run(Probe::EndLease, &target).await;
+            }
+        }
+    }
+    let is_denial = |line: &&str| {
+        ["\"reader\"", "frame_remove", "denied"]
+            .iter()
+            .all(|part| line.contains(part))
+    };
+    eventually(async || {
+        fixture
+            .audit_log()
+            .lines()
+            .find(is_denial)
+            .map(drop)
+            .ok_or("no record")
+    })
+    .await;
+}
+
+#[test]
+fn the_probes_cover_every_frame_operation() {
+    for operation in FrameOperation::ALL {
+        let is_probed = Probe::ALL
+            .iter()
+            .any(|probe| probe.operation() == operation);
+        // `Hello` has its own tests.
+        assert!(
+            is_probed || operation == FrameOperation::Hello,
+            "{operation:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a9_a_connection_without_a_valid_token_can_do_nothing() {
+    let (fixture, foreign) = (
+        Fixture::start(short_tokens).await,
+        Fixture::start(|_| ()).await,
+    );
+    let root = fixture.cluster.add_user("root", true, &[]).await;
+    let expired = fixture.block_token(&root).await;
+    let mut forged = fixture
+        .block_token(&fixture.user("stranger", &[]).await)
+        .await;
+    // This byte makes the holder an administrator.
+    forged[53] = 1;
+    tokio::time::sleep(LIFETIME).await;
+    let foreign_token = block_token(foreign.cluster.client_config()).await;
+    let mut admin = fixture.connect_as_admin().await;
+    let target = admin.prepare(fixture.a, fixture.b).await;
+    for (token, reason) in [
+        (Vec::new(), "token"),
+        (root.clone().into_bytes(), "token"),
+        (hostile::local_token(foreign.server()), "token"),
+        (expired[..40].to_vec(), "truncated"),
+        (forged, "invalid signature"),
+        (expired.clone(), "expired"),
+        (foreign_token, "another cluster"),
+    ] {
+        for transport in [Transport::Tls, Transport::Unix] {
+            let mut connection = Connection::open(fixture.server(), transport).await;
+            let (status, message) = connection.hello(&token).await;
+            assert_eq!(status, UNAUTHENTICATED, "{reason}");
+            assert!(message.contains(reason), "{reason}: {message}");
+            for probe in Probe::ALL {
+                assert_eq!(connection.run(probe, &target).await, None, "{probe:?}");
+            }
+        }
+    }
+    for probe in Probe::ALL {
+        let mut connection = Connection::open(fixture.server(), Transport::Unix).await;
+        let not_hello = Some(Status::Failed(ErrorKind::InvalidArgument));
+        assert_eq!(connection.run(probe, &target).await, not_hello, "{probe:?}");
+    }
+    admin.assert_unchanged(&target, "no valid token").await;
+    let mut connection = Connection::open(fixture.server(), Transport::Tls).await;
+    fixture.present(&mut connection, &root).await;
+    assert!(!fixture.audit_log().contains(&root));
+}
+
+#[tokio::test]
+async fn a10_a_revoked_grant_ends_on_a_connection_that_stays_open() {
+    let fixture = Fixture::start(short_tokens).await;
+    let alice = fixture
+        .user("alice", &[("/a", Access::Write), ("/b", Access::Write)])
+        .await;
+    let mut admin = fixture.connect_as_admin().await;
+    let target = admin.prepare(fixture.a, fixture.b).await;
+    let mut connections = Vec::new();
+    for transport in [Transport::Tls, Transport::Unix] {
+        let mut connection = Connection::open(fixture.server(), transport).await;
+        let mut token = fixture.present(&mut connection, &alice).await;
+        while connection.run(Probe::Read, &target).await == Some(UNAUTHENTICATED) {
+            token = fixture.present(&mut connection, &alice).await;
+        }
+        connections.push((connection, token));
+    }
+    fixture.cluster.revoke("alice", "/a").await;
+    tokio::time::sleep(LIFETIME).await;
+    for (mut connection, old_token) in connections {
+        assert_eq!(connection.hello(&old_token).await.0, UNAUTHENTICATED);
+        for probe in Probe::ALL
+            .into_iter()
+            .filter(|probe| probe.needed_access().is_some())
+        {
+            assert_eq!(
+                connection.run(probe, &target).await,
+                Some(UNAUTHENTICATED),
+                "{probe:?}"
+            );
+        }
+        let mut status = Some(UNAUTHENTICATED);
+        while status == Some(UNAUTHENTICATED) {
+            fixture.present(&mut connection, &alice).await;
+            status = connection.run(Probe::Read, &target).await;
+        }
+        assert_eq!(status, Some(DENIED));
+    }
+    admin.assert_unchanged(&target, "revoked").await;
+}
+
+#[tokio::test]
+async fn a9_a_readers_descriptor_is_not_writable() {
+    let fixture = Fixture::start(|_| ()).await;
+    let reader = fixture.user("reader", &[("/a", Access::Read)]).await;
+    let target = fixture
+        .connect_as_admin()
+        .await
+        .prepare(fixture.a, fixture.b)
+        .await;
+    let mut connection = Connection::open(fixture.server(), Transport::Unix).await;
+    fixture.present(&mut connection, &reader).await;
+    assert_eq!(connection.run(Probe::Pass, &target).await, Some(Status::Ok));
+    let file = connection.descriptors.take().unwrap();
+    assert_eq!(rustix::io::pread(&file, &mut [0; 1][..], 0), Ok(1));
+    assert_eq!(
+        rustix::fs::fcntl_getfl(&file).unwrap() & OFlags::ACCMODE,
+        OFlags::RDONLY
+    );
+    let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file));
+    if let Ok(reopened) = std::fs::OpenOptions::new().write(true).open(path) {
+        rustix::io::pwrite(&reopened, b"x", 0).unwrap_err();
+        reopened.set_len(0).unwrap_err();
+    }
+}
+
+#[tokio::test]
+async fn plaintext_is_served_only_to_loopback_peers_with_the_local_token() {
+    let fixture = Fixture::start(|_| ()).await;
+    let (server, local_token) = (fixture.server(), hostile::local_token(fixture.server()));
+    let admin_token = block_token(fixture.cluster.client_config()).await;
+    let mut loopback = Connection::open(server, Transport::Plaintext).await;
+    assert_eq!(loopback.hello(&local_token).await.0, Status::Ok);
+    assert_eq!(loopback.hello(&admin_token).await.0, UNAUTHENTICATED);
+
+    // Connecting a UDP socket sends nothing, and selects this host's address on the default route.
+    let route = UdpSocket::bind("0.0.0.0:0").await.unwrap();
+    route
+        .connect("203.0.113.1:9")
+        .await
+        .expect("this test needs a default route");
+    let connect_from_outside = async || {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket
+            .bind((route.local_addr().unwrap().ip(), 0).into())
+            .unwrap();
+        socket.connect(frames_address(server)).await.unwrap()
+    };
+    for (token, over_tls) in [(&local_token, UNAUTHENTICATED), (&admin_token, Status::Ok)] {
+        let mut plaintext = Connection::over(connect_from_outside().await, Transport::Plaintext);
+        let (status, message) = plaintext.hello(token).await;
+        assert_eq!(status, UNAUTHENTICATED);
+        assert!(message.contains("requires TLS"), "{message}");
+        let stream = trust(server)
+            .connect(connect_from_outside().await, BLOCK_NAME)
+            .await;
+        let mut tls = Connection::over(stream.unwrap(), Transport::Tls);
+        assert_eq!(tls.hello(token).await.0, over_tls);
+    }
+}
+
+#[tokio::test]
+async fn an_insecure_node_rejects_tls_with_a_reason_and_serves_plaintext() {
+    let fixture = Fixture::start(|config| config.server.insecure = true).await;
+    let socket = TcpStream::connect(frames_address(fixture.server()))
+        .await
+        .unwrap();
+    let error = trust(fixture.server())
+        .connect(socket, BLOCK_NAME)
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("--insecure"), "{error}");
+    let mut connection = Connection::open(fixture.server(), Transport::Plaintext).await;
+    assert_eq!(connection.hello(&[]).await.0, Status::Ok);
+    load(&fixture.admin).await.unwrap();
+    assert!(is_cache_hit(&*fixture.admin.open(FILE).await.unwrap()).await);
+}
+
+#[tokio::test]
+async fn an_impostor_on_a_loopback_port_gets_no_token_and_reads_use_the_store() {
+    let impostor = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = impostor.local_addr().unwrap().to_string();
+    let fixture = Fixture::start(|config| config.frames.advertise = Some(address)).await;
+    let alice = fixture.user("alice", &[("/a", Access::Write)]).await;
+    let (first_bytes, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let listening = tokio::spawn(async move {
+        loop {
+            let (mut socket, _) = impostor.accept().await.unwrap();
+            first_bytes.send(socket.read_u8().await.ok()).unwrap();
+        }
+    });
+    for fs in [&fixture.cluster.connect_as(&alice).await, &fixture.admin] {
+        assert!(!is_cache_hit(&*fs.open(FILE).await.unwrap()).await);
+        let tls_handshake = 22;
+        assert_eq!(
+            with_timeout(received.recv()).await,
+            Some(Some(tls_handshake))
+        );
+    }
+    listening.abort();
+}
+
+#[tokio::test]
+async fn a9_a_plain_reader_uses_the_cache_but_never_tries_to_change_it() {
+    let fixture = Fixture::start(|_| ()).await;
+    let token = fixture.user("reader", &[("/a", Access::Read)]).await;
+    // With its own keys for the store, the reader's misses do not depend on presigned requests.
+    let keys = [
+        ("AWS_ACCESS_KEY_ID", "test"),
+        ("AWS_SECRET_ACCESS_KEY", SECRET),
+    ];
+    let keys = keys.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let builder = Builder::isolated().environment(Environment::from_vars(keys));
+    let builder = builder.config(fixture.cluster.config_as(&token));
+    let fs = builder.connect().await.unwrap();
+    let file = fs.open(FILE).await.unwrap();
+    assert!(!is_cache_hit(&*file).await);
+    assert_eq!(fs.read(FILE).await.unwrap().len(), FILE_BYTES);
+    assert_eq!(
+        (file.stats().fills, fixture.cached_bytes().await),
+        (0, Some(0))
+    );
+    load(&fixture.admin).await.unwrap();
+    assert!(is_cache_hit(&*file).await);
+    let errors = [
+        load(&fs).await.unwrap_err(),
+        fs.free(&p(FILE)).await.unwrap_err(),
+        fs.free(&p("/a")).await.unwrap_err(),
+    ];
+    for error in errors {
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied);
+        assert!(error.to_string().contains("--fill"), "{error}");
+    }
+    assert_eq!(fixture.cached_bytes().await, Some(FILE_BYTES as u64));
+
+    // The new grant works immediately, on the connections that are already open.
+    fixture
+        .cluster
+        .grant("reader", "/a", Access::ReadFill)
+        .await;
+    assert_eq!(fs.free(&p(FILE)).await.unwrap().unreachable, 0);
+    assert_eq!(fixture.cached_bytes().await, Some(0));
+    load(&fs).await.unwrap();
+    assert_eq!(fixture.cached_bytes().await, Some(FILE_BYTES as u64));
+
+    // Records are written in order, so this denial follows any that the client has caused.
+    Connection::open(fixture.server(), Transport::Unix)
+        .await
+        .hello(&[])
+        .await;
+    let log = eventually(async || {
+        Some(fixture.audit_log())
+            .filter(|log| log.contains("frame_"))
+            .ok_or("no record")
+    })
+    .await;
+    let denials: Vec<_> = log.lines().filter(|line| line.contains("frame_")).collect();
+    assert!(denials.iter().all(|line| !line.contains("reader")), "{log}");
+}
+
+#[tokio::test]
+async fn a_large_file_is_filled_and_read_over_tls() {
+    let fixture = Fixture::start(|_| ()).await;
+    let data: Vec<u8> = (0..20_000_003_u32).map(|at| (at / 251) as u8).collect();
+    fixture.cluster.put("b/large", data.clone());
+    let token = fixture.user("alice", &[("/b", Access::Write)]).await;
+    let fs = fixture.cluster.connect_as(&token).await;
+    let events = fs.load(vec![p("/b/large")], LoadOptions::default());
+    events.try_for_each(async |_| Ok(())).await.unwrap();
+    let file = fs.open("/b/large").await.unwrap();
+    assert!(file.read_at(0, data.len()).await.unwrap() == data);
+    assert_eq!(file.stats().cache_bytes, data.len() as u64);
+}
+
+#[tokio::test]
+async fn a10_an_open_file_survives_renewals_and_leaves_the_cache_after_a_revocation() {
+    let fixture = Fixture::start(short_tokens).await;
+    let token = fixture.user("alice", &[("/a", Access::Write)]).await;
+    load(&fixture.admin).await.unwrap();
+    let mut files = Vec::new();
+    // The first client reads over TLS, and the second through descriptors.
+    for builder in [Builder::isolated(), Builder::new()] {
+        let config = fixture.cluster.config_as(&token);
+        let fs = builder.config(config).connect().await.unwrap();
+        files.push((fs.open(FILE).await.unwrap(), fs));
+    }
+    let started = Instant::now();
+    while started.elapsed() < 2 * LIFETIME {
+        for (file, _) in &files {
+            wait_for_cache_hit(&**file).await;
+        }
+        tokio::time::sleep(LIFETIME / 10).await;
+    }
+    fixture.cluster.revoke("alice", "/a").await;
+    tokio::time::sleep(LIFETIME).await;
+    for (file, _) in &files {
+        // The read succeeds for as long as the client's credential for the store does.
+        let before = file.stats().cache_bytes;
+        let _ = file.read_at(1, FILE_BYTES).await;
+        assert_eq!(file.stats().cache_bytes, before);
+    }
+}
+
+#[tokio::test]
+async fn a10_clients_keep_using_the_cache_after_a_leader_change_and_a_node_restart() {
+    let mut cluster = TestCluster::group(3, |config| config.server.role.push(Role::Block)).await;
+    cluster.start_all().await;
+    let mut fixture = Fixture::mount(cluster).await;
+    let alice = fixture.user("alice", &[("/a", Access::Write)]).await;
+    let fs = fixture.cluster.connect_as(&alice).await;
+    let file = fs.open(FILE).await.unwrap();
+    wait_for_cache_hit(&*file).await;
+    let old_token = fixture.block_token(&alice).await;
+    let old_leader = fixture.cluster.leader().await;
+    for index in [old_leader, (old_leader + 1) % 3, (old_leader + 2) % 3] {
+        fixture.cluster.servers[index].stop().await;
+        fixture.cluster.servers[index].start().await;
+    }
+    // No running node has seen the clock of the first leader's process.
+    let mut connection = Connection::open(fixture.server(), Transport::Tls).await;
+    assert_eq!(connection.hello(&old_token).await.0, UNAUTHENTICATED);
+    let ping = connection
+        .request(Header::request(FrameOperation::Ping, 0), &[])
+        .await;
+    assert!(ping.is_none());
+    wait_for_cache_hit(&*file).await;
+}
