@@ -10,6 +10,7 @@ mod namespace;
 mod read_many;
 mod stalled_node;
 mod startup;
+mod tls;
 mod transfer;
 mod trees;
 mod workloads;
@@ -34,7 +35,7 @@ pub(crate) struct RunOptions {
     /// unreliable below 5
     #[arg(long, default_value_t = 5)]
     pub(crate) rounds: usize,
-    /// The duration of each measurement in the stat, create and read-many benchmarks, in seconds
+    /// The duration of each measurement in the stat, create, read-many and tls benchmarks, in seconds
     #[arg(long, default_value_t = 2.0)]
     pub(crate) seconds: f64,
     /// The number of files in the epoch and read-many (default 10,000), trees (3,000), mount
@@ -248,6 +249,7 @@ async fn measure_with_fixture(
         Benchmark::MetadataSize => namespace::metadata_size(&mut fixture, options).await,
         Benchmark::Epoch => epoch::measure(&fixture, options).await,
         Benchmark::ReadMany => read_many::measure(&fixture, options).await,
+        Benchmark::Tls => tls::measure(&fixture, options).await,
         Benchmark::Startup => startup::measure(&fixture, options.rounds).await,
         Benchmark::Memory => transfer::memory(&fixture).await,
         _ => Err(anyhow!("this benchmark starts its own servers")),

@@ -55,6 +55,8 @@ pub(crate) enum Benchmark {
     Epoch,
     /// Batched reads of cached small files over TCP, compared with single reads
     ReadMany,
+    /// Cached reads and metadata reads over TLS, compared with a rustls stream and with plaintext
+    Tls,
     /// Time to the next write after the Raft leader is killed
     #[value(alias = "15")]
     Failover,

@@ -28,6 +28,7 @@ mod pread;
 mod redis;
 mod report;
 mod service;
+mod tls_stream;
 mod tree;
 mod workload;
 
@@ -68,6 +69,9 @@ enum Helper {
     /// Measure raw TCP over loopback
     #[command(subcommand)]
     Loopback(loopback::Loopback),
+    /// Measure a rustls stream over loopback
+    #[command(subcommand)]
+    TlsStream(tls_stream::TlsStreamEnd),
     /// Serve or call a unary gRPC method that does no work
     #[command(subcommand)]
     Echo(echo::Echo),
@@ -96,6 +100,7 @@ async fn main() -> ExitCode {
     let result = match args.helper {
         Some(Helper::Plain(plain)) => plain_s3::run(plain).await,
         Some(Helper::Loopback(end)) => loopback::run(end).await,
+        Some(Helper::TlsStream(end)) => tls_stream::run(end).await,
         Some(Helper::Echo(end)) => echo::run(end).await,
         Some(Helper::Etcd(load)) => etcd::run(load).await,
         Some(Helper::Redis(load)) => redis::run(load).await,

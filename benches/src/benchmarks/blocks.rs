@@ -14,10 +14,10 @@ use crate::report::{ReportLine, median};
 use crate::{loopback, pread};
 
 /// The size of the file for warm reads, in bytes. It fits in the memory tier.
-const WARM_FILE_BYTES: u64 = 256 << 20;
+pub(super) const WARM_FILE_BYTES: u64 = 256 << 20;
 /// The amount of data that one measurement of same-host reads transfers.
 const BYTES_PER_MEASUREMENT: &str = "2GiB";
-const PATH: &str = "/data/warm";
+pub(super) const PATH: &str = "/data/warm";
 
 /// Server settings for measuring the cache's disk tier. The memory tier holds only 1/8 of the test
 /// file, just enough to buffer blocks until they are written to disk.
@@ -26,7 +26,7 @@ pub(crate) const DISK_TIER_SETTINGS: [(&str, &str); 1] =
 
 /// Creates the test file and reads it repeatedly until it is fully cached, because one read may
 /// leave some blocks uncached.
-async fn warm_cache(fixture: &Fixture) -> Result<()> {
+pub(super) async fn warm_cache(fixture: &Fixture) -> Result<()> {
     fixture
         .plain("put", &["warm", &WARM_FILE_BYTES.to_string()])
         .await?;

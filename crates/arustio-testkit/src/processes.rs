@@ -432,11 +432,12 @@ pub async fn start_daemon(command: &mut Command) -> Result<(Process, [String; 2]
 }
 
 /// Runs the `arustio` CLI as a subprocess against a given server.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ArustioCommand {
     program: PathBuf,
     server: String,
     home: PathBuf,
+    token: Option<String>,
 }
 
 impl ArustioCommand {
@@ -447,7 +448,15 @@ impl ArustioCommand {
             program: bin_dir.join("arustio"),
             server: server.to_owned(),
             home: home.join("config"),
+            token: None,
         }
+    }
+
+    /// Authenticates with an access token instead of the server's local token.
+    #[must_use]
+    pub fn with_token(mut self, token: &str) -> Self {
+        self.token = Some(token.to_owned());
+        self
     }
 
     /// Returns the path of the `arustio` binary.
@@ -465,6 +474,7 @@ impl ArustioCommand {
         let mut command = Command::new(&self.program);
         command.env("ARUSTIO_SERVER", &self.server);
         command.env("XDG_CONFIG_HOME", &self.home);
+        command.envs(self.token.iter().map(|token| ("ARUSTIO_TOKEN", token)));
         command.stdin(Stdio::null()).kill_on_drop(true);
         command
     }
