@@ -186,7 +186,9 @@ async fn clients_and_peers_of_development_versions_are_rejected_with_advice() {
         command_format: 2,
         ..meta::HelloRequest::default()
     };
-    let mut peer = RaftServiceClient::new(channel(&server).await);
+    let endpoint = Endpoint::from_shared(format!("http://{}", server.addresses().grpc)).unwrap();
+    let member = server.tls().unwrap().member_credentials();
+    let mut peer = RaftServiceClient::new(net::channel(&endpoint, &member));
     let peer_hello = raft::HelloRequest {
         protocol: 2,
         ..raft::HelloRequest::default()

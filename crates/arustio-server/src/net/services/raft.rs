@@ -62,7 +62,6 @@ impl RaftService for RaftHandler {
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
         let work = async {
-            // An older peer has no certificate, and the version explains why.
             check_protocol(request.get_ref().protocol)?;
             Peer::of(&request)?.require_member()?;
             let known = self.node.get().map(|metadata_node| {
