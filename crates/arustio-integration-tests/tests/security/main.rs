@@ -8,6 +8,7 @@
 
 mod audit;
 mod blocks;
+mod grants;
 mod oidc;
 mod tls;
 mod users;
