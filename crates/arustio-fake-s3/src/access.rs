@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use parking_lot::RwLock;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
@@ -13,7 +13,7 @@ use s3s::path::S3Path;
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::exchange::Exchange;
-use super::faults::{FaultAction, Faults};
+use super::faults::{FaultAction, FaultDecision, Faults};
 use super::operation::S3Operation;
 
 /// The secret keys that the server currently accepts, by access key ID. Clones share the keys.
@@ -30,6 +30,10 @@ impl AcceptedKeys {
     pub(crate) fn add(&self, access_key: &str, secret_key: &str) {
         let mut keys = self.0.write();
         keys.insert(access_key.to_owned(), SecretKey::from(secret_key));
+    }
+
+    pub(crate) fn remove_with_prefix(&self, prefix: &str) {
+        self.0.write().retain(|id, _| !id.starts_with(prefix));
     }
 
     pub(crate) fn replace_all(&self, access_key: &str, secret_key: &str) {
@@ -70,14 +74,20 @@ pub(crate) struct RequestRequirements {
     pub(crate) content_md5: bool,
     /// Whether the signature must cover the body, which rejects `UNSIGNED-PAYLOAD`.
     pub(crate) signed_bodies: bool,
+    /// Whether `GET` and `HEAD` requests are accepted without a signature.
+    pub(crate) public_reads: bool,
 }
 
 impl RequestRequirements {
-    fn check(&self, operation: S3Operation, headers: &HeaderMap) -> S3Result<()> {
+    fn check(&self, operation: S3Operation, uri: &Uri, headers: &HeaderMap) -> S3Result<()> {
         let authorization = headers.get("authorization").map(HeaderValue::as_bytes);
         let authorization = String::from_utf8_lossy(authorization.unwrap_or_default());
         if let Some(region) = &self.region
             && !authorization.contains(&format!("/{region}/s3/"))
+            && !uri
+                .query()
+                .unwrap_or_default()
+                .contains(&format!("%2F{region}%2Fs3%2F"))
         {
             return Err(wrong_region_error(region));
         }
@@ -124,7 +134,8 @@ pub(crate) struct AccessCheck {
 #[async_trait::async_trait]
 impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
-        if context.credentials().is_none() {
+        let is_public = self.requirements.public_reads && context.method().is_safe();
+        if context.credentials().is_none() && !is_public {
             return Err(s3_error!(AccessDenied, "the request is not signed"));
         }
         let operation = S3Operation::from_name(context.s3_op().name());
@@ -133,9 +144,23 @@ impl S3Access for AccessCheck {
             S3Path::Bucket { bucket } => (Some(&**bucket), None),
             S3Path::Object { bucket, key } => (Some(&**bucket), Some(&**key)),
         };
-        let requirements_met = self.requirements.check(operation, context.headers());
+        let requirements_met = self
+            .requirements
+            .check(operation, context.uri(), context.headers());
         let decision = self.faults.decide(operation, bucket, key);
-        let Some(exchange) = exchange_of(context.extensions_mut()) else {
+        Self::apply(operation, decision, context.extensions_mut()).await?;
+        requirements_met
+    }
+}
+
+impl AccessCheck {
+    /// Counts a request as `operation`, and applies the delay and the fault in `decision`.
+    pub(crate) async fn apply(
+        operation: S3Operation,
+        decision: FaultDecision,
+        extensions: &http::Extensions,
+    ) -> S3Result<()> {
+        let Some(exchange) = exchange_of(extensions) else {
             return Err(s3_error!(
                 InternalError,
                 "the request bypassed the frontend"
@@ -143,8 +168,7 @@ impl S3Access for AccessCheck {
         };
         exchange.classify(operation, decision);
         exchange.delay(decision.delay).await?;
-        inject_fault(decision.action, &exchange).await?;
-        requirements_met
+        inject_fault(decision.action, &exchange).await
     }
 }
 

@@ -42,6 +42,7 @@ mod server;
 mod service;
 mod stats;
 mod store;
+mod sts;
 mod throttle;
 mod upload;
 

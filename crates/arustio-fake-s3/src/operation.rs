@@ -85,6 +85,8 @@ operations! {
     ListParts,
     /// Reads the tags of an object.
     GetObjectTagging,
+    /// Issues temporary credentials. This is an operation of STS.
+    AssumeRole,
 }
 
 impl S3Operation {

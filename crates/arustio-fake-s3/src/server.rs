@@ -5,6 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::time::Duration;
 
 use s3s::path::check_bucket_name;
 use s3s::service::{S3Service, S3ServiceBuilder as ServiceBuilder};
@@ -21,6 +22,7 @@ use super::frontend::Frontend;
 use super::service::Service;
 use super::stats::Stats;
 use super::store::Store;
+use super::sts::{Sts, TEMPORARY_KEY_PREFIX};
 
 /// The object store that the server emulates where S3 implementations differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -109,6 +111,7 @@ pub struct S3ServerBuilder {
     min_part_bytes: u64,
     page_size: usize,
     requirements: RequestRequirements,
+    sts_lifetime: Option<Duration>,
     bytes_per_second: Option<NonZeroU64>,
 }
 
@@ -199,6 +202,21 @@ impl S3ServerBuilder {
         self
     }
 
+    /// Accepts `GET` and `HEAD` requests without a signature, as a public bucket does.
+    #[must_use]
+    pub fn public_reads(mut self) -> Self {
+        self.requirements.public_reads = true;
+        self
+    }
+
+    /// Enables STS `AssumeRole`, whose responses state this lifetime. Policies are not enforced,
+    /// and keys stay valid until [`S3Server::expire_temporary_credentials`] is called.
+    #[must_use]
+    pub fn sts(mut self, lifetime: Duration) -> Self {
+        self.sts_lifetime = Some(lifetime);
+        self
+    }
+
     /// Limits each connection to this many bytes per second in each direction. The default is
     /// unlimited.
     #[must_use]
@@ -232,7 +250,13 @@ impl S3ServerBuilder {
         let (faults, stats) = (Faults::default(), Stats::new());
         let accepted_keys = AcceptedKeys::new(&self.access_key, &self.secret_key);
         let frontend = Frontend {
-            service: service(&store, &faults, self.requirements, accepted_keys.clone()),
+            service: service(
+                &store,
+                &faults,
+                self.requirements,
+                self.sts_lifetime,
+                accepted_keys.clone(),
+            ),
             stats: stats.clone(),
             tasks: TaskTracker::new(),
             stopping: CancellationToken::new(),
@@ -257,11 +281,19 @@ fn service(
     store: &Arc<Store>,
     faults: &Faults,
     requirements: RequestRequirements,
+    sts_lifetime: Option<Duration>,
     accepted_keys: AcceptedKeys,
 ) -> S3Service {
     let mut builder = ServiceBuilder::new(Service {
         store: Arc::clone(store),
     });
+    if let Some(lifetime) = sts_lifetime {
+        builder.set_route(Sts {
+            keys: accepted_keys.clone(),
+            faults: faults.clone(),
+            lifetime,
+        });
+    }
     builder.set_auth(KeyLookup(accepted_keys));
     builder.set_access(AccessCheck {
         faults: faults.clone(),
@@ -310,6 +342,7 @@ impl S3Server {
             min_part_bytes: 5 << 20,
             page_size: 1000,
             requirements: RequestRequirements::default(),
+            sts_lifetime: None,
             bytes_per_second: None,
         }
     }
@@ -365,6 +398,11 @@ impl S3Server {
     /// Replaces all accepted key pairs with this one.
     pub fn rotate_credentials(&self, access_key: &str, secret_key: &str) {
         self.accepted_keys.replace_all(access_key, secret_key);
+    }
+
+    /// Rejects all temporary credentials that `AssumeRole` has issued so far.
+    pub fn expire_temporary_credentials(&self) {
+        self.accepted_keys.remove_with_prefix(TEMPORARY_KEY_PREFIX);
     }
 
     /// Returns a handle for accessing the objects directly, without HTTP.
