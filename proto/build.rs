@@ -14,6 +14,7 @@ const PROTO_FILES: &[&str] = &[
     "proto/arustio/meta/v1/command.proto",
     "proto/arustio/meta/v1/query.proto",
     "proto/arustio/meta/v1/service.proto",
+    "proto/arustio/meta/v1/store_access.proto",
     "proto/arustio/users/v1/users.proto",
     "proto/arustio/node/v1/block_token.proto",
     "proto/arustio/node/v1/node.proto",
@@ -35,6 +36,7 @@ fn prost_config() -> prost_build::Config {
     let mut config = prost_build::Config::new();
     config.btree_map(["."]).bytes(["."]).skip_debug([
         ".arustio.meta.v1.ClearSecrets",
+        ".arustio.meta.v1.PresignedRead",
         ".arustio.users.v1.NewToken",
         ".arustio.node.v1.IssueBlockTokenResponse",
     ]);

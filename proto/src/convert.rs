@@ -28,6 +28,7 @@ mod page;
 mod query;
 mod response;
 mod status;
+pub mod store_access;
 mod sync;
 mod users;
 

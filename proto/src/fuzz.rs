@@ -4,12 +4,17 @@
 //! must round-trip, and must stay within its size limits. The `fuzz/` crate runs the targets under
 //! libFuzzer, and the tests below run them on mutations of the same seed corpus.
 
+use arustio_types::meta::store_access::RefreshRequest;
+use prost::Message as _;
+
 use crate::convert;
+use crate::convert::store_access::{decode_objects, encode_objects};
 use crate::frame::batch;
 use crate::frame::body::{self, Hello};
 use crate::frame::{
     HEADER_LEN, Header, MAX_EXTENTS, MAX_GRANTS, MAX_PAYLOAD_LEN, MAX_TEXT_LEN, MAX_TOKEN_LEN,
 };
+use crate::meta::v1 as wire;
 
 /// Fuzzes the frame header and payload decoders. The header checksum is recomputed first, so that
 /// the code after the checksum test is reached.
@@ -91,6 +96,20 @@ pub fn entries(bytes: &[u8]) {
     }
 }
 
+/// Fuzzes the decoders for the requests of the store access service.
+pub fn store_access(bytes: &[u8]) {
+    let request = wire::SignReadsRequest::decode(bytes).ok();
+    if let Some(objects) = request.and_then(|request| decode_objects(request).ok()) {
+        assert!(objects.len() <= convert::MAX_REQUESTS_PER_BATCH);
+        assert_eq!(decode_objects(encode_objects(&objects)).ok(), Some(objects));
+    }
+    let request = wire::RefreshRequest::decode(bytes).ok();
+    if let Some(request) = request.and_then(|request| RefreshRequest::try_from(request).ok()) {
+        let round_trip = RefreshRequest::try_from(wire::RefreshRequest::from(&request));
+        assert_eq!(round_trip.ok(), Some(request));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -153,6 +172,13 @@ mod tests {
         #[test]
         fn mutated_entries_are_rejected_or_round_trip(bytes in mutated_seed("entries")) {
             super::entries(&bytes);
+        }
+
+        #[test]
+        fn mutated_store_access_requests_are_rejected_or_round_trip(
+            bytes in mutated_seed("store_access"),
+        ) {
+            super::store_access(&bytes);
         }
 
         #[test]

@@ -21,6 +21,7 @@
 
 mod nodes;
 mod state;
+mod store_access;
 mod summary;
 mod users;
 mod verify;

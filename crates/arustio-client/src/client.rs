@@ -11,6 +11,7 @@ use std::time::Duration;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::setting::PathConf;
+use arustio_types::meta::store_access::{RefreshReport, RefreshRequest};
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::redact::redact_url;
 use arustio_types::{FsPath, InodeId};
@@ -144,6 +145,17 @@ impl Client {
     ) -> Result<PendingReport> {
         self.check_open()?;
         self.services.effects.run_pending(rounds, limit).await
+    }
+
+    /// Refreshes metadata from a store on behalf of a user who has only a read grant. The caller, a
+    /// metadata server, must have checked that grant on the mount in `request`.
+    ///
+    /// # Errors
+    /// Fails if the store or the metadata service does.
+    #[doc(hidden)]
+    pub async fn refresh_for_reader(&self, request: &RefreshRequest) -> Result<RefreshReport> {
+        self.check_open()?;
+        self.services.ufs_sync.refresh_for_reader(request).await
     }
 
     /// Returns how many times this client has retried a metadata request, because a server did not

@@ -14,6 +14,7 @@ mod request_batcher;
 pub(crate) mod request_error;
 mod server_directory;
 pub(crate) mod session;
+mod store_access;
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,9 +25,12 @@ use arustio_types::access::Permissions;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::entries::Entries;
+use arustio_types::meta::store_access::{
+    IssuedCredential, PresignedRead, RefreshReport, RefreshRequest,
+};
 use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
-use arustio_types::{ClusterId, ErrorKind, FsPath, Incarnation};
+use arustio_types::{ClusterId, ErrorKind, FsPath, Incarnation, MountId, Source};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -96,6 +100,28 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
         coverage: SyncCompletion,
     ) -> Result<()>;
 
+    /// Returns a presigned URL for a file's object, for a client that has only a read grant. Fails
+    /// with `Stale` if no file of `mount` is stored in `source`.
+    async fn sign_read(&self, _mount: MountId, _source: Source) -> Result<PresignedRead> {
+        Err(no_store_access())
+    }
+
+    /// Has a server refresh metadata from a store, and waits until it has finished. Dropping the
+    /// future cancels the refresh after some seconds.
+    async fn refresh(&self, _request: RefreshRequest) -> Result<RefreshReport> {
+        Err(no_store_access())
+    }
+
+    /// Returns a credential for the store of `mount`, for a client that has a write grant.
+    /// `rejected_serial` names a credential that the store has rejected.
+    async fn issue_credential(
+        &self,
+        _mount: MountId,
+        _rejected_serial: Option<u64>,
+    ) -> Result<IssuedCredential> {
+        Err(no_store_access())
+    }
+
     /// Reports this client's store and cache usage since its last report. If a response is lost,
     /// the usage may be counted twice.
     async fn report_usage(&self, _usage: &ClientUsage) -> Result<()> {
@@ -132,6 +158,11 @@ impl dyn MetadataClient {
             response => Ok(response),
         }
     }
+}
+
+fn no_store_access() -> FsError {
+    let message = "this metadata client supports only direct access to stores";
+    FsError::new(ErrorKind::Unsupported, message)
 }
 
 fn stat_query(path: &FsPath) -> Query {

@@ -4,6 +4,12 @@
 //! keeps its secrets private. Open stores are cached by mount ID, and reopened if the mount's
 //! generation, options or credentials have changed. That is checked once per session TTL, and after
 //! the store rejects the credentials.
+//!
+//! Only administrators get a mount's secrets. [`issued`] holds the credential of other writers, and
+//! [`presigned`] the URLs of readers.
+
+mod issued;
+mod presigned;
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -12,9 +18,11 @@ use std::time::Duration;
 
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::mount::{MountEntry, MountSpec};
+use arustio_types::meta::store_access::StoreAccessMode;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
-use arustio_types::{Classify, ErrorKind, FsPath, MountId, UfsKey};
+use arustio_types::{Classify, ErrorKind, FsPath, MountId, Source, UfsKey};
 use arustio_ufs::key::{directory_key, file_key};
+use arustio_ufs::read_signer::ReadSigner;
 use arustio_ufs::registry::{Environment, OpenRequest, UfsRegistry};
 use arustio_ufs::secrets::Secrets;
 use arustio_ufs::uri::{Scheme, UfsUri};
@@ -23,6 +31,7 @@ use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use self::issued::IssuedSecrets;
 use crate::budget::Budget;
 use crate::config::UfsConfig;
 use crate::error::{FsError, Result};
@@ -78,13 +87,38 @@ pub(crate) struct OpenedMount {
     /// has its own budget, so a store that hangs does not block the others.
     pub(crate) upload_budget: OnceLock<Budget>,
     secrets: SecretOptions,
+    mode: StoreAccessMode,
+    /// The credential of a writer who is not an administrator.
+    issued: Option<Arc<IssuedSecrets>>,
+    /// The source of a reader's presigned URLs, if the store needs them.
+    read_signer: Option<ReadSigner>,
 }
 
 impl OpenedMount {
     /// Returns whether the mount has its own credentials, so that a server can open the store
     /// without being authorized by its operator.
     pub(crate) fn has_mount_credentials(&self) -> bool {
-        !self.secrets.is_empty()
+        !self.secrets.is_empty() || self.has_issued_credential()
+    }
+
+    /// Returns whether this client uses a credential from a server, which may be limited to the
+    /// mount's prefix.
+    pub(crate) fn has_issued_credential(&self) -> bool {
+        self.issued.is_some()
+    }
+
+    /// Returns whether this client has only a read grant. It can then read given versions of
+    /// objects, and needs a server for everything else.
+    pub(crate) fn is_reader(&self) -> bool {
+        self.mode == StoreAccessMode::Reader
+    }
+
+    /// Obtains the presigned URL for `source` ahead of a read, if the read needs one.
+    pub(crate) async fn prepare_read(&self, source: &Source) {
+        if let Some(signer) = &self.read_signer {
+            // The read itself reports any error.
+            let _ = signer.sign(source.clone(), None).await;
+        }
     }
 }
 
@@ -199,7 +233,9 @@ impl MountTable {
     /// write to them, but a server cannot unless its operator has authorized it.
     pub(crate) fn writable_with_own_credentials(&self) -> Vec<MountId> {
         let open = self.open.lock();
-        let writable = open.values().filter(|(_, item)| !item.entry.spec.readonly);
+        let writable = open
+            .values()
+            .filter(|(_, item)| !item.entry.spec.readonly && !item.is_reader());
         let without_credentials = writable.filter(|(_, item)| !item.has_mount_credentials());
         without_credentials.map(|(_, item)| item.id()).collect()
     }
@@ -207,6 +243,11 @@ impl MountTable {
     /// Removes a mount from the cache, so that its next use reopens it.
     pub(crate) fn invalidate(&self, mount: MountId) {
         self.open.lock().remove(&mount);
+    }
+
+    /// Removes all mounts from the cache, because this client's grants have changed.
+    pub(crate) fn invalidate_all(&self) {
+        self.open.lock().clear();
     }
 
     /// Fails with `Unsupported` if a `file://` or `mem://` mount is bound to another host or
@@ -237,21 +278,67 @@ impl MountTable {
 
     /// Opens the store of a mount. If the store rejects the secrets, they are fetched again from
     /// the metadata service, so that open files survive a credential update.
-    fn open_entry(&self, entry: MountEntry, secrets: SecretOptions) -> Result<OpenedMount> {
+    async fn open_entry(
+        &self,
+        entry: MountEntry,
+        secrets: SecretOptions,
+        mode: StoreAccessMode,
+    ) -> Result<OpenedMount> {
         let spec = &entry.spec;
         let store_environment = |store: &UfsUri| self.overrides.environment_of(store).cloned();
         let request = OpenRequest::from_mount(spec, &secrets, &self.environment, store_environment);
         let mut request = request.map_err(|error| FsError::caused_by(error).at(&spec.path))?;
         self.check_host_binding(&request.uri, spec)?;
-        request.secrets = Some(refreshable_secrets(&entry, &secrets, &self.metadata));
         request.mount_credentials_only = !self.may_use_own_credentials(&request.uri);
+        let mut issued = None;
+        match mode {
+            StoreAccessMode::Direct => {
+                request.secrets = Some(refreshable_secrets(&entry, &secrets, &self.metadata));
+            }
+            StoreAccessMode::Issued => {
+                let started = IssuedSecrets::start(&self.metadata, entry.id, &self.tasks).await?;
+                request.options.secret = started.secrets.current();
+                request.secrets = Some(started.secrets.clone());
+                issued = Some(started);
+            }
+            StoreAccessMode::Reader
+                if request.uri.scheme() == Scheme::S3 && request.needs_process_credentials() =>
+            {
+                request.read_signer = Some(presigned::cached_signer(&self.metadata, entry.id));
+                request.mount_credentials_only = true;
+            }
+            // Local directories and public buckets need no signature.
+            StoreAccessMode::Reader => {}
+        }
         Ok(OpenedMount {
             ufs: self.open_store(&request).map_err(FsError::from_store)?,
             entry,
             round_trip: Mutex::default(),
             upload_budget: OnceLock::new(),
             secrets,
+            mode,
+            issued,
+            read_signer: request.read_signer,
         })
+    }
+
+    /// Returns the open store of a mount, for an operation that needs more than a read grant. Fails
+    /// with `PermissionDenied` if this client is only a reader.
+    pub(crate) async fn mounted_for_write(&self, mount: MountId) -> Result<Arc<OpenedMount>> {
+        let mut mounted = self.mounted(mount).await?;
+        if mounted.is_reader() {
+            // The grant may have changed since the mount was cached.
+            mounted = self.fetch_mount(mount, Some(mounted)).await?;
+        }
+        if mounted.is_reader() {
+            let path = &mounted.entry.spec.path;
+            let message = format!(
+                "this requires write access to {path}, and you have only read access; an \
+                 administrator can change that with: arustio admin grant"
+            );
+            return Err(FsError::new(ErrorKind::PermissionDenied, message));
+        }
+        Ok(mounted)
     }
 
     /// Returns the open store of a mount. Queries the metadata service unless the cached entry is
@@ -275,12 +362,16 @@ impl MountTable {
         cached: Option<Arc<OpenedMount>>,
     ) -> Result<Arc<OpenedMount>> {
         let query = Query::OpenMount { mount };
-        let (entry, secrets) = match self
+        let (entry, secrets, mode) = match self
             .metadata
             .checked_query(query, Consistency::Linearizable)
             .await
         {
-            Ok(QueryResponse::OpenedMount { entry, secrets }) => (entry, secrets),
+            Ok(QueryResponse::OpenedMount {
+                entry,
+                secrets,
+                mode,
+            }) => (entry, secrets, mode),
             Ok(other) => return Err(unexpected("opening a mount", &other)),
             Err(error) => {
                 if error.kind() == ErrorKind::Stale {
@@ -292,10 +383,12 @@ impl MountTable {
         if let Some(mounted) = cached
             && mounted.entry == entry
             && mounted.secrets == secrets
+            && mounted.mode == mode
         {
             return Ok(self.cache(mounted));
         }
-        let mounted = self.open_entry(entry, secrets)?;
+        // Boxed because the future is large and rarely needed.
+        let mounted = Box::pin(self.open_entry(entry, secrets, mode)).await?;
         Ok(self.cache(Arc::new(mounted)))
     }
 
@@ -363,7 +456,11 @@ fn refreshable_secrets(
         let request = async move {
             let query = Query::OpenMount { mount };
             match metadata.query(query, Consistency::Linearizable).await {
-                Ok(QueryResponse::OpenedMount { secrets, .. }) => Some(secrets),
+                Ok(QueryResponse::OpenedMount {
+                    secrets,
+                    mode: StoreAccessMode::Direct,
+                    ..
+                }) => Some(secrets),
                 Ok(_) | Err(_) => None,
             }
         };

@@ -674,9 +674,7 @@ impl NamespaceOps {
             result => result?,
         };
         let synced = match status.is_dir() && status.mount.is_some() {
-            true if options.recursive => {
-                self.ufs_sync.load_tree(path).await.map(|tree| tree.summary)
-            }
+            true if options.recursive => self.ufs_sync.load_tree(path).await,
             true => self.ufs_sync.sync_dir(path).await,
             false => Ok(SyncSummary::default()),
         };

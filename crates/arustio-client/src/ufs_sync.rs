@@ -16,8 +16,10 @@
 //! - [`freshness`] caches what was synced recently.
 //! - [`report`] finds keys that are not valid paths (U3).
 //! - [`links`] finds the symbolic links among listed files.
+//! - [`delegated`] has a server do all this for a client with only a read grant.
 
 mod bulk_lookup;
+mod delegated;
 mod free_path;
 mod freshness;
 pub(crate) mod links;
@@ -37,9 +39,10 @@ use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeReport};
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::setting::SyncInterval;
 use arustio_types::meta::status::Persistence;
+use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Command, Consistency, FileStatus, Outcome, QueryResponse};
-use arustio_types::{FsPath, InodeId, LogIndex, MountId};
+use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId};
 use tokio::time::Instant;
 
 use crate::cache::BlockCache;
@@ -199,6 +202,11 @@ impl UfsSync {
                 None => return Ok(SyncOutcome::Unchanged),
             }
         };
+        if mounted.is_reader() {
+            self.delegate(mount, &status.path, entry_scope(force))
+                .await?;
+            return Ok(SyncOutcome::Updated);
+        }
         if self.freshness.synced_within(mount, key.as_str(), max_age) {
             return Ok(SyncOutcome::Unchanged);
         }
@@ -253,6 +261,14 @@ impl UfsSync {
         };
         let mounted = self.mounts.mounted(mount).await?;
         mounted.check_key_len(&path)?;
+        if mounted.is_reader() {
+            let report = self.delegate(mount, &path, entry_scope(force)).await?;
+            return Ok(if report.exists {
+                SyncOutcome::Updated
+            } else {
+                SyncOutcome::Unchanged
+            });
+        }
         let key = mounted.file_key(&path)?;
         if self.freshness.synced_within(mount, key.as_str(), max_age) {
             // Another task may have added the entry while the response that it is missing was in
@@ -366,7 +382,7 @@ impl UfsSync {
             _ => (self.resolve_dir(dir).await?, None),
         };
         let started = Instant::now();
-        let mounted = self.mounts.mounted(target_dir.mount).await?;
+        let mounted = self.mounts.mounted_for_write(target_dir.mount).await?;
         let synced = self.probe_and_merge(&mounted, &target_dir, name, known.as_ref(), started);
         let synced = synced.await?;
         Ok((target_dir, synced))
@@ -442,7 +458,12 @@ impl UfsSync {
                 paused: false,
             };
             let requested_at = Instant::now();
-            match self.metadata.begin_sync(request).await? {
+            let result = self.metadata.begin_sync(request).await;
+            if matches!(&result, Err(error) if error.kind() == ErrorKind::PermissionDenied) {
+                // A write grant has been reduced or revoked since its mount was opened.
+                self.mounts.invalidate_all();
+            }
+            match result? {
                 SyncLockResult::Fresh { .. } => return Ok(None),
                 SyncLockResult::Acquired { ticket, seen } => {
                     let metadata = Arc::clone(&self.metadata);
@@ -553,6 +574,14 @@ impl UfsSync {
     }
 }
 
+fn entry_scope(force: bool) -> RefreshScope {
+    if force {
+        RefreshScope::Entry
+    } else {
+        RefreshScope::ExpiredEntry
+    }
+}
+
 /// Returns how long the response `absent` may be trusted without checking the store.
 fn max_age_of_absence(absent: &Absent) -> Duration {
     interval_to_max_age(absent.interval).unwrap_or(UNLIMITED_AGE)
@@ -569,7 +598,7 @@ fn interval_to_max_age(interval: SyncInterval) -> Option<Duration> {
 /// Returns the error for a sync of a path that is no longer inside a mount.
 fn unmounted_error(path: &FsPath) -> FsError {
     FsError::on(
-        arustio_types::ErrorKind::Conflict,
+        ErrorKind::Conflict,
         path,
         "the mount was removed during the operation; retry the command",
     )

@@ -363,7 +363,7 @@ impl WritePath {
         let expected = grant.expected.clone();
         let changed =
             options.replaces.is_some() && expected.as_ref() != source.map(|source| &source.version);
-        let mounted = self.mounts.mounted(grant.mount).await?;
+        let mounted = self.mounts.mounted_for_write(grant.mount).await?;
         let mut write = PendingWrite {
             write_path: Arc::clone(self),
             session,

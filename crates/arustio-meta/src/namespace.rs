@@ -42,6 +42,7 @@ mod merge;
 mod mount_table;
 mod move_conflicts;
 mod nodes;
+mod object_owner;
 mod parents;
 mod pending_ops;
 mod permission;
@@ -203,6 +204,16 @@ impl Namespace {
     /// decrypt it. The response to [`Query::OpenMount`] does not include it.
     pub fn sealed_credential(&self, mount: MountId) -> Result<Credential, StateMachineError> {
         credential::load(&Txn::new(&*self.engine), mount)
+    }
+
+    /// Returns the path of the file in `mount` whose data is stored in `source`, or `None` if no
+    /// file is.
+    pub fn file_stored_in(
+        &self,
+        mount: MountId,
+        source: &arustio_types::Source,
+    ) -> Result<Option<arustio_types::FsPath>, StateMachineError> {
+        object_owner::find(&Txn::new(&*self.engine), mount, source)
     }
 
     /// Runs `queries` on the current state and returns their responses in order. This is faster

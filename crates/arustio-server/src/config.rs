@@ -350,8 +350,9 @@ pub struct RecoveryConfig {
     /// Interval between checks for unfinished operations. Must be at least 10ms.
     #[serde(with = "duration")]
     pub interval: Duration,
-    /// Stores and local directories that recovery may access with the server's own credentials and
-    /// file permissions, such as `s3://BUCKET` or `file:///srv/data`. For all other stores, the
+    /// Stores and local directories that the server may access with its own credentials and file
+    /// permissions, such as `s3://BUCKET` or `file:///srv/data`, for recovery and on behalf of users
+    /// with a read grant. For all other stores, the
     /// server uses only the mount's credentials and leaves the remaining work to clients. Without
     /// this restriction, any user who can create a mount could make the server read, move or delete
     /// anything it has access to.

@@ -7,4 +7,6 @@ pub(crate) mod handshake;
 pub(crate) mod liveness;
 pub(crate) mod node;
 pub(crate) mod raft_transport;
+pub(crate) mod reader_refresh;
 pub(crate) mod recovery;
+pub(crate) mod store_issuers;

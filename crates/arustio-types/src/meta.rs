@@ -15,6 +15,7 @@ pub mod mount;
 pub mod query;
 pub mod setting;
 pub mod status;
+pub mod store_access;
 pub mod sync;
 pub mod users;
 

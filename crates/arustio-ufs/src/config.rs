@@ -84,7 +84,7 @@ const COMMON_OPTIONS: [OptionSpec; 1] = [plain(
 
 /// The mount options accepted for `s3://`. Both the access key ID and the secret key are treated as
 /// secrets and never displayed (C1).
-const S3_OPTIONS: [OptionSpec; 14] = [
+const S3_OPTIONS: [OptionSpec; 18] = [
     secret(
         "access_key_id",
         "The access key ID (a secret). Without it, each client uses its own AWS credentials.",
@@ -184,6 +184,30 @@ const S3_OPTIONS: [OptionSpec; 14] = [
         "conditional_put",
         "Whether to use conditional writes (If-Match and If-None-Match). Default: true.",
         &["aws_conditional_put"],
+    ),
+    plain(
+        "anonymous",
+        "Whether to send unsigned requests, for a public bucket. Default: false.",
+        &["aws_skip_signature", "no_sign_request"],
+    ),
+    plain(
+        "sts",
+        "Whether writers who are not administrators get temporary credentials from STS. If \
+         false, they get the mount's own. Default: true if `sts_role_arn` or `sts_endpoint` is \
+         set, false for Amazon S3 without them, and detected for other stores.",
+        &[],
+    ),
+    plain(
+        "sts_role_arn",
+        "The role that servers assume with the mount's credentials, to get temporary credentials \
+         for writers. Amazon S3 requires it for that; MinIO does not.",
+        &[],
+    ),
+    plain(
+        "sts_endpoint",
+        "The URL of the store's STS. Default: the region's endpoint for Amazon S3, and \
+         `endpoint` for other stores.",
+        &[],
     ),
 ];
 

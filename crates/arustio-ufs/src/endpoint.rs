@@ -45,7 +45,18 @@ fn is_link_local(host: &str) -> bool {
 pub(crate) fn validate_endpoint_options(options: &UfsOptions) -> Result<(), ConfigError> {
     options.get("region").map(checked_region).transpose()?;
     options.get("endpoint").map(checked_endpoint).transpose()?;
-    Ok(())
+    options.flag("sts")?;
+    sts_endpoint(options).map(drop)
+}
+
+/// Returns the validated `sts_endpoint` option, if it is set.
+pub(crate) fn sts_endpoint(options: &UfsOptions) -> Result<Option<String>, ConfigError> {
+    let key = "sts_endpoint";
+    let checked = options.get(key).map(checked_endpoint).transpose();
+    checked.map_err(|error| match error {
+        ConfigError::InvalidOption { reason, .. } => ConfigError::InvalidOption { key, reason },
+        other => other,
+    })
 }
 
 pub(crate) fn checked_endpoint(endpoint: &str) -> Result<String, ConfigError> {

@@ -142,6 +142,16 @@ pub enum UfsError {
         /// The store's error message, or why no credentials were found.
         detail: String,
     },
+    /// No presigned URL or temporary credential could be obtained for the request.
+    #[error("{at}: {what}")]
+    NotAuthorized {
+        /// The target of the request.
+        at: KeyLocation,
+        /// The kind of the underlying failure.
+        kind: ErrorKind,
+        /// Why the request could not be authorized.
+        what: String,
+    },
     /// The store is full or its quota is exhausted.
     #[error("{at}: no space left{}", Detail(.detail))]
     NoSpace {
@@ -340,6 +350,7 @@ impl UfsError {
             | Self::Unsupported { at, .. }
             | Self::PermissionDenied { at, .. }
             | Self::Unauthenticated { at, .. }
+            | Self::NotAuthorized { at, .. }
             | Self::NoSpace { at, .. }
             | Self::Unreachable { at, .. }
             | Self::ProxyUnreachable { at, .. }
@@ -370,6 +381,7 @@ impl Classify for UfsError {
                 ErrorKind::PermissionDenied
             }
             Self::Unauthenticated { .. } => ErrorKind::Unauthenticated,
+            Self::NotAuthorized { kind, .. } => *kind,
             Self::NoSpace { .. } => ErrorKind::NoSpace,
             Self::Unreachable { .. }
             | Self::ProxyUnreachable { .. }

@@ -23,6 +23,7 @@ pub mod memory;
 pub mod object;
 pub mod probe;
 mod provider;
+pub mod read_signer;
 pub mod redact;
 pub mod registry;
 pub mod secrets;

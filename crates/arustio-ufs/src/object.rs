@@ -18,8 +18,11 @@ mod s3_delete;
 mod s3_digests;
 mod s3_features;
 mod s3_headers;
+mod s3_issuer;
 mod s3_list;
 mod s3_permissions;
+mod s3_policy;
+mod s3_presign;
 mod s3_requests;
 mod s3_settings;
 mod s3_upload;
@@ -29,3 +32,4 @@ mod tls_verifier;
 mod transfer;
 
 pub use s3::{S3Provider, S3Ufs};
+pub use s3_issuer::{S3Issuer, StsCredential};

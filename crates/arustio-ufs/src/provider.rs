@@ -9,6 +9,7 @@ use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 
 use crate::config::UfsOptions;
 use crate::error::{ConfigError, Result};
+use crate::read_signer::ReadSigner;
 use crate::secrets::Secrets;
 use crate::ufs::UnderFileSystem;
 use crate::uri::{Scheme, UfsUri};
@@ -54,6 +55,9 @@ pub struct OpenRequest {
     /// If set, only the mount's credentials may be used, never this process's own credentials or
     /// local files. A service that acts for other clients sets this.
     pub mount_credentials_only: bool,
+    /// If set, reads of a given version use presigned URLs from this callback. Stores that need no
+    /// signature ignore it.
+    pub read_signer: Option<ReadSigner>,
 }
 
 impl OpenRequest {
@@ -72,6 +76,7 @@ impl OpenRequest {
             environment,
             secrets: None,
             mount_credentials_only: false,
+            read_signer: None,
         })
     }
 
@@ -120,16 +125,20 @@ impl OpenRequest {
             },
             secrets: None,
             mount_credentials_only: false,
+            read_signer: None,
         })
     }
 
     /// Returns whether accessing the store would use this process's own credentials or file
     /// permissions.
-    pub(crate) fn needs_process_credentials(&self) -> bool {
+    pub fn needs_process_credentials(&self) -> bool {
         let secret = &self.options.secret;
+        let is_anonymous = self.options.flag("anonymous") == Ok(Some(true));
         match self.uri.scheme() {
             Scheme::File => true,
-            Scheme::S3 | Scheme::Gcs | Scheme::Azure => secret.is_empty(),
+            Scheme::S3 | Scheme::Gcs | Scheme::Azure => {
+                secret.is_empty() && !is_anonymous && self.read_signer.is_none()
+            }
             Scheme::Mem => false,
         }
     }

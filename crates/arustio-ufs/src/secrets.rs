@@ -69,6 +69,15 @@ impl Secrets {
         self.0.current.lock().clone()
     }
 
+    /// Replaces the secrets before they expire. Requests that are in flight are not affected.
+    pub fn replace(&self, secrets: SecretOptions) {
+        let mut current = self.0.current.lock();
+        if *current != secrets {
+            *current = secrets;
+            self.0.generation.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// Returns the number of times the secrets have changed, for passing to
     /// [`refresh_since`](Self::refresh_since).
     pub(crate) fn generation(&self) -> u64 {

@@ -22,7 +22,12 @@ impl From<&QueryResponse> for wire::QueryResult {
             QueryResponse::Mounts(entries) => Kind::Mounts(wire::MountList {
                 entries: messages(entries),
             }),
-            QueryResponse::OpenedMount { entry, secrets } => Kind::OpenedMount(wire::OpenedMount {
+            QueryResponse::OpenedMount {
+                entry,
+                secrets,
+                mode,
+            } => Kind::OpenedMount(wire::OpenedMount {
+                mode: super::store_access::mode_code(*mode),
                 entry: Some(entry.into()),
                 secrets: Some(secrets.into()),
             }),
@@ -88,6 +93,7 @@ impl TryFrom<wire::QueryResult> for QueryResponse {
             Kind::OpenedMount(opened) => Self::OpenedMount {
                 entry: message(opened.entry, "opened_mount.entry")?,
                 secrets: message(opened.secrets, "opened_mount.secrets")?,
+                mode: super::store_access::mode_from_code(opened.mode)?,
             },
             Kind::Conf(conf) => Self::Conf {
                 own: message(conf.own, "conf.own")?,

@@ -145,8 +145,15 @@ fn table_response() -> impl Strategy<Value = QueryResponse> {
     });
     prop_oneof![
         vec(mount_entry(), 0..3).prop_map(QueryResponse::Mounts),
-        (mount_entry(), secrets())
-            .prop_map(|(entry, secrets)| QueryResponse::OpenedMount { entry, secrets }),
+        (mount_entry(), secrets(), 0..3_usize).prop_map(|(entry, secrets, mode)| {
+            use arustio_types::meta::store_access::StoreAccessMode::{Direct, Issued, Reader};
+            let mode = [Direct, Issued, Reader][mode];
+            QueryResponse::OpenedMount {
+                entry,
+                secrets,
+                mode,
+            }
+        }),
         (path_conf(), path_conf(), vec(origin(), 0..3)).prop_map(|(own, effective, origins)| {
             QueryResponse::Conf {
                 own,

@@ -135,7 +135,7 @@ impl EffectRunner {
         let Some((item, _)) = started.first() else {
             return Ok(());
         };
-        let mounted = self.mounts.mounted(item.mount).await;
+        let mounted = self.mounts.mounted_for_write(item.mount).await;
         let (mounted, started) = match mounted {
             Ok(mounted) => (mounted, started),
             Err(error) => {
@@ -225,7 +225,7 @@ impl EffectRunner {
             .map(|(effect, running)| {
                 let (runner, retry) = (Arc::clone(&self), retry.clone());
                 async move {
-                    let mounted = match runner.mounts.mounted(effect.mount).await {
+                    let mounted = match runner.mounts.mounted_for_write(effect.mount).await {
                         Ok(mounted) => mounted,
                         Err(error) => {
                             let work = Abandoned::effect(effect.id, session, Some(running));

@@ -441,7 +441,7 @@ impl EffectRunner {
         let Some(first) = effects.first() else {
             return Ok(effects);
         };
-        let mounted = self.mounts.mounted(first.mount).await?;
+        let mounted = self.mounts.mounted_for_write(first.mount).await?;
         if !mounted.has_mount_credentials() || mounted.ufs.capabilities().atomic_rename {
             return Ok(effects);
         }
@@ -466,7 +466,7 @@ impl EffectRunner {
         origin: EffectOrigin,
         work: &PendingOpEntry,
     ) -> Result<ClaimResult> {
-        if let Err(error) = self.mounts.mounted(work.mount).await {
+        if let Err(error) = self.mounts.mounted_for_write(work.mount).await {
             tracing::debug!(what = work.item.description, %error, "skipped a pending operation because its store cannot be opened");
             return Ok(ClaimResult::Rejected);
         }

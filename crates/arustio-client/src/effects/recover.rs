@@ -10,7 +10,7 @@ use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, SessionId, UfsKey};
-use arustio_ufs::{AbortOptions, UploadId};
+use arustio_ufs::{AbortOptions, UfsError, UploadId};
 use futures::StreamExt as _;
 
 use super::abandoned::Abandoned;
@@ -56,7 +56,7 @@ impl EffectRunner {
     }
 
     async fn publish_or_clear(&self, intent: Intent, session: SessionId) -> Result<()> {
-        let mounted = self.mounts.mounted(intent.mount).await?;
+        let mounted = self.mounts.mounted_for_write(intent.mount).await?;
         let max_age = self.max_upload_age(intent.recorded_time).await?;
         self.abort_uploads(&mounted, &intent.key, &intent.upload_ids, max_age, session)
             .await?;
@@ -112,7 +112,12 @@ impl EffectRunner {
         let mut ids: Vec<UploadId> = recorded.iter().map(|id| UploadId::new(id)).collect();
         let mut listed = mounted.ufs.list_uploads(key);
         while let Some(upload) = listed.next().await {
-            let upload = upload.map_err(to_fs_error)?;
+            let upload = match upload {
+                // A credential that is limited to a prefix cannot list uploads (A12). An upload
+                // that was never recorded has no parts and cannot be completed.
+                Err(UfsError::PermissionDenied { .. }) if mounted.has_issued_credential() => break,
+                upload => upload.map_err(to_fs_error)?,
+            };
             if upload.key == *key && upload.age <= max_age && !ids.contains(&upload.id) {
                 ids.push(upload.id);
             }

@@ -23,9 +23,12 @@ use arustio_types::client_usage::ClientUsage;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::query::Page;
+use arustio_types::meta::store_access::{
+    IssuedCredential, PresignedRead, RefreshReport, RefreshRequest,
+};
 use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse, RequestContext};
-use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId};
+use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId, Source};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -33,6 +36,7 @@ use tokio::time::{Instant, timeout_at};
 use super::leader_router::{CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request};
 use super::request_batcher::{BatchFuture, RequestBatcher};
 use super::request_error::RequestFailure;
+use super::store_access::StoreAccessClient;
 use super::{
     ClusterIdentity, CommandReply, IssuedBlockToken, MetadataClient, PageResponse, UndecodedPage,
 };
@@ -86,6 +90,7 @@ pub struct RemoteMetadata {
     stats: RequestBatcher<(Query, Instant), QueryResponse>,
     /// Batches the session's commands.
     proposals: RequestBatcher<Proposal, Option<CommandReply>>,
+    store_access: StoreAccessClient,
     view: Mutex<Option<(Instant, Arc<ClusterView>)>>,
     /// Whether a background refresh of the cluster view is in progress.
     refreshing_view: AtomicBool,
@@ -125,6 +130,7 @@ impl RemoteMetadata {
         let router = LeaderRouter::new(config, credentials, Arc::clone(&entropy))?;
         Ok(Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
+            store_access: StoreAccessClient::new(&router, config.request_timeout),
             router,
             stats: RequestBatcher::new(
                 MAX_STAT_BATCHES_IN_FLIGHT,
@@ -432,6 +438,24 @@ impl MetadataClient for RemoteMetadata {
             }
         }
         Ok(responses)
+    }
+
+    async fn sign_read(&self, mount: MountId, source: Source) -> Result<PresignedRead> {
+        self.store_access.sign_read(mount, source).await
+    }
+
+    async fn refresh(&self, request: RefreshRequest) -> Result<RefreshReport> {
+        self.store_access.refresh(&request).await
+    }
+
+    async fn issue_credential(
+        &self,
+        mount: MountId,
+        rejected_serial: Option<u64>,
+    ) -> Result<IssuedCredential> {
+        self.store_access
+            .issue_credential(mount, rejected_serial)
+            .await
     }
 
     async fn begin_sync(&self, sync_request: SyncRequest) -> Result<SyncLockResult> {

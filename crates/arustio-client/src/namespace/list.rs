@@ -16,6 +16,8 @@
 //! so the service builds it while the current one is consumed. A whole page stays packed until
 //! then, and its entries are converted to statuses one at a time by the consumer.
 //!
+//! A reader has a server sync a directory or a tree, and gets its first entry only afterward.
+//!
 //! Open directories are stored in a `Vec`, so that stack use does not depend on the depth of the
 //! tree.
 
@@ -26,11 +28,13 @@ use std::time::Duration;
 
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::query::MAX_LIST_ENTRIES;
+use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::meta::sync::SyncTarget;
 use arustio_types::meta::{FileStatus, Guard, QueryResponse};
-use arustio_types::{ErrorKind, FsPath};
+use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio::time::Instant;
@@ -75,6 +79,7 @@ impl NamespaceOps {
                 started: Instant::now(),
                 sender,
                 paused: Arc::default(),
+                delegated_trees: Mutex::default(),
                 recursive: options.recursive,
                 skip_mounts: options.skip_mounts,
                 sync_policy: if options.stale_ok {
@@ -113,6 +118,9 @@ struct Lister<'a> {
     /// refresh of the directory from the store, instead of waiting for this listing (see L4 in
     /// `docs/semantics.md`).
     paused: Arc<AtomicBool>,
+    /// The trees that a server has synced for this listing, as far as they are still relevant: the
+    /// current directory's ancestors, and their siblings.
+    delegated_trees: Mutex<Vec<(FsPath, MountId)>>,
     recursive: bool,
     skip_mounts: bool,
     sync_policy: SyncPolicy,
@@ -397,6 +405,9 @@ impl<'a> Lister<'a> {
             None => return Ok(None),
         };
         let mounted = self.namespace.mounts.mounted(mount).await?;
+        if mounted.is_reader() {
+            return self.delegate_sync(dir, mount, max_age).await.map(|()| None);
+        }
         let prefix = mounted.directory_key(&dir.path)?;
         let ufs_sync = &self.namespace.ufs_sync;
         // If it is not loaded, the cached listing may be of an earlier directory at the same path.
@@ -419,6 +430,46 @@ impl<'a> Lister<'a> {
             status: Some(dir.clone()),
         };
         Ok(Some((target_dir, lock)))
+    }
+
+    /// Has a server sync `dir` unless it was listed within `max_age`. A recursive listing has the
+    /// whole tree synced, and that of the parent after [`MAX_INDIVIDUAL_SYNCS`] subdirectories.
+    async fn delegate_sync(
+        &self,
+        dir: &FileStatus,
+        mount: MountId,
+        max_age: Duration,
+    ) -> Result<()> {
+        let ufs_sync = &self.namespace.ufs_sync;
+        if !self.recursive {
+            let scope = RefreshScope::Directory(max_age);
+            return ufs_sync.delegate(mount, &dir.path, scope).await.map(drop);
+        }
+        let (is_covered, synced_siblings) = {
+            let mut trees = self.delegated_trees.lock();
+            trees.retain(|(root, _)| {
+                root.parent()
+                    .is_none_or(|above| dir.path.starts_with(&above))
+            });
+            let in_mount = trees.iter().filter(|(_, other)| *other == mount);
+            let is_covered = in_mount.clone().any(|(root, _)| dir.path.starts_with(root));
+            let siblings = in_mount.filter(|(root, _)| root.parent() == dir.path.parent());
+            (is_covered, siblings.count())
+        };
+        let (root, max_age) = match dir.path.parent() {
+            _ if is_covered && dir.loaded => return Ok(()),
+            // The status in `dir` may be older than the sync that covered it.
+            _ if is_covered => (dir.path.clone(), self.started.elapsed()),
+            Some(parent) if synced_siblings >= MAX_INDIVIDUAL_SYNCS => (parent, Duration::ZERO),
+            _ => (dir.path.clone(), max_age),
+        };
+        let report = ufs_sync
+            .delegate(mount, &root, RefreshScope::Tree(max_age))
+            .await?;
+        if report.directories > 0 {
+            self.delegated_trees.lock().push((root, mount));
+        }
+        Ok(())
     }
 
     /// Sends the entries of the directory `frame` to the consumer, up to and including the next

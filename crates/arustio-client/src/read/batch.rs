@@ -72,6 +72,7 @@ impl ReadPath {
             }
         };
         let cached = self.read_cached_files(&statuses).await;
+        self.prepare_store_reads(&statuses, &cached).await;
         let mut results = Vec::with_capacity(paths.len());
         let mut single_reads = Vec::new();
         for (position, (status, cached)) in statuses.into_iter().zip(cached).enumerate() {
@@ -142,6 +143,26 @@ impl ReadPath {
             contents[position] = bytes;
         }
         contents
+    }
+
+    /// Obtains the presigned URLs that a reader needs for the small files that are not `cached`.
+    /// Requested together, they take one RPC.
+    async fn prepare_store_reads(&self, statuses: &[Result<FileStatus>], cached: &[Option<Bytes>]) {
+        let mut requests = Vec::new();
+        let mut failed_mount = None;
+        for (status, cached) in statuses.iter().zip(cached) {
+            if let (Ok(status), None) = (status, cached)
+                && let (Some(mount), Some(source)) = (status.mount, &status.source)
+                && only_block(status).is_some()
+                && failed_mount != Some(mount)
+            {
+                match self.mounts.mounted(mount).await {
+                    Ok(mounted) => requests.push(async move { mounted.prepare_read(source).await }),
+                    Err(_) => failed_mount = Some(mount),
+                }
+            }
+        }
+        join_all(requests).await;
     }
 
     /// Returns the block and the position of each file that can be read in a batch.

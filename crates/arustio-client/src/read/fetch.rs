@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arustio_types::block::slices;
+use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::{BlockKey, Classify, ErrorKind};
 use arustio_ufs::{UfsError, UfsReadOptions};
 use bytes::{Buf as _, Bytes};
@@ -338,7 +339,14 @@ impl Fetcher {
             return;
         };
         let ufs_sync = &self.read_path.ufs_sync;
-        if let Err(error) = ufs_sync.prove_name(&dir, name).await {
+        let mounted = &self.content.mounted;
+        let recorded = if mounted.is_reader() {
+            let scope = RefreshScope::Entry;
+            ufs_sync.delegate(mounted.id(), path, scope).await.map(drop)
+        } else {
+            ufs_sync.prove_name(&dir, name).await.map(drop)
+        };
+        if let Err(error) = recorded {
             // The next reader retries.
             tracing::debug!(%path, %error, "failed to record a symbolic link in the namespace");
         }

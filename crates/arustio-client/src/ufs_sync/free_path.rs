@@ -63,7 +63,7 @@ impl UfsSync {
         let Some(mount) = absent.mount else {
             return Ok(false);
         };
-        let mounted = self.mounts.mounted(mount).await?;
+        let mounted = self.mounts.mounted_for_write(mount).await?;
         mounted.check_key_len(path)?;
         let (key, prefix) = (mounted.file_key(missing)?, mounted.directory_key(missing)?);
         let max_age = super::max_age_of_absence(absent);

@@ -93,6 +93,12 @@ impl FreshnessCache {
         self.generation.load(Ordering::SeqCst)
     }
 
+    /// Records that a server has synced something for this client. The server knows how old that
+    /// metadata is, so only the generation changes.
+    pub(crate) fn record_delegated_sync(&self) {
+        self.generation.fetch_add(1, Ordering::SeqCst);
+    }
+
     /// Returns whether `key` was synced within `max_age`, individually or by a listing of its
     /// directory.
     pub(crate) fn synced_within(&self, mount: MountId, key: &str, max_age: Duration) -> bool {

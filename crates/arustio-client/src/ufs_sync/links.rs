@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::meta::query::MAX_PAGE;
+use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::meta::{Consistency, FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, LogIndex};
 use futures::StreamExt as _;
@@ -85,11 +86,17 @@ impl LinkChecks {
     /// Counts a lookup of `path`, which lets the next batch of symbolic link checks in its
     /// directory include more files.
     pub(crate) fn count_lookup(&self, path: &FsPath) {
+        self.add_credits(path, CREDITS_PER_LOOKUP);
+    }
+
+    /// Lets the next batch of symbolic link checks in the directory of `path` include `count` more
+    /// files.
+    pub(super) fn add_credits(&self, path: &FsPath, count: usize) {
         let directory = path
             .parent()
             .and_then(|dir| self.0.lock().get(&dir).cloned());
         if let Some(directory) = directory {
-            let earn = |credits: usize| Some((credits + CREDITS_PER_LOOKUP).min(MAX_BATCH));
+            let earn = |credits: usize| Some(credits.saturating_add(count).min(MAX_BATCH));
             let credits = &directory.credits;
             // The closure never returns `None`, so this cannot fail.
             let _ = credits.fetch_update(Ordering::Relaxed, Ordering::Relaxed, earn);
@@ -133,6 +140,15 @@ impl UfsSync {
             ended: watch::Sender::new(()),
         };
         batch.add(path);
+        if let Some(mount) = status.mount
+            && self.mounts.mounted(mount).await?.is_reader()
+        {
+            drop(choosing);
+            // The server sees only the lookups that miss, so it gets the credits of the others.
+            let credits = directory.credits.swap(0, Ordering::Relaxed);
+            let scope = RefreshScope::Link(u32::try_from(credits).unwrap_or(u32::MAX));
+            return self.delegate(mount, path, scope).await.map(drop);
+        }
         let following = self.choose_following(&parent, path, &mut batch).await;
         drop(choosing);
         self.check_links(&parent, &status, following).await

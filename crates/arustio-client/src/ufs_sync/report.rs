@@ -1,8 +1,10 @@
 //! Reports the keys of a store that are not valid paths, with the reason for each (U3).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::meta::QueryResponse;
+use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::{ErrorKind, FsPath};
 use arustio_ufs::key::{KeyFault, classify_key};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
@@ -33,9 +35,30 @@ impl UfsSync {
                 FsError::on(ErrorKind::InvalidArgument, &path, message)
             })?;
             let mounted = self.mounts.mounted(mount).await?;
+            if mounted.is_reader() {
+                let finding = self.count_unusable_keys(&mounted, &path).await?;
+                return Ok(futures::stream::iter(finding.map(Ok)).boxed());
+            }
             findings(mounted, path)
         };
         futures::stream::once(start).try_flatten().boxed()
+    }
+
+    /// Has a server list the store under `path`, and returns one finding for all unusable keys. They
+    /// belong to no file, so a reader may not see their names.
+    async fn count_unusable_keys(
+        &self,
+        mounted: &OpenedMount,
+        path: &FsPath,
+    ) -> Result<Option<SyncFinding>> {
+        let scope = RefreshScope::Tree(Duration::ZERO);
+        let count = self.delegate(mounted.id(), path, scope).await?.unusable;
+        let key = format!("{}...", mounted.directory_key(path)?);
+        let reason = format!(
+            "{count} of the keys under this prefix cannot be used as paths; listing them requires \
+             write access"
+        );
+        Ok((count > 0).then_some(SyncFinding { key, reason }))
     }
 }
 

@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use arustio_types::meta::command::Proof;
+use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::meta::sync::SyncTarget;
 use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::future::BoxFuture;
@@ -68,32 +69,51 @@ impl UfsSync {
     /// includes a proof that the directory is synced. A metadata command that depends on the
     /// directory's contents must carry this proof (guarantee L3).
     pub(crate) async fn prove_dir(&self, dir: &FsPath, depth: SyncDepth) -> Result<LoadResult> {
-        if depth == SyncDepth::Tree {
-            return self.load_tree(dir).await;
-        }
         let target_dir = self.resolve_dir(dir).await?;
-        self.load_dir(target_dir, depth == SyncDepth::FirstEntry)
+        self.mounts.mounted_for_write(target_dir.mount).await?;
+        let lock = self.force_acquire_lock(&target_dir).await?;
+        if depth == SyncDepth::Tree {
+            return self.load_tree_locked(target_dir, lock).await;
+        }
+        self.load_dir_locked(target_dir, lock, depth == SyncDepth::FirstEntry)
             .await
     }
 
     /// Syncs the direct entries of the directory at `path`.
     pub(crate) async fn sync_dir(&self, path: &FsPath) -> Result<SyncSummary> {
         let target_dir = self.resolve_dir(path).await?;
-        Ok(self.load_dir(target_dir, false).await?.summary)
+        let scope = RefreshScope::Directory(Duration::ZERO);
+        if let Some(summary) = self.delegate_listing(&target_dir, scope).await? {
+            return Ok(summary);
+        }
+        let lock = self.force_acquire_lock(&target_dir).await?;
+        Ok(self.load_dir_locked(target_dir, lock, false).await?.summary)
     }
 
-    /// Syncs the directory `root` and everything under it with the store. The result has a proof
-    /// for `root`, with which a command can show that the whole tree is synced.
-    pub(crate) async fn load_tree(&self, root: &FsPath) -> Result<LoadResult> {
-        let mut target_dir = self.resolve_dir(root).await?;
+    /// Syncs the directory `root` and everything under it with the store.
+    pub(crate) async fn load_tree(&self, root: &FsPath) -> Result<SyncSummary> {
+        let target_dir = self.resolve_dir(root).await?;
+        let scope = RefreshScope::Tree(Duration::ZERO);
+        if let Some(summary) = self.delegate_listing(&target_dir, scope).await? {
+            return Ok(summary);
+        }
         let lock = self.force_acquire_lock(&target_dir).await?;
+        Ok(self.load_tree_locked(target_dir, lock).await?.summary)
+    }
+
+    /// Syncs the tree under `target_dir`, and releases its sync lock. The result has a proof with
+    /// which a command can show that the whole tree is synced.
+    pub(super) async fn load_tree_locked(
+        &self,
+        mut target_dir: SyncDir,
+        lock: SyncLock,
+    ) -> Result<LoadResult> {
         target_dir.seen = lock.seen;
-        let (seen, mount) = (target_dir.seen, target_dir.mount);
+        let (path, seen, mount) = (target_dir.path.clone(), target_dir.seen, target_dir.mount);
         let walked = self.walk_tree(target_dir).await;
         let coverage = walked.as_ref().map(WalkResult::coverage);
         lock.release_with(coverage.unwrap_or_default()).await;
         let walked = walked?;
-        let path = root.clone();
         let proof = walked.complete.then_some(Proof { path, seen });
         Ok(LoadResult {
             summary: walked.summary,
@@ -258,14 +278,14 @@ impl UfsSync {
         })
     }
 
-    /// Refreshes one directory from the store, while holding the lock that keeps other clients from
-    /// doing the same. With `stop_at_first_entry`, stops after the first page that has an entry.
-    async fn load_dir(
+    /// Refreshes one directory from the store, and releases its sync lock. With
+    /// `stop_at_first_entry`, stops after the first page that has an entry.
+    pub(super) async fn load_dir_locked(
         &self,
         mut target_dir: SyncDir,
+        lock: SyncLock,
         stop_at_first_entry: bool,
     ) -> Result<LoadResult> {
-        let lock = self.force_acquire_lock(&target_dir).await?;
         target_dir.seen = lock.seen;
         let walked = self.walk_dir(target_dir, stop_at_first_entry).await;
         let complete = matches!(&walked, Ok(loaded) if loaded.proof.is_some());

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::env::{CommandOutput, TestEnv, can_mount, signal};
 
 /// A FUSE mount point and the process that serves it.
-struct FuseMount {
+pub(crate) struct FuseMount {
     dir: PathBuf,
     process: Child,
     /// The line that the mount process printed when it became ready.
@@ -39,10 +39,21 @@ impl TestEnv {
     }
 
     async fn fuse_with(&self, name: &str, options: &[&str]) -> FuseMount {
+        self.fuse_as(None, name, options).await
+    }
+
+    /// Mounts as the user with `token`, or as an administrator.
+    pub(crate) async fn fuse_as(
+        &self,
+        token: Option<&str>,
+        name: &str,
+        options: &[&str],
+    ) -> FuseMount {
         let dir = self.path(name);
         std::fs::create_dir_all(&dir).unwrap();
         // Start with a low soft limit on descriptors, like a login shell. The mount must raise it.
         let mut command = Command::new("bash");
+        command.envs(token.map(|token| ("ARUSTIO_TOKEN", token)));
         command.args(["-c", "ulimit -Sn 128; exec \"$0\" \"$@\""]);
         command.arg(env!("CARGO_BIN_EXE_arustio-under-test"));
         command
@@ -78,7 +89,7 @@ impl FuseMount {
     }
 
     /// Runs a shell script in the mount point and waits for it to exit.
-    async fn run(&self, script: &str) -> CommandOutput {
+    pub(crate) async fn run(&self, script: &str) -> CommandOutput {
         let output = timeout(HANG_TIMEOUT, self.script(script).output()).await;
         CommandOutput::from_output(
             output
@@ -89,7 +100,7 @@ impl FuseMount {
 
     /// Runs a shell script, asserts that it succeeds, and returns its stdout without trailing
     /// whitespace.
-    async fn stdout_of(&self, script: &str) -> String {
+    pub(crate) async fn stdout_of(&self, script: &str) -> String {
         self.run(script).await.ok().trim_end().to_owned()
     }
 }

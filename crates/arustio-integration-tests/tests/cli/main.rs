@@ -18,6 +18,7 @@ mod kills;
 mod members;
 mod mirror;
 mod nodes;
+mod reader;
 mod restarts;
 mod trees;
 mod untrusted_peers;

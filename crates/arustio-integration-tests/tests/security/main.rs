@@ -10,5 +10,7 @@ mod audit;
 mod blocks;
 mod grants;
 mod oidc;
+mod readers;
 mod tls;
 mod users;
+mod writers;

@@ -166,6 +166,19 @@ pub(crate) fn has_effect(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read<bo
     Ok(first_id(txn, Family::Effects, &prefix)?.is_some())
 }
 
+/// Returns the first effect that is pending on exactly this object key, and the first on each tree
+/// that contains it.
+pub(crate) fn effects_on_key(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read<Vec<EffectId>> {
+    let key = key.as_str();
+    let slashes = key.match_indices('/');
+    let trees = slashes.map(|(slash, _)| key::tree_ops_on_prefix(mount, &key[..=slash]));
+    let mut effects = Vec::new();
+    for prefix in trees.chain([key::pending_ops_on_key(mount, key)]) {
+        effects.extend(first_id(txn, Family::Effects, &prefix)?.map(EffectId::new));
+    }
+    Ok(effects)
+}
+
 /// Returns `true` if an unfinished write or store operation may cover an entry of `dir`: one is
 /// pending under the directory, or the directory is part of a tree that is being deleted or moved.
 pub(crate) fn affects_dir(txn: &Txn<'_>, mount_ctx: &MountContext, dir: &FsPath) -> Read<bool> {

@@ -12,6 +12,7 @@ use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::query::{Absent, DetachedFile, MAX_PAGE, Query, QueryResponse, UsagePart};
 use arustio_types::meta::setting::PathConf;
+use arustio_types::meta::store_access::StoreAccessMode;
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source, UfsKey};
 
 use super::caller::{Caller, admins_only};
@@ -205,9 +206,9 @@ fn status_response(view: &QueryView<'_>, resolved: ResolvedPath) -> Read<QueryRe
         dir: resolved.parent,
         names_ttl: conf.names_ttl.unwrap_or_default(),
         append_delay: conf.append_delay.unwrap_or_default(),
-        read_only: resolved
-            .mount_ctx
-            .is_some_and(|mount_ctx| mount_ctx.entry.spec.readonly),
+        read_only: resolved.mount_ctx.is_some_and(|mount_ctx| {
+            mount_ctx.entry.spec.readonly || !view.caller.can_write(mount_ctx.id())
+        }),
     });
     Ok(QueryResponse::Status(status))
 }
@@ -223,6 +224,7 @@ fn open_mount(view: &QueryView<'_>, mount: MountId) -> Read<QueryResponse> {
         Some(entry) if view.caller.can_see(mount) => QueryResponse::OpenedMount {
             entry,
             secrets: SecretOptions::default(),
+            mode: StoreAccessMode::default(),
         },
         entry => {
             let message = format!("mount {mount} no longer exists; look up the path again");

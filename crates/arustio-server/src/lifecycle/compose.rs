@@ -12,6 +12,8 @@ use arustio_client::ClientConfig;
 use arustio_client::internal::credentials::Credentials;
 use arustio_types::SystemClock;
 use arustio_types::token::CaFingerprint;
+use arustio_ufs::registry::Environment;
+use arustio_ufs::uri::UfsUri;
 use tokio::net::TcpListener;
 
 use crate::auth::audit::Audit;
@@ -32,14 +34,25 @@ use crate::metadata::engines::Engine;
 use crate::metadata::garbage_collection;
 use crate::metadata::node::start::MetadataNodeStarter;
 use crate::metadata::node::{is_leader, metadata_servers, wait_for_leader};
+use crate::metadata::reader_refresh::ReaderRefresher;
 use crate::metadata::recovery;
+use crate::metadata::store_issuers::StoreIssuers;
 use crate::metrics::Metrics;
 use crate::net::http::{self, HttpState, Readiness};
 use crate::net::listen::{Addresses, listen, local_address, ready_line};
 use crate::net::services::admin::StateScanner;
 use crate::net::services::admission::Admission;
 use crate::net::services::forward::Forwarder;
+use crate::net::services::store_access::StoreAccessHandler;
 use crate::net::services::{self, Services, admin, block_token, metadata, node, raft, users};
+
+/// What the server needs to access stores on behalf of users.
+struct OwnStoreAccess {
+    /// The credentials with which its own client connects to it.
+    credentials: Credentials,
+    /// The stores that it may access with its own identity.
+    allowed: Vec<UfsUri>,
+}
 
 impl Server {
     /// Starts a server and waits until it accepts requests.
@@ -156,7 +169,11 @@ impl Server {
             let tasks = &server.audit_writer;
             tasks.spawn("audit", writer.run(tasks.stop_token()));
         }
-        server.serve(grpc, http, frames);
+        let own_stores = OwnStoreAccess {
+            credentials: server.own_credentials()?,
+            allowed: server.settings.recovery.parsed_stores()?,
+        };
+        server.serve(grpc, http, frames, own_stores);
         if let Some(starter) = starter {
             let stop = server.startup.stop_token();
             server.startup.spawn("metadata", starter.run(stop));
@@ -184,8 +201,14 @@ impl Server {
         Ok(())
     }
 
-    fn serve(&self, grpc: TcpListener, http: TcpListener, frames: Option<Listeners>) {
-        let services = self.services();
+    fn serve(
+        &self,
+        grpc: TcpListener,
+        http: TcpListener,
+        frames: Option<Listeners>,
+        own_stores: OwnStoreAccess,
+    ) {
+        let services = self.services(own_stores);
         let stop = self.serving.stop_token();
         let config = self.settings.grpc.clone();
         let task = services::serve(grpc, config, services, self.tls.clone(), stop);
@@ -223,7 +246,7 @@ impl Server {
         );
     }
 
-    fn services(&self) -> Option<Services> {
+    fn services(&self, own_stores: OwnStoreAccess) -> Option<Services> {
         let part = self.metadata.as_ref()?;
         let settings = &self.settings.metadata;
         let (deferred, metrics) = (&part.deferred, &self.metrics);
@@ -271,6 +294,24 @@ impl Server {
                 audit: self.audit.clone(),
                 node: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
+                metrics: metrics.clone(),
+                stop: self.serving.stop_token(),
+            },
+            store_access: StoreAccessHandler {
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                issuers: Arc::new(StoreIssuers::new(
+                    own_stores.allowed.clone(),
+                    process_environment(),
+                    self.serving.clone(),
+                )),
+                refresher: ReaderRefresher::start(
+                    self.own_address(),
+                    own_stores.credentials,
+                    own_stores.allowed,
+                    self.jobs.clone(),
+                ),
+                audit: self.audit.clone(),
                 metrics: metrics.clone(),
                 stop: self.serving.stop_token(),
             },
@@ -382,6 +423,13 @@ impl Server {
         let credentials = Credentials::new(&ClientConfig::new().token(token.reveal()));
         credentials.map_err(ServerError::start("use the local token"))
     }
+}
+
+/// Returns this process's environment variables, which define its identity at stores.
+fn process_environment() -> Environment {
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    Environment::from_vars(variables)
 }
 
 /// Generates the local token and writes its files. Returns `None` if the server is insecure.

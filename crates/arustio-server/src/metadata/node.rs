@@ -17,6 +17,7 @@ use arustio_meta::store::RaftRole;
 use arustio_meta::sync_table::SyncTable;
 use arustio_meta::{Consensus, MetadataStore as _};
 use arustio_types::NodeId;
+use arustio_ufs::uri::UfsUri;
 
 use crate::auth::seal::Sealer;
 use crate::lifecycle::deferred::Deferred;
@@ -40,6 +41,8 @@ pub(crate) struct MetadataNode {
     pub(crate) monotonic: SystemMonotonic,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) transport: GrpcTransport,
+    /// The stores that this server may access with its own identity: `recovery.stores`.
+    pub(crate) recovery_stores: Vec<UfsUri>,
 }
 
 pub(crate) fn is_leader(node: &MetadataNode) -> bool {

@@ -15,6 +15,7 @@ pub(crate) mod node;
 pub(crate) mod raft;
 pub(crate) mod receive_limits;
 mod rpc_table;
+pub(crate) mod store_access;
 pub(crate) mod users;
 
 use std::future::Future;
@@ -31,6 +32,7 @@ use arustio_proto::admin::v1::admin_server::AdminServer;
 use arustio_proto::convert::{MAX_COMMAND_BYTES, MAX_OUTCOME_BYTES};
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1::metadata_service_server::MetadataServiceServer;
+use arustio_proto::meta::v1::store_access_service_server::StoreAccessServiceServer;
 use arustio_proto::node::v1::block_token_service_server::BlockTokenServiceServer;
 use arustio_proto::node::v1::node_service_server::NodeServiceServer;
 use arustio_proto::raft::v1::raft_service_server::RaftServiceServer;
@@ -74,6 +76,7 @@ pub(crate) struct Services {
     pub(crate) admission: Arc<Admission>,
     pub(crate) users: users::UserHandler,
     pub(crate) metadata: metadata::MetadataHandler,
+    pub(crate) store_access: store_access::StoreAccessHandler,
     pub(crate) node: node::NodeHandler,
     pub(crate) block_tokens: block_token::BlockTokenHandler,
     pub(crate) admin: admin::AdminHandler,
@@ -89,6 +92,7 @@ impl Services {
             .max_decoding_message_size(MAX_RAFT_MESSAGE_SIZE + MESSAGE_OVERHEAD);
         Routes::new(metadata)
             .add_service(UserServiceServer::new(self.users))
+            .add_service(StoreAccessServiceServer::new(self.store_access))
             .add_service(NodeServiceServer::new(self.node))
             .add_service(AdminServer::new(self.admin))
             .add_service(

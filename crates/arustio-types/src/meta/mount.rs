@@ -80,8 +80,9 @@ impl MountSpec {
     ///
     /// After a change to any other option, the same key could refer to different data. For example,
     /// `profile` is not in this list, because a profile also selects a region.
-    pub const ACCESS_ONLY_OPTIONS: [&str; 9] = [
+    pub const ACCESS_ONLY_OPTIONS: [&str; 13] = [
         "allow_http",
+        "anonymous",
         "conditional_put",
         "path_style",
         "probe",
@@ -89,6 +90,9 @@ impl MountSpec {
         "role_arn",
         "sse",
         "sse_kms_key_id",
+        "sts",
+        "sts_endpoint",
+        "sts_role_arn",
         "web_identity_token_file",
     ];
 

@@ -13,6 +13,7 @@ use crate::meta::intent::Intent;
 use crate::meta::mount::MountEntry;
 use crate::meta::setting::{Origin, PathConf, SyncInterval};
 use crate::meta::status::FileStatus;
+use crate::meta::store_access::StoreAccessMode;
 use crate::path::FsPath;
 
 /// The maximum number of items per page, for all queries except directory listings.
@@ -129,6 +130,8 @@ pub enum QueryResponse {
         /// The mount's secrets in plaintext. If empty, the client uses the cloud's credential
         /// provider chain.
         secrets: SecretOptions,
+        /// How the caller accesses the store. `secrets` is empty unless this is `Direct`.
+        mode: StoreAccessMode,
     },
     /// The settings of a path.
     Conf {

@@ -151,7 +151,7 @@ pub struct Freshness {
     pub names_ttl: Duration,
     /// How long a FUSE mount may buffer appended data after `close` (`append.delay`).
     pub append_delay: Duration,
-    /// Whether the path is in a read-only mount.
+    /// Whether the path is in a mount that is read-only, or that the caller may only read.
     pub read_only: bool,
 }
 

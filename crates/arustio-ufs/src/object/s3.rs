@@ -13,13 +13,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, UfsKey};
+use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, try_unfold};
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Method};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::client::HttpResponse;
 use object_store::{BackoffConfig, RetryConfig};
 
 use super::fault::{BucketRoute, Fault, PreconditionFailure, RequestContext};
@@ -38,6 +39,7 @@ use crate::capability::{Capabilities, IdentityKind, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
+use crate::read_signer::ReadSigner;
 use crate::ufs::{
     ConditionCheck, DeleteRequest, Deleted, EntryKind, ListPage, ObjectEntry, Payload, ReadBody,
     UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
@@ -104,6 +106,8 @@ pub(super) struct Shared {
     pub(super) header_cache: HeaderCache,
     pub(super) description: UfsDescription,
     route: Arc<BucketRoute>,
+    /// The source of presigned URLs, and the mount's key prefix, if reads need them.
+    read_signer: Option<(ReadSigner, String)>,
 }
 
 impl S3Ufs {
@@ -133,7 +137,9 @@ impl S3Ufs {
         } else {
             UnsupportedFeatures::write_preconditions()
         };
+        let read_signer = request.read_signer.clone().filter(|_| !settings.anonymous);
         let shared = Shared {
+            read_signer: read_signer.map(|signer| (signer, request.uri.key_prefix())),
             client: BucketClient::new(http, keyring, &settings),
             base_capabilities: capabilities,
             unsupported,
@@ -411,6 +417,51 @@ impl Shared {
         .await
     }
 
+    /// Sends the `GET` of a read, with a presigned URL if this client has no credentials.
+    ///
+    /// Only the store's clock determines when a URL expires, so a rejected URL is renewed once.
+    async fn send_read(
+        &self,
+        key: &UfsKey,
+        request: S3Request<'_>,
+        options: &UfsReadOptions,
+        context: &RequestContext,
+    ) -> Result<HttpResponse> {
+        let to_error = |fault| context.clone().into_error(fault);
+        let Some(((signer, prefix), version)) =
+            self.read_signer.as_ref().zip(options.required.as_ref())
+        else {
+            let response = with_timeout(READ_DEADLINE, self.client.send(request)).await;
+            return response.map_err(to_error);
+        };
+        let source = Source {
+            key: UfsKey::new(key.as_str().strip_prefix(prefix).unwrap_or_default()),
+            version: version.clone(),
+        };
+        let mut rejected = None;
+        loop {
+            let is_retry = rejected.is_some();
+            let signed = signer.sign(source.clone(), rejected).await;
+            let signed = signed.map_err(|rejection| UfsError::NotAuthorized {
+                at: self.location(key),
+                kind: rejection.kind,
+                what: rejection.message,
+            })?;
+            let sent = self.client.send_presigned(request.clone(), &signed.url);
+            let response = with_timeout(READ_DEADLINE, sent).await.map_err(to_error);
+            let may_have_expired = |error: &UfsError| {
+                matches!(
+                    error.kind(),
+                    ErrorKind::PermissionDenied | ErrorKind::Unauthenticated
+                )
+            };
+            if is_retry || !response.as_ref().is_err_and(may_have_expired) {
+                return response;
+            }
+            rejected = Some(signed);
+        }
+    }
+
     /// Starts reading an object or a range of it, and also returns the response headers.
     pub(super) async fn read(
         &self,
@@ -432,8 +483,7 @@ impl Shared {
             headers: etag.into_iter().chain(range).collect(),
             ..S3Request::default()
         };
-        let response = with_timeout(READ_DEADLINE, self.client.send(request)).await;
-        let response = response.map_err(|fault| context.clone().into_error(fault))?;
+        let response = self.send_read(key, request, options, &context).await?;
         let (parts, body) = response.into_parts();
         let entry = self.entry_from_headers(key, &parts.headers)?;
         let range = resolve_range(self.location(key), options.range.clone(), entry.size)?;

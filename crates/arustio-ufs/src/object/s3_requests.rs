@@ -8,12 +8,14 @@
 //! the request would target a different object. Requests for such keys are rejected here, but the
 //! keys still appear in listings (U3).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::UfsKey;
-use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http::header::HOST;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use object_store::PutPayload;
-use object_store::aws::AwsAuthorizer;
+use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{HttpClient, HttpRequest, HttpRequestBody, HttpResponse};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -45,6 +47,7 @@ pub(super) struct BucketClient {
     bucket: String,
     bucket_url: String,
     region: String,
+    anonymous: bool,
     request_payer: bool,
     encryption: HeaderMap,
 }
@@ -80,6 +83,7 @@ impl BucketClient {
             bucket: settings.bucket.clone(),
             bucket_url: settings.bucket_url(),
             region: settings.region.clone(),
+            anonymous: settings.anonymous,
             request_payer: settings.request_payer,
             encryption: settings.encryption_headers(),
         }
@@ -91,6 +95,28 @@ impl BucketClient {
         let mut request = self.build(s3_request)?;
         self.sign(&mut request, digest.as_ref().map(AsRef::as_ref))
             .await?;
+        let sent = self.http.execute(request).await;
+        sent.map_err(|error| Fault::from_error(&error))
+    }
+
+    /// Sends a request with the path and query of the presigned URL `url`.
+    ///
+    /// The request goes to this client's endpoint, which `ufs.endpoint_map` may have replaced. The
+    /// signature covers the host, so the `Host` header names the one in `url`.
+    pub(super) async fn send_presigned(
+        &self,
+        s3_request: S3Request<'_>,
+        url: &str,
+    ) -> Result<HttpResponse, Fault> {
+        let invalid = || Fault::NoCredentials("the presigned URL is malformed".to_owned());
+        let mut request = self.build(s3_request)?;
+        let signed = url.parse::<Uri>().map_err(|_| invalid())?.into_parts();
+        let host = signed.authority.ok_or_else(invalid)?;
+        let host = HeaderValue::from_str(host.as_str()).map_err(|_| invalid())?;
+        request.headers_mut().insert(HOST, host);
+        let mut target = request.uri().clone().into_parts();
+        target.path_and_query = signed.path_and_query;
+        *request.uri_mut() = Uri::from_parts(target).map_err(|_| invalid())?;
         let sent = self.http.execute(request).await;
         sent.map_err(|error| Fault::from_error(&error))
     }
@@ -134,20 +160,33 @@ impl BucketClient {
         Ok(request)
     }
 
-    async fn sign(&self, request: &mut HttpRequest, body: Option<&[u8]>) -> Result<(), Fault> {
+    /// Returns the current credentials, after checking that they can be used in a header.
+    pub(super) async fn credentials(&self) -> Result<Arc<AwsCredential>, Fault> {
         let credential = self.credential_chain.credentials().await?;
         // The signer panics if a key ID or token is not a valid header value.
-        let mut sent = credential.token.iter().chain([&credential.key_id]);
-        if sent.any(|text| {
-            !text
-                .bytes()
+        let is_printable = |text: &String| {
+            text.bytes()
                 .all(|byte| byte.is_ascii_graphic() || byte == b' ')
-        }) {
+        };
+        if !credential
+            .token
+            .iter()
+            .chain([&credential.key_id])
+            .all(is_printable)
+        {
             return Err(Fault::NoCredentials(
                 "the access key ID or the session token contains a line break or another character \
                  that is not printable ASCII".to_owned(),
             ));
         }
+        Ok(credential)
+    }
+
+    async fn sign(&self, request: &mut HttpRequest, body: Option<&[u8]>) -> Result<(), Fault> {
+        if self.anonymous {
+            return Ok(());
+        }
+        let credential = self.credentials().await?;
         let authorizer = AwsAuthorizer::new(&credential, "s3", &self.region)
             .with_sign_payload(body.is_some())
             .with_request_payer(self.request_payer);
@@ -156,7 +195,11 @@ impl BucketClient {
             .map_err(|error| Fault::InvalidResponse(format!("failed to sign the request: {error}")))
     }
 
-    fn url(&self, key: Option<&UfsKey>, query: &[(&str, &str)]) -> Result<String, Fault> {
+    pub(super) fn url(
+        &self,
+        key: Option<&UfsKey>,
+        query: &[(&str, &str)],
+    ) -> Result<String, Fault> {
         let mut url = self.bucket_url.clone();
         if let Some(key) = key {
             if key

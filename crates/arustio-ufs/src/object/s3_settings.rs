@@ -25,6 +25,8 @@ pub(super) struct S3Settings {
     pub(super) is_third_party: bool,
     pub(super) path_style: bool,
     pub(super) allow_http: bool,
+    /// Whether requests are sent without a signature.
+    pub(super) anonymous: bool,
     pub(super) request_payer: bool,
     pub(super) conditional_put: bool,
     pub(super) sse: Option<String>,
@@ -75,6 +77,7 @@ impl S3Settings {
                 .flag("path_style")?
                 .unwrap_or(is_third_party || bucket.contains('.')),
             allow_http: options.flag("allow_http")?.unwrap_or(true),
+            anonymous: options.flag("anonymous")?.unwrap_or(false),
             request_payer: options.flag("request_payer")?.unwrap_or(false),
             conditional_put: conditional_put(options)?,
             sse: options.get("sse").map(str::to_owned),

@@ -7,6 +7,7 @@ use std::ffi::OsStr;
 use arustio_client::FsError;
 use arustio_client::admin::{Admin, IssuedToken, NewUser, UserSummary};
 use arustio_types::access::Access;
+use arustio_types::meta::store_access::WriteAccess;
 use arustio_types::meta::users::{Grant, Grantee};
 use arustio_types::unit::format_duration;
 use arustio_types::{ErrorKind, FsPath, SystemClock, WallClock as _};
@@ -92,11 +93,7 @@ pub(super) async fn grant(admin: &Admin, out: &mut Output, args: GrantArgs) -> R
             "A reader never gets the store's credentials. With --fill it also fills the cache, and \
              so determines what other users read from this mount: grant it to trusted jobs only."
         }
-        Access::Write => {
-            "A writer gets temporary credentials for this mount's prefix if the store has STS. \
-             Otherwise it gets the mount's own credentials, and keeps them after the grant is \
-             revoked."
-        }
+        Access::Write => &describe_write_access(admin.write_access(&path).await),
     };
     if out.is_json() {
         let mut object = access_json(&grantee, &path, access);
@@ -105,6 +102,31 @@ pub(super) async fn grant(admin: &Admin, out: &mut Output, args: GrantArgs) -> R
     }
     out.line(&printable(&format!("granted {grantee} {access} on {path}")))?;
     out.line(consequences)
+}
+
+/// Returns what a write grant gives on the mount's store. The grant exists even if that is unknown.
+fn describe_write_access(access: Result<WriteAccess, FsError>) -> String {
+    match access {
+        Ok(WriteAccess::Temporary) => {
+            "A writer gets temporary credentials that are limited to this mount's prefix. They \
+             expire at most 15 minutes after the grant is revoked."
+                .to_owned()
+        }
+        Ok(WriteAccess::MountCredentials) => {
+            "This mount does not use STS, so a writer gets the mount's own credentials, and keeps \
+             them after the grant is revoked. On Amazon S3, set the mount option sts_role_arn to \
+             issue temporary ones."
+                .to_owned()
+        }
+        Ok(WriteAccess::OwnCredentials) => {
+            "This mount has no credentials, so a writer needs its own access to the store."
+                .to_owned()
+        }
+        Err(error) => format!(
+            "Warning: a writer may be unable to get credentials for this mount: {}",
+            printable(error.message())
+        ),
+    }
 }
 
 /// Runs `arustio admin revoke`.

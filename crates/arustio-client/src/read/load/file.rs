@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::{BlockKey, ErrorKind};
+use arustio_ufs::UfsReadOptions;
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 
@@ -314,7 +315,18 @@ impl Loader<'_> {
         let content = &self.fetcher.content;
         Counters::add(&self.fetcher.counters.ufs_requests, 1);
         let source = content.source();
-        let found = content.mounted.ufs.head(&source.key).await;
+        let ufs = &content.mounted.ufs;
+        let found = if content.mounted.is_reader() {
+            // A presigned URL allows only `GET`.
+            let options = UfsReadOptions {
+                range: (content.length() > 0).then_some(0..1),
+                required: Some(source.version.clone()),
+            };
+            let read = ufs.read(&source.key, options).await;
+            read.map(|read| Some(read.entry))
+        } else {
+            ufs.head(&source.key).await
+        };
         let found = found.map_err(|error| self.fetcher.map_store_error(error))?;
         match found {
             Some(entry) if entry.version == source.version => Ok(()),

@@ -218,6 +218,7 @@ impl MetadataNodeStarter {
             monotonic: SystemMonotonic::new(),
             liveness,
             transport,
+            recovery_stores: self.settings.recovery.parsed_stores()?,
         })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! In addition to calling the metadata store, it does three things:
 //! - It encrypts a mount's plaintext credential before proposing the command, and decrypts it for
-//!   clients that open the mount (C1).
+//!   administrators who open the mount (C1).
 //! - It grants sync locks (L4) and adds the age of the cached metadata to responses (R3).
 //! - It filters the cluster view down to live block nodes.
 //!
@@ -22,7 +22,7 @@ use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::meta::v1::metadata_service_server::MetadataService;
-use arustio_types::access::{Access, Authority};
+use arustio_types::access::Authority;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::credential::{Credential, SecretOptions};
@@ -275,6 +275,9 @@ impl MetadataNode {
                 return Ok((denial, LogIndex::default()));
             }
         }
+        if let Some(rejection) = self.check_read_grant(&command)? {
+            return Ok((Outcome::Rejected(rejection), LogIndex::default()));
+        }
         let command = self.prepare_command(command)?;
         if let Command::RegisterNode {
             instance, address, ..
@@ -382,30 +385,6 @@ impl MetadataNode {
             }
             other => other,
         })
-    }
-
-    /// Adds the mount's secrets if the caller can write to it.
-    fn open_mount(
-        &self,
-        principal: &Principal,
-        entry: MountEntry,
-    ) -> Result<QueryResponse, Failure> {
-        let permissions = self.store.with_state(|state| state.permissions(principal));
-        if !permissions
-            .map_err(failure)?
-            .allows(entry.id, Access::Write)
-        {
-            let secrets = SecretOptions::default();
-            return Ok(QueryResponse::OpenedMount { entry, secrets });
-        }
-        let secrets = match self.credential(&entry)? {
-            Credential::Sealed(sealed) => {
-                let unsealed = self.sealer.unseal(&entry.spec.path, &sealed);
-                unsealed.map_err(|error| Failure::of(&error).on(&entry.spec.path))?
-            }
-            Credential::Provider | Credential::Clear(_) => Default::default(),
-        };
-        Ok(QueryResponse::OpenedMount { entry, secrets })
     }
 
     /// Replaces each mount's credential with a marker that only reveals whether one is set.

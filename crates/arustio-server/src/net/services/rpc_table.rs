@@ -65,6 +65,11 @@ const RPCS: &[Rpc] = &[
     rpc("meta.v1.MetadataService/EndSync", Callers::Users),
     rpc("meta.v1.MetadataService/TellUsed", Callers::Users),
 
+    rpc("meta.v1.StoreAccessService/SignReads", Callers::Users),
+    rpc("meta.v1.StoreAccessService/Refresh", Callers::Users),
+    rpc("meta.v1.StoreAccessService/IssueCredential", Callers::Users),
+    rpc("meta.v1.StoreAccessService/DescribeWriteAccess", Callers::Admins),
+
     rpc("node.v1.NodeService/Heartbeat", Callers::BlockNodes),
     rpc("node.v1.BlockTokenService/IssueBlockToken", Callers::Users),
 

@@ -1,0 +1,122 @@
+//! The gRPC client of the store access service: presigned URLs, refreshes and credentials.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_proto::convert::ConvertError;
+use arustio_proto::convert::store_access::{decode_refresh_result, encode_objects};
+use arustio_proto::meta::v1 as wire;
+use arustio_proto::meta::v1::store_access_service_client::StoreAccessServiceClient;
+use arustio_types::meta::Rejection;
+use arustio_types::meta::store_access::{
+    IssuedCredential, PresignedRead, RefreshReport, RefreshRequest,
+};
+use arustio_types::{ErrorKind, MountId, Source};
+
+use super::leader_router::{CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request};
+use super::request_batcher::RequestBatcher;
+use super::request_error::RequestFailure;
+use crate::error::{FsError, Result};
+
+/// The maximum number of signing requests in flight. With two, the client uses one response while
+/// the server works on the next.
+const MAX_SIGN_BATCHES_IN_FLIGHT: usize = 2;
+
+type SignResult = Result<PresignedRead, Rejection>;
+
+/// Sends the requests of users who have no credential for a store. Concurrent requests for
+/// presigned URLs share one RPC.
+#[derive(Debug)]
+pub(super) struct StoreAccessClient {
+    router: Arc<LeaderRouter>,
+    request_timeout: Duration,
+    signatures: RequestBatcher<(MountId, Source), SignResult>,
+}
+
+impl StoreAccessClient {
+    pub(super) fn new(router: &Arc<LeaderRouter>, request_timeout: Duration) -> Self {
+        let batch_router = Arc::clone(router);
+        Self {
+            router: Arc::clone(router),
+            request_timeout,
+            signatures: RequestBatcher::new(MAX_SIGN_BATCHES_IN_FLIGHT, move |objects| {
+                Box::pin(sign_batch(
+                    Arc::clone(&batch_router),
+                    request_timeout,
+                    objects,
+                ))
+            }),
+        }
+    }
+
+    pub(super) async fn sign_read(&self, mount: MountId, source: Source) -> Result<PresignedRead> {
+        let signed = self.signatures.submit((mount, source)).await?;
+        signed.map_err(FsError::from_rejection)
+    }
+
+    /// Repeats `refresh` until the server reports its result. The server holds each request for a
+    /// while, so this does not spin.
+    pub(super) async fn refresh(&self, refresh: &RefreshRequest) -> Result<RefreshReport> {
+        loop {
+            let call = leader_call(self.request_timeout);
+            let sent = self.router.call(call, |channel, time_left| async move {
+                let message = request(wire::RefreshRequest::from(refresh), time_left);
+                StoreAccessServiceClient::new(channel)
+                    .refresh(message)
+                    .await
+            });
+            let response = sent.await.map_err(RequestFailure::into_query_error)?.value;
+            if let Some(result) = decode_refresh_result(response).map_err(invalid_response)? {
+                return result.map_err(FsError::from_rejection);
+            }
+        }
+    }
+
+    pub(super) async fn issue_credential(
+        &self,
+        mount: MountId,
+        rejected_serial: Option<u64>,
+    ) -> Result<IssuedCredential> {
+        let message = wire::IssueCredentialRequest {
+            mount: mount.get(),
+            rejected_serial,
+        };
+        let call = leader_call(self.request_timeout);
+        let sent = self.router.call(call, |channel, time_left| async move {
+            let mut service = StoreAccessServiceClient::new(channel);
+            service.issue_credential(request(message, time_left)).await
+        });
+        let response = sent.await.map_err(RequestFailure::into_query_error)?.value;
+        let issued: Result<_, Rejection> = response.try_into().map_err(invalid_response)?;
+        issued.map_err(FsError::from_rejection)
+    }
+}
+
+/// Sends one RPC for `objects`. Returns the result for the first, and the results for the others.
+async fn sign_batch(
+    router: Arc<LeaderRouter>,
+    timeout: Duration,
+    objects: Vec<(MountId, Source)>,
+) -> Result<(SignResult, Vec<SignResult>)> {
+    let objects = &objects;
+    let sent = router.call(leader_call(timeout), |channel, time_left| async move {
+        let message = request(encode_objects(objects), time_left);
+        StoreAccessServiceClient::new(channel)
+            .sign_reads(message)
+            .await
+    });
+    let response = sent.await.map_err(RequestFailure::into_query_error)?.value;
+    let mut results = response.results.into_iter();
+    let decode = |result: wire::SignReadResult| result.try_into().map_err(invalid_response);
+    let first = decode(results.next().unwrap_or_default())?;
+    Ok((first, results.map(decode).collect::<Result<_>>()?))
+}
+
+fn leader_call(timeout: Duration) -> CallOptions {
+    CallOptions::new(RouteTarget::Leader, RetryPolicy::Always, timeout)
+}
+
+fn invalid_response(error: ConvertError) -> FsError {
+    let message = format!("cannot decode the store access service's response: {error}");
+    FsError::new(ErrorKind::Internal, message)
+}

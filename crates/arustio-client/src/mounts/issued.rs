@@ -1,0 +1,97 @@
+//! Keeps the credential that a server has issued to a writer up to date (A12).
+//!
+//! The credential is replaced inside the open store, so open files and multipart uploads are not
+//! affected. It is renewed in the background well before it expires, and immediately if the store
+//! rejects it.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use arustio_types::MountId;
+use arustio_types::meta::store_access::IssuedCredential;
+use arustio_ufs::secrets::Secrets;
+use futures::FutureExt as _;
+
+use crate::error::Result;
+use crate::metadata::MetadataClient;
+use crate::tasks::ClientTasks;
+
+/// The delay after a failed renewal. The current credential is valid for minutes longer.
+const RETRY_DELAY: Duration = Duration::from_secs(20);
+/// The minimum delay between renewals, whatever the server responds.
+const MIN_RENEWAL_DELAY: Duration = Duration::from_secs(1);
+
+/// The secrets of an open store. They are renewed until this value is dropped.
+#[derive(Debug)]
+pub(super) struct IssuedSecrets {
+    pub(super) secrets: Secrets,
+    source: Arc<CredentialSource>,
+}
+
+#[derive(Debug)]
+struct CredentialSource {
+    metadata: Arc<dyn MetadataClient>,
+    mount: MountId,
+    /// The serial number of the last credential that was received.
+    serial: AtomicU64,
+}
+
+impl IssuedSecrets {
+    /// Requests a credential for `mount`, and starts the task that renews it.
+    pub(super) async fn start(
+        metadata: &Arc<dyn MetadataClient>,
+        mount: MountId,
+        tasks: &ClientTasks,
+    ) -> Result<Arc<Self>> {
+        let source = Arc::new(CredentialSource {
+            metadata: Arc::clone(metadata),
+            mount,
+            serial: AtomicU64::new(0),
+        });
+        let first = source.fetch(None).await?;
+        let shared_source = Arc::clone(&source);
+        let replace_rejected = move || {
+            let source = Arc::clone(&shared_source);
+            let rejected = source.serial.load(Ordering::Relaxed);
+            async move { Some(source.fetch(Some(rejected)).await.ok()?.secrets) }.boxed()
+        };
+        let issued = Arc::new(Self {
+            secrets: Secrets::refreshable(first.secrets, Box::new(replace_rejected)),
+            source,
+        });
+        tasks.background(renew(Arc::downgrade(&issued), first.renew_after));
+        Ok(issued)
+    }
+}
+
+impl CredentialSource {
+    async fn fetch(&self, rejected_serial: Option<u64>) -> Result<IssuedCredential> {
+        let issued = self.metadata.issue_credential(self.mount, rejected_serial);
+        let issued = issued.await?;
+        self.serial.store(issued.serial, Ordering::Relaxed);
+        Ok(issued)
+    }
+}
+
+async fn renew(issued: Weak<IssuedSecrets>, mut delay: Duration) {
+    loop {
+        tokio::time::sleep(delay.max(MIN_RENEWAL_DELAY)).await;
+        let Some(issued) = issued.upgrade() else {
+            return;
+        };
+        delay = match issued.source.fetch(None).await {
+            Ok(credential) => {
+                issued.secrets.replace(credential.secrets);
+                credential.renew_after
+            }
+            // The grant was revoked or the mount was removed. If the store is used again, its
+            // rejection of the old credential causes another request.
+            Err(error) if !error.is_outage() => return,
+            Err(error) => {
+                tracing::debug!(%error, "failed to renew the credential for a store");
+                RETRY_DELAY
+            }
+        };
+    }
+}

@@ -1,0 +1,55 @@
+//! Finds the file whose data is stored in a given object.
+//!
+//! A server signs a read only for an object that belongs to a file (A11). The key usually gives the
+//! file's path, but not while a rename is pending: the object then still has the old key.
+
+use arustio_types::meta::effect::EffectKind;
+use arustio_types::{EffectId, FsPath, MountId, Source, UfsKey};
+
+use super::inode::source_of;
+use super::pending_ops::effects_on_key;
+use super::resolve::{self, MountContext, Resolution};
+use super::txn::{Read, Txn};
+
+/// Returns the path of the file in `mount` that is stored in `source`, or `None` if there is none.
+/// An object that a nested mount or a directory hides has no file.
+pub(crate) fn find(txn: &Txn<'_>, mount: MountId, source: &Source) -> Read<Option<FsPath>> {
+    let Some(entry) = txn.mount(mount)? else {
+        return Ok(None);
+    };
+    if let Some(path) = MountContext::new(entry).path_of(&source.key)
+        && is_stored_in(txn, &path, mount, source)?
+    {
+        return Ok(Some(path));
+    }
+    for effect in effects_on_key(txn, mount, &source.key)? {
+        if let Some(path) = renamed_path(txn, effect, &source.key)?
+            && is_stored_in(txn, &path, mount, source)?
+        {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the new path of the object `key`, if `effect` is a rename that moves it.
+fn renamed_path(txn: &Txn<'_>, effect: EffectId, key: &UfsKey) -> Read<Option<FsPath>> {
+    Ok(match txn.effect(effect)?.map(|effect| effect.kind) {
+        Some(EffectKind::Rename { new_path, .. }) => Some(new_path),
+        Some(EffectKind::RenameTree(tree)) => {
+            let relative = key.as_str().strip_prefix(tree.from.as_str());
+            relative.and_then(|relative| tree.new_path.join_relative(relative).ok())
+        }
+        _ => None,
+    })
+}
+
+fn is_stored_in(txn: &Txn<'_>, path: &FsPath, mount: MountId, source: &Source) -> Read<bool> {
+    let Resolution::Exists(resolved) = resolve::find(txn, path)? else {
+        return Ok(false);
+    };
+    let (Some(file), Some(mount_ctx)) = (resolved.file(), &resolved.mount_ctx) else {
+        return Ok(false);
+    };
+    Ok(mount_ctx.id() == mount && source_of(file, path, mount_ctx).as_ref() == Some(source))
+}

@@ -1,0 +1,105 @@
+//! How users who are not administrators access a mount's store (A11, A12).
+//!
+//! A reader gets presigned URLs, and a server refreshes metadata on its behalf. A writer gets a
+//! credential from a server, which is temporary if the store supports that.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::id::MountId;
+use crate::meta::credential::SecretOptions;
+use crate::path::FsPath;
+
+/// How the caller of [`Query::OpenMount`](super::Query::OpenMount) accesses the mount's store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum StoreAccessMode {
+    /// With the secrets in the response, or with its own credentials if there are none.
+    #[default]
+    Direct,
+    /// With an [`IssuedCredential`], which it requests separately.
+    Issued,
+    /// Without a credential. It cannot list or change the store.
+    Reader,
+}
+
+/// The credential that the writers of a mount use, unless they are administrators.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteAccess {
+    /// A temporary credential that is limited to the mount's prefix.
+    Temporary,
+    /// The mount's own credential, which a writer can keep after its grant is revoked.
+    MountCredentials,
+    /// The writer's own credential, because the mount has none.
+    OwnCredentials,
+}
+
+/// A store credential that a server has issued to a writer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IssuedCredential {
+    /// The secret options with which to open the store.
+    pub secrets: SecretOptions,
+    /// A number by which the writer names this credential if the store rejects it.
+    pub serial: u64,
+    /// The time after which to request a new credential. This one stays valid for longer.
+    pub renew_after: Duration,
+}
+
+/// A URL with which anyone can read one version of one object. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct PresignedRead {
+    /// The URL, which is a secret.
+    pub url: String,
+    /// How long the URL is valid, from the time of signing.
+    pub valid_for: Duration,
+}
+
+impl fmt::Debug for PresignedRead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PresignedRead").finish_non_exhaustive()
+    }
+}
+
+/// A reader's request that a server refresh metadata from the store.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct RefreshRequest {
+    /// A random number. The reader repeats the request with the same number until it has finished.
+    pub id: u64,
+    /// The mount that contains `path`. Nothing outside this mount is refreshed.
+    pub mount: MountId,
+    /// The file or directory to refresh.
+    pub path: FsPath,
+    /// What to refresh.
+    pub scope: RefreshScope,
+}
+
+/// The metadata that a [`RefreshRequest`] covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum RefreshScope {
+    /// The entry itself, if its metadata is older than `sync.interval`.
+    ExpiredEntry,
+    /// The entry itself, regardless of the age of its metadata.
+    Entry,
+    /// Whether the file is a symbolic link. Up to this many following files are checked too.
+    Link(u32),
+    /// The directory's entries, unless it was listed within this time.
+    Directory(Duration),
+    /// Everything under the directory, unless the directory was listed within this time.
+    Tree(Duration),
+}
+
+/// The result of a [`RefreshRequest`]. The counts are zero unless a directory was listed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct RefreshReport {
+    /// Whether the path may now exist in the mount.
+    pub exists: bool,
+    /// The number of entries that were added.
+    pub added: u64,
+    /// The number of files whose content changed.
+    pub changed: u64,
+    /// The number of entries that were removed.
+    pub removed: u64,
+    /// The number of directories that were listed.
+    pub directories: u64,
+    /// The number of keys that are not valid paths.
+    pub unusable: u64,
+}

@@ -1,0 +1,343 @@
+//! Derives limited access to a bucket from a mount's credentials: presigned URLs for readers, and
+//! temporary credentials from STS `AssumeRole` for writers.
+//!
+//! [`S3Issuer::assume_role`] reports that a store has no STS only if the mount's options say so, or
+//! if the store responds that it does not implement the request. Its caller then hands out the
+//! mount's own credentials, so every other failure is an error (A12).
+
+use std::fmt;
+use std::time::Duration;
+
+use arustio_types::meta::credential::SecretOptions;
+use arustio_types::meta::store_access::PresignedRead;
+use arustio_types::{Classify as _, ErrorKind, Source, Timestamp, UfsKey};
+use futures::StreamExt as _;
+use object_store::aws::AwsAuthorizer;
+use object_store::client::{HttpClient, HttpRequestBody};
+use percent_encoding::utf8_percent_encode;
+use serde::Deserialize;
+
+use super::fault::{ErrorResponse, Fault, PreconditionFailure, sanitize_message};
+use super::http::{client, read_body};
+use super::s3::{S3Ufs, quoted_etag};
+use super::s3_policy::{PolicyScope, escape, session_policy};
+use super::s3_presign::presigned_get;
+use super::s3_requests::{QUERY_ENCODE_SET, with_timeout};
+use super::s3_settings::S3Settings;
+use super::s3_xml::{ErrorBody, parse_http_date, parse_listing_time};
+use crate::endpoint::sts_endpoint;
+use crate::error::{ConfigError, Result, UfsError};
+use crate::provider::OpenRequest;
+use crate::ufs::{UfsListOptions, UnderFileSystem as _};
+
+/// The requested lifetime of a temporary credential. It is the shortest that STS grants.
+const CREDENTIAL_LIFETIME: Duration = Duration::from_secs(15 * 60);
+/// Timeout for one request to STS.
+const STS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The S3 error codes with which a store reports that it does not implement a request.
+const NOT_IMPLEMENTED_CODES: [&str; 3] = ["NotImplemented", "MethodNotAllowed", "InvalidAction"];
+
+/// Issues presigned URLs and temporary credentials for one mount.
+pub struct S3Issuer {
+    request: OpenRequest,
+    settings: S3Settings,
+    store: S3Ufs,
+    /// The client for STS, which returns 4xx responses unchanged.
+    http: HttpClient,
+}
+
+/// A temporary credential from STS.
+#[derive(Debug, Clone)]
+pub struct StsCredential {
+    /// The secret options with which to open the store.
+    pub secrets: SecretOptions,
+    /// How long the credential is valid, from the time of the request.
+    pub valid_for: Duration,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct AssumeRoleResponse {
+    assume_role_result: AssumeRoleResult,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct AssumeRoleResult {
+    credentials: AssumedCredentials,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct AssumedCredentials {
+    access_key_id: String,
+    secret_access_key: String,
+    session_token: String,
+    expiration: String,
+}
+
+/// An error document of STS. Unlike one of S3, it wraps the `<Error>` element.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct StsErrorResponse {
+    error: ErrorBody,
+}
+
+impl S3Issuer {
+    /// Creates an issuer for the store in `request`, without sending any request.
+    ///
+    /// # Errors
+    /// Fails if the options are invalid.
+    pub fn open(request: &OpenRequest) -> Result<Self> {
+        let http = client("").map_err(|error| ConfigError::InvalidOption {
+            key: "sts_endpoint",
+            reason: format!("failed to create the HTTP client: {error}"),
+        })?;
+        Ok(Self {
+            request: request.clone(),
+            settings: S3Settings::new(request)?,
+            store: S3Ufs::open(request)?,
+            http,
+        })
+    }
+
+    /// Returns a URL that reads `source`, whose key is relative to the mount, from `now` until
+    /// `valid_for` has passed. A request must send the version in `If-Match`.
+    ///
+    /// # Errors
+    /// Fails if there are no credentials, or if the key or the version cannot be sent over HTTP.
+    pub async fn presign(
+        &self,
+        source: &Source,
+        now: Timestamp,
+        valid_for: Duration,
+    ) -> Result<PresignedRead> {
+        let shared = &self.store.shared;
+        let key = UfsKey::new(&format!("{}{}", self.request.uri.key_prefix(), source.key));
+        let to_error = |fault| {
+            let context = shared.context(&key, false, PreconditionFailure::Stale);
+            context.into_error(fault)
+        };
+        let credential = shared.client.credentials().await.map_err(to_error)?;
+        let url = shared.client.url(Some(&key), &[]).map_err(to_error)?;
+        let etag = quoted_etag(&source.version);
+        let signed = presigned_get(&self.settings, &credential, &url, &etag, now, valid_for);
+        // A `GET` without a key would list the bucket.
+        match signed.filter(|_| !source.key.as_str().is_empty()) {
+            Some(url) => Ok(PresignedRead { url, valid_for }),
+            None => Err(UfsError::InvalidArgument {
+                at: shared.location(&key),
+                what: "its key or version cannot be used in a presigned URL".to_owned(),
+            }),
+        }
+    }
+
+    /// Returns a temporary credential that is limited to the mount's prefix, and to reads if
+    /// `readonly` is set. Returns `None` if the store is known not to have STS.
+    ///
+    /// # Errors
+    /// `Unavailable` if STS cannot be reached or fails, `PermissionDenied` if it rejects the
+    /// request, and `Unsupported` if the store's policies cannot express the prefix.
+    pub async fn assume_role(&self, readonly: bool) -> Result<Option<StsCredential>> {
+        let options = &self.request.options;
+        let (role, endpoint) = (options.get("sts_role_arn"), sts_endpoint(options)?);
+        let is_configured = role.is_some() || endpoint.is_some();
+        let required = options.flag("sts")?.or(is_configured.then_some(true));
+        if !required.unwrap_or(self.settings.is_third_party) {
+            return Ok(None);
+        }
+        let endpoint = endpoint.unwrap_or_else(|| self.default_sts_endpoint());
+        let sent = self.send_assume_role(&endpoint, role, readonly);
+        let credential = match with_timeout(STS_TIMEOUT, sent).await {
+            Ok(credential) => credential,
+            Err(Fault::Rejected(response))
+                if required.is_none() && NOT_IMPLEMENTED_CODES.contains(&&*response.code) =>
+            {
+                return Ok(None);
+            }
+            Err(fault) => return Err(self.sts_error(&endpoint, &fault)),
+        };
+        self.check_escapes(&credential).await?;
+        Ok(Some(credential))
+    }
+
+    fn default_sts_endpoint(&self) -> String {
+        let settings = &self.settings;
+        if settings.is_third_party {
+            return settings.endpoint.clone();
+        }
+        let country = if settings.region.starts_with("cn-") {
+            ".cn"
+        } else {
+            ""
+        };
+        format!("https://sts.{}.amazonaws.com{country}", settings.region)
+    }
+
+    async fn send_assume_role(
+        &self,
+        endpoint: &str,
+        role: Option<&str>,
+        readonly: bool,
+    ) -> Result<StsCredential, Fault> {
+        let partition = role.and_then(|role| role.split(':').nth(1));
+        let policy = session_policy(PolicyScope {
+            partition: partition
+                .filter(|name| name.starts_with("aws"))
+                .unwrap_or("aws"),
+            bucket: &self.settings.bucket,
+            prefix: &self.request.uri.key_prefix(),
+            readonly,
+            uses_kms: !self.settings.is_third_party,
+        });
+        let encode = |value| utf8_percent_encode(value, QUERY_ENCODE_SET);
+        let mut body = format!(
+            "Action=AssumeRole&Version=2011-06-15&RoleSessionName=arustio&DurationSeconds={}\
+             &Policy={}",
+            CREDENTIAL_LIFETIME.as_secs(),
+            encode(&policy)
+        );
+        body.extend(role.map(|role| format!("&RoleArn={}", encode(role))));
+        let invalid = |error: &dyn fmt::Display| Fault::InvalidResponse(error.to_string());
+        let mut request = http::Request::post(format!("{endpoint}/"))
+            .header("content-type", "application/x-www-form-urlencoded")
+            .header("content-length", body.len())
+            .body(HttpRequestBody::from(body))
+            .map_err(|error| invalid(&error))?;
+        let credential = self.store.shared.client.credentials().await?;
+        AwsAuthorizer::new(&credential, "sts", &self.settings.region)
+            .try_authorize(&mut request, None)
+            .map_err(|error| invalid(&error))?;
+        let response = self.http.execute(request).await;
+        let (parts, body) = response
+            .map_err(|error| Fault::from_error(&error))?
+            .into_parts();
+        let body = read_body(body).await?;
+        if !parts.status.is_success() {
+            return Err(parse_sts_error(parts.status.as_u16(), &body));
+        }
+        let date = parts
+            .headers
+            .get("date")
+            .and_then(|date| date.to_str().ok());
+        parse_credential(&body, date.and_then(parse_http_date))
+    }
+
+    /// Fails if the prefix needs escapes that the store does not understand. The credential would
+    /// then cover other keys than the mount's.
+    async fn check_escapes(&self, credential: &StsCredential) -> Result<()> {
+        let prefix = self.request.uri.key_prefix();
+        if escape(&prefix) == prefix {
+            return Ok(());
+        }
+        let mut request = self.request.clone();
+        request.secrets = None;
+        request.options.secret = credential.secrets.clone();
+        let mut pages = S3Ufs::open(&request)?.list(UfsListOptions {
+            limit: Some(1),
+            ..UfsListOptions::all(&prefix)
+        });
+        match pages.next().await.transpose() {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(self.error(
+                ErrorKind::Unsupported,
+                "the store cannot limit a credential to a prefix that contains *, ? or ${; \
+                 mount another prefix"
+                    .to_owned(),
+            )),
+            listed => listed.map(drop),
+        }
+    }
+
+    fn sts_error(&self, endpoint: &str, fault: &Fault) -> UfsError {
+        let is_permanent = matches!(fault, Fault::Rejected(response)
+            if response.status < 500 && response.status != 429 && !response.code.contains("Throttl"));
+        let (kind, advice) = if is_permanent {
+            (
+                ErrorKind::PermissionDenied,
+                "check the mount options sts_role_arn and sts_endpoint, or set sts=false to give \
+                 writers the mount's own credentials",
+            )
+        } else {
+            (
+                ErrorKind::Unavailable,
+                "check that the metadata servers can reach it, and try again",
+            )
+        };
+        let cause = fault.describe();
+        let what = format!("STS at {endpoint} issued no temporary credential ({cause}); {advice}");
+        self.error(kind, what)
+    }
+
+    fn error(&self, kind: ErrorKind, what: String) -> UfsError {
+        let prefix = UfsKey::new(&self.request.uri.key_prefix());
+        let at = self.store.shared.location(&prefix);
+        UfsError::NotAuthorized { at, kind, what }
+    }
+}
+
+impl fmt::Debug for S3Issuer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("S3Issuer")
+            .field("uri", &self.request.uri)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Parses a 4xx response. An error from STS itself shows that the store has STS, so its code is
+/// marked and never matches [`NOT_IMPLEMENTED_CODES`].
+fn parse_sts_error(status: u16, body: &[u8]) -> Fault {
+    let text = String::from_utf8_lossy(body);
+    let error = match quick_xml::de::from_str::<StsErrorResponse>(&text) {
+        Ok(StsErrorResponse { error }) => ErrorBody {
+            code: format!("sts:{}", error.code),
+            ..error
+        },
+        Err(_) => ErrorBody::parse(body).unwrap_or_default(),
+    };
+    Fault::Rejected(ErrorResponse {
+        status,
+        code: sanitize_message(&error.code),
+        message: sanitize_message(&error.message),
+        ..ErrorResponse::default()
+    })
+}
+
+/// Parses a successful response. `date` is the time of the response on the store's clock, so the
+/// lifetime does not depend on this machine's clock.
+fn parse_credential(body: &[u8], date: Option<Timestamp>) -> Result<StsCredential, Fault> {
+    // The parser's errors can quote the document, which contains secrets.
+    let parsed = quick_xml::de::from_str::<AssumeRoleResponse>(&String::from_utf8_lossy(body));
+    let invalid = |_| Fault::InvalidResponse("the response has no credential".to_owned());
+    let assumed = parsed.map_err(invalid)?.assume_role_result.credentials;
+    let expiration = parse_listing_time(&assumed.expiration).ok();
+    let granted = expiration.zip(date).map(|(end, date)| end.since(date));
+    let secrets = [
+        ("access_key_id".to_owned(), assumed.access_key_id),
+        ("secret_access_key".to_owned(), assumed.secret_access_key),
+        ("session_token".to_owned(), assumed.session_token),
+    ];
+    Ok(StsCredential {
+        secrets: SecretOptions::new(secrets.into()),
+        valid_for: granted.map_or(CREDENTIAL_LIFETIME, |time| time.min(CREDENTIAL_LIFETIME)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a12_only_an_s3_error_document_can_show_that_a_store_has_no_sts() {
+        let has_no_sts = |body: &str| match parse_sts_error(400, body.as_bytes()) {
+            Fault::Rejected(response) => NOT_IMPLEMENTED_CODES.contains(&&*response.code),
+            _ => false,
+        };
+        let error = "<Error><Code>InvalidAction</Code></Error>";
+        assert!(has_no_sts(error));
+        assert!(!has_no_sts(&format!(
+            "<ErrorResponse>{error}</ErrorResponse>"
+        )));
+        assert!(!has_no_sts("<Error><Code>AccessDenied</Code></Error>"));
+        assert!(!has_no_sts("404 page not found"));
+    }
+}

@@ -1,0 +1,124 @@
+//! Builds the session policy that limits a temporary credential to a mount's prefix.
+
+use serde_json::json;
+
+/// What a temporary credential is for.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PolicyScope<'a> {
+    /// The AWS partition, such as `aws` or `aws-cn`.
+    pub(super) partition: &'a str,
+    pub(super) bucket: &'a str,
+    /// The mount's key prefix, which is empty or ends in `/`.
+    pub(super) prefix: &'a str,
+    pub(super) readonly: bool,
+    /// Whether the store is Amazon S3, which checks the caller's access to KMS keys.
+    pub(super) uses_kms: bool,
+}
+
+/// Returns the policy document as JSON. The credential gets only the permissions that both this
+/// policy and its role allow.
+pub(super) fn session_policy(scope: PolicyScope<'_>) -> String {
+    let bucket = format!("arn:{}:s3:::{}", scope.partition, escape(scope.bucket));
+    let keys = format!("{}*", escape(scope.prefix));
+    let mut object_actions = vec!["s3:GetObject", "s3:GetObjectTagging"];
+    let mut kms_actions = vec!["kms:Decrypt"];
+    if !scope.readonly {
+        object_actions.extend([
+            "s3:PutObject",
+            "s3:PutObjectTagging",
+            "s3:DeleteObject",
+            "s3:AbortMultipartUpload",
+            "s3:ListMultipartUploadParts",
+        ]);
+        kms_actions.push("kms:GenerateDataKey");
+    }
+    let objects = format!("{bucket}/{keys}");
+    let mut statements =
+        vec![json!({"Effect": "Allow", "Action": object_actions, "Resource": [objects]})];
+    // The listing of multipart uploads cannot be limited to a prefix, and would reveal the keys
+    // that are being written in the rest of the bucket.
+    statements.push(if scope.prefix.is_empty() {
+        let actions = ["s3:ListBucket", "s3:ListBucketMultipartUploads"];
+        json!({"Effect": "Allow", "Action": actions, "Resource": [bucket]})
+    } else {
+        json!({
+            "Effect": "Allow",
+            "Action": ["s3:ListBucket"],
+            "Resource": [bucket],
+            "Condition": {"StringLike": {"s3:prefix": [keys]}},
+        })
+    });
+    if scope.uses_kms {
+        statements.push(json!({
+            "Effect": "Allow",
+            "Action": kms_actions,
+            "Resource": ["*"],
+            "Condition": {"StringLike": {"kms:ViaService": ["s3.*"]}},
+        }));
+    }
+    json!({"Version": "2012-10-17", "Statement": statements}).to_string()
+}
+
+/// Escapes wildcards and policy variables in `text`.
+///
+/// A `$` is special only before `{`. It is left alone elsewhere, because MinIO does not support
+/// escapes.
+pub(super) fn escape(text: &str) -> String {
+    let mut escaped = String::new();
+    let mut characters = text.chars().peekable();
+    while let Some(character) = characters.next() {
+        let precedes_brace = matches!(characters.peek(), Some('{' | '*' | '?'));
+        if matches!(character, '*' | '?') || (character == '$' && precedes_brace) {
+            escaped.extend(['$', '{', character, '}']);
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    fn policy(prefix: &str, readonly: bool) -> String {
+        session_policy(PolicyScope {
+            partition: "aws",
+            bucket: "b",
+            prefix,
+            readonly,
+            uses_kms: true,
+        })
+    }
+
+    #[test]
+    fn a12_the_prefix_is_escaped_in_the_resource_and_in_the_listing_condition() {
+        for (prefix, pattern) in [
+            ("team/", "team/*"),
+            ("a*b?/", "a${*}b${?}/*"),
+            ("${aws:username}/", "${$}{aws:username}/*"),
+            ("$*/", "${$}${*}/*"),
+            ("a$b/", "a$b/*"),
+            ("\"],\\/", "\"],\\/*"),
+        ] {
+            let policy: Value = serde_json::from_str(&policy(prefix, false)).unwrap();
+            let statements = &policy["Statement"];
+            let resource = format!("arn:aws:s3:::b/{pattern}");
+            assert_eq!(statements[0]["Resource"], json!([resource]));
+            let condition = &statements[1]["Condition"]["StringLike"]["s3:prefix"];
+            assert_eq!(*condition, json!([pattern]));
+        }
+    }
+
+    #[test]
+    fn a12_only_a_writable_mount_allows_changes_and_only_a_whole_bucket_lists_uploads() {
+        for action in ["Put", "Delete", "Abort", "GenerateDataKey"] {
+            assert!(policy("p/", false).contains(action));
+            assert!(!policy("p/", true).contains(action));
+        }
+        assert!(policy("", false).contains("ListBucketMultipartUploads"));
+        assert!(!policy("p/", false).contains("ListBucketMultipartUploads"));
+    }
+}

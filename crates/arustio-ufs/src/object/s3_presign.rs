@@ -1,0 +1,79 @@
+//! Presigns a `GET` with AWS Signature Version 4, as described in "Authenticating Requests: Using
+//! Query Parameters" in the Amazon S3 API reference.
+//!
+//! The signer of `object_store` cannot express every key, and reads the system clock. The signature
+//! covers `If-Match`, so the URL cannot be used to read another version of the object.
+
+use std::time::Duration;
+
+use arustio_types::Timestamp;
+use chrono::DateTime;
+use object_store::aws::AwsCredential;
+use percent_encoding::utf8_percent_encode;
+use ring::{digest, hmac};
+
+use super::s3_requests::QUERY_ENCODE_SET;
+use super::s3_settings::S3Settings;
+
+const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+const SIGNED_HEADERS: &str = "host;if-match";
+
+/// Returns `object_url` with the query parameters that authorize a `GET` with `If-Match: etag`, or
+/// `None` if the URL, the ETag or the time cannot be used in a request.
+pub(super) fn presigned_get(
+    settings: &S3Settings,
+    credential: &AwsCredential,
+    object_url: &str,
+    etag: &str,
+    now: Timestamp,
+    valid_for: Duration,
+) -> Option<String> {
+    if !etag.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return None;
+    }
+    let url = reqwest::Url::parse(object_url).ok()?;
+    let now = DateTime::from_timestamp_millis(now.millis())?;
+    let time = now.format("%Y%m%dT%H%M%SZ").to_string();
+    let day = now.format("%Y%m%d").to_string();
+    let scope_parts = [day.as_str(), &settings.region, "s3", "aws4_request"];
+    let scope = scope_parts.join("/");
+    // The canonical request needs the parameters in byte order.
+    let parameters = [
+        ("X-Amz-Algorithm", Some(ALGORITHM.to_owned())),
+        (
+            "X-Amz-Credential",
+            Some(format!("{}/{scope}", credential.key_id)),
+        ),
+        ("X-Amz-Date", Some(time.clone())),
+        ("X-Amz-Expires", Some(valid_for.as_secs().to_string())),
+        ("X-Amz-Security-Token", credential.token.clone()),
+        ("X-Amz-SignedHeaders", Some(SIGNED_HEADERS.to_owned())),
+        (
+            "x-amz-request-payer",
+            settings.request_payer.then(|| "requester".to_owned()),
+        ),
+    ];
+    let pairs = parameters.iter().filter_map(|(name, value)| {
+        let value = utf8_percent_encode(value.as_ref()?, QUERY_ENCODE_SET);
+        Some(format!("{name}={value}"))
+    });
+    let query = pairs.collect::<Vec<_>>().join("&");
+    let (path, host) = (url.path(), url.authority());
+    let canonical_request = format!(
+        "GET\n{path}\n{query}\nhost:{host}\nif-match:{etag}\n\n{SIGNED_HEADERS}\nUNSIGNED-PAYLOAD"
+    );
+    let request_hash = hex::encode(digest::digest(
+        &digest::SHA256,
+        canonical_request.as_bytes(),
+    ));
+    let string_to_sign = format!("{ALGORITHM}\n{time}\n{scope}\n{request_hash}");
+    let mut key = format!("AWS4{}", credential.secret_key).into_bytes();
+    for message in scope_parts.into_iter().chain([string_to_sign.as_str()]) {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), message.as_bytes());
+        key = tag.as_ref().to_vec();
+    }
+    Some(format!(
+        "{url}?{query}&X-Amz-Signature={}",
+        hex::encode(key)
+    ))
+}
