@@ -8,6 +8,7 @@ mod meta;
 mod mount;
 mod namespace;
 mod read_many;
+mod reader;
 mod stalled_node;
 mod startup;
 mod tls;
@@ -39,12 +40,12 @@ pub(crate) struct RunOptions {
     #[arg(long, default_value_t = 2.0)]
     pub(crate) seconds: f64,
     /// The number of files in the epoch and read-many (default 10,000), trees (3,000), mount
-    /// (5,000) and workloads (2,000) benchmarks
+    /// (5,000), reader (5,000) and workloads (2,000) benchmarks
     #[arg(long)]
     pub(crate) files: Option<u64>,
     /// The latency to add to each response of the object store, in milliseconds. Applies to the
-    /// cold-read, concurrent-cold-read, epoch, trees, mount and workloads benchmarks. By default,
-    /// trees runs with both 0 and 30 ms, and workloads with 30 ms
+    /// cold-read, concurrent-cold-read, epoch, reader, trees, mount and workloads benchmarks. By
+    /// default, trees runs with both 0 and 30 ms, and reader and workloads with 30 ms
     #[arg(long, value_name = "MS")]
     pub(crate) store_delay: Option<u64>,
     /// The S3 server that the trees and mount benchmarks use. If a store delay is set, they always
@@ -225,13 +226,14 @@ async fn measure_with_fixture(
 ) -> Result<Vec<ReportLine>> {
     let settings: &[(&str, &str)] = match benchmark {
         Benchmark::MetadataSize => &namespace::SMALL_MEMORY,
-        Benchmark::Epoch | Benchmark::ReadMany => &epoch::CACHE_SETTINGS,
+        Benchmark::Epoch | Benchmark::ReadMany | Benchmark::Reader => &epoch::CACHE_SETTINGS,
         _ => &[],
     };
     let store_delay = match benchmark {
         Benchmark::ColdRead | Benchmark::ConcurrentColdRead | Benchmark::Epoch => {
             options.store_delay.unwrap_or(0)
         }
+        Benchmark::Reader => options.store_delay.unwrap_or(reader::STORE_DELAY_MILLIS),
         _ => 0,
     };
     let mut fixture = Fixture::start(bin_dir, settings, Duration::from_millis(store_delay)).await?;
@@ -250,6 +252,7 @@ async fn measure_with_fixture(
         Benchmark::Epoch => epoch::measure(&fixture, options).await,
         Benchmark::ReadMany => read_many::measure(&fixture, options).await,
         Benchmark::Tls => tls::measure(&fixture, options).await,
+        Benchmark::Reader => reader::measure(&fixture, options).await,
         Benchmark::Startup => startup::measure(&fixture, options.rounds).await,
         Benchmark::Memory => transfer::memory(&fixture).await,
         _ => Err(anyhow!("this benchmark starts its own servers")),

@@ -57,6 +57,8 @@ pub(crate) enum Benchmark {
     ReadMany,
     /// Cached reads and metadata reads over TLS, compared with a rustls stream and with plaintext
     Tls,
+    /// Uncached reads by a user with a read grant, compared with a user with a write grant
+    Reader,
     /// Time to the next write after the Raft leader is killed
     #[value(alias = "15")]
     Failover,
