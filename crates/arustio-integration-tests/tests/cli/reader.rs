@@ -57,7 +57,7 @@ async fn a11_read_commands_work_for_a_reader_on_objects_that_were_never_listed()
     ])
     .await;
     assert_eq!(std::fs::read(local.join("sub/f")).unwrap(), b"12345");
-    run(&["fs", "sync", "-R", "/data/sync"]).await;
+    run(&["fs", "sync", "--recursive", "/data/sync"]).await;
     run(&["fs", "load", "--wait", "/data/load"]).await;
     env.s3.stats().reset();
     assert_eq!(run(&["fs", "cat", "/data/load/sub/f"]).await, "12345");
