@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use arustio_types::token::{CaFingerprint, METADATA_NAME};
+use arustio_types::token::{BLOCK_NAME, CaFingerprint, METADATA_NAME};
 use arustio_types::{Classify, ErrorKind, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -19,6 +19,9 @@ use crate::keys::{ClusterKey, KEY_LEN, KeyRing, Purpose};
 
 /// How long a certificate is valid after it was issued.
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 3_600);
+/// How long the certificate of a block-only node is valid. The node cannot issue its own, so it needs
+/// a join token if it is stopped for longer than this.
+pub const BLOCK_NODE_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// How long before it was issued a certificate is already valid, for peers whose clock is behind.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
@@ -107,10 +110,40 @@ impl CertificateAuthority {
         now: Timestamp,
         lifetime: Duration,
     ) -> Result<CertificateDer<'static>, IssueError> {
+        self.issue_for_names(name, None, public_key, now, lifetime)
+    }
+
+    /// Issues a certificate to the block-only node whose data directory has the ID `instance`.
+    /// [`block_instance`] reads that ID back.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`issue_with_lifetime`](Self::issue_with_lifetime).
+    pub fn issue_to_block_node(
+        &self,
+        instance: u128,
+        public_key: &[u8],
+        now: Timestamp,
+    ) -> Result<CertificateDer<'static>, IssueError> {
+        let own_name = Some(format!("{instance:032x}.{BLOCK_NAME}"));
+        let lifetime = BLOCK_NODE_CERTIFICATE_LIFETIME;
+        self.issue_for_names(BLOCK_NAME, own_name, public_key, now, lifetime)
+    }
+
+    fn issue_for_names(
+        &self,
+        name: &str,
+        second_name: Option<String>,
+        public_key: &[u8],
+        now: Timestamp,
+        lifetime: Duration,
+    ) -> Result<CertificateDer<'static>, IssueError> {
         let key = public_key.strip_prefix(PUBLIC_KEY_PREFIX);
         let key = key.and_then(|key| key.try_into().ok());
         let key = Ed25519PublicKey(key.ok_or(IssueError::InvalidKey)?);
-        let mut params = CertificateParams::new([name.to_owned()])?;
+        let mut params = CertificateParams::new(Vec::from_iter(
+            [name.to_owned()].into_iter().chain(second_name),
+        ))?;
         params.distinguished_name = common_name(name);
         params.not_before = date(now.millis() / 1_000 - MAX_CLOCK_SKEW.as_secs().cast_signed())?;
         params.not_after = date(now.plus(lifetime).millis() / 1_000)?;
@@ -145,6 +178,18 @@ impl fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "CertificateAuthority({})", self.fingerprint)
     }
+}
+
+/// Returns the ID of the data directory to which a block node's certificate was issued, or `None` if
+/// it names none. It does not verify the certificate.
+pub fn block_instance(certificate: &CertificateDer<'_>) -> Option<u128> {
+    let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
+    certificate.valid_dns_names().find_map(|name| {
+        let digits = name.strip_suffix(BLOCK_NAME)?.strip_suffix('.')?;
+        u128::from_str_radix(digits, 16)
+            .ok()
+            .filter(|_| digits.len() == 32)
+    })
 }
 
 /// The Ed25519 private key of a server's certificate.
@@ -212,8 +257,6 @@ fn date(seconds: i64) -> Result<OffsetDateTime, IssueError> {
 
 #[cfg(test)]
 mod tests {
-    use arustio_types::token::BLOCK_NAME;
-
     use super::*;
 
     fn cluster_ca(byte: u8) -> CertificateAuthority {

@@ -7,5 +7,7 @@
 pub mod access_token;
 pub mod block_token;
 pub mod ca;
+pub mod join_token;
 pub mod keys;
 pub mod oidc;
+pub mod rotation;
