@@ -129,6 +129,7 @@ pub(crate) fn encode_change(change: &MembershipChange) -> Vec<u8> {
     let (kind, id, other, instance, address) = match change {
         MembershipChange::AddLearner { id, address } => (1, *id, None, 0, address.as_str()),
         MembershipChange::Promote { id, replacing } => (2, *id, *replacing, 0, ""),
+        MembershipChange::PromotePair { ids } => (5, ids[0], Some(ids[1]), 0, ""),
         MembershipChange::Remove { id } => (3, *id, None, 0, ""),
         MembershipChange::Bind {
             id,
@@ -171,6 +172,7 @@ pub(crate) fn decode_change(bytes: &[u8]) -> Result<MembershipChange, FatalError
             address,
             level,
         },
+        5 => MembershipChange::PromotePair { ids: [id, other] },
         _ => return Err(reader.corrupt("unknown change kind")),
     })
 }

@@ -77,6 +77,12 @@ pub enum MembershipChange {
         /// A voter to remove in the same step.
         replacing: Option<NodeId>,
     },
+    /// Promotes two learners in one step, through a joint configuration. This takes a group from one
+    /// voter to three without a stage of two, in which the failure of either would stop it.
+    PromotePair {
+        /// The learners to promote, which must differ.
+        ids: [NodeId; 2],
+    },
     /// Removes a member permanently.
     Remove {
         /// The member to remove.
@@ -252,6 +258,12 @@ impl Membership {
         match change {
             MembershipChange::AddLearner { id, address } => self.check_add(*id, address),
             MembershipChange::Promote { id, replacing } => self.check_promote(*id, *replacing),
+            MembershipChange::PromotePair { ids } if ids[0] == ids[1] => {
+                Err(invalid("the two members to promote must differ"))
+            }
+            MembershipChange::PromotePair { ids } => {
+                ids.iter().try_for_each(|id| self.check_promote(*id, None))
+            }
             MembershipChange::Remove { id } => self.check_remove(*id),
             MembershipChange::Bind {
                 id,

@@ -29,6 +29,7 @@ impl Peer {
             }]),
             MembershipChange::AddLearner { .. }
             | MembershipChange::Promote { .. }
+            | MembershipChange::PromotePair { .. }
             | MembershipChange::Remove { .. } => {
                 let change_v2 = conf_change(change);
                 let result = self.node.propose_conf_change(tag.to_bytes(), change_v2);
@@ -54,11 +55,15 @@ impl Peer {
             MembershipChange::Promote { id, replacing } => {
                 self.reject_removing_leader(*replacing)?;
                 self.check_caught_up(*id)?;
-                self.check_quorum(*replacing, Some(*id))
+                self.check_quorum(*replacing, &[*id])
+            }
+            MembershipChange::PromotePair { ids } => {
+                ids.iter().try_for_each(|id| self.check_caught_up(*id))?;
+                self.check_quorum(None, ids)
             }
             MembershipChange::Remove { id } => {
                 self.reject_removing_leader(Some(*id))?;
-                self.check_quorum(Some(*id), None)
+                self.check_quorum(Some(*id), &[])
             }
         }
     }
@@ -95,14 +100,12 @@ impl Peer {
     }
 
     /// Checks that a quorum of the voters would be responding after a membership change that
-    /// removes the voter `leaving` and adds the voter `joining`.
-    fn check_quorum(
-        &self,
-        leaving: Option<NodeId>,
-        joining: Option<NodeId>,
-    ) -> Result<(), Rejection> {
+    /// removes the voter `leaving` and adds the voters `joining`.
+    fn check_quorum(&self, leaving: Option<NodeId>, joining: &[NodeId]) -> Result<(), Rejection> {
         let staying = self.members.voters.iter().copied();
-        let staying = staying.filter(|id| Some(*id) != leaving).chain(joining);
+        let staying = staying
+            .filter(|id| Some(*id) != leaving)
+            .chain(joining.iter().copied());
         let (mut all, mut active) = (0, 0);
         for id in staying {
             all += 1;
@@ -237,6 +240,9 @@ fn conf_change(change: &MembershipChange) -> ConfChangeV2 {
             let mut changes = vec![single(*id, ConfChangeType::AddNode)];
             changes.extend(removal);
             changes
+        }
+        MembershipChange::PromotePair { ids } => {
+            ids.map(|id| single(id, ConfChangeType::AddNode)).into()
         }
         MembershipChange::Remove { id } => vec![single(*id, ConfChangeType::RemoveNode)],
         MembershipChange::Bind { .. } => Vec::new(),

@@ -199,6 +199,24 @@ fn learner_catches_up_and_replaces_a_voter() {
 }
 
 #[test]
+fn two_learners_are_promoted_together_only_if_both_respond() {
+    let mut world = World::new(15);
+    let ids = [world.add(&[]), world.add(&[])];
+    world.partitioned.push(ids[1] as usize - 1);
+    for new in ids {
+        change(&mut world, add(new)).try_recv().unwrap().unwrap();
+    }
+    let pair = MembershipChange::PromotePair { ids: ids.map(id) };
+    let (_, reason) = rejection_of(change(&mut world, pair.clone()));
+    assert!(reason.contains("member 5 is not responding"), "{reason}");
+    world.partitioned.clear();
+    let mut changed = change(&mut world, pair);
+    world.ticks(10);
+    let members = changed.try_recv().unwrap().unwrap();
+    assert!(!members.is_joint() && members.voters.len() == 5);
+}
+
+#[test]
 fn member_stops_when_notified_of_its_removal() {
     let mut world = World::new(13);
     let leader = world.await_leader();
