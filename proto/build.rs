@@ -17,6 +17,7 @@ const PROTO_FILES: &[&str] = &[
     "proto/arustio/meta/v1/store_access.proto",
     "proto/arustio/users/v1/users.proto",
     "proto/arustio/node/v1/block_token.proto",
+    "proto/arustio/cluster/v1/cluster.proto",
     "proto/arustio/node/v1/node.proto",
     "proto/arustio/raft/v1/raft.proto",
     "proto/arustio/admin/v1/admin.proto",
@@ -39,6 +40,10 @@ fn prost_config() -> prost_build::Config {
         ".arustio.meta.v1.PresignedRead",
         ".arustio.users.v1.NewToken",
         ".arustio.node.v1.IssueBlockTokenResponse",
+        ".arustio.cluster.v1.JoinRequest",
+        ".arustio.cluster.v1.MemberCredentials",
+        ".arustio.cluster.v1.CreateJoinTokenResponse",
+        ".arustio.cluster.v1.UpdateKeysRequest",
     ]);
     config
 }

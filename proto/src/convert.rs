@@ -234,6 +234,11 @@ fn reject_plaintext_secret(command: &Command) -> Result<(), ConvertError> {
         {
             Err(ConvertError::PlaintextSecret)
         }
+        Command::ResealCredential { old, new, .. }
+            if matches!(old, Credential::Clear(_)) || matches!(new, Credential::Clear(_)) =>
+        {
+            Err(ConvertError::PlaintextSecret)
+        }
         _ => Ok(()),
     }
 }

@@ -73,6 +73,38 @@ package!(
     users
 );
 package!(
+    /// The cluster service, with which servers join and operators rotate the cluster key.
+    cluster
+);
+
+/// Implements `Debug` without the fields, for messages of the cluster service that hold a secret.
+macro_rules! opaque_debug {
+    ($($message:ident),*) => {$(
+        impl std::fmt::Debug for cluster::v1::$message {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.debug_struct(stringify!($message)).finish_non_exhaustive()
+            }
+        }
+    )*};
+}
+
+impl std::fmt::Debug for cluster::v1::join_request::Role {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::MemberAddress(_) => "MemberAddress",
+            Self::BlockPublicKey(_) => "BlockPublicKey",
+        })
+    }
+}
+
+opaque_debug!(
+    JoinRequest,
+    MemberCredentials,
+    CreateJoinTokenResponse,
+    UpdateKeysRequest
+);
+
+package!(
     /// The node service, which receives block node heartbeats.
     node
 );

@@ -509,6 +509,14 @@ fn session_command() -> impl Strategy<Value = Command> {
         users::access_change().prop_map(Command::ChangeAccess),
         mount_spec().prop_map(Command::Mount),
         mount_spec().prop_map(Command::UpdateMount),
+        (any::<u128>(), any::<u64>()).prop_map(|(instance, id)| Command::ReserveNodeId {
+            instance,
+            at_least: NodeId::new(id),
+        }),
+        (mount_id(), mount_spec(), mount_spec()).prop_map(|(mount, old, new)| {
+            let (old, new) = (old.credential, new.credential);
+            Command::ResealCredential { mount, old, new }
+        }),
         (path(), any::<bool>()).prop_map(|(path, force)| Command::Unmount { path, force }),
         (any::<u128>(), TEXT, any::<u32>(), endpoints()).prop_map(
             |(instance, address, weight, data)| Command::RegisterNode {

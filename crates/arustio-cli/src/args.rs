@@ -8,6 +8,7 @@
 mod bench;
 mod fuse;
 pub mod help;
+mod join;
 mod users;
 
 use std::ffi::OsString;
@@ -21,6 +22,7 @@ pub use self::bench::{
 };
 pub use self::fuse::{FuseCommand, FuseMountArgs};
 use self::help::examples;
+pub use self::join::{JoinTokenArgs, ServerRole};
 pub use self::users::{GrantArgs, GrantLevel, UserCommand};
 
 /// Arustio is a distributed file system: one namespace over object stores, with a shared cache.
@@ -701,6 +703,18 @@ pub enum AdminCommand {
         #[command(subcommand)]
         verb: RaftCommand,
     },
+    /// Print a token with which servers can join the cluster
+    #[command(after_help = examples(&[
+        "arustio admin join-token --role metadata",
+        "arustio admin join-token --role block --expires 30d",
+    ]))]
+    JoinToken(JoinTokenArgs),
+    /// Replace the cluster key while the cluster serves
+    ///
+    /// Every metadata server must be running. All join tokens become invalid; access tokens stay
+    /// valid. The command is safe to interrupt and to repeat.
+    #[command(after_help = examples(&["arustio admin rotate-key"]))]
+    RotateKey,
     /// Back up, verify or dump the cluster's metadata
     Metadata {
         /// The `admin metadata` subcommand to run.

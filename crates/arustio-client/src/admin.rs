@@ -19,6 +19,7 @@
 //! # Ok(()) }
 //! ```
 
+mod keys;
 mod nodes;
 mod state;
 mod store_access;
@@ -43,6 +44,7 @@ use crate::metadata::leader_router::{
     CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request,
 };
 
+pub use keys::{IssuedJoinToken, JoinRoles, RotatedKey};
 pub use nodes::{BlockNode, BlockNodes, NodeTier};
 pub use state::{BackupStream, CompletedBackup, DumpStream};
 pub use summary::ClusterSummary;

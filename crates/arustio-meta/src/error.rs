@@ -281,7 +281,7 @@ pub enum FatalError {
     /// This member was removed from the Raft group.
     #[error(
         "member {member} was removed from its Raft group: shut this server down permanently, or \
-         empty its data directory and add it with a new member ID (arustio admin raft add NEW \
+         empty its data directory and use --join, or add it with a new member ID (arustio admin raft add NEW \
          ADDRESS)"
     )]
     Removed {

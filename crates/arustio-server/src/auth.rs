@@ -6,6 +6,7 @@ pub(crate) mod audit;
 pub(crate) mod authenticator;
 pub(crate) mod block_token;
 pub(crate) mod caller;
+pub(crate) mod key_store;
 pub(crate) mod keys;
 pub(crate) mod oidc;
 pub(crate) mod peer;

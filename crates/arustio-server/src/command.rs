@@ -1,6 +1,7 @@
 //! The subcommands of the `arustio-server` binary, and the process-wide setup that they share.
 
 pub(crate) mod health;
+mod join_token;
 pub(crate) mod offline;
 pub mod run;
 pub mod telemetry;

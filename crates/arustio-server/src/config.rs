@@ -11,6 +11,7 @@
 mod access;
 pub(crate) mod args;
 mod cluster;
+pub(crate) mod join;
 mod load;
 mod print;
 mod source_address;
@@ -36,6 +37,7 @@ pub(crate) use access::{is_loopback_url, issuer_url};
 pub use args::Args;
 pub(crate) use cluster::is_address;
 pub use cluster::{CheckedCluster, ClusterConfig};
+pub use join::JoinTokenText;
 pub use load::{LoadedConfig, Sources, load};
 pub use print::print;
 pub use tls::TlsConfig;
@@ -92,11 +94,13 @@ pub struct ProcessConfig {
     /// Directory for persistent state (metadata and the disk cache). Defaults to
     /// `$XDG_DATA_HOME/arustio`, or to `$HOME/.local/share/arustio` if `XDG_DATA_HOME` is not set.
     pub data_dir: Option<PathBuf>,
-    /// Listen address for gRPC, as `host:port`.
+    /// Listen address for gRPC, as `host:port`. With `cluster.init` or `cluster.join`, the default
+    /// is the advertised port on all addresses.
     pub listen: String,
-    /// The gRPC address that clients and other servers connect to, as `host:port`. Defaults to this
-    /// server's address in `cluster.members`, or else to the listen address. A block-only node that
-    /// listens on all interfaces uses the local address of its route to the metadata servers.
+    /// The gRPC address that clients and other servers connect to, as `host:port`, or as `host` with
+    /// the port of `listen`. It is the server's name in every listing. Defaults to this server's
+    /// address in `cluster.members`, or else to the listen address. A block-only node that listens on
+    /// all interfaces uses the local address of its route to the metadata servers.
     pub advertise: Option<String>,
     /// Disables TLS and authentication for clients. Secrets and data are sent unencrypted, and
     /// anyone who can reach a port has full access.
@@ -164,7 +168,8 @@ pub enum LogFormat {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpConfig {
-    /// Listen address for `/healthz`, `/readyz`, `/metrics` and `/version`, as `host:port`.
+    /// Listen address for `/healthz`, `/readyz`, `/metrics` and `/version`, as `host:port`. With
+    /// `cluster.init` or `cluster.join`, the default port is the gRPC port plus two.
     pub listen: String,
 }
 
@@ -394,6 +399,8 @@ pub struct CheckedServer {
     /// The IP address that a block-only node advertises if it listens on all interfaces and no
     /// address is configured.
     detected_ip: Option<IpAddr>,
+    /// The settings to store in the data directory for later starts, as TOML.
+    pub(crate) remembered: Option<String>,
 }
 
 impl ServerConfig {
@@ -413,9 +420,10 @@ impl ServerConfig {
     }
 
     /// Returns the gRPC address to advertise, from `server.advertise` or `cluster.members`. Returns
-    /// `None` if neither specifies one.
-    fn configured_address(&self, cluster: &CheckedCluster) -> Option<String> {
-        let advertised = self.server.advertise.clone();
+    /// `None` if neither specifies one. `port` is the port of the gRPC listener.
+    fn configured_address(&self, cluster: &CheckedCluster, port: u16) -> Option<String> {
+        let advertised = self.server.advertise.as_deref();
+        let advertised = advertised.map(|address| join::with_default_port(address, port));
         advertised.or_else(|| cluster.own_address().map(str::to_owned))
     }
 
@@ -433,6 +441,18 @@ impl ServerConfig {
         }
         let cluster = self.cluster.check(self.has(Role::Metadata))?;
         self.tls.check(self.server.insecure)?;
+        let uses_tokens = self.cluster.init || !cluster.join.servers.is_empty();
+        if uses_tokens && self.server.insecure {
+            let reason = "a server that was started with --init or --join always uses TLS; remove \
+                          --insecure, or use cluster.members and another data directory";
+            return Err(invalid_setting("server.insecure", reason));
+        }
+        if let Some(address) = &self.server.advertise
+            && !is_address(&join::with_default_port(address, 1))
+        {
+            let reason = format!("{address:?} is not a valid address: expected HOST or HOST:PORT");
+            return Err(invalid_setting("server.advertise", reason));
+        }
         self.grpc.check()?;
         self.frames.check()?;
         self.audit.check()?;
@@ -463,13 +483,13 @@ impl ServerConfig {
         let grpc = resolve_listen_address("server.listen", &self.server.listen)?;
         let http = resolve_listen_address("http.listen", &self.http.listen)?;
         let needs_address =
-            grpc.ip().is_unspecified() && self.configured_address(&cluster).is_none();
+            grpc.ip().is_unspecified() && self.configured_address(&cluster, grpc.port()).is_none();
         let detected_ip = if needs_address && !self.has(Role::Metadata) {
             Some(source_address::detect(grpc.ip(), &cluster.metadata)?)
         } else {
             None
         };
-        if needs_address && self.has(Role::Metadata) && cluster.has_others() {
+        if needs_address && self.has(Role::Metadata) && (cluster.has_others() || uses_tokens) {
             let reason = "the other metadata servers need an address at which they can reach \
                           this server; pass --advertise HOST:PORT";
             return Err(invalid_setting("server.advertise", reason));
@@ -487,6 +507,7 @@ impl ServerConfig {
             frames,
             cluster,
             detected_ip,
+            remembered: None,
         })
     }
 
@@ -565,7 +586,9 @@ fn resolve_listen_address(setting: &'static str, text: &str) -> Result<SocketAdd
 impl CheckedServer {
     /// Returns the gRPC address to advertise, given the address that the server is bound to.
     pub(crate) fn advertised(&self, listening: SocketAddr) -> String {
-        let address = self.settings.configured_address(&self.cluster);
+        let address = self
+            .settings
+            .configured_address(&self.cluster, listening.port());
         address.unwrap_or_else(|| self.with_detected_ip(listening).to_string())
     }
 
@@ -585,7 +608,9 @@ impl CheckedServer {
             return advertised.clone();
         }
         let use_grpc_host = frames.listen.is_none() || listening.ip().is_unspecified();
-        let address = self.settings.configured_address(&self.cluster);
+        let address = self
+            .settings
+            .configured_address(&self.cluster, self.grpc.port());
         let host = address
             .as_deref()
             .and_then(|address| address.rsplit_once(':'));

@@ -4,6 +4,9 @@
 //! DATA/server.lock    locked while a server runs; contains its process ID
 //! DATA/node.json      format, instance ID; cluster, incarnation, member ID, initial members
 //! DATA/cluster.key    encrypts mount credentials; mode 0600
+//! DATA/join.json      the member ID and voters that a server received when it joined with a token
+//! DATA/remembered.toml         the role and addresses that were given with --init or --join
+//! DATA/block-certificate.json  the key and certificate of a block-only node; mode 0600
 //! DATA/meta/log       the Raft log engine
 //! DATA/meta/state     the state engine
 //! DATA/meta/snapshots Raft snapshots being created or received; emptied at each start
@@ -21,18 +24,20 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use arustio_auth::keys::ClusterKey;
+use arustio_auth::rotation::StoredKeys;
 use arustio_meta::MemberIdentity;
 use arustio_meta::consensus::MemberInfo;
 use arustio_types::{ClusterId, Incarnation, NodeId};
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::random::random;
-use crate::auth::seal::Sealer;
 use crate::error::ServerError;
+use crate::lifecycle::tasks::blocking;
 use crate::metadata::bootstrap::BootstrapRecord;
 
 /// Version of the data directory's layout and contents. Development versions wrote 1.
@@ -42,8 +47,12 @@ const FORMAT_VERSION: u32 = 2;
 const RESTORE_DIR_NAME: &str = "meta.restoring";
 /// Length of the cluster key, in bytes.
 const KEY_BYTES: usize = 32;
-/// Maximum number of bytes read from a key file. This is more than a key plus any whitespace needs.
-const MAX_KEY_FILE_BYTES: u64 = 1024;
+/// Maximum number of bytes read from a key file. It has less than 100 for each key.
+const MAX_KEY_FILE_BYTES: u64 = 64 * 1024;
+/// Maximum number of bytes read from a file that [`DataDir::write_json`] wrote.
+const MAX_JSON_FILE_BYTES: u64 = 1 << 20;
+/// Name of the key file in the data directory.
+pub(crate) const CLUSTER_KEY_FILE: &str = "cluster.key";
 
 /// A data directory that is locked by this process.
 #[derive(Debug)]
@@ -240,30 +249,58 @@ impl DataDir {
         Ok(())
     }
 
-    /// Loads the cluster key and returns a [`Sealer`] that encrypts credentials with it.
+    /// Loads the cluster keys.
     ///
     /// # Errors
     ///
     /// Fails if the key file is missing and may not be generated, is accessible to other users, or
     /// does not contain a valid key.
-    pub fn sealer(&self, key: &KeyFile) -> Result<Sealer, ServerError> {
-        let key = self.cluster_key(key)?;
-        Ok(Sealer::new(key.reveal()).expect("a cluster key has 32 bytes"))
+    pub(crate) fn cluster_keys(&self, key: &KeyFile) -> Result<StoredKeys, ServerError> {
+        let path = effective_key_file(&self.path, key.path.as_deref())?;
+        match read_keys(&path) {
+            Err(ServerError::KeyMissing { .. }) if key.may_generate => generate_key(&path),
+            result => result,
+        }
     }
 
-    /// Loads the cluster key. Fails in the same cases as [`sealer`](Self::sealer).
-    pub(crate) fn cluster_key(&self, key: &KeyFile) -> Result<ClusterKey, ServerError> {
-        let path = match &key.path {
-            Some(path) => path.clone(),
-            None => self.path.join("cluster.key"),
+    /// Reads the file `name` that [`write_json`](Self::write_json) wrote, or returns `None` if it
+    /// does not exist. Does a small amount of blocking I/O.
+    pub(crate) fn read_json<T: DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> Result<Option<T>, ServerError> {
+        let path = self.path.join(name);
+        let file = ignore_not_found(File::open(&path)).map_err(ServerError::io("read", &path))?;
+        let parse = |file: File| {
+            serde_json::from_reader(io::BufReader::new(file.take(MAX_JSON_FILE_BYTES)))
         };
-        let bytes = match read_key(&path)? {
-            Some(bytes) => bytes,
-            None if key.may_generate => generate_key(&path)?,
-            None => return Err(ServerError::KeyMissing { path }),
-        };
-        let bytes = bytes.try_into().map_err(|_| damaged_key(&path))?;
-        Ok(ClusterKey::new(bytes))
+        // The parser's message is omitted, because it can quote a secret.
+        let reason =
+            "cannot parse the file; delete it, and start the server with --join and a token";
+        file.map(parse)
+            .transpose()
+            .map_err(|_| ServerError::data_file(&path, reason))
+    }
+
+    /// Replaces the file `name` with `value` as JSON, like [`write_private`](Self::write_private).
+    pub(crate) async fn write_json(
+        self: &Arc<Self>,
+        name: &'static str,
+        value: &impl Serialize,
+    ) -> Result<(), ServerError> {
+        let text =
+            serde_json::to_string_pretty(value).map_err(ServerError::start("encode JSON"))?;
+        self.write_private(name, text).await
+    }
+
+    /// Atomically replaces the file `name`, which only this user can read. It is durable on return.
+    pub(crate) async fn write_private(
+        self: &Arc<Self>,
+        name: &'static str,
+        text: String,
+    ) -> Result<(), ServerError> {
+        let data = Arc::clone(self);
+        blocking(move || write_line(&data.path.join(name), text.trim_end(), 0o600)).await
     }
 
     fn parse_hex(&self, text: &str, field: &str) -> Result<u128, ServerError> {
@@ -298,7 +335,7 @@ impl RestoreDir {
         for entry in entries {
             let entry = entry.map_err(ServerError::io("list", &path))?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if !["server.lock", "cluster.key", RESTORE_DIR_NAME].contains(&name.as_str()) {
+            if !["server.lock", CLUSTER_KEY_FILE, RESTORE_DIR_NAME].contains(&name.as_str()) {
                 return Err(ServerError::Occupied { path, found: name });
             }
         }
@@ -450,7 +487,31 @@ fn write_node(path: &Path, node: &NodeFile) -> Result<(), ServerError> {
     write_line(path, &text, 0o644)
 }
 
-fn read_key(path: &Path) -> Result<Option<Vec<u8>>, ServerError> {
+/// Returns the key file that the server with the data directory `data` uses. A key ring that a join
+/// or a rotation wrote there is newer than the `configured` file.
+pub(crate) fn effective_key_file(
+    data: &Path,
+    configured: Option<&Path>,
+) -> Result<PathBuf, ServerError> {
+    let own = data.join(CLUSTER_KEY_FILE);
+    match configured {
+        Some(path) if !read_key_text(&own)?.is_some_and(|text| StoredKeys::is_ring(&text)) => {
+            Ok(path.to_owned())
+        }
+        _ => Ok(own),
+    }
+}
+
+/// Reads the key file at `path`.
+pub(crate) fn read_keys(path: &Path) -> Result<StoredKeys, ServerError> {
+    let missing = || ServerError::KeyMissing {
+        path: path.to_owned(),
+    };
+    let text = read_key_text(path)?.ok_or_else(missing)?;
+    StoredKeys::parse(&text).ok_or_else(|| damaged_key(path))
+}
+
+fn read_key_text(path: &Path) -> Result<Option<String>, ServerError> {
     let file = ignore_not_found(File::open(path)).map_err(ServerError::io("read", path))?;
     let Some(file) = file else { return Ok(None) };
     let mode = file.metadata().map_err(ServerError::io("stat", path))?;
@@ -465,14 +526,13 @@ fn read_key(path: &Path) -> Result<Option<Vec<u8>>, ServerError> {
     let mut text = String::new();
     let read = file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text);
     read.map_err(ServerError::io("read", path))?;
-    let bytes = hex::decode(text.trim()).map_err(|_| damaged_key(path))?;
-    Ok(Some(bytes))
+    Ok(Some(text))
 }
 
-fn generate_key(path: &Path) -> Result<Vec<u8>, ServerError> {
+fn generate_key(path: &Path) -> Result<StoredKeys, ServerError> {
     let key: [u8; KEY_BYTES] = random()?;
     write_line(path, &hex::encode(key), 0o600)?;
-    Ok(key.to_vec())
+    Ok(StoredKeys::from_first_key(key))
 }
 
 fn damaged_key(path: &Path) -> ServerError {
@@ -481,7 +541,8 @@ fn damaged_key(path: &Path) -> ServerError {
     ServerError::data_file(path, reason)
 }
 
-fn write_line(path: &Path, text: &str, mode: u32) -> Result<(), ServerError> {
+/// Atomically replaces the file at `path` with `text` and a line break.
+pub(crate) fn write_line(path: &Path, text: &str, mode: u32) -> Result<(), ServerError> {
     write_atomically(path, mode, |file| {
         writeln!(file, "{text}").map_err(ServerError::io("write", path))
     })
@@ -593,13 +654,13 @@ mod tests {
         assert_eq!(first.owner().unwrap(), None);
         let mut owner = sample_owner(instance);
         first.set_owner(&owner).unwrap();
-        let sealed = first.sealer(&LOCAL_KEY).unwrap();
+        let keys = first.cluster_keys(&LOCAL_KEY).unwrap();
         drop(first);
         let second = DataDir::open(dir.path()).unwrap();
         assert_eq!(second.instance().unwrap(), instance);
         assert_eq!(second.owner().unwrap().as_ref(), Some(&owner));
-        let again = second.sealer(&LOCAL_KEY).unwrap();
-        assert_eq!(again.fingerprint(), sealed.fingerprint());
+        let again = second.cluster_keys(&LOCAL_KEY).unwrap();
+        assert_eq!(again, keys);
         owner.started = true;
         second.set_owner(&owner).unwrap();
         drop(second);
@@ -640,15 +701,15 @@ mod tests {
             path: Some(path.clone()),
             may_generate: false,
         };
-        let error = data.sealer(&shared).unwrap_err();
+        let error = data.cluster_keys(&shared).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NotFound);
         let error = error.to_string();
         assert!(error.contains("no such file"), "{error}");
         assert!(error.contains("--make-key"), "{error}");
         create_key_file(&path).unwrap();
-        let sealer = data.sealer(&shared).unwrap();
-        let own = data.sealer(&LOCAL_KEY).unwrap();
-        assert_ne!(sealer.fingerprint(), own.fingerprint());
+        let keys = data.cluster_keys(&shared).unwrap();
+        let own = data.cluster_keys(&LOCAL_KEY).unwrap();
+        assert_ne!(keys, own);
         let error = create_key_file(&path).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::AlreadyExists);
         let error = error.to_string();
@@ -680,12 +741,12 @@ mod tests {
     fn a_key_file_readable_by_other_users_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path()).unwrap();
-        data.sealer(&LOCAL_KEY).unwrap();
+        data.cluster_keys(&LOCAL_KEY).unwrap();
         let path = dir.path().join("cluster.key");
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
-        let error = data.sealer(&LOCAL_KEY).unwrap_err().to_string();
+        let error = data.cluster_keys(&LOCAL_KEY).unwrap_err().to_string();
         assert!(error.contains("chmod 600"), "{error}");
     }
 }

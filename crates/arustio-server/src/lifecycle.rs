@@ -2,5 +2,6 @@
 
 pub(crate) mod compose;
 pub(crate) mod deferred;
+mod join;
 pub(crate) mod server;
 pub(crate) mod tasks;

@@ -6,7 +6,9 @@ use arustio_types::meta::command::{
 };
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::merge::MAX_MERGE_ENTRIES;
-use arustio_types::{ClientId, ContentId, EffectId, FileId, InodeId, IntentId, WriteId};
+use arustio_types::{
+    ClientId, ContentId, EffectId, FileId, InodeId, IntentId, MountId, NodeId, WriteId,
+};
 
 use super::field::{
     MAX_TEXT_LEN, bits, check_length, content_id, enum_from_code, list, message, messages, millis,
@@ -50,6 +52,17 @@ fn to_wire(command: &Command) -> wire::command::Kind {
         Command::CloseSession => Kind::CloseSession(wire::CloseSession {}),
         Command::Mount(spec) => Kind::Mount(spec.into()),
         Command::UpdateMount(spec) => Kind::UpdateMount(spec.into()),
+        Command::ReserveNodeId { instance, at_least } => Kind::ReserveNodeId(wire::ReserveNodeId {
+            instance: bits(*instance),
+            at_least: at_least.get(),
+        }),
+        Command::ResealCredential { mount, old, new } => {
+            Kind::ResealCredential(wire::ResealCredential {
+                mount: mount.get(),
+                old: Some(old.into()),
+                new: Some(new.into()),
+            })
+        }
         Command::Unmount { path, force } => Kind::Unmount(wire::Unmount {
             path: path.as_str().to_owned(),
             force: *force,
@@ -206,6 +219,15 @@ impl TryFrom<wire::Command> for Command {
             Kind::CloseSession(_) => Self::CloseSession,
             Kind::Mount(spec) => Self::Mount(spec.try_into()?),
             Kind::UpdateMount(spec) => Self::UpdateMount(spec.try_into()?),
+            Kind::ReserveNodeId(reserve) => Self::ReserveNodeId {
+                instance: required_bits(reserve.instance, "reserve_node_id.instance")?,
+                at_least: NodeId::new(reserve.at_least),
+            },
+            Kind::ResealCredential(reseal) => Self::ResealCredential {
+                mount: MountId::new(reseal.mount),
+                old: message(reseal.old, "reseal_credential.old")?,
+                new: message(reseal.new, "reseal_credential.new")?,
+            },
             Kind::Unmount(unmount) => Self::Unmount {
                 path: path(&unmount.path, "unmount.path")?,
                 force: unmount.force,

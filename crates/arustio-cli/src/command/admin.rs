@@ -4,6 +4,7 @@
 //! must work while there is no leader. Backup, verify and dump are in `metadata`, block node
 //! commands in `nodes`, users and grants in `users`, and the cluster overview in `report`.
 
+mod keys;
 mod metadata;
 mod nodes;
 mod report;
@@ -31,6 +32,8 @@ pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsErr
     let mut out = Output::new(global.json);
     let result = match verb {
         AdminCommand::Raft { verb } => raft(&admin, &mut out, verb).await,
+        AdminCommand::JoinToken(args) => keys::join_token(&admin, &mut out, &args).await,
+        AdminCommand::RotateKey => keys::rotate(&admin, &mut out).await,
         AdminCommand::Node { verb } => nodes::run(&admin, &mut out, verb).await,
         AdminCommand::User { verb } => users::run(&admin, &mut out, global, verb).await,
         AdminCommand::Grant(args) => users::grant(&admin, &mut out, args).await,

@@ -27,7 +27,9 @@ fn server_settings_page_is_up_to_date() {
         "[Flags](cli.md#arustio-server) override the environment, which overrides the file. Every \
          key has an environment variable, with two underscores for each dot: `metadata.raft.tick` \
          is `ARUSTIO_METADATA__RAFT__TICK`. `arustio-server --print-config` shows the effective \
-         settings and the source of each.",
+         settings and the source of each. A server that was started with `--init` or `--join` \
+         stores its role and addresses in `remembered.toml` in its data directory, and uses them \
+         where no other source sets them.",
     );
     page.block(FORMATS);
     let source = source::read(&[
@@ -197,7 +199,7 @@ fn type_name(source: &str, rust_type: &str) -> String {
     let name = match rust_type {
         "bool" => "boolean",
         "u32" | "u64" | "usize" => "integer",
-        "String" | "SecretToken" => "string",
+        "String" | "JoinTokenText" | "SecretToken" => "string",
         "PathBuf" => "path",
         "Duration" => "duration",
         "ByteSize" => "size",

@@ -9,8 +9,10 @@
 mod audit;
 mod blocks;
 mod grants;
+mod join;
 mod oidc;
 mod readers;
+mod rotation;
 mod tls;
 mod users;
 mod writers;

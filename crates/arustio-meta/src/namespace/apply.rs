@@ -13,8 +13,8 @@ use super::rename::RenameArgs;
 use super::session::Admission;
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::{
-    authorize, delete, directory, effect, guard, inode, intent, merge, mount_table, nodes,
-    pending_ops, removals, rename, session, settings, tree, users,
+    authorize, credential, delete, directory, effect, guard, inode, intent, merge, mount_table,
+    nodes, pending_ops, removals, rename, session, settings, tree, users,
 };
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::Growth;
@@ -80,6 +80,8 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::CloseSession
         | Command::RevokeSessions { .. }
         | Command::UpdateMount(_)
+        | Command::ResealCredential { .. }
+        | Command::ReserveNodeId { .. }
         | Command::Unmount { .. }
         | Command::RecordUpload { .. }
         | Command::CommitWrite(_)
@@ -143,6 +145,8 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
         ),
         Command::Mount(spec) => mount_table::mount(txn, ctx, spec),
         Command::UpdateMount(spec) => mount_table::update(txn, spec),
+        Command::ResealCredential { mount, old, new } => credential::reseal(txn, *mount, old, new),
+        Command::ReserveNodeId { instance, at_least } => nodes::reserve(txn, *instance, *at_least),
         Command::Unmount { path, force } => mount_table::unmount(txn, ctx, path, *force),
         Command::Mkdir {
             path,

@@ -57,6 +57,8 @@ fn requirement(command: &Command) -> Requirement<'_> {
         | Command::RevokeSessions { .. } => AnyUser,
         Command::Mount(_) => Admin("mount a store"),
         Command::UpdateMount(_) => Admin("update a mount"),
+        Command::ResealCredential { .. } => Admin("rotate the cluster key"),
+        Command::ReserveNodeId { .. } => Admin("add a server"),
         Command::Unmount { .. } => Admin("unmount a store"),
         Command::ChangeNode { .. } => Admin("change a block node"),
         Command::ChangeAccess(_) => Admin("change users and grants"),

@@ -1,7 +1,7 @@
 //! Storage for the sealed credentials of mounts (C1). They are stored as opaque bytes and never
 //! opened here.
 
-use arustio_types::meta::command::Rejection;
+use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::credential::Credential;
 use arustio_types::{ErrorKind, MountId};
 
@@ -29,6 +29,20 @@ pub(crate) fn store(txn: &mut Txn<'_>, mount: MountId, credential: &Credential) 
 pub(crate) fn load(txn: &Txn<'_>, mount: MountId) -> Read<Credential> {
     let sealed = txn.raw(Family::Credentials, &key::mount(mount))?;
     Ok(sealed.map_or(Credential::Provider, Credential::Sealed))
+}
+
+/// Replaces a mount's sealed credential with `new` if it is still `old`. Otherwise the mount was
+/// updated or removed concurrently, and that change is kept.
+pub(crate) fn reseal(
+    txn: &mut Txn<'_>,
+    mount: MountId,
+    old: &Credential,
+    new: &Credential,
+) -> Step<Outcome> {
+    if matches!(old, Credential::Sealed(_)) && load(txn, mount)? == *old {
+        store(txn, mount, new)?;
+    }
+    Ok(Outcome::Done)
 }
 
 /// Deletes a mount's credential.

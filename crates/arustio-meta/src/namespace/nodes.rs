@@ -16,6 +16,9 @@ use crate::engine::{Family, key};
 
 /// The maximum number of block nodes in a cluster.
 const MAX_NODES: usize = 10_000;
+/// The highest value to which a reservation can raise the counter of node IDs, so that it cannot
+/// overflow.
+const MAX_RESERVED_ID: u64 = 1 << 62;
 /// The maximum length of a block node's address, in bytes.
 const MAX_ADDRESS_LEN: usize = 512;
 
@@ -72,6 +75,28 @@ pub(crate) fn register(
     txn.put_raw(Family::Nodes, key::node_instance(instance), id_bytes);
     put(txn, &record)?;
     Ok(Outcome::NodeRegistered(id))
+}
+
+/// Returns the node ID of the data directory `instance` in the outcome. If it has none, assigns one
+/// that is at least `at_least`. The node is not listed until it registers.
+pub(crate) fn reserve(txn: &mut Txn<'_>, instance: u128, at_least: NodeId) -> Step<Outcome> {
+    if let Some(id) = txn.get_u64(Family::Nodes, &key::node_instance(instance))? {
+        return Ok(Outcome::NodeRegistered(NodeId::new(id)));
+    }
+    if at_least.get() > MAX_RESERVED_ID {
+        let message = format!(
+            "cannot assign IDs in a cluster that has used a member ID above {MAX_RESERVED_ID}; \
+             add the server with: arustio admin raft add"
+        );
+        return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
+    }
+    let id = txn.next_id(|next| {
+        next.node = next.node.max(at_least.get());
+        &mut next.node
+    })?;
+    let id_bytes = id.to_be_bytes().to_vec();
+    txn.put_raw(Family::Nodes, key::node_instance(instance), id_bytes);
+    Ok(Outcome::NodeRegistered(NodeId::new(id)))
 }
 
 /// Returns the rejection for a removed node that registers again. Its data directory is remembered

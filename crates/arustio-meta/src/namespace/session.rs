@@ -77,6 +77,8 @@ pub(crate) fn admit(
         | Command::ChangeAccess(_)
         | Command::RegisterNode { .. }
         | Command::ChangeNode { .. }
+        | Command::ReserveNodeId { .. }
+        | Command::ResealCredential { .. }
             if id.sequence == 0 =>
         {
             return Ok(Admission::Apply { record: false });

@@ -125,6 +125,8 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
             "DDDDDUA" "access grant reader /a write"
         ],
         Command::RegisterNode { .. } => ["DDDDAUA" "register 78 host:2"],
+        Command::ReserveNodeId { .. } => ["DDDDDUA" "reserve 79"],
+        Command::ResealCredential { .. } => ["DDDDDUA" "reseal"],
         Command::ChangeNode { .. } => ["DDDDDUA" "remove-node 1"],
         Command::Mkdir { .. } => [
             "HDAHDUA" "mkdir /a/new proof=/a/new",

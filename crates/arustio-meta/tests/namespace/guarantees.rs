@@ -243,6 +243,27 @@ fn c1_a_sealed_credential_is_stored_separately_and_deleted_on_unmount() {
 }
 
 #[test]
+fn a4_resealing_never_overwrites_a_concurrent_change_of_the_credential() {
+    let mut world = World::default();
+    world.run("c1 mount /data s3://b credential=sealed");
+    let mount = MountId::new(1);
+    let sealed = |text: &str| Credential::Sealed(text.into());
+    let reseal = |world: &mut World, old, new| {
+        let (old, new) = (sealed(old), sealed(new));
+        let command = Command::ResealCredential { mount, old, new };
+        assert_eq!(
+            world.apply(&RequestContext::default(), &command),
+            Outcome::Done
+        );
+        world.namespace.sealed_credential(mount).unwrap()
+    };
+    assert_eq!(reseal(&mut world, "outdated", "new"), sealed("sealed"));
+    assert_eq!(reseal(&mut world, "sealed", "new"), sealed("new"));
+    world.run("c1 unmount /data");
+    assert_eq!(reseal(&mut world, "new", "newer"), Credential::Provider);
+}
+
+#[test]
 fn n4_a_large_tree_is_deleted_atomically_and_freed_incrementally() {
     let mut world = World::default();
     world.run("c1 mount /data mem://b");

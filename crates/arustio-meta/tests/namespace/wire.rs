@@ -106,6 +106,8 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         | Command::RevokeSessions { .. }
         | Command::ChangeAccess(_)
         | Command::RegisterNode { .. }
+        | Command::ReserveNodeId { .. }
+        | Command::ResealCredential { .. }
         | Command::ChangeNode { .. } => {}
     }
     command

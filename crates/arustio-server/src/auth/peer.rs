@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
+use arustio_types::token::CaFingerprint;
 use tonic::Request;
 
 /// The other end of a connection. Every gRPC request has it as an extension.
@@ -14,6 +15,10 @@ pub(crate) struct Peer {
     pub(crate) encrypted: bool,
     /// The role in the peer's verified client certificate, if it presented one.
     pub(crate) role: Option<PeerRole>,
+    /// The data directory that a block node's certificate was issued to, if it joined with a token.
+    pub(crate) block_instance: Option<u128>,
+    /// The member CA that a metadata server's certificate is from. A key rotation retires it.
+    pub(crate) member_ca: Option<CaFingerprint>,
 }
 
 /// The kind of server that a client certificate identifies.

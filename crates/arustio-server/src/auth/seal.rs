@@ -7,7 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
+use arustio_auth::keys::ClusterKey;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::MountSpec;
 use arustio_types::{Classify, ErrorKind, FsPath};
@@ -15,14 +17,16 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
+use crate::auth::keys::Keys;
+
 const FORMAT: u8 = 1;
 const FINGERPRINT_LEN: usize = 4;
 const HEADER_LEN: usize = 1 + FINGERPRINT_LEN + NONCE_LEN;
 
-/// Encrypts (seals) and decrypts (unseals) mount credentials with the cluster key.
+/// Encrypts (seals) mount credentials with the current cluster key, and decrypts (unseals) them with
+/// any key that is still accepted.
 pub struct Sealer {
-    key: LessSafeKey,
-    fingerprint: [u8; FINGERPRINT_LEN],
+    keys: Arc<Keys>,
 }
 
 impl fmt::Debug for Sealer {
@@ -85,18 +89,9 @@ impl Classify for SealError {
 }
 
 impl Sealer {
-    /// Creates a sealer from the raw cluster key. Returns `None` unless `key` is exactly 32 bytes
-    /// long.
-    pub fn new(key: &[u8]) -> Option<Self> {
-        let hash = digest(&SHA256, &[b"arustio key fingerprint 1\0", key].concat());
-        let fingerprint = *hash.as_ref().first_chunk()?;
-        let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).ok()?);
-        Some(Self { key, fingerprint })
-    }
-
-    /// Returns a short hash that identifies the cluster key without revealing it.
-    pub fn fingerprint(&self) -> [u8; FINGERPRINT_LEN] {
-        self.fingerprint
+    /// Creates a sealer that follows the rotations of `keys`.
+    pub fn new(keys: Arc<Keys>) -> Self {
+        Self { keys }
     }
 
     /// Replaces a plaintext credential in `spec` with an encrypted one, so that the mount can be
@@ -121,11 +116,12 @@ impl Sealer {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).map_err(|_| failed())?;
         let unique_nonce = Nonce::assume_unique_for_key(nonce);
-        self.key
+        let ring = self.keys.ring();
+        cipher(&ring.current)
             .seal_in_place_append_tag(unique_nonce, aad(path), &mut text)
             .map_err(|_| failed())?;
         let mut sealed = vec![FORMAT];
-        sealed.extend_from_slice(&self.fingerprint);
+        sealed.extend_from_slice(&fingerprint(&ring.current));
         sealed.extend_from_slice(&nonce);
         sealed.extend_from_slice(&text);
         Ok(sealed)
@@ -148,8 +144,10 @@ impl Sealer {
         let (header, text) = sealed.split_at_checked(HEADER_LEN).ok_or_else(other_key)?;
         let nonce: [u8; NONCE_LEN] = *header.last_chunk().ok_or_else(other_key)?;
         let mut text = text.to_vec();
-        let opened = self
-            .key
+        let ring = self.keys.ring();
+        let mut keys = ring.all();
+        let key = keys.find(|key| header[1..].starts_with(&fingerprint(key)));
+        let opened = cipher(key.ok_or_else(other_key)?)
             .open_in_place(Nonce::assume_unique_for_key(nonce), aad(path), &mut text)
             .map_err(|_| other_key())?;
         let values: BTreeMap<String, String> =
@@ -158,13 +156,34 @@ impl Sealer {
     }
 }
 
+fn cipher(key: &ClusterKey) -> LessSafeKey {
+    let key = UnboundKey::new(&AES_256_GCM, key.reveal());
+    LessSafeKey::new(key.expect("a cluster key has the length of an AES-256 key"))
+}
+
+/// Returns a short hash that identifies `key` without revealing it.
+fn fingerprint(key: &ClusterKey) -> [u8; FINGERPRINT_LEN] {
+    let hash = digest(
+        &SHA256,
+        &[&b"arustio key fingerprint 1\0"[..], key.reveal()].concat(),
+    );
+    *hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes")
+}
+
 fn aad(path: &FsPath) -> Aad<Vec<u8>> {
     Aad::from([b"arustio credential 1\0", path.as_str().as_bytes()].concat())
 }
 
 #[cfg(test)]
 mod tests {
+    use arustio_auth::keys::KeyRing;
+
     use super::*;
+
+    fn sealer_with(byte: u8) -> Sealer {
+        let ring = KeyRing::from_first_key(ClusterKey::new([byte; 32]));
+        Sealer::new(Arc::new(Keys::new(ring)))
+    }
 
     fn secrets() -> SecretOptions {
         SecretOptions::new([("secret_access_key".to_owned(), "hunter2".to_owned())].into())
@@ -176,7 +195,7 @@ mod tests {
 
     #[test]
     fn a_credential_can_only_be_unsealed_for_its_own_mount() {
-        let sealer = Sealer::new(&[7; 32]).unwrap();
+        let sealer = sealer_with(7);
         let sealed = sealer.seal(&path("/data"), &secrets()).unwrap();
         assert!(!sealed.windows(7).any(|part| part == b"hunter2"));
         assert_eq!(sealer.unseal(&path("/data"), &sealed).unwrap(), secrets());
@@ -193,26 +212,25 @@ mod tests {
     #[test]
     fn a_golden_credential_of_format_1_can_be_unsealed() {
         let sealed = hex::decode(FORMAT_1.concat()).unwrap();
-        let sealer = Sealer::new(&[7; 32]).unwrap();
+        let sealer = sealer_with(7);
         assert_eq!(sealer.unseal(&path("/data"), &sealed).unwrap(), secrets());
     }
 
     #[test]
     fn a_wrong_key_or_a_truncated_credential_is_rejected() {
-        let sealer = Sealer::new(&[7; 32]).unwrap();
+        let sealer = sealer_with(7);
         let sealed = sealer.seal(&path("/data"), &secrets()).unwrap();
-        let other = Sealer::new(&[8; 32]).unwrap();
+        let other = sealer_with(8);
         let error = other.unseal(&path("/data"), &sealed).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unauthenticated);
         for length in 0..sealed.len() {
             assert!(sealer.unseal(&path("/data"), &sealed[..length]).is_err());
         }
-        assert!(Sealer::new(&[7; 31]).is_none());
     }
 
     #[test]
     fn c1_a_credential_lost_in_a_restore_must_be_set_again() {
-        let sealer = Sealer::new(&[7; 32]).unwrap();
+        let sealer = sealer_with(7);
         let error = sealer.unseal(&path("/data"), &[]).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unauthenticated);
         let text = error.to_string();

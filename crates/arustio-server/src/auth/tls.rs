@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use self::files::CertificateFiles;
 use self::handshake::{Port, server_config};
 use crate::auth::keys::Keys;
-use crate::auth::peer::PeerRole;
+use crate::auth::peer::{Peer, PeerRole};
 use crate::config;
 use crate::error::ServerError;
 use crate::lifecycle::tasks::blocking;
@@ -261,6 +261,29 @@ impl ServerTls {
             tokio::time::sleep(RETIRED_KEY_CHECK_INTERVAL).await;
         }
         tokio::time::sleep(RETIRED_KEY_CHECK_INTERVAL).await;
+    }
+
+    /// Returns the member CA that issued the client certificate `chain`, which must include the CA's
+    /// own certificate.
+    pub(crate) fn member_ca(&self, chain: &[CertificateDer<'_>]) -> Option<CaFingerprint> {
+        let issued = self.certificates.issued()?;
+        let clock = &self.certificates.issuer.as_ref()?.clock;
+        issued.members.fingerprints().iter().copied().find(|ca| {
+            let trust = Trust::from_fingerprint(*ca).with_clock(Arc::clone(clock));
+            verify(&trust, chain, MEMBER_NAME, TlsSide::Client).is_ok()
+        })
+    }
+
+    /// Returns `peer` without its role if it is a metadata server whose key has been retired since
+    /// the handshake. A connection must not outlive the key that authenticated it.
+    pub(crate) fn recheck(&self, mut peer: Peer) -> Peer {
+        if peer.role == Some(PeerRole::Member) {
+            let known = self.certificates.issued().zip(peer.member_ca);
+            if !known.is_some_and(|(issued, ca)| issued.members.fingerprints().contains(&ca)) {
+                peer.role = None;
+            }
+        }
+        peer
     }
 
     /// Loads the `tls.*` files whenever they change, until `stop` is canceled. While they are

@@ -10,6 +10,9 @@ use std::time::Duration;
 use arustio_block::BlockStore;
 use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::net::Channel;
+use arustio_meta::error::StoreError;
+use arustio_meta::namespace::Namespace;
+use arustio_meta::{Consensus, MetadataStore as _};
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as meta;
@@ -24,6 +27,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::block::resources::{self, BlockNodeIdentity};
+use crate::config::is_address;
 use crate::error::{ServerError, failure};
 use crate::metadata::handshake::connect;
 
@@ -35,6 +39,8 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of servers to try, including leader hints, before waiting for the next heartbeat.
 const MAX_ATTEMPTS_PER_HEARTBEAT: usize = 3;
+/// Maximum number of addresses of metadata servers that are retained from a heartbeat response.
+const MAX_LEARNED_SERVERS: usize = 32;
 /// For this long after startup, a failed registration is not logged as a warning, because the
 /// metadata servers may still be starting.
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
@@ -54,6 +60,8 @@ pub(crate) struct Registrar {
     pub(crate) servers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     /// How the node authenticates the metadata servers and itself.
     pub(crate) credentials: Credentials,
+    /// Receives the addresses of the metadata servers from each heartbeat response.
+    pub(crate) learned_servers: watch::Sender<Vec<String>>,
     pub(crate) heartbeat: Duration,
     /// The block cache, whose usage is reported in each heartbeat.
     pub(crate) store: Arc<dyn BlockStore>,
@@ -70,6 +78,25 @@ pub(crate) fn command(instance: u128, address: &str, data: &DataEndpoints) -> Co
         weight: DEFAULT_WEIGHT,
         data: data.clone(),
     }
+}
+
+/// Returns the ID of the data directory `instance`, and first assigns one that is at least
+/// `at_least` if it has none. Fails unless `store` is the leader.
+pub(crate) async fn reserve_node_id(
+    store: &Consensus<Namespace>,
+    instance: u128,
+    at_least: NodeId,
+) -> Result<NodeId, StoreError> {
+    let command = Command::ReserveNodeId { instance, at_least };
+    let (kind, reason) = match store.propose(context(RPC_TIMEOUT), command).await?.outcome {
+        Outcome::NodeRegistered(id) => return Ok(id),
+        Outcome::Rejected(rejection) => (rejection.kind, rejection.message),
+        other => (
+            ErrorKind::Internal,
+            format!("unexpected outcome of an ID reservation: {other:?}"),
+        ),
+    };
+    Err(StoreError::ChangeRejected { kind, reason })
 }
 
 /// Builds the request context for a command that does not need a session.
@@ -237,6 +264,12 @@ impl Registrar {
         self.identity.set_epoch(response.epoch);
         if let Some(issuer) = &response.token_issuer {
             self.identity.token_verifier.record_issuer(issuer, sent);
+        }
+        let mut servers = response.metadata_servers;
+        servers.retain(|server| is_address(server));
+        servers.truncate(MAX_LEARNED_SERVERS);
+        if *self.learned_servers.borrow() != servers {
+            self.learned_servers.send_replace(servers);
         }
         if response.unknown {
             *self.identity.node.lock() = None;

@@ -16,7 +16,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::command::{health, offline, telemetry};
+use crate::command::{health, join_token, offline, telemetry};
 use crate::config::args::{Args, ServerCommand};
 use crate::config::{self, CheckedServer};
 use crate::data_dir::create_key_file;
@@ -69,15 +69,22 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     if let Some(ServerCommand::Health { ready }) = &args.command {
         return health::run(loaded.config.health_address()?, *ready);
     }
+    if let Some(ServerCommand::JoinToken { expires }) = &args.command {
+        let token = join_token::offline(&loaded.config, args.key_file.as_deref(), *expires)?;
+        print_stdout(&format!("{token}\n"))?;
+        return Ok(ExitCode::SUCCESS);
+    }
     telemetry::install(&loaded.config.log, env.get("ARUSTIO_LOG"))?;
-    let checked = loaded.config.validate()?;
+    let (is_init, remembered) = (loaded.is_init_requested(), loaded.to_remember()?);
+    let mut checked = loaded.config.validate()?;
+    checked.remembered = remembered;
     if let Some(ServerCommand::Metadata { verb }) = &args.command {
         return offline::run(verb, &checked.data_dir);
     }
     raise_open_file_limit();
     let runtime = Runtime::new();
     let runtime = runtime.map_err(ServerError::start("start the runtime threads"))?;
-    let code = runtime.block_on(serve(checked));
+    let code = runtime.block_on(serve(checked, is_init));
     // Any remaining task is either finished or safe to retry. But tasks hold the engines, and
     // RocksDB aborts if it is used while the process exits, so drop the tasks first.
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
@@ -97,7 +104,7 @@ fn raise_open_file_limit() {
     }
 }
 
-async fn serve(checked: CheckedServer) -> Result<ExitCode, ServerError> {
+async fn serve(checked: CheckedServer, is_init: bool) -> Result<ExitCode, ServerError> {
     let mut signals = Signals::new()?;
     let mut server = tokio::select! {
         server = Server::open(checked, Engine::default()) => server?,
@@ -105,7 +112,7 @@ async fn serve(checked: CheckedServer) -> Result<ExitCode, ServerError> {
     };
     // Handle signals even while the server is still waiting for its peers.
     let result = tokio::select! {
-        result = run_until_failure(&mut server) => result,
+        result = run_until_failure(&mut server, is_init) => result,
         () = signals.next() => Ok(ExitCode::SUCCESS),
     };
     tracing::info!("stopping");
@@ -119,9 +126,12 @@ async fn serve(checked: CheckedServer) -> Result<ExitCode, ServerError> {
 }
 
 /// Waits until the server is ready, prints the `ready:` line, and then waits for a fatal error.
-async fn run_until_failure(server: &mut Server) -> Result<ExitCode, ServerError> {
+/// With `is_init`, it also prints how other servers join.
+async fn run_until_failure(server: &mut Server, is_init: bool) -> Result<ExitCode, ServerError> {
     server.ready().await?;
-    print_stdout(&format!("{}\n", server.ready_line()))?;
+    let instructions = is_init.then(|| join_token::instructions(server));
+    let (ready, instructions) = (server.ready_line(), instructions.unwrap_or_default());
+    print_stdout(&format!("{ready}\n{instructions}"))?;
     let error = server.failed().await;
     tracing::error!("{error}; shutting down because this error is fatal");
     Ok(ExitCode::from(1))

@@ -4,24 +4,49 @@
 //! on loopback. A flag overrides the same setting in the environment and in the configuration file.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
+use arustio_types::unit::{InvalidUnit, parse_duration};
 use arustio_ufs::redact::redact_arguments;
 use clap::{Parser, Subcommand};
 
-use crate::config::{LogFormat, Role};
+use crate::config::{JoinTokenText, LogFormat, Role};
 
 /// The Arustio server. Without arguments, it runs a metadata server and a block node on loopback.
 #[derive(Debug, Clone, Default, Parser)]
 #[command(name = "arustio-server", version, max_term_width = 100)]
 #[command(after_help = examples(&[
     "arustio-server",
+    "arustio-server --init --advertise node1",
+    "arustio-server --join node1:7411 --token TOKEN --advertise node2",
     "arustio-server --config server.toml --print-config",
-    "arustio-server --role block --metadata node1:7411 --listen 0.0.0.0:7411 --insecure",
+    "arustio-server --join node1:7411 --token-file join.token --role block",
 ]))]
 pub struct Args {
     /// A subcommand to run instead of starting the server.
     #[command(subcommand)]
     pub command: Option<ServerCommand>,
+
+    /// Create a cluster, and print the command with which other servers join it. Safe to repeat.
+    #[arg(long)]
+    pub init: bool,
+
+    /// Join the cluster of these metadata servers, with a join token. Safe to repeat.
+    #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT],...")]
+    pub join: Option<Vec<String>>,
+
+    /// The join token. Other users can see a command line, so prefer the variable or --token-file.
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        env = "ARUSTIO_JOIN_TOKEN",
+        hide_env_values = true
+    )]
+    pub token: Option<JoinTokenText>,
+
+    /// A file that contains the join token.
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
 
     /// Roles that this process runs.
     #[arg(long, value_delimiter = ',', value_name = "ROLE,...")]
@@ -50,8 +75,8 @@ pub struct Args {
     pub http_listen: Option<String>,
 
     /// The gRPC address that clients and other servers connect to, if it differs from the listen
-    /// address.
-    #[arg(long, value_name = "HOST:PORT")]
+    /// address. It is this server's name in every listing.
+    #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Option<String>,
 
     /// Addresses of the cluster's metadata servers, for a block-only node.
@@ -68,7 +93,7 @@ pub struct Args {
     pub members: Option<Vec<String>>,
 
     /// Cluster key file. Every metadata server must have the same key.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", global = true)]
     pub key_file: Option<PathBuf>,
 
     /// Generate a cluster key in a new file and exit. Copy the file to every metadata server.
@@ -112,6 +137,15 @@ pub enum ServerCommand {
         /// The operation to run on the metadata.
         #[command(subcommand)]
         verb: MetadataCommand,
+    },
+    /// Print a join token for block-only nodes, using the cluster key instead of a running server
+    #[command(after_help = examples(&[
+        "arustio-server join-token --key-file cluster.key --expires never > block.token",
+    ]))]
+    JoinToken {
+        /// How long the token is valid, such as 1h or 365d, or `never`
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_lifetime)]
+        expires: Duration,
     },
     /// Check the HTTP endpoint of the server that uses the same settings; exit 0 if it is healthy,
     /// otherwise 1
@@ -160,6 +194,13 @@ pub enum MetadataCommand {
         #[arg(long, value_delimiter = ',', value_name = "FAMILY,...")]
         family: Vec<String>,
     },
+}
+
+fn parse_lifetime(text: &str) -> Result<Duration, InvalidUnit> {
+    match text {
+        "never" => Ok(Duration::MAX),
+        text => parse_duration(text),
+    }
 }
 
 /// Formats command lines as the last section of a command's help.

@@ -12,6 +12,7 @@ use arustio_types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::invalid_setting;
+use super::join::{JoinSettings, JoinTokenText};
 use crate::error::ServerError;
 
 /// Maximum number of servers in `cluster.members`. More voters would slow down every write, and the
@@ -24,6 +25,18 @@ const MAX_ADDRESS_BYTES: usize = 259;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterConfig {
+    /// Creates a cluster that other servers can join with a token, unless the data directory
+    /// already belongs to one. The server then listens on all addresses by default.
+    pub init: bool,
+    /// Addresses (`host` or `host:port`) of metadata servers whose cluster this server joins with a
+    /// join token. The server then listens on all addresses by default.
+    pub join: Vec<String>,
+    /// The join token. It is not needed once the server has joined, and it is never printed. The
+    /// variable `ARUSTIO_JOIN_TOKEN` also sets it.
+    #[serde(skip_serializing)]
+    pub token: Option<JoinTokenText>,
+    /// Path of a file that contains the join token, as an alternative to `token`.
+    pub token_file: Option<PathBuf>,
     /// Addresses (`host:port`) of the metadata servers, for a block-only node. If empty, the
     /// addresses in `members` are used.
     pub metadata: Vec<String>,
@@ -35,7 +48,8 @@ pub struct ClusterConfig {
     /// cluster.
     pub members: Vec<String>,
     /// Path of the cluster key, which encrypts mount credentials. Every metadata server must have
-    /// the same key. Defaults to `cluster.key` in the data directory.
+    /// the same key. Defaults to `cluster.key` in the data directory, which also takes precedence
+    /// once the server has joined with a token or the key has been rotated.
     pub key_file: Option<PathBuf>,
 }
 
@@ -49,10 +63,14 @@ pub struct CheckedCluster {
     /// Addresses of the metadata servers that a block node registers with.
     pub(crate) metadata: Vec<String>,
     pub(crate) key_file: Option<PathBuf>,
+    pub(crate) join: JoinSettings,
+    /// Whether `member` and `listed` were completed from the record of a join with a token.
+    pub(crate) joined_with_token: bool,
 }
 
 impl ClusterConfig {
     pub(super) fn check(&self, is_metadata: bool) -> Result<CheckedCluster, ServerError> {
+        let mut join = JoinSettings::check(self, is_metadata)?;
         let listed = self.parse_members()?;
         if self.member == Some(0) {
             return Err(invalid_setting(
@@ -67,11 +85,15 @@ impl ClusterConfig {
         }
         let mut metadata = self.metadata.clone();
         if metadata.is_empty() {
-            metadata = listed.values().cloned().collect();
+            metadata = listed.values().chain(&join.servers).cloned().collect();
+        }
+        if !is_metadata && join.servers.is_empty() && join.has_token() {
+            join.servers.clone_from(&metadata);
         }
         if !is_metadata && metadata.is_empty() {
             let reason = "a block node needs the addresses of the metadata servers; pass \
-                          --metadata HOST:PORT";
+                          --join HOST:PORT and a token, or --metadata HOST:PORT for a server on \
+                          this host";
             return Err(invalid_setting("cluster.metadata", reason));
         }
         Ok(CheckedCluster {
@@ -79,6 +101,8 @@ impl ClusterConfig {
             listed,
             metadata,
             key_file: self.key_file.clone(),
+            join,
+            joined_with_token: false,
         })
     }
 

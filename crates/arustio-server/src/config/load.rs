@@ -10,6 +10,7 @@ use arustio_types::redact::redact_toml_error;
 use serde::Serialize;
 use toml::{Table, Value};
 
+use super::join::{self, REMEMBERED_FILE, REMEMBERED_KEYS};
 use super::{MAX_SOCKET_PATH_BYTES, SOCKET_NAME, ServerConfig, invalid_setting};
 use crate::config::args::Args;
 use crate::error::ServerError;
@@ -20,6 +21,11 @@ const PREFIX: &str = "ARUSTIO_";
 /// Maximum edit distance at which a known key is suggested for a misspelled one.
 const MAX_SUGGESTION_DISTANCE: usize = 3;
 
+/// The start of the source of a setting that was remembered in the data directory.
+const REMEMBERED: &str = "remembered in";
+/// The source of a default that depends on `cluster.init` or `cluster.join`.
+const CLUSTER_DEFAULT: &str = "default with --init or --join";
+
 /// The merged settings, with the source of each one.
 #[derive(Debug, Clone)]
 pub struct LoadedConfig {
@@ -27,6 +33,37 @@ pub struct LoadedConfig {
     pub config: ServerConfig,
     /// The file, environment variable or flag that provided each setting.
     pub sources: Sources,
+}
+
+impl LoadedConfig {
+    /// Returns whether `cluster.init` is set for this start, and not only remembered.
+    pub(crate) fn is_init_requested(&self) -> bool {
+        self.config.cluster.init && !self.sources.of("cluster.init").starts_with(REMEMBERED)
+    }
+
+    /// Returns the settings that a later start without flags needs, as TOML. Returns `None` unless
+    /// the server creates or joins a cluster.
+    pub(crate) fn to_remember(&self) -> Result<Option<String>, ServerError> {
+        let mut config = self.config.clone();
+        if !config.cluster.init && config.cluster.join.is_empty() {
+            return Ok(None);
+        }
+        let key_file = config.cluster.key_file.take();
+        config.cluster.key_file = key_file.map(|path| std::path::absolute(&path).unwrap_or(path));
+        let all = Table::try_from(&config).map_err(ServerError::start("remember the settings"))?;
+        let mut table = Table::new();
+        for (key, value) in flatten(&all, "") {
+            let source = self.sources.of(&key);
+            let is_transient = !source.starts_with("default") && !source.starts_with("file ");
+            if is_transient && REMEMBERED_KEYS.contains(&key.as_str()) {
+                let keys: Vec<String> = key.split('.').map(str::to_owned).collect();
+                merge_into(&mut table, nested_table(&keys, value));
+            }
+        }
+        Ok(Some(format!(
+            "# Written by arustio-server. Flags, the environment and server.toml override it.\n{table}"
+        )))
+    }
 }
 
 /// The source of each setting, by dotted key. A setting without an entry has its default value.
@@ -63,7 +100,11 @@ pub fn load(args: &Args, env: &BTreeMap<String, String>) -> Result<LoadedConfig,
         record_source(&mut sources, &table, &format!("flag {flag}"));
         merge_into(&mut merged, table);
     }
-    let mut config = deserialize(merged, "the merged settings")?;
+    let given = deserialize(merged.clone(), "the merged settings")?;
+    let mut all = read_remembered(&given, env, &mut sources)?;
+    merge_into(&mut all, merged);
+    let mut config = deserialize(all, "the merged settings")?;
+    use_cluster_defaults(&mut config, &mut sources);
     use_free_http_port(&mut config, &mut sources);
     if config.server.data_dir.is_none() {
         config.server.data_dir = default_data_dir(env);
@@ -72,6 +113,51 @@ pub fn load(args: &Args, env: &BTreeMap<String, String>) -> Result<LoadedConfig,
         config.frames.socket = short_socket_path(&config, env);
     }
     Ok(LoadedConfig { config, sources })
+}
+
+/// Returns the settings that are remembered in the data directory, and records the source of those
+/// that the `given` settings do not override.
+fn read_remembered(
+    given: &ServerConfig,
+    env: &BTreeMap<String, String>,
+    sources: &mut Sources,
+) -> Result<Table, ServerError> {
+    let dir = given.server.data_dir.clone();
+    let path = dir
+        .or_else(|| default_data_dir(env))
+        .map(|dir| dir.join(REMEMBERED_FILE));
+    let Some(path) = path.filter(|path| path.is_file()) else {
+        return Ok(Table::new());
+    };
+    let mut table = read_file(&path)?;
+    if let Some(Value::Table(cluster)) = table.get_mut("cluster")
+        && !given.cluster.join.is_empty()
+    {
+        cluster.remove("init");
+    }
+    for (key, _) in flatten(&table, "") {
+        let source = format!("{REMEMBERED} {}", path.display());
+        sources.0.entry(key).or_insert(source);
+    }
+    Ok(table)
+}
+
+/// Sets the listen addresses of a server that creates or joins a cluster, unless they are given.
+fn use_cluster_defaults(config: &mut ServerConfig, sources: &mut Sources) {
+    if !config.cluster.init && config.cluster.join.is_empty() {
+        return;
+    }
+    let mut set_default = |key: &str, setting: &mut String, address: std::net::SocketAddr| {
+        if sources.of(key) == "default" {
+            *setting = address.to_string();
+            sources.0.insert(key.to_owned(), CLUSTER_DEFAULT.to_owned());
+        }
+    };
+    let listen = join::default_listen(config.server.advertise.as_deref());
+    set_default("server.listen", &mut config.server.listen, listen);
+    if let Some(http) = join::default_http(&config.server.listen) {
+        set_default("http.listen", &mut config.http.listen, http);
+    }
 }
 
 /// Returns the file given with `--config`, or else the first default configuration file that
@@ -197,7 +283,13 @@ fn from_args(args: &Args) -> Result<Vec<(&'static str, Table)>, ServerError> {
     let key_file = path_value("cluster.key_file", args.key_file.as_deref())?;
     let insecure = args.insecure.then_some(Value::Boolean(true));
     let log_format = serialize_flag(&args.log_format)?;
+    let token = args.token.as_ref().map(|token| token.0.clone().into());
+    let token_file = path_value("cluster.token_file", args.token_file.as_deref())?;
     let given = [
+        ("--init", "cluster.init", args.init.then_some(true.into())),
+        ("--join", "cluster.join", flag_value(&args.join)),
+        ("--token", "cluster.token", token),
+        ("--token-file", "cluster.token_file", token_file),
         ("--role", "server.role", role),
         ("--data-dir", "server.data_dir", data_dir),
         ("--listen", "server.listen", flag_value(&args.listen)),

@@ -119,6 +119,31 @@ fn the_printed_config_can_be_loaded_again() {
 }
 
 #[test]
+fn a_joined_server_remembers_its_flags_but_not_its_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let load_with = |flags: &str| {
+        let mut all = vec!["--data-dir", dir.path().to_str().unwrap()];
+        all.extend(flags.split_whitespace());
+        load(&args(&all), &env(&[])).unwrap()
+    };
+    let first = load_with("--join node1 --token hidden --advertise node2 --role block");
+    let remembered = first.to_remember().unwrap().unwrap();
+    for text in [&remembered, &print(&first).unwrap(), &format!("{first:?}")] {
+        assert!(!text.contains("hidden"), "{text}");
+    }
+    std::fs::write(dir.path().join(join::REMEMBERED_FILE), remembered).unwrap();
+    let checked = load_with("").config.validate().unwrap();
+    assert_eq!(checked.grpc.to_string(), "0.0.0.0:7411");
+    assert_eq!(checked.advertised(checked.grpc), "node2:7411");
+    assert_eq!(checked.cluster.metadata, ["node1:7411"]);
+    assert_eq!(checked.settings.server.role, [Role::Block]);
+    let moved = load_with("--advertise node3:80").config.validate().unwrap();
+    assert_eq!(moved.grpc.to_string(), "0.0.0.0:80");
+    // The remembered settings must not open an unauthenticated port to other hosts.
+    load_with("--insecure").config.validate().unwrap_err();
+}
+
+#[test]
 fn grpc_port_zero_makes_http_use_a_free_port_too() {
     let loaded = load(&args(&["--listen", "127.0.0.1:0"]), &env(&[])).unwrap();
     assert_eq!(loaded.config.http.listen, "127.0.0.1:0");

@@ -15,6 +15,7 @@ use arustio_types::token::CaFingerprint;
 use arustio_ufs::registry::Environment;
 use arustio_ufs::uri::UfsUri;
 use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
 
 use crate::auth::audit::Audit;
 use crate::auth::authenticator::Authenticator;
@@ -22,12 +23,14 @@ use crate::auth::block_token::{TokenClock, TokenIssuer};
 use crate::auth::oidc::Issuers;
 use crate::auth::tls::ServerTls;
 use crate::auth::token::{Token, local_addresses};
+use crate::block::certificate::Renewer;
 use crate::block::frames::{self, Listeners};
 use crate::block::node as block_node;
 use crate::block::registration::{self, Registrar};
 use crate::config::{CheckedServer, Role, ServerConfig};
 use crate::data_dir::DataDir;
 use crate::error::ServerError;
+use crate::lifecycle::join;
 use crate::lifecycle::server::{MetadataPart, Server};
 use crate::lifecycle::tasks::{Tasks, blocking};
 use crate::metadata::engines::Engine;
@@ -44,7 +47,9 @@ use crate::net::services::admin::StateScanner;
 use crate::net::services::admission::Admission;
 use crate::net::services::forward::Forwarder;
 use crate::net::services::store_access::StoreAccessHandler;
-use crate::net::services::{self, Services, admin, block_token, metadata, node, raft, users};
+use crate::net::services::{
+    self, Services, admin, block_token, cluster, metadata, node, raft, users,
+};
 
 /// What the server needs to access stores on behalf of users.
 struct OwnStoreAccess {
@@ -77,13 +82,14 @@ impl Server {
     /// Starts a server without waiting for it to become ready.
     ///
     /// On return the server is listening. Until it is ready, it responds to clients with an error
-    /// that explains what it is waiting for.
+    /// that explains what it is waiting for. A server that joins with a token first waits until its
+    /// cluster has admitted it.
     ///
     /// # Errors
     ///
-    /// Fails if the data directory is unusable or locked, a port cannot be bound, or the cluster
-    /// key, access token or block cache cannot be set up.
-    pub async fn open(checked: CheckedServer, engine: Engine) -> Result<Self, ServerError> {
+    /// Fails if the join token is rejected, the data directory is unusable or locked, a port
+    /// cannot be bound, or the cluster key, access token or block cache cannot be set up.
+    pub async fn open(mut checked: CheckedServer, engine: Engine) -> Result<Self, ServerError> {
         let dir = checked.data_dir.clone();
         let data = Arc::new(blocking(move || DataDir::open(&dir)).await?);
         let grpc = listen(checked.grpc, "gRPC", "--listen").await?;
@@ -99,6 +105,7 @@ impl Server {
         };
         let endpoints = block_node::data_endpoints(&checked, addresses, frames.as_ref());
         let advertised = checked.advertised(addresses.grpc);
+        let certificate = Box::pin(join::join_cluster(&mut checked, &data, &advertised)).await?;
         let metrics = Metrics::new();
         let settings = checked.settings.clone();
         let clock = Arc::new(SystemClock);
@@ -108,20 +115,28 @@ impl Server {
         let servers = checked.cluster.metadata.clone();
         let starter = if settings.has(Role::Metadata) {
             let (data, metrics) = (Arc::clone(&data), metrics.clone());
-            let address = advertised.clone();
+            let (checked, address) = (checked.clone(), advertised.clone());
             let prepare =
                 move || MetadataNodeStarter::prepare(&checked, data, address, engine, metrics);
             Some(blocking(prepare).await?)
         } else {
             None
         };
-        let tls = match &starter {
-            Some(starter) => Some(Arc::clone(&starter.tls)),
-            None => {
+        let tls = match (&starter, &certificate) {
+            (Some(starter), _) => Some(Arc::clone(&starter.tls)),
+            (None, Some(certificate)) => Some(certificate.tls()?),
+            (None, None) => {
                 let settings = settings.clone();
                 blocking(move || ServerTls::from_files(&settings)).await?
             }
         };
+        if let Some(tls) = &tls {
+            join::check_same_cluster(&checked.cluster.join, &data, tls.fingerprint())?;
+        }
+        join::remember_settings(&checked, &data).await?;
+        let known_servers = certificate
+            .as_ref()
+            .map(|certificate| certificate.servers.clone());
         let token = write_local_token(&settings, addresses, &advertised, tls.as_deref())?;
         let blocks = if settings.has(Role::Block) {
             Some(block_node::open(&settings, &data, &metrics, endpoints).await?)
@@ -150,6 +165,7 @@ impl Server {
             settings,
             advertised,
             servers,
+            learned_servers: watch::Sender::new(known_servers.unwrap_or_default()),
             readiness: Arc::new(readiness),
             metrics,
             token,
@@ -174,6 +190,18 @@ impl Server {
             allowed: server.settings.recovery.parsed_stores()?,
         };
         server.serve(grpc, http, frames, own_stores);
+        if let Some((certificate, tls)) = certificate.zip(server.tls.clone()) {
+            let renewer = Renewer {
+                certificate,
+                tls,
+                data: Arc::clone(&server.data),
+                configured_servers: server.servers.clone(),
+                learned_servers: server.learned_servers.subscribe(),
+            };
+            server
+                .jobs
+                .spawn("renewal", renewer.run(server.jobs.stop_token()));
+        }
         if let Some(starter) = starter {
             let stop = server.startup.stop_token();
             server.startup.spawn("metadata", starter.run(stop));
@@ -196,6 +224,7 @@ impl Server {
             }
         }
         self.start_registration().await?;
+        self.reserve_first_id().await?;
         self.start_background_jobs()?;
         self.readiness.serving.store(true, Ordering::Release);
         Ok(())
@@ -320,6 +349,7 @@ impl Server {
                 forwarder: Arc::clone(&forwarder),
                 heartbeat_interval: settings.nodes.heartbeat,
                 token_issuer: issuer,
+                audit: self.audit.clone(),
                 metrics: metrics.clone(),
             },
             admin: admin::AdminHandler {
@@ -329,7 +359,20 @@ impl Server {
                 metrics: metrics.clone(),
                 scanner: StateScanner::new(settings.raft.snapshot_rate, self.serving.clone()),
             },
+            cluster: cluster::ClusterHandler {
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                handshake: Arc::clone(&part.introduction),
+                tls: self.tls.clone()?,
+                insecure: self.settings.server.insecure,
+                audit: self.audit.clone(),
+                metrics: metrics.clone(),
+                stop: self.serving.stop_token(),
+                exclusive: Semaphore::new(1),
+                candidates: Default::default(),
+            },
             raft: raft::RaftHandler {
+                tls: self.tls.clone()?,
                 handshake: Arc::clone(&part.introduction),
                 node: Arc::clone(deferred),
                 snapshot_receiver: Arc::default(),
@@ -359,14 +402,24 @@ impl Server {
             metadata_node.liveness.set_local_node(node);
         }
         let (servers, own_address) = (self.servers.clone(), self.own_address());
+        // Only a node with a certificate can authenticate to servers that are not in its settings.
+        let learned = self.tls.is_some().then(|| self.learned_servers.subscribe());
         let registrar = Registrar {
+            learned_servers: self.learned_servers.clone(),
             identity: blocks.identity.clone(),
             address: self.advertised.clone(),
             data: blocks.endpoints.clone(),
             servers: Box::new(move || {
                 match deferred.as_ref().and_then(|deferred| deferred.get()) {
                     Some(metadata_node) => metadata_servers(metadata_node, &own_address),
-                    None => servers.clone(),
+                    None => {
+                        let learned = learned.as_ref().map(|learned| learned.borrow().clone());
+                        let others = learned
+                            .into_iter()
+                            .flatten()
+                            .filter(|other| !servers.contains(other));
+                        servers.iter().cloned().chain(others).collect()
+                    }
                 }
             }),
             credentials: match &self.tls {
@@ -380,6 +433,18 @@ impl Server {
         let stop = self.registration.stop_token();
         self.registration
             .spawn("announce", registration::run_heartbeats(registrar, stop));
+        Ok(())
+    }
+
+    /// Reserves the ID of a server that has created a cluster, so that no block node gets it.
+    async fn reserve_first_id(&self) -> Result<(), ServerError> {
+        if let Some(store) = self.metadata().filter(|_| self.settings.cluster.init)
+            && store.membership().members.len() == 1
+            && self.blocks.is_none()
+        {
+            let id = store.identity().member;
+            registration::reserve_node_id(&store, self.data.instance()?, id).await?;
+        }
         Ok(())
     }
 

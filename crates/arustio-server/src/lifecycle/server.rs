@@ -42,6 +42,8 @@ pub struct Server {
     pub(crate) advertised: String,
     /// Addresses of the metadata servers, for a block node without a metadata node in its process.
     pub(crate) servers: Vec<String>,
+    /// Addresses of the metadata servers, from the latest heartbeat response.
+    pub(crate) learned_servers: watch::Sender<Vec<String>>,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) metrics: Metrics,
     /// The access token that clients must present, or `None` if `server.insecure` is set.

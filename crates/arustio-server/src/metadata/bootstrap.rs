@@ -273,8 +273,8 @@ fn removed_error(member_id: NodeId) -> JoinError {
         ErrorKind::NotFound,
         format!(
             "member {member_id} was removed from its cluster, and member IDs cannot be reused. \
-             Either stop this server permanently, or give it an empty data directory and an \
-             unused ID (cluster.member) and add that ID: arustio admin raft add NEW ADDRESS"
+             Either stop this server permanently, or give it an empty data directory and either \
+             --join or an unused ID (cluster.member) and add that ID: arustio admin raft add NEW ADDRESS"
         ),
     )
 }

@@ -4,6 +4,7 @@
 //! engines are opened.
 
 pub(crate) mod bootstrap_runner;
+pub(crate) mod promotion;
 pub(crate) mod start;
 
 use std::future::pending;
@@ -19,6 +20,7 @@ use arustio_meta::{Consensus, MetadataStore as _};
 use arustio_types::NodeId;
 use arustio_ufs::uri::UfsUri;
 
+use crate::auth::key_store::KeyStore;
 use crate::auth::seal::Sealer;
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::liveness::Liveness;
@@ -35,6 +37,10 @@ pub(crate) struct MetadataNode {
     /// state.
     pub(crate) state: Arc<dyn KvEngine>,
     pub(crate) sealer: Sealer,
+    /// Held shared from the sealing of a credential until its command is in the log. A key rotation
+    /// takes it exclusively, to wait for the commands that use the old key.
+    pub(crate) sealing: tokio::sync::RwLock<()>,
+    pub(crate) key_store: Arc<KeyStore>,
     /// The per-path locks that determine which client refreshes a path's metadata from the object
     /// store.
     pub(crate) syncs: SyncTable,

@@ -7,6 +7,7 @@
 use std::io;
 use std::sync::Arc;
 
+use arustio_auth::ca::block_instance;
 use futures::{Stream, StreamExt as _, stream};
 use tokio::task::JoinSet;
 use tonic::transport::server::Connected;
@@ -73,10 +74,16 @@ async fn handshake(stream: LimitedStream, tls: Option<Arc<ServerTls>>) -> Option
         Accepted::Plain(_) => (false, None),
         Accepted::Tls(stream) => (true, stream.get_ref().1.peer_certificates()),
     };
+    let verified = chain.zip(tls.as_deref());
+    let role = verified.and_then(|(chain, tls)| tls.peer_role(chain));
+    let in_role = |wanted| verified.filter(|_| role == Some(wanted));
     let peer = Peer {
         address,
         encrypted,
-        role: chain.and_then(|chain| tls.as_ref()?.peer_role(chain)),
+        role,
+        block_instance: in_role(PeerRole::BlockNode)
+            .and_then(|(chain, _)| block_instance(chain.first()?)),
+        member_ca: in_role(PeerRole::Member).and_then(|(chain, tls)| tls.member_ca(chain)),
     };
     if peer.role == Some(PeerRole::Member) {
         let retired = tls?.wait_until_retired(chain?.to_vec());

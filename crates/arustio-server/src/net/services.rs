@@ -9,6 +9,7 @@ pub(crate) mod admin;
 pub(crate) mod admission;
 mod audit_entries;
 pub(crate) mod block_token;
+pub(crate) mod cluster;
 pub(crate) mod forward;
 pub(crate) mod metadata;
 pub(crate) mod node;
@@ -29,6 +30,7 @@ use arustio_meta::error::StoreError;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::store::{MetadataStore as _, RaftRole, StoreStatus};
 use arustio_proto::admin::v1::admin_server::AdminServer;
+use arustio_proto::cluster::v1::cluster_server::ClusterServer;
 use arustio_proto::convert::{MAX_COMMAND_BYTES, MAX_OUTCOME_BYTES};
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1::metadata_service_server::MetadataServiceServer;
@@ -80,6 +82,7 @@ pub(crate) struct Services {
     pub(crate) node: node::NodeHandler,
     pub(crate) block_tokens: block_token::BlockTokenHandler,
     pub(crate) admin: admin::AdminHandler,
+    pub(crate) cluster: cluster::ClusterHandler,
     pub(crate) raft: raft::RaftHandler,
 }
 
@@ -100,6 +103,9 @@ impl Services {
                     .max_decoding_message_size(MESSAGE_OVERHEAD),
             )
             .add_service(raft)
+            .add_service(
+                ClusterServer::new(self.cluster).max_decoding_message_size(MESSAGE_OVERHEAD),
+            )
     }
 }
 
@@ -117,7 +123,7 @@ pub(crate) async fn serve(
     let limiter = ConnectionLimiter::new("grpc", config.connections);
     let incoming =
         connection_limit::limit_incoming(incoming(listener, config.keepalive_interval), limiter);
-    let incoming = complete_handshakes(incoming, tls);
+    let incoming = complete_handshakes(incoming, tls.clone());
     let served = Server::builder()
         .concurrency_limit_per_connection(config.concurrency_per_connection)
         .http2_keepalive_interval(Some(config.keepalive_interval))
@@ -125,7 +131,9 @@ pub(crate) async fn serve(
         .max_frame_size(MAX_HTTP2_FRAME_SIZE)
         .initial_stream_window_size(window)
         .initial_connection_window_size(window.saturating_mul(4))
-        .layer(MapRequestLayer::new(insert_peer))
+        .layer(MapRequestLayer::new(move |request| {
+            insert_peer(request, tls.as_deref())
+        }))
         .layer(AdmissionLayer(admission))
         .layer(ReceiveLimitLayer::default())
         .add_routes(routes.unwrap_or_default())
@@ -136,9 +144,11 @@ pub(crate) async fn serve(
 }
 
 /// Adds the connection's [`Peer`](crate::auth::peer::Peer) to a request as an extension.
-fn insert_peer(mut request: http::Request<Body>) -> http::Request<Body> {
+fn insert_peer(mut request: http::Request<Body>, tls: Option<&ServerTls>) -> http::Request<Body> {
     if let Some(&ConnectionInfo { peer, .. }) = request.extensions().get() {
-        request.extensions_mut().insert(peer);
+        request
+            .extensions_mut()
+            .insert(tls.map_or(peer, |tls| tls.recheck(peer)));
     }
     request
 }

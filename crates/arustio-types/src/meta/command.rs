@@ -16,6 +16,7 @@ use crate::id::{
     ClientId, ClusterId, EffectId, FileId, Incarnation, InodeId, IntentId, LogIndex, MountId,
     NodeId, RequestId, SessionId,
 };
+use crate::meta::credential::Credential;
 use crate::meta::effect::Effect;
 use crate::meta::guard::Guard;
 use crate::meta::intent::Intent;
@@ -116,6 +117,16 @@ pub enum Command {
     Mount(MountSpec),
     /// Replaces the options and credential of an existing mount.
     UpdateMount(MountSpec),
+    /// Replaces a mount's sealed credential with the same secrets under a new cluster key. Does
+    /// nothing if the credential has changed since it was read.
+    ResealCredential {
+        /// The mount that the credential belongs to.
+        mount: MountId,
+        /// The sealed credential that was read.
+        old: Credential,
+        /// The sealed credential to store.
+        new: Credential,
+    },
     /// Removes a mount and its subtree from the namespace, without modifying the store (guarantee N8).
     Unmount {
         /// The mount point to remove.
@@ -318,6 +329,14 @@ pub enum Command {
     /// Changes users, their tokens or their grants. It needs no session.
     ChangeAccess(AccessChange),
 
+    /// Assigns an ID to a server that joins the cluster, which uses it both as its member ID and as
+    /// its block node ID. The outcome is [`Outcome::NodeRegistered`].
+    ReserveNodeId {
+        /// The unique ID of the server's data directory. A directory keeps its first node ID.
+        instance: u128,
+        /// The lowest ID to assign.
+        at_least: NodeId,
+    },
     /// Registers a block node with the cluster.
     RegisterNode {
         /// The unique ID that was generated when the node's data directory was created.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use arustio_types::meta::setting::PathConf;
-use arustio_types::{FsPath, MountId, SessionId};
+use arustio_types::{FsPath, MountId, NodeId, SessionId};
 
 use super::{Verifier, each, malformed_key};
 use crate::engine::record::{InodeRecord, NodeRecord, Record, SessionRecord};
@@ -162,7 +162,11 @@ impl Verifier<'_> {
         let mut index_entries = 0_u64;
         each(self.engine, Family::Nodes, &[], &mut |record_key, value| {
             if !record_key.starts_with(key::RECORDS) {
-                index_entries += 1;
+                let id = key::number(value).ok_or_else(|| malformed_key(Family::Nodes))?;
+                self.check_id_issued("block node", id, self.counters.node);
+                // An entry without a record is an ID that was reserved for a joining server.
+                let record = self.txn.raw(Family::Nodes, &key::node(NodeId::new(id)))?;
+                index_entries += u64::from(record.is_some());
                 return Ok(());
             }
             let node = NodeRecord::decode(value)?;

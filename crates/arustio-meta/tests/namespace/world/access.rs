@@ -82,6 +82,15 @@ pub(super) fn node_or_session_command(args: &ScriptLine<'_>) -> Option<Command> 
             weight: 100,
             data: DataEndpoints::default(),
         },
+        "reserve" => Command::ReserveNodeId {
+            instance: args.at(2).parse().unwrap(),
+            at_least: arustio_types::NodeId::new(1),
+        },
+        "reseal" => Command::ResealCredential {
+            mount: arustio_types::MountId::new(1),
+            old: Default::default(),
+            new: Default::default(),
+        },
         "remove-node" => Command::ChangeNode {
             node: args.at(2).parse().unwrap(),
             change: NodeChange::Remove,

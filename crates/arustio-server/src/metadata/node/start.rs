@@ -12,7 +12,6 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_auth::keys::KeyRing;
 use arustio_meta::consensus::{MemberInfo, MembershipChange, SystemMonotonic};
 use arustio_meta::error::{FatalError, StoreError};
 use arustio_meta::namespace::Namespace;
@@ -25,7 +24,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{MetadataNode, describe_missing_leader};
-use crate::auth::keys::Keys;
+use crate::auth::key_store::KeyStore;
 use crate::auth::random::random;
 use crate::auth::seal::Sealer;
 use crate::auth::tls::ServerTls;
@@ -39,6 +38,7 @@ use crate::metadata::engines::{Engine, EnginePair};
 use crate::metadata::handshake::PeerHandshake;
 use crate::metadata::liveness::Liveness;
 use crate::metadata::node::bootstrap_runner::Bootstrap;
+use crate::metadata::node::promotion;
 use crate::metadata::raft_transport::GrpcTransport;
 use crate::metrics::Metrics;
 
@@ -59,7 +59,9 @@ pub(crate) struct MetadataNodeStarter {
     raft: CheckedMetaConfig,
     data: Arc<DataDir>,
     engine: Engine,
-    sealer: Sealer,
+    key_store: Arc<KeyStore>,
+    /// Whether this server has joined with a token, and so requests its own promotion.
+    joined_with_token: bool,
     metrics: Metrics,
     pub(crate) tls: Arc<ServerTls>,
     pub(crate) introduction: Arc<PeerHandshake>,
@@ -94,9 +96,9 @@ impl MetadataNodeStarter {
             path: cluster.key_file.clone(),
             may_generate: single_node && !cluster.has_others(),
         };
-        let sealer = data.sealer(&key_file)?;
-        let keys = Keys::new(KeyRing::from_first_key(data.cluster_key(&key_file)?));
-        let tls = ServerTls::for_metadata_server(Arc::new(keys), &settings, Arc::new(SystemClock))?;
+        let key_store = Arc::new(KeyStore::new(&data, data.cluster_keys(&key_file)?));
+        let keys = Arc::clone(&key_store.in_use);
+        let tls = ServerTls::for_metadata_server(keys, &settings, Arc::new(SystemClock))?;
         if let Some(warning) = cluster.warning().filter(|_| owner.is_none()) {
             tracing::warn!("{warning}");
         }
@@ -112,7 +114,8 @@ impl MetadataNodeStarter {
             raft,
             data,
             engine,
-            sealer,
+            key_store,
+            joined_with_token: cluster.joined_with_token,
             metrics,
             tls,
             introduction,
@@ -125,6 +128,7 @@ impl MetadataNodeStarter {
     pub(crate) async fn run(self, stop: CancellationToken) {
         let (deferred, failure) = (Arc::clone(&self.deferred), self.failure.clone());
         let introduction = Arc::clone(&self.introduction);
+        let joined_with_token = self.joined_with_token;
         let mut bootstrap_runner = Bootstrap {
             introduction: &self.introduction,
             data: &self.data,
@@ -153,6 +157,7 @@ impl MetadataNodeStarter {
                 failure.send_replace(Some(Arc::new(error.into())));
             }
             () = watch_leader(node, &introduction) => {}
+            () = promotion::request_when_wanted(node, &introduction), if joined_with_token => {}
             () = stop.cancelled() => {}
         }
     }
@@ -213,7 +218,9 @@ impl MetadataNodeStarter {
         Ok(MetadataNode {
             store,
             state,
-            sealer: self.sealer,
+            sealer: Sealer::new(Arc::clone(&self.key_store.in_use)),
+            sealing: tokio::sync::RwLock::default(),
+            key_store: self.key_store,
             syncs: SyncTable::new(SyncLimits::default(), first_ticket),
             monotonic: SystemMonotonic::new(),
             liveness,
@@ -259,8 +266,8 @@ fn open_engines(
         let reason = format!(
             "the Raft log of member {0} is missing, including its votes; restore the directory. \
              If it is lost and the cluster has other members, remove this member (arustio admin \
-             raft remove {0}), add an unused ID (arustio admin raft add NEW ADDRESS), and start \
-             this server with that ID and an empty data directory",
+             raft remove {0}), and start this server with an empty data directory and either \
+             --join or an unused ID (arustio admin raft add NEW ADDRESS)",
             owner.member
         );
         return Err(ServerError::data_file(&data.log(), reason));
@@ -365,6 +372,13 @@ async fn watch_leader(node: &MetadataNode, introduction: &PeerHandshake) {
             warning_delay = NO_LEADER_WARNING_INTERVAL;
             if is_removed(node, introduction).await {
                 node.store.report_removed();
+            }
+            if node.store.membership().voters.is_empty() {
+                // The leader has never reached this server, perhaps at an address that the operator
+                // has since corrected. Only the leader accepts the request, so errors are expected.
+                for (_, address) in introduction.me.others() {
+                    let _ = introduction.bind(address, node.store.identity()).await;
+                }
             }
         }
     }

@@ -61,6 +61,8 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         Command::RevokeSessions { .. } => ("session.revoke", String::new()),
         Command::Mount(spec) => ("mount", spec.path.to_string()),
         Command::UpdateMount(spec) => ("mount.update", spec.path.to_string()),
+        Command::ResealCredential { mount, .. } => ("mount.reseal", format!("mount {mount}")),
+        Command::ReserveNodeId { at_least, .. } => ("node.reserve", at_least.to_string()),
         Command::Unmount { path, .. } => ("unmount", path.to_string()),
         Command::Mkdir { path, .. } => ("mkdir", path.to_string()),
         Command::BeginWrite(write) => ("write.begin", write.path.to_string()),

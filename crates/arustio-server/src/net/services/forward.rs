@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use std::future::pending;
 use std::sync::Arc;
 
+use arustio_auth::keys::KeyRing;
 use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::net::{self, Channel};
 use arustio_meta::MetadataStore as _;
@@ -76,8 +77,9 @@ pub(crate) struct Forwarder {
     metrics: Metrics,
     stop: CancellationToken,
     /// Connections to other metadata servers, by address. Whenever a connection is added, the
-    /// connections to former members are dropped.
-    channels: Mutex<HashMap<String, Channel>>,
+    /// connections to former members are dropped. A connection is replaced when the key ring that it
+    /// was opened with is, because its certificate is about to be retired.
+    channels: Mutex<HashMap<String, (Channel, Arc<KeyRing>)>>,
 }
 
 impl Forwarder {
@@ -178,7 +180,10 @@ impl Forwarder {
         let membership = node.store.membership();
         let address = membership.address(member)?;
         let mut channels = self.channels.lock();
-        if let Some(channel) = channels.get(address) {
+        let ring = node.key_store.ring();
+        if let Some((channel, opened_with)) = channels.get(address)
+            && Arc::ptr_eq(opened_with, &ring)
+        {
             return Some(channel.clone());
         }
         let channel = net::channel(&endpoint(address).ok()?, &self.credentials);
@@ -188,7 +193,7 @@ impl Forwarder {
                 .values()
                 .any(|info| info.address == *known)
         });
-        channels.insert(address.to_owned(), channel.clone());
+        channels.insert(address.to_owned(), (channel.clone(), ring));
         Some(channel)
     }
 }

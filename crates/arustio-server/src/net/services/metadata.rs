@@ -41,7 +41,7 @@ use tonic::{Request, Response, Status};
 
 use super::audit_entries::{CommandRecord, audit_query};
 use super::forward::{Destination, Forwarder};
-use super::node::check_no_conflict;
+use super::node::{check_no_conflict, check_registration};
 use super::{
     MESSAGE_OVERHEAD, decode_required, handle_request, map_store_result, require_leader,
     unless_stopped,
@@ -85,6 +85,7 @@ impl MetadataService for MetadataHandler {
         &self,
         request: Request<wire::ProposeRequest>,
     ) -> Result<Response<wire::ProposeResponse>, Status> {
+        check_registration(&self.audit, &request)?;
         let send = |channel, request| async move { client(channel).propose(request).await };
         if let Some(result) = self
             .forwarder
@@ -278,6 +279,10 @@ impl MetadataNode {
         if let Some(rejection) = self.check_read_grant(&command)? {
             return Ok((Outcome::Rejected(rejection), LogIndex::default()));
         }
+        let _sealing = match command {
+            Command::Mount(_) | Command::UpdateMount(_) => Some(self.sealing.read().await),
+            _ => None,
+        };
         let command = self.prepare_command(command)?;
         if let Command::RegisterNode {
             instance, address, ..

@@ -6,12 +6,14 @@ use std::time::Duration;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::store::ReadOptions;
 use arustio_meta::{Consensus, MetadataStore as _};
+use arustio_proto::convert;
 use arustio_proto::failure::Failure;
+use arustio_proto::meta::v1::ProposeRequest;
 use arustio_proto::node::v1 as wire;
 use arustio_proto::node::v1::node_service_client::NodeServiceClient;
 use arustio_proto::node::v1::node_service_server::NodeService;
 use arustio_types::cluster::{ClusterView, NodeEntry};
-use arustio_types::meta::{Consistency, Query, QueryResponse};
+use arustio_types::meta::{Command, Consistency, Query, QueryResponse};
 use arustio_types::unit::format_duration;
 use arustio_types::{ErrorKind, NodeId};
 use async_trait::async_trait;
@@ -20,7 +22,10 @@ use tonic::{Request, Response, Status};
 
 use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result, require_leader};
+use crate::auth::audit::Audit;
 use crate::auth::block_token::TokenIssuer;
+use crate::auth::caller::Caller;
+use crate::auth::peer::Peer;
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::liveness::{LastHeartbeat, Liveness, NodeConflict};
 use crate::metadata::node::MetadataNode;
@@ -38,6 +43,7 @@ pub(crate) struct NodeHandler {
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) token_issuer: Arc<TokenIssuer>,
+    pub(crate) audit: Audit,
     pub(crate) metrics: Metrics,
 }
 
@@ -47,6 +53,8 @@ impl NodeService for NodeHandler {
         &self,
         request: Request<wire::HeartbeatRequest>,
     ) -> Result<Response<wire::HeartbeatResponse>, Status> {
+        let instance = request.get_ref().instance.map(u128::from);
+        check_instance(&self.audit, &request, "node.heartbeat", instance)?;
         let send = |channel, request| async move {
             NodeServiceClient::new(channel).heartbeat(request).await
         };
@@ -94,13 +102,54 @@ impl NodeHandler {
             liveness.record_heartbeat(term, node, (!request.leaving).then_some(heartbeat));
         }
         let view = registered_view(store).await?;
+        let members = store.membership();
         Ok(wire::HeartbeatResponse {
             epoch: liveness.live_view(term, view).epoch,
             next_in: Some(self.heartbeat_interval.into()),
             unknown: !known,
             token_issuer: Some(self.token_issuer.describe()),
+            metadata_servers: members
+                .members
+                .values()
+                .map(|info| info.address.clone())
+                .collect(),
         })
     }
+}
+
+/// Fails if a block node proposes anything but the registration of the data directory that its
+/// certificate names. The first server checks this, because only it sees the certificate.
+pub(super) fn check_registration(
+    audit: &Audit,
+    request: &Request<ProposeRequest>,
+) -> Result<(), Failure> {
+    if Peer::of(request)?.block_instance.is_none() {
+        return Ok(());
+    }
+    let proposal = request.get_ref();
+    let instance = match convert::decode_command_with_secrets(&proposal.command) {
+        Ok(Command::RegisterNode { instance, .. }) if proposal.more.is_empty() => Some(instance),
+        _ => None,
+    };
+    check_instance(audit, request, "node.register", instance)
+}
+
+/// Fails with `PermissionDenied` if the sender's certificate was issued to another data directory
+/// than `instance`. A removed block node could otherwise register as a new one.
+fn check_instance<T>(
+    audit: &Audit,
+    request: &Request<T>,
+    action: &str,
+    instance: Option<u128>,
+) -> Result<(), Failure> {
+    let certified = Peer::of(request)?.block_instance;
+    if certified.is_none() || certified == instance {
+        return Ok(());
+    }
+    let message = "a block node's certificate is valid only for the registration and heartbeats of \
+                   the data directory that it was issued to; join with an empty one";
+    audit.record_denial(Caller::of(request)?, action, "", message);
+    Err(Failure::new(ErrorKind::PermissionDenied, message))
 }
 
 /// Returns all registered block nodes, whether alive or not, except removed ones. The version

@@ -30,6 +30,7 @@ use super::{
     unless_stopped, wrong_member_error,
 };
 use crate::auth::peer::Peer;
+use crate::auth::tls::ServerTls;
 use crate::config::is_address;
 use crate::lifecycle::deferred::Deferred;
 use crate::lifecycle::tasks::blocking;
@@ -49,6 +50,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct RaftHandler {
     pub(crate) handshake: Arc<PeerHandshake>,
     pub(crate) node: Arc<Deferred<MetadataNode>>,
+    pub(crate) tls: Arc<ServerTls>,
     pub(crate) snapshot_receiver: Arc<SnapshotReceiver>,
     pub(crate) metrics: Metrics,
     /// Cancelled on shutdown, which closes long-lived streams.
@@ -96,7 +98,7 @@ impl RaftService for RaftHandler {
         let work = async {
             Peer::of(&request)?.require_member()?;
             tokio::select! {
-                result = self.receive_messages(request.into_inner()) => result,
+                result = self.receive_messages(Peer::of(&request)?, request.into_inner()) => result,
                 () = self.stop.cancelled() => Err(stopping_error()),
             }
         };
@@ -111,10 +113,18 @@ impl RaftService for RaftHandler {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let work = async {
             Peer::of(&request)?.require_member()?;
-            self.begin_snapshot(request.into_inner()).await
+            self.begin_snapshot(Peer::of(&request)?, request.into_inner())
+                .await
         };
         handle_request(&self.metrics, "raft_snapshot", work).await
     }
+}
+
+/// Fails if the key that authenticated `peer` has been retired since its stream started.
+fn check_key(tls: &ServerTls, peer: Peer) -> Result<(), Failure> {
+    let message = "the cluster key was rotated, so this stream must reconnect with the new key";
+    let retired = |_| Failure::new(ErrorKind::Unauthenticated, message);
+    tls.recheck(peer).require_member().map_err(retired)
 }
 
 fn invalid_argument(message: impl Into<String>) -> Failure {
@@ -169,6 +179,7 @@ impl RaftHandler {
     /// found to be removed.
     async fn receive_messages(
         &self,
+        peer: Peer,
         mut messages: Streaming<wire::MessagesRequest>,
     ) -> Result<wire::MessagesResponse, Failure> {
         let first = messages.message().await?;
@@ -182,6 +193,7 @@ impl RaftHandler {
         let to = metadata_node.store.identity().member;
         let mut batch = Some(first);
         while let Some(request) = batch {
+            check_key(&self.tls, peer)?;
             if metadata_node
                 .store
                 .membership()
@@ -201,6 +213,7 @@ impl RaftHandler {
 
     async fn begin_snapshot(
         &self,
+        peer: Peer,
         mut chunks: Streaming<wire::SnapshotRequest>,
     ) -> Result<<Self as RaftService>::SnapshotStream, Failure> {
         let Some(Kind::Header(header)) = next_chunk(&mut chunks).await? else {
@@ -229,9 +242,11 @@ impl RaftHandler {
             removed: false,
         };
         let (node, stop) = (Arc::clone(&self.node), self.stop.clone());
+        let tls = Arc::clone(&self.tls);
         let transfer = async move {
+            let check_sender = move || check_key(&tls, peer);
             tokio::select! {
-                result = receive_snapshot(&node, envelope, snapshot, chunks) => result.map_err(Status::from),
+                result = receive_snapshot(&node, envelope, snapshot, chunks, check_sender) => result.map_err(Status::from),
                 () = stop.cancelled() => Err(stopping_error().into()),
             }
         };
@@ -251,6 +266,7 @@ async fn receive_snapshot(
     envelope: Envelope,
     mut snapshot: IncomingSnapshot,
     mut chunks: Streaming<wire::SnapshotRequest>,
+    check_sender: impl FnOnce() -> Result<(), Failure>,
 ) -> Result<wire::SnapshotResponse, Failure> {
     let from = envelope.from.member;
     while let Some(kind) = next_chunk(&mut chunks).await? {
@@ -261,6 +277,7 @@ async fn receive_snapshot(
         };
         snapshot = blocking(move || snapshot.write(&chunk).map(|()| snapshot)).await?;
     }
+    check_sender()?;
     let dir = blocking(move || snapshot.finish()).await?;
     tracing::info!(member = %from, "received a snapshot");
     node.get_or_unavailable()?

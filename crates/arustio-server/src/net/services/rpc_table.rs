@@ -9,7 +9,6 @@ use crate::auth::authenticator::StateAge;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Callers {
     /// Any peer, without a credential. The handler must authenticate the request itself.
-    #[cfg_attr(not(test), expect(dead_code, reason = "no RPC uses it yet"))]
     Anyone,
     /// Metadata servers, on their own behalf.
     Members,
@@ -91,6 +90,13 @@ const RPCS: &[Rpc] = &[
     rpc("admin.v1.Admin/ListNodes", Callers::Admins),
     rpc("admin.v1.Admin/ChangeNode", Callers::Admins),
     rpc("admin.v1.Admin/GetSummary", Callers::Admins),
+
+    rpc("cluster.v1.Cluster/Join", Callers::Anyone),
+    rpc("cluster.v1.Cluster/RenewCertificate", Callers::BlockNodes),
+    rpc("cluster.v1.Cluster/CreateJoinToken", Callers::Admins),
+    rpc("cluster.v1.Cluster/RotateKey", Callers::Admins),
+    rpc("cluster.v1.Cluster/RequestPromotion", Callers::Members),
+    rpc("cluster.v1.Cluster/UpdateKeys", Callers::Members),
 
     rpc("raft.v1.RaftService/Hello", Callers::Members),
     rpc("raft.v1.RaftService/Bind", Callers::Members),

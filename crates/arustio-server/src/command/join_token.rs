@@ -1,0 +1,77 @@
+//! Prints join tokens: the one of `--init`, and that of `arustio-server join-token`.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_auth::join_token::{self, JoinRole};
+use arustio_types::{SystemClock, WallClock as _};
+
+use crate::auth::keys::Keys;
+use crate::auth::tls::ServerTls;
+use crate::config::ServerConfig;
+use crate::data_dir::{effective_key_file, read_keys};
+use crate::error::ServerError;
+use crate::lifecycle::server::Server;
+
+/// The lifetime of the token that `--init` prints.
+const INIT_TOKEN_LIFETIME: Duration = Duration::from_secs(3_600);
+
+/// Returns the instructions for adding machines to the cluster that `server` has created.
+///
+/// They contain a token only while `server` is the only member. A unit file repeats `--init` at every
+/// start, which must not keep writing valid tokens to the system log.
+pub(super) fn instructions(server: &Server) -> String {
+    let is_only_member = server
+        .metadata()
+        .is_some_and(|store| store.membership().members.len() == 1);
+    let roles = [JoinRole::Metadata, JoinRole::Block];
+    let tls = server.tls().filter(|_| is_only_member);
+    let Some(token) = tls.and_then(|tls| issue(tls, &roles, INIT_TOKEN_LIFETIME)) else {
+        return "To add a machine, create a token with: arustio admin join-token --role ROLE\n"
+            .to_owned();
+    };
+    format!(
+        "To add a machine within the next hour, run this on it, with its own name or address as \
+         HOST:\n  arustio-server --join {} --token {token} --advertise HOST\nAppend --role block \
+         for a node that only caches data.\n",
+        server.advertised
+    )
+}
+
+/// Returns a token for block-only nodes. It is signed with `key_file` if that is given, and otherwise
+/// with the key that a server with `settings` uses.
+pub(super) fn offline(
+    settings: &ServerConfig,
+    key_file: Option<&Path>,
+    lifetime: Duration,
+) -> Result<String, ServerError> {
+    let invalid = |setting: &str, reason: &str| ServerError::Setting {
+        setting: setting.to_owned(),
+        reason: reason.to_owned(),
+    };
+    if lifetime.is_zero() {
+        return Err(invalid(
+            "--expires",
+            "must be greater than 0s; for no expiry, pass never",
+        ));
+    }
+    let path = match (key_file, &settings.server.data_dir) {
+        (Some(path), _) => path.to_owned(),
+        (None, Some(data)) => effective_key_file(data, settings.cluster.key_file.as_deref())?,
+        (None, None) => return Err(invalid("cluster.key_file", "pass --key-file FILE")),
+    };
+    let keys = Arc::new(Keys::new(read_keys(&path)?.ring()));
+    let tls = ServerTls::for_metadata_server(keys, settings, Arc::new(SystemClock))?;
+    let token = tls
+        .authority()
+        .and_then(|_| issue(&tls, &[JoinRole::Block], lifetime));
+    let reason =
+        "with certificates from files, a block node needs its own tls.* files, not a token";
+    token.ok_or_else(|| invalid("tls.cert_file", reason))
+}
+
+fn issue(tls: &ServerTls, roles: &[JoinRole], lifetime: Duration) -> Option<String> {
+    let expires = SystemClock.now().plus(lifetime);
+    Some(join_token::issue(&tls.keys()?.ring(), tls.fingerprint(), roles, expires).reveal())
+}

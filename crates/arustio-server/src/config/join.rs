@@ -1,0 +1,190 @@
+//! The settings of a server that creates or joins a cluster with `--init` or `--join` (ADR 0050).
+//!
+//! Such a server listens on all addresses by default, and remembers its role and addresses in its
+//! data directory, so that it restarts without flags. Remembered settings have the lowest
+//! precedence. The join token is never remembered or printed.
+
+use std::fmt;
+use std::fs::File;
+use std::io::Read as _;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use super::cluster::{ClusterConfig, is_address};
+use super::invalid_setting;
+use crate::error::ServerError;
+
+/// The name of the file in the data directory that holds the remembered settings.
+pub(crate) const REMEMBERED_FILE: &str = "remembered.toml";
+/// The settings that are remembered if they come from a flag or the environment.
+pub(super) const REMEMBERED_KEYS: [&str; 10] = [
+    "server.role",
+    "server.listen",
+    "server.advertise",
+    "frames.listen",
+    "frames.advertise",
+    "http.listen",
+    "log.format",
+    "cluster.init",
+    "cluster.join",
+    "cluster.key_file",
+];
+/// The gRPC port of an address that has none.
+const DEFAULT_PORT: u16 = 7411;
+/// The default HTTP port is the gRPC port plus this offset.
+const HTTP_PORT_OFFSET: u16 = 2;
+/// Maximum number of bytes read from a token file. A token has about 170.
+const MAX_TOKEN_FILE_BYTES: u64 = 4096;
+
+/// The text of a join token. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[serde(transparent)]
+pub struct JoinTokenText(pub String);
+
+impl From<String> for JoinTokenText {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl fmt::Debug for JoinTokenText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JoinTokenText(set)")
+    }
+}
+
+/// The validated settings for joining a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct JoinSettings {
+    /// The addresses of the servers to contact. Empty if this server does not join with a token.
+    pub(crate) servers: Vec<String>,
+    token: Option<JoinTokenText>,
+    token_file: Option<PathBuf>,
+}
+
+impl JoinSettings {
+    pub(super) fn check(config: &ClusterConfig, is_metadata: bool) -> Result<Self, ServerError> {
+        let joins = !config.join.is_empty();
+        let has_token = config.token.is_some() || config.token_file.is_some();
+        let has_list = config.member.is_some() || !config.members.is_empty();
+        let conflict = if config.init && joins {
+            Some("a server either creates a cluster (--init) or joins one (--join), not both")
+        } else if config.init && !is_metadata {
+            Some("a block-only node cannot create a cluster; remove --init or --role block")
+        } else if is_metadata && has_list && (config.init || joins) {
+            Some("--init and --join assign member IDs; remove cluster.member and cluster.members")
+        } else if is_metadata && has_token && !(config.init || joins || has_list) {
+            Some("a join token needs the address of a metadata server; pass --join HOST:PORT")
+        } else {
+            None
+        };
+        if let Some(reason) = conflict {
+            return Err(invalid_setting("cluster.init, cluster.join", reason));
+        }
+        let address = |text: &String| {
+            let address = with_default_port(text, DEFAULT_PORT);
+            let reason = "not a valid list of addresses: expected HOST or HOST:PORT";
+            let invalid = || invalid_setting("cluster.join", reason);
+            is_address(&address).then_some(address).ok_or_else(invalid)
+        };
+        Ok(Self {
+            servers: config.join.iter().map(address).collect::<Result<_, _>>()?,
+            token: config.token.clone(),
+            token_file: config.token_file.clone(),
+        })
+    }
+
+    pub(crate) fn has_token(&self) -> bool {
+        self.token.is_some() || self.token_file.is_some()
+    }
+
+    /// Returns the join token, which is read from its file if necessary. Fails if there is none.
+    pub(crate) fn read_token(&self) -> Result<JoinTokenText, ServerError> {
+        if let Some(token) = &self.token {
+            return Ok(token.clone());
+        }
+        let Some(path) = &self.token_file else {
+            let reason = "this server needs a token to join its cluster; pass --token or \
+                          --token-file, or set ARUSTIO_JOIN_TOKEN. Create one with: arustio admin \
+                          join-token";
+            return Err(invalid_setting("cluster.token", reason));
+        };
+        let unreadable = |error| {
+            let reason = format!("cannot read {}: {error}", path.display());
+            invalid_setting("cluster.token_file", reason)
+        };
+        read_token_file(path).map(JoinTokenText).map_err(unreadable)
+    }
+}
+
+fn read_token_file(path: &Path) -> std::io::Result<String> {
+    let mut text = String::new();
+    let mut file = File::open(path)?.take(MAX_TOKEN_FILE_BYTES);
+    file.read_to_string(&mut text)?;
+    Ok(text)
+}
+
+/// Returns `address` as `host:port`, adding `port` if it is only a host name or an IP address.
+pub(super) fn with_default_port(address: &str, port: u16) -> String {
+    let bare = address
+        .strip_prefix('[')
+        .and_then(|ip| ip.strip_suffix(']'));
+    match bare.unwrap_or(address).parse::<Ipv6Addr>() {
+        Ok(ip) => format!("[{ip}]:{port}"),
+        Err(_) if address.contains(':') => address.to_owned(),
+        Err(_) => format!("{address}:{port}"),
+    }
+}
+
+/// Returns the default listen address of a server that advertises `advertise`: the advertised port
+/// on all addresses. A loopback IP address is used as it is, so that several servers can share a host.
+pub(super) fn default_listen(advertise: Option<&str>) -> SocketAddr {
+    let address = with_default_port(advertise.unwrap_or_default(), DEFAULT_PORT);
+    let port = address
+        .rsplit_once(':')
+        .and_then(|(_, port)| port.parse().ok());
+    let ip = match address.parse::<SocketAddr>().map(|address| address.ip()) {
+        Ok(ip) if ip.is_loopback() => ip,
+        Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+        Ok(IpAddr::V4(_)) | Err(_) => Ipv4Addr::UNSPECIFIED.into(),
+    };
+    SocketAddr::new(ip, port.unwrap_or(DEFAULT_PORT))
+}
+
+/// Returns the default HTTP address of a server whose gRPC listen address is `listen`. It is on
+/// loopback, because HTTP is not authenticated. Returns `None` if `listen` has no fixed port.
+pub(super) fn default_http(listen: &str) -> Option<SocketAddr> {
+    let port: u16 = listen.rsplit_once(':')?.1.parse().ok()?;
+    let port = port.checked_add(HTTP_PORT_OFFSET).filter(|_| port != 0)?;
+    let ip = listen.parse::<SocketAddr>().ok().map(|listen| listen.ip());
+    let ip = ip.filter(IpAddr::is_loopback);
+    Some(SocketAddr::new(
+        ip.unwrap_or(Ipv4Addr::LOCALHOST.into()),
+        port,
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advertised_address_determines_the_default_listeners() {
+        for (advertise, expected) in [
+            ("node1", ["node1:7411", "0.0.0.0:7411", "127.0.0.1:7413"]),
+            ("10.0.0.1:80", ["10.0.0.1:80", "0.0.0.0:80", "127.0.0.1:82"]),
+            ("fd00::1", ["[fd00::1]:7411", "[::]:7411", "127.0.0.1:7413"]),
+            ("[::1]", ["[::1]:7411", "[::1]:7411", "[::1]:7413"]),
+            (
+                "127.0.0.2",
+                ["127.0.0.2:7411", "127.0.0.2:7411", "127.0.0.2:7413"],
+            ),
+        ] {
+            let listen = default_listen(Some(advertise)).to_string();
+            let http = default_http(&listen).unwrap().to_string();
+            assert_eq!([with_default_port(advertise, 7411), listen, http], expected);
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Joins a cluster with a join token, before the server's components start (ADR 0050).
+//!
+//! The server verifies the cluster's CA against the fingerprint in the token, and only then sends
+//! the token. A metadata server receives a member ID and the cluster key, and a block-only node a
+//! certificate. Each role writes its record last (`join.json` or the certificate file). Until that
+//! exists, a restart repeats the request, and afterward the token is no longer needed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_auth::ca::LeafKey;
+use arustio_auth::join_token;
+use arustio_auth::rotation::StoredKeys;
+use arustio_client::internal::credentials::Credentials;
+use arustio_client::internal::net;
+use arustio_client::internal::tls::{TlsError, Trust};
+use arustio_proto::cluster::v1 as wire;
+use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::join_request::Role as RequestedRole;
+use arustio_proto::cluster::v1::join_response::Credentials as Granted;
+use arustio_proto::failure::Failure;
+use arustio_types::error::root_cause;
+use arustio_types::token::{CaFingerprint, METADATA_NAME};
+use arustio_types::{Classify as _, ErrorKind, NodeId};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::block::certificate::NodeCertificate;
+use crate::config::join::{JoinSettings, REMEMBERED_FILE};
+use crate::config::{CheckedServer, Role};
+use crate::data_dir::{CLUSTER_KEY_FILE, DataDir};
+use crate::error::ServerError;
+use crate::metadata::bootstrap::JoinError;
+use crate::metadata::handshake::endpoint;
+
+/// The file in the data directory that holds a [`MemberRecord`].
+const MEMBER_FILE: &str = "join.json";
+/// Delay between attempts while no server can admit this one.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// Timeout for one request, which may wait for several Raft log entries.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which the reason for waiting is logged again.
+const LOG_INTERVAL: Duration = Duration::from_secs(15);
+
+/// What a metadata server learned when it joined. It takes the place of `cluster.member` and
+/// `cluster.members`.
+#[derive(Debug, Serialize, Deserialize)]
+struct MemberRecord {
+    member: u64,
+    voters: BTreeMap<u64, String>,
+}
+
+/// Joins the cluster if the settings request it and this data directory has not joined yet. Waits
+/// for as long as no server responds. `address` is this server's advertised address. Cancel safe.
+///
+/// For a metadata server, completes the member ID and member list in `checked`. For a block-only
+/// node, returns its certificate, if it has one.
+pub(super) async fn join_cluster(
+    checked: &mut CheckedServer,
+    data: &Arc<DataDir>,
+    address: &str,
+) -> Result<Option<NodeCertificate>, ServerError> {
+    if !checked.settings.has(Role::Metadata) {
+        return join_as_block_node(checked, data).await;
+    }
+    let mut record: Option<MemberRecord> = data.read_json(MEMBER_FILE)?;
+    let joins = !checked.cluster.join.servers.is_empty();
+    if joins && record.is_none() && data.owner()?.is_none() {
+        record = Some(join_as_member(checked, data, address).await?);
+    }
+    let cluster = &mut checked.cluster;
+    if let Some(record) = record {
+        cluster.joined_with_token = true;
+        cluster.member.get_or_insert(NodeId::new(record.member));
+        if cluster.listed.is_empty() {
+            let voters = record.voters.into_iter();
+            cluster.listed = voters
+                .map(|(id, address)| (NodeId::new(id), address))
+                .collect();
+        }
+    }
+    Ok(None)
+}
+
+/// Fails if a join token is given that belongs to another cluster than this server's, whose CA is
+/// `ca`. A token that has expired or can no longer be read is ignored.
+pub(super) fn check_same_cluster(
+    join: &JoinSettings,
+    data: &DataDir,
+    ca: CaFingerprint,
+) -> Result<(), ServerError> {
+    let text = join.read_token().ok().filter(|_| !join.servers.is_empty());
+    let token = text.and_then(|text| join_token::parse(&text.0).ok());
+    if token.is_none_or(|token| token.ca == ca) {
+        return Ok(());
+    }
+    let reason = format!(
+        "the data directory {} already belongs to another cluster than the join token; pass an \
+         empty --data-dir to join, or remove the token to keep the directory's cluster",
+        data.path().display()
+    );
+    Err(JoinError::new(ErrorKind::Conflict, reason).into())
+}
+
+/// Stores the settings that a later start without flags needs.
+pub(super) async fn remember_settings(
+    checked: &CheckedServer,
+    data: &Arc<DataDir>,
+) -> Result<(), ServerError> {
+    match checked.remembered.clone() {
+        Some(text) => data.write_private(REMEMBERED_FILE, text).await,
+        None => Ok(()),
+    }
+}
+
+async fn join_as_member(
+    checked: &CheckedServer,
+    data: &Arc<DataDir>,
+    address: &str,
+) -> Result<MemberRecord, ServerError> {
+    let role = RequestedRole::MemberAddress(address.to_owned());
+    let Granted::Member(granted) = request(&checked.cluster.join, data, role).await? else {
+        return Err(invalid_response());
+    };
+    let keys = StoredKeys::parse(&granted.key_ring).ok_or_else(invalid_response)?;
+    let record = MemberRecord {
+        member: granted.member,
+        voters: granted.voters,
+    };
+    remember_settings(checked, data).await?;
+    data.write_private(CLUSTER_KEY_FILE, keys.reveal()).await?;
+    data.write_json(MEMBER_FILE, &record).await?;
+    tracing::info!(member = record.member, "joined the cluster");
+    Ok(record)
+}
+
+async fn join_as_block_node(
+    checked: &CheckedServer,
+    data: &Arc<DataDir>,
+) -> Result<Option<NodeCertificate>, ServerError> {
+    let settings = &checked.settings;
+    if settings.server.insecure || settings.tls.cert_file.is_some() {
+        return Ok(None);
+    }
+    let join = &checked.cluster.join;
+    if let Some(certificate) = NodeCertificate::load(data)? {
+        let Some(problem) = certificate.problem(data.instance()?) else {
+            return Ok(Some(certificate));
+        };
+        let reason = format!("this block node's certificate is unusable: {problem}");
+        if join.servers.is_empty() || !join.has_token() {
+            let reason = format!(
+                "{reason}. To get a new one, pass --join and a token from: arustio admin \
+                 join-token --role block"
+            );
+            return Err(JoinError::new(ErrorKind::Unauthenticated, reason).into());
+        }
+        tracing::warn!("{reason}; joining again with the token");
+    }
+    if join.servers.is_empty() {
+        return Ok(None);
+    }
+    let key = LeafKey::generate().map_err(ServerError::start("generate a private key"))?;
+    let role = RequestedRole::BlockPublicKey(key.public_key().into());
+    let Granted::Block(granted) = request(join, data, role).await? else {
+        return Err(invalid_response());
+    };
+    let certificate = NodeCertificate::new(&key, &granted);
+    remember_settings(checked, data).await?;
+    certificate.store(data).await?;
+    tracing::info!("joined the cluster as a block node");
+    Ok(Some(certificate))
+}
+
+/// Sends the `Join` request to the listed servers, one after another, until one of them admits or
+/// rejects this server.
+async fn request(
+    join: &JoinSettings,
+    data: &DataDir,
+    role: RequestedRole,
+) -> Result<Granted, ServerError> {
+    let token = join_token::parse(&join.read_token()?.0);
+    let token = token.map_err(|error| JoinError::new(error.kind(), error.to_string()))?;
+    let trust = Trust::from_fingerprint(token.ca);
+    let credentials = Credentials::from_trust(METADATA_NAME, move || trust.clone());
+    let request = wire::JoinRequest {
+        token: token.reveal(),
+        instance: Some(data.instance()?.into()),
+        role: Some(role),
+    };
+    let mut listed = join.servers.iter().cloned().cycle();
+    let mut leader_hint = None;
+    let mut last_logged: Option<Instant> = None;
+    loop {
+        let was_hinted = leader_hint.is_some();
+        let server = leader_hint
+            .take()
+            .or_else(|| listed.next())
+            .unwrap_or_default();
+        let failure = match send(&server, &credentials, request.clone()).await {
+            Ok(response) => return response.credentials.ok_or_else(invalid_response),
+            Err(failure) => failure,
+        };
+        if !matches!(failure.kind, ErrorKind::Unavailable | ErrorKind::Timeout) {
+            return Err(JoinError::new(failure.kind, format!("{server}: {failure}")).into());
+        }
+        if failure.leader.is_some() && !was_hinted {
+            leader_hint = failure.leader;
+            continue;
+        }
+        if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            tracing::warn!("waiting to join the cluster: {server}: {failure}");
+            last_logged = Some(Instant::now());
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn send(
+    server: &str,
+    credentials: &Credentials,
+    request: wire::JoinRequest,
+) -> Result<wire::JoinResponse, Failure> {
+    let connected = net::connect_channel_with(&endpoint(server)?, credentials).await;
+    let channel = connected.map_err(|error| match TlsError::find(&error) {
+        Some(cause) => {
+            let message = format!("the join token was not sent, because {cause}");
+            Failure::new(cause.kind(), message)
+        }
+        None => Failure::new(ErrorKind::Unavailable, root_cause(&error).to_string()),
+    })?;
+    let mut client = ClusterClient::new(channel);
+    let response = timeout(REQUEST_TIMEOUT, client.join(request)).await;
+    let timed_out = |_| Failure::new(ErrorKind::Timeout, "the join request timed out");
+    Ok(response.map_err(timed_out)??.into_inner())
+}
+
+fn invalid_response() -> ServerError {
+    let reason = "the response to the join request is invalid; install the same release on all \
+                  servers";
+    JoinError::new(ErrorKind::Unsupported, reason).into()
+}

@@ -1,0 +1,246 @@
+//! Rotates the cluster key while the cluster serves (A4).
+//!
+//! The leader completes each step on all members before it starts the next:
+//!
+//! ```text
+//! check -> accept the new key -> switch to it -> reseal the credentials -> retire older keys
+//! ```
+//!
+//! The cluster works after any prefix of these steps, so no progress is recorded. A repeated
+//! rotation uses another new key, because a member that has since been removed may have received
+//! the previous one. `arustio_auth::rotation` has the rules that make overlapping rotations safe.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_auth::rotation::{RotationStep, VersionedKey};
+use arustio_meta::MetadataStore as _;
+use arustio_meta::consensus::Membership;
+use arustio_proto::cluster::v1 as wire;
+use arustio_proto::cluster::v1::Step;
+use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::failure::Failure;
+use arustio_types::meta::credential::Credential;
+use arustio_types::meta::mount::MountEntry;
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
+use arustio_types::{ErrorKind, NodeId};
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::{ClusterHandler, PROPOSAL_TIMEOUT, catch_up, membership_on_leader};
+use crate::auth::random::random;
+use crate::auth::seal::SealError;
+use crate::block::registration::context;
+use crate::error::failure;
+use crate::lifecycle::tasks::blocking;
+use crate::metadata::node::MetadataNode;
+use crate::net::services::{map_store_result, required, wrong_member_error};
+
+/// Timeout for one step on one member.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Each interrupted rotation leaves one more key in the ring. At this size, the last one is finished
+/// before another starts.
+const MAX_UNFINISHED_KEYS: usize = 4;
+/// The number of credentials that are resealed concurrently.
+const RESEAL_BATCH_SIZE: usize = 64;
+
+impl ClusterHandler {
+    /// Replaces the cluster key on all members. Cancel safe.
+    pub(super) async fn rotate(&self) -> Result<wire::RotateKeyResponse, Failure> {
+        let node = self.node.get_or_unavailable()?;
+        let _exclusive = self.lock().await?;
+        let members = membership_on_leader(node).await?;
+        let newest_generation = self.broadcast(node, &members, Step::Check, None).await?;
+        let stored = node.key_store.stored();
+        if stored.count() >= MAX_UNFINISHED_KEYS {
+            self.rotate_to(node, &members, stored.newest()).await?;
+        }
+        let key = VersionedKey {
+            generation: newest_generation.saturating_add(1),
+            secret: random()?,
+        };
+        let credentials = self.rotate_to(node, &members, key).await?;
+        tracing::info!(generation = key.generation, "rotated the cluster key");
+        Ok(wire::RotateKeyResponse {
+            generation: key.generation,
+            members: members.members.len() as u64,
+            credentials,
+        })
+    }
+
+    /// Applies one step of a rotation to this member. It is durable on return.
+    pub(super) async fn apply_step(
+        &self,
+        request: &wire::UpdateKeysRequest,
+    ) -> Result<wire::UpdateKeysResponse, Failure> {
+        let node = self.node.get_or_unavailable()?;
+        let own = node.store.identity();
+        let cluster = request.cluster.map(u128::from);
+        if request.member != own.member.get() || cluster != Some(own.cluster.get()) {
+            return Err(wrong_member_error(own.member, request.member));
+        }
+        let step = match required(Step::try_from(request.step).ok(), "a known step")? {
+            Step::Check => None,
+            Step::Accept => Some(RotationStep::Accept),
+            Step::Switch => Some(RotationStep::Switch),
+            Step::Retire => Some(RotationStep::Retire),
+        };
+        if let Some(step) = step {
+            let key = VersionedKey {
+                generation: request.generation,
+                secret: required(request.key.as_ref().try_into().ok(), "a 32-byte key")?,
+            };
+            if step == RotationStep::Retire {
+                // A stale read on this member must not find a credential under the old key.
+                catch_up(node).await?;
+            }
+            let keys = Arc::clone(&node.key_store);
+            blocking(move || keys.apply(step, key)).await?;
+            if step == RotationStep::Switch {
+                drop(node.sealing.write().await);
+            }
+        }
+        Ok(wire::UpdateKeysResponse {
+            newest_generation: node.key_store.stored().newest().generation,
+        })
+    }
+
+    /// Runs the steps of a rotation to `key`, and returns the number of resealed credentials.
+    async fn rotate_to(
+        &self,
+        node: &MetadataNode,
+        members: &Membership,
+        key: VersionedKey,
+    ) -> Result<u64, Failure> {
+        self.broadcast(node, members, Step::Accept, Some(key))
+            .await?;
+        self.broadcast(node, members, Step::Switch, Some(key))
+            .await?;
+        let credentials = reseal_credentials(node).await?;
+        self.broadcast(node, members, Step::Retire, Some(key))
+            .await?;
+        Ok(credentials)
+    }
+
+    /// Applies `step` on all `members`, and checks that no other member has been added. Returns the
+    /// highest generation of any member's keys.
+    async fn broadcast(
+        &self,
+        node: &MetadataNode,
+        members: &Membership,
+        step: Step,
+        key: Option<VersionedKey>,
+    ) -> Result<u64, Failure> {
+        let requests = members.members.iter().map(|(id, info)| async move {
+            let request = wire::UpdateKeysRequest {
+                member: id.get(),
+                cluster: Some(node.store.identity().cluster.get().into()),
+                step: step.into(),
+                generation: key.map_or(0, |key| key.generation),
+                key: key
+                    .map(|key| key.secret.to_vec())
+                    .unwrap_or_default()
+                    .into(),
+            };
+            let sent = self.send_step(node, &info.address, request);
+            let timed_out = |_| Err(Failure::new(ErrorKind::Timeout, "no response"));
+            let result = timeout(STEP_TIMEOUT, sent).await.unwrap_or_else(timed_out);
+            result.map_err(|cause| member_failed(*id, &info.address, step, &cause))
+        });
+        let responses: Result<Vec<_>, _> = join_all(requests).await.into_iter().collect();
+        let generations = responses?.into_iter().map(|one| one.newest_generation);
+        let current = membership_on_leader(node).await?;
+        if !current
+            .members
+            .keys()
+            .all(|id| members.members.contains_key(id))
+        {
+            let message = "a member was added during the key rotation; run the command again";
+            return Err(Failure::new(ErrorKind::Conflict, message));
+        }
+        Ok(generations.max().unwrap_or_default())
+    }
+
+    async fn send_step(
+        &self,
+        node: &MetadataNode,
+        address: &str,
+        request: wire::UpdateKeysRequest,
+    ) -> Result<wire::UpdateKeysResponse, Failure> {
+        if request.member == node.store.identity().member.get() {
+            return self.apply_step(&request).await;
+        }
+        let mut client = ClusterClient::new(self.handshake.connect(address).await?);
+        Ok(client.update_keys(request).await?.into_inner())
+    }
+}
+
+/// Encrypts every mount credential with the current key, and returns their number. All members must
+/// have switched to that key.
+async fn reseal_credentials(node: &MetadataNode) -> Result<u64, Failure> {
+    let store = &node.store;
+    // The checkpoint is a log entry after every command that was sealed with an older key.
+    map_store_result(store, store.create_checkpoint(PROPOSAL_TIMEOUT).await)?;
+    let mounts = store.query(Query::Mounts, Consistency::Linearizable.into());
+    let QueryResponse::Mounts(mounts) = map_store_result(store, mounts.await)? else {
+        let message = "unexpected response type for the mount query";
+        return Err(Failure::new(ErrorKind::Internal, message));
+    };
+    let mut resealed = 0;
+    // The commands of a batch share one write to the Raft log.
+    for batch in mounts.chunks(RESEAL_BATCH_SIZE) {
+        let results = join_all(batch.iter().map(|mount| reseal(node, mount))).await;
+        for result in results {
+            resealed += u64::from(result?);
+        }
+    }
+    Ok(resealed)
+}
+
+/// Reseals the credential of `mount`. Returns `false` if it has none that can be decrypted.
+async fn reseal(node: &MetadataNode, mount: &MountEntry) -> Result<bool, Failure> {
+    let (store, path) = (&node.store, &mount.spec.path);
+    let _sealing = node.sealing.read().await;
+    let old = store.with_state(|state| state.sealed_credential(mount.id));
+    let old = old.map_err(failure)?;
+    let Credential::Sealed(sealed) = &old else {
+        return Ok(false);
+    };
+    let secrets = match node.sealer.unseal(path, sealed) {
+        Ok(secrets) => secrets,
+        // The mount is already unusable, for example after a restore.
+        Err(error @ (SealError::Missing { .. } | SealError::OtherKey { .. })) => {
+            tracing::warn!("{error}");
+            return Ok(false);
+        }
+        Err(error) => return Err(failure(error)),
+    };
+    let new = Credential::Sealed(node.sealer.seal(path, &secrets).map_err(failure)?);
+    let mount = mount.id;
+    let command = Command::ResealCredential { mount, old, new };
+    let proposed = store.propose(context(PROPOSAL_TIMEOUT), command).await;
+    match map_store_result(store, proposed)?.outcome {
+        Outcome::Done => Ok(true),
+        other => {
+            let message = format!("unexpected outcome of resealing a credential: {other:?}");
+            Err(Failure::new(ErrorKind::Internal, message))
+        }
+    }
+}
+
+/// Returns the error for a member on which `step` failed. Its kind is not retryable, so that the
+/// operator sees it immediately.
+fn member_failed(id: NodeId, address: &str, step: Step, cause: &Failure) -> Failure {
+    let state = match step {
+        Step::Check => "Nothing was changed",
+        Step::Accept | Step::Switch | Step::Retire => {
+            "The cluster keeps working, but may still accept the old key"
+        }
+    };
+    let message = format!(
+        "every member must store the new key, but member {id} at {address} cannot ({cause}). \
+         {state}. Start or repair that member, or remove it (arustio admin raft remove {id}), and \
+         run the command again"
+    );
+    Failure::new(ErrorKind::Conflict, message)
+}
