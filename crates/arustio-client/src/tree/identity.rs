@@ -3,18 +3,23 @@
 //! A mirror finds the extra entries by path, and deletes them by path much later. If either side
 //! has become something else in between, those paths say nothing about what should be deleted.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use arustio_types::{ErrorKind, FileId, MountId};
-use futures::{TryStreamExt as _, stream};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::local::local_error;
 use super::name_list::NameList;
 use super::overlap::OverlapCheck;
 use super::pattern::Filter;
-use super::place::{StoreLocator, TreeKind, TreePath, read_mount_table};
+use super::place::{StoreLocator, TreeEntry, TreeKind, TreePath, read_mount_table};
 use super::plan::copy_error;
 use crate::error::Result;
 use crate::fs::{FileSystem, MountControl, StatOptions};
@@ -28,12 +33,66 @@ const MAX_CONCURRENT_CHECKS: usize = 16;
 pub(super) struct SideIdentity {
     /// The top directory, or `None` if it does not exist.
     top: Option<DirectoryId>,
+    layout: MountLayout,
+}
+
+/// The mounts that make up a directory tree at one moment.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct MountLayout {
     /// The namespace's mounts above and below the top directory.
     mounts: Vec<MountId>,
     /// The stores and devices that hold the tree, which includes the operating system's mounts.
-    locations: Vec<(String, PathBuf)>,
+    locations: Vec<(String, PathBuf, Option<MountInstance>)>,
     /// The mount points below the top directory, relative to it.
-    mount_points: HashSet<String>,
+    mount_points: BTreeSet<String>,
+}
+
+/// Tells one mount of the operating system from another that later takes its place, and possibly its
+/// device number.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct MountInstance {
+    /// Since Linux 6.8, this ID is never reused. Older kernels report one that can be.
+    id: u64,
+    root_inode: u64,
+}
+
+impl MountInstance {
+    /// Returns the topmost mount at `mount_point`, or `None` if it is inaccessible.
+    fn at(mount_point: &Path) -> Option<Self> {
+        /// `STATX_MNT_ID_UNIQUE` in statx(2).
+        const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
+        let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
+        let status = statx(CWD, mount_point, flags, UNIQUE_MOUNT_ID | StatxFlags::INO).ok()?;
+        Some(Self {
+            id: status.stx_mnt_id,
+            root_inode: status.stx_ino,
+        })
+    }
+}
+
+impl MountLayout {
+    /// Returns the current layout of `place`, without the mounts for whose relative path `is_pruned`
+    /// returns `true`.
+    fn read(
+        stores: &StoreLocator,
+        place: &TreePath,
+        is_pruned: impl Fn(&str) -> bool,
+    ) -> Result<Self> {
+        let mount_points = stores.mount_points(place, &is_pruned)?.into_iter();
+        let locations = OverlapCheck::resolve(stores, place, &is_pruned)?.into_iter();
+        let identify = |(store, path, mount_point): (_, _, Option<PathBuf>)| {
+            (
+                store,
+                path,
+                mount_point.as_deref().and_then(MountInstance::at),
+            )
+        };
+        Ok(Self {
+            mounts: stores.serving(place),
+            locations: locations.map(identify).collect(),
+            mount_points: mount_points.filter(|point| !is_pruned(point)).collect(),
+        })
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -69,9 +128,7 @@ impl SideIdentity {
         };
         Ok(Self {
             top,
-            mounts: stores.serving(place),
-            mount_points: stores.mount_points(place, |path| filter.prunes(path))?,
-            locations: OverlapCheck::resolve(stores, place, |path| filter.prunes(path))?,
+            layout: MountLayout::read(stores, place, |path| filter.prunes(path))?,
         })
     }
 }
@@ -85,6 +142,7 @@ pub(super) async fn check_unchanged(
     from: &TreePath,
     sides: &[(&TreePath, SideIdentity)],
     dirs_with_extra: &NameList,
+    links: &FollowedLinks,
     filter: &Filter,
 ) -> Result<()> {
     // A listing skips a directory that disappears, so that all of its copy looks extra.
@@ -107,39 +165,102 @@ pub(super) async fn check_unchanged(
             return Err(copy_error(ErrorKind::Conflict, place, message));
         }
     }
-    Ok(())
+    links.check_unchanged(&stores)
 }
 
-/// Fails if a mount above or below the destination of one of `links` differs from the mount table
-/// `before`. A link is resolved only when the walk reaches it, so [`SideIdentity`] cannot cover it.
-pub(super) fn check_link_mounts(
-    from: &TreePath,
-    links: &NameList,
-    before: &[SystemMount],
-) -> Result<()> {
-    let TreePath::Local(top) = from else {
-        return Ok(());
-    };
-    let now = read_mount_table(from)?;
-    let removed = before.iter().filter(|mount| !now.contains(mount));
-    let added = now.iter().filter(|mount| !before.contains(mount));
-    let changed: Vec<_> = removed.chain(added).map(|mount| &mount.path).collect();
-    for (link, _) in links.iter() {
-        let link = top.join(link);
-        let destination = link
-            .canonicalize()
-            .map_err(|error| local_error("copy", &link, &error))?;
-        if changed
-            .iter()
-            .any(|point| point.starts_with(&destination) || destination.starts_with(point))
-        {
-            let message = "a mount behind this link changed during the run; run the command again";
-            return Err(copy_error(
-                ErrorKind::Conflict,
-                &TreePath::Local(link),
-                message,
-            ));
-        }
+/// The symbolic links to directories that the walk of a source follows, and the mounts behind them.
+///
+/// A link is resolved only when the walk reaches it, so [`SideIdentity`] cannot cover it.
+#[derive(Debug)]
+pub(super) struct FollowedLinks {
+    source: TreePath,
+    filter: Filter,
+    /// The namespace's mounts at the start of the run.
+    stores: StoreLocator,
+    /// The operating system's mounts at the start of the run, if the source is local.
+    system_mounts: Vec<SystemMount>,
+    hasher: RandomState,
+    /// The links, and the hash of each one's [`MountLayout`] when the walk reached it.
+    links: Mutex<(NameList, Vec<u64>)>,
+}
+
+impl FollowedLinks {
+    pub(super) fn new(source: &TreePath, stores: &StoreLocator, filter: &Filter) -> Result<Self> {
+        Ok(Self {
+            source: source.clone(),
+            filter: filter.clone(),
+            stores: stores.clone(),
+            system_mounts: match source {
+                TreePath::Local(_) => read_mount_table(source)?,
+                TreePath::Namespace(_) => Vec::new(),
+            },
+            hasher: RandomState::new(),
+            links: Mutex::default(),
+        })
     }
-    Ok(())
+
+    /// Returns `walk`, which now records every link to a directory that it enters.
+    pub(super) fn watch(
+        self: Arc<Self>,
+        walk: BoxStream<'static, Result<TreeEntry>>,
+    ) -> BoxStream<'static, Result<TreeEntry>> {
+        walk.map(move |entry| entry.and_then(|entry| self.record(&entry).map(|()| entry)))
+            .boxed()
+    }
+
+    fn record(&self, entry: &TreeEntry) -> Result<()> {
+        let is_link = entry.followed_link && entry.kind == TreeKind::Directory;
+        if is_link && !self.filter.prunes(&entry.path) {
+            let hash = self.hash_layout(&self.stores, &entry.path)?;
+            let (names, hashes) = &mut *self.links.lock();
+            names.push(&entry.path, entry.kind);
+            if names.omitted() == 0 {
+                hashes.push(hash);
+            }
+        }
+        Ok(())
+    }
+
+    fn hash_layout(&self, stores: &StoreLocator, link: &str) -> Result<u64> {
+        let is_pruned = |below: &str| self.filter.prunes(&format!("{link}/{below}"));
+        let layout = MountLayout::read(stores, &self.source.join(link)?, is_pruned)?;
+        Ok(self.hasher.hash_one(layout))
+    }
+
+    /// Fails with `Conflict` if the layout behind a link has changed since the walk reached it, or if
+    /// a mount above or below its destination was added or removed since the start of the run.
+    fn check_unchanged(&self, stores: &StoreLocator) -> Result<()> {
+        let (names, hashes) = &*self.links.lock();
+        if names.omitted() > 0 {
+            let message = "it has too many symbolic links to check; mirror its subdirectories \
+                           separately";
+            return Err(copy_error(ErrorKind::Unsupported, &self.source, message));
+        }
+        let changed = self.changed_mount_points()?;
+        for ((name, _), hash) in names.iter().zip(hashes) {
+            let link = self.source.join(&name)?;
+            let (_, destination) = stores.locate(&link);
+            let is_related =
+                |point: &PathBuf| point.starts_with(&destination) || destination.starts_with(point);
+            if changed.iter().any(is_related) || self.hash_layout(stores, &name)? != *hash {
+                let message =
+                    "a mount behind this link changed during the run; run the command again";
+                return Err(copy_error(ErrorKind::Conflict, &link, message));
+            }
+        }
+        Ok(())
+    }
+
+    fn changed_mount_points(&self) -> Result<Vec<PathBuf>> {
+        let TreePath::Local(_) = self.source else {
+            return Ok(Vec::new());
+        };
+        let (before, now) = (&self.system_mounts, read_mount_table(&self.source)?);
+        let removed = before.iter().filter(|mount| !now.contains(mount));
+        let added = now.iter().filter(|mount| !before.contains(mount));
+        Ok(removed
+            .chain(added)
+            .map(|mount| mount.path.clone())
+            .collect())
+    }
 }

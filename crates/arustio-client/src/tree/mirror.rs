@@ -13,6 +13,7 @@
 
 use std::cmp::Ordering;
 use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
 
 use arustio_types::meta::Guard;
 use arustio_types::meta::command::AttributeChange;
@@ -22,7 +23,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 
 use super::copy::{CopySource, CopyStep, EmptyDirectories, file_step};
-use super::identity::{SideIdentity, check_link_mounts, check_unchanged};
+use super::identity::{FollowedLinks, SideIdentity, check_unchanged};
 use super::local::LocalRoot;
 use super::modes::DirectoryModes;
 use super::name_list::NameList;
@@ -30,7 +31,7 @@ use super::overlap::OverlapCheck;
 use super::pattern::Filter;
 use super::place::{
     Scope, StoreLocator, TreeEntry, TreeKind, TreePath, ancestors, copy_into_itself_error,
-    empty_walk, is_below, read_mount_table,
+    empty_walk, is_below,
 };
 use super::plan::copy_error;
 use super::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
@@ -92,8 +93,6 @@ struct ComparisonState {
     /// The source directories around the walk's position, outermost first, and whether each one is in
     /// `dirs_with_extra`.
     open_dirs: Vec<(String, bool)>,
-    /// The symbolic links to directories that the walk followed.
-    followed_links: NameList,
     /// The number of files in the source.
     files: u64,
     /// The number of source files that are already up to date in the target.
@@ -110,9 +109,6 @@ impl ComparisonState {
     fn record_source(&mut self, source: &TreeEntry) {
         if source.kind == TreeKind::Directory {
             self.mounts.extend(SourceMount::at(source));
-            if source.followed_link {
-                self.followed_links.push(&source.path, source.kind);
-            }
             self.open_dirs
                 .retain(|(dir, _)| is_below(&source.path, dir));
             self.open_dirs.push((source.path.clone(), false));
@@ -507,10 +503,7 @@ impl TreeRunner<'_> {
             None => return Err(copy_error(ErrorKind::NotFound, from, "no such directory")),
         };
         let mut sides = Vec::new();
-        let host_mounts = match from {
-            TreePath::Local(_) if options.delete => read_mount_table(from)?,
-            _ => Vec::new(),
-        };
+        let links = Arc::new(FollowedLinks::new(from, &stores, &options.filter)?);
         if options.delete {
             for place in [from, to] {
                 sides.push((
@@ -520,7 +513,10 @@ impl TreeRunner<'_> {
             }
         }
         let source = self.walk_source(from, &stores, &options.filter)?;
-        let source = reject_links_into_target(source, from, overlap, &options.filter);
+        let mut source = reject_links_into_target(source, from, overlap, &options.filter);
+        if options.delete {
+            source = Arc::clone(&links).watch(source);
+        }
         let target_mounts = stores.mount_points(to, |path| options.filter.prunes(path))?;
         let has_mounts = !target_mounts.is_empty();
         let (target, root) = match (to.stat(self.fs).await?, to) {
@@ -567,10 +563,16 @@ impl TreeRunner<'_> {
         let replaced = std::mem::take(&mut state.replaced);
         if state.extra.count() > 0 {
             let dirs = &state.dirs_with_extra;
-            let checked =
-                check_unchanged(self.fs, self.mounts, from, &sides, dirs, &options.filter)
-                    .await
-                    .and_then(|()| check_link_mounts(from, &state.followed_links, &host_mounts));
+            let checked = check_unchanged(
+                self.fs,
+                self.mounts,
+                from,
+                &sides,
+                dirs,
+                &links,
+                &options.filter,
+            )
+            .await;
             self.remove_extra(&side, state, checked, options, &mut summary)
                 .await;
         }

@@ -29,6 +29,8 @@ struct Location {
     label: String,
     /// The overlay that this location is on, unless that overlay is the root file system.
     overlay: Option<Overlay>,
+    /// The operating system's mount through which this location is reached.
+    mount_point: Option<PathBuf>,
 }
 
 /// An overlay mount that a side of the mirror uses.
@@ -93,16 +95,17 @@ impl OverlapCheck {
         Ok(check)
     }
 
-    /// Returns every store or device that holds data at or below `place`, with the path in it.
+    /// Returns every store or device that holds data at or below `place`, with the path in it and, for
+    /// a device, its mount point.
     pub(super) fn resolve(
         stores: &StoreLocator,
         place: &TreePath,
         is_pruned: impl Fn(&str) -> bool,
-    ) -> Result<Vec<(String, PathBuf)>> {
+    ) -> Result<Vec<(String, PathBuf, Option<PathBuf>)>> {
         let check = Self::new(stores.clone(), place.clone(), true)?;
         let locations = check.locations(place, true, is_pruned)?.into_iter();
         Ok(locations
-            .map(|location| (location.store, location.path))
+            .map(|location| (location.store, location.path, location.mount_point))
             .collect())
     }
 
@@ -171,6 +174,7 @@ impl OverlapCheck {
                 path: path.clone(),
                 label: place.to_string(),
                 overlay: None,
+                mount_point: None,
             });
             if !is_local {
                 continue;
@@ -217,6 +221,7 @@ impl OverlapCheck {
                     store,
                     path: inner,
                     overlay,
+                    mount_point: Some(mount.path.clone()),
                 });
             }
         }

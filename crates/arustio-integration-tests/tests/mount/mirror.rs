@@ -196,3 +196,47 @@ fn t2_an_unrelated_mount_does_not_prevent_deletion() {
         assert!(!fixture.path("target/d/extra").exists());
     });
 }
+
+/// Replaces the mount of the disk at `mount_point` with another that has the same entry in the mount
+/// table, as swapping two disks can.
+fn replace_mount(fixture: &Fixture, mount_point: &str) {
+    fixture.unmount(mount_point);
+    fs::rename(fixture.path("disk"), fixture.path("old")).unwrap();
+    fs::create_dir_all(fixture.path("disk/d")).unwrap();
+    fs::write(fixture.path("disk/d/extra"), "new").unwrap();
+    fixture.bind("disk", mount_point);
+}
+
+#[test]
+fn t2_a_replaced_mount_with_the_same_device_prevents_deletion() {
+    isolated_as_root(|| {
+        let fixture = Fixture::new();
+        fixture.bind("disk", "source/mounted");
+        let change = || replace_mount(&fixture, "source/mounted");
+        let summary = fixture.mirror_around(Access::FileStore, Access::Local, change);
+        fixture.assert_nothing_deleted(&summary, SIDE_CHANGED);
+    });
+}
+
+#[test]
+fn t2_a_replaced_mount_behind_a_followed_link_prevents_deletion() {
+    isolated_as_root(|| {
+        let fixture = with_link_to_a_mount();
+        let change = || replace_mount(&fixture, "mounted");
+        let summary = fixture.mirror_around(Access::Local, Access::Local, change);
+        fixture.assert_nothing_deleted(&summary, "a mount behind this link changed");
+    });
+}
+
+#[test]
+fn t2_a_link_that_is_redirected_prevents_deletion() {
+    isolated_as_root(|| {
+        let fixture = with_link_to_a_mount();
+        fs::create_dir(fixture.path("other")).unwrap();
+        let summary = fixture.mirror_around(Access::Local, Access::Local, || {
+            fs::remove_file(fixture.path("source/link")).unwrap();
+            std::os::unix::fs::symlink(fixture.path("other"), fixture.path("source/link")).unwrap();
+        });
+        fixture.assert_nothing_deleted(&summary, "a mount behind this link changed");
+    });
+}
