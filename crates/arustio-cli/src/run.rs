@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use arustio_client::FsError;
 use arustio_types::ErrorKind;
-use arustio_ufs::redact::redact_arguments;
+use arustio_ufs::redact::{misplaced_secret, redact_arguments};
 use clap::error::ErrorKind as ClapError;
 use clap::{CommandFactory, Parser};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -34,6 +34,10 @@ pub fn main() -> ExitCode {
     // If this call fails, the CLI only uses more memory.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let raw_args = compat::normalize_args(std::env::args_os());
+    if let Some(advice) = misplaced_secret(&raw_args) {
+        eprintln!("error: {advice}");
+        return ExitCode::from(2);
+    }
     let cli = match Cli::try_parse_from(&raw_args) {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error, &raw_args),

@@ -96,7 +96,11 @@ impl UfsUri {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let reject = |reason| {
             Err(ConfigError::InvalidUri {
-                uri: arustio_types::redact::redact_url(text),
+                uri: if text.contains("://") {
+                    arustio_types::redact::redact_url(text)
+                } else {
+                    crate::redact::redact_value(text)
+                },
                 reason,
             })
         };

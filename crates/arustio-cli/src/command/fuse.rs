@@ -336,7 +336,10 @@ fn apply_option(
     let number = |text: &str| text.parse().map_err(|_| reject("expected a number"));
     let unknown = || {
         let valid = FUSE_OPTIONS.map(|(syntax, _)| syntax).join(", ");
-        reject(&format!("unknown option; the options are {valid}"))
+        // The name may be misspelled, so the value could be a secret.
+        let option = arustio_ufs::redact::redact_value(option);
+        let message = format!("-o {option}: unknown option; the options are {valid}");
+        FsError::new(ErrorKind::InvalidArgument, message)
     };
     let is_documented = |name: &str| {
         let mut options = FUSE_OPTIONS.iter();

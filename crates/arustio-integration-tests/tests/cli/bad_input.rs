@@ -500,6 +500,23 @@ async fn c1_usage_errors_do_not_print_secrets() {
             "'secret_access_key=REDACTED'",
         ),
         (cli, "fs mount /a s3://b key=XYZ@XYZ", "'key=REDACTED'"),
+        (cli, "fs mount /a secret_access_key=XYZ", "put -o before"),
+        (
+            cli,
+            "fs update-mount /a -o region=b secret_access_key=XYZ",
+            "put -o before",
+        ),
+        (cli, "fuse mount . secret_access_key=XYZ", "put -o before"),
+        (
+            cli,
+            "fs mount /a s3://b -o secret_access_key XYZ",
+            "key=value",
+        ),
+        (
+            cli,
+            "fuse mount -o misspelled=XYZ . /a",
+            "misspelled=REDACTED",
+        ),
         (
             cli,
             "fs mount /a s3://b s3://me:XYZ=XYZ@b",
