@@ -172,7 +172,7 @@ mod tests {
         let client = flags("arustio-client");
         let has = |flag: &str| client.iter().any(|other| other == flag);
         assert!(has("--test servers") && has("--test client"), "{client:?}");
-        assert!(!has("--test mount"), "{client:?}");
+        assert!(!has("--test ufs_s3"), "{client:?}");
     }
 
     #[test]
