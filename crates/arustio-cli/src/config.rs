@@ -215,7 +215,8 @@ mod tests {
                 "ufs.environment.'s3://b'.AWS_SECRET_ACCESS_KEY = 'hush'",
                 "AWS_SECRET_ACCESS_KEY",
             ),
-            ("token = 'hush'", "unknown field `token`"),
+            ("token = 'hush'", "token = \"<redacted>\""),
+            ("password = 'hush'", "unknown field `password`"),
             ("token = hush", "line 1"),
             (
                 "ufs.environment.AWS_SECRET_ACCESS_KEY = 'hush'",

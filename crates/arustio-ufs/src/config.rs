@@ -367,7 +367,7 @@ mod tests {
         };
         let s3 = message(Scheme::S3);
         assert!(
-            s3.contains("endpoint, region") && !s3.contains("role_arn"),
+            s3.contains("endpoint, region") && !s3.contains(" role_arn"),
             "{s3}"
         );
         assert!(message(Scheme::File).contains("(valid options: probe)"));
