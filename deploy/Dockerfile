@@ -21,8 +21,8 @@ COPY --from=root --chown=10001:10001 /empty/ /data/
 COPY --from=root --chown=10001:10001 /empty/ /tmp/
 USER 10001:10001
 WORKDIR /data
-# Listen on all of the container's interfaces. The server requires --insecure for that, and the
-# operator must pass it explicitly.
+# Listen on all of the container's interfaces.  Clients then need a token, unless the operator
+# passes --insecure.
 ENV PATH=/usr/local/bin \
     HOME=/var/lib/arustio \
     SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt \

@@ -8,8 +8,8 @@
 # This example shows how the servers find each other. Everything runs on one machine, so it does not
 # survive a machine failure. To set up three machines, see ../docs/getting-started.md.
 #
-# --insecure: the servers listen on non-loopback addresses, although encryption and client
-# authentication are not available yet. Secrets and data are sent unencrypted, and anyone who can
+# --insecure: the servers listen on non-loopback addresses, with TLS and client
+# authentication turned off. Secrets and data are sent unencrypted, and anyone who can
 # reach a port has full access. This file publishes no Arustio port, so only the host and the
 # containers in this network can connect. Until TLS is supported, connect multiple machines through
 # a network that is private to the servers and clients (a VPN such as WireGuard).

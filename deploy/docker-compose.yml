@@ -28,8 +28,8 @@ services:
     build:
       context: ..
       dockerfile: deploy/Dockerfile.source
-    # --insecure: the server listens on a non-loopback address, although encryption and client
-    # authentication are not available yet. Secrets and data are sent unencrypted, and anyone who
+    # --insecure: the server listens on a non-loopback address, with TLS and client
+    # authentication turned off. Secrets and data are sent unencrypted, and anyone who
     # can reach the port has full access. Keep the ports below bound to 127.0.0.1, so that only this
     # machine can connect. Until TLS is supported, connect other machines through a private network
     # (a VPN such as WireGuard) or an SSH tunnel instead of publishing the ports.

@@ -373,6 +373,11 @@ async fn an_insecure_node_rejects_tls_with_a_reason_and_serves_plaintext() {
 #[tokio::test]
 async fn an_impostor_on_a_loopback_port_gets_no_token_and_reads_use_the_store() {
     let impostor = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // A server that was killed may have left its local token for this port.
+    for dir in arustio_client::internal::token::user_token_dirs() {
+        let name = format!("{}.token", impostor.local_addr().unwrap());
+        let _usually_missing = std::fs::remove_file(dir.join(name));
+    }
     let address = impostor.local_addr().unwrap().to_string();
     let fixture = Fixture::start(|config| config.frames.advertise = Some(address)).await;
     let alice = fixture.user("alice", &[("/a", Access::Write)]).await;

@@ -643,7 +643,8 @@ fn verify_detects_corruption_and_reports_its_location() {
         (
             "a node",
             delete_batch(Family::Nodes, tagged(0, 1)),
-            "the index has 1 data directories for 0 block nodes",
+            // What remains looks like an ID that is reserved for a joining server.
+            "the computed state hash is",
         ),
     ];
     for (case, batch, expected) in corruptions {

@@ -140,7 +140,7 @@ pub enum ServerCommand {
     },
     /// Print a join token for block-only nodes, using the cluster key instead of a running server
     #[command(after_help = examples(&[
-        "arustio-server join-token --key-file cluster.key --expires never > block.token",
+        "arustio-server join-token --key-file cluster.key --expires never",
     ]))]
     JoinToken {
         /// How long the token is valid, such as 1h or 365d, or `never`
