@@ -11,7 +11,8 @@ use std::process::ExitCode;
 
 use arustio_client::FsError;
 use arustio_types::ErrorKind;
-use arustio_ufs::redact::{misplaced_secret, redact_arguments};
+use arustio_ufs::config::is_secret;
+use arustio_ufs::redact::redact_arguments;
 use clap::error::ErrorKind as ClapError;
 use clap::{CommandFactory, Parser};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -150,6 +151,32 @@ async fn interruptible(
     let closed = connection.close().await;
     let code = result?;
     closed.map(|()| code)
+}
+
+/// Returns advice if the arguments of a command that mounts something include a secret option that
+/// lacks its `-o` or its `=`. The secret would otherwise be taken for a path or a URI, which errors
+/// quote.
+fn misplaced_secret(arguments: &[OsString]) -> Option<String> {
+    let arguments: Vec<_> = arguments
+        .iter()
+        .map(|text| text.to_string_lossy())
+        .collect();
+    let command = arguments
+        .iter()
+        .position(|text| text == "mount" || text == "update-mount")?;
+    arguments[command..].windows(2).find_map(|pair| {
+        let follows_flag = pair[0] == "-o";
+        match pair[1].split_once('=') {
+            Some((key, _)) if !follows_flag && is_secret(key) => Some(format!(
+                "'{key}=REDACTED' is a mount option; put -o before each option"
+            )),
+            None if follows_flag && is_secret(&pair[1]) => Some(format!(
+                "an option must be key=value, as in -o {}=VALUE",
+                pair[1]
+            )),
+            _ => None,
+        }
+    })
 }
 
 /// Prints a clap error, or a hint if one applies, and returns the exit code. `--help` and

@@ -4,8 +4,6 @@ use std::ffi::OsString;
 
 use arustio_types::redact::redact_url;
 
-use crate::config::is_secret;
-
 /// Returns a command line without the value of any `key=value` argument, and with URLs redacted as in
 /// [`redact_url`]. A usage error quotes the offending argument, so it must be built from this copy.
 ///
@@ -45,32 +43,6 @@ pub fn redact_value(text: &str) -> String {
             None => redact_url(text),
         },
     }
-}
-
-/// Returns advice if the arguments of a command that mounts something include a secret option that
-/// lacks its `-o` or its `=`. The secret would otherwise be taken for a path or a URI, which errors
-/// quote.
-pub fn misplaced_secret(arguments: &[OsString]) -> Option<String> {
-    let arguments: Vec<_> = arguments
-        .iter()
-        .map(|text| text.to_string_lossy())
-        .collect();
-    let command = arguments
-        .iter()
-        .position(|text| text == "mount" || text == "update-mount")?;
-    arguments[command..].windows(2).find_map(|pair| {
-        let follows_flag = pair[0] == "-o";
-        match pair[1].split_once('=') {
-            Some((key, _)) if !follows_flag && is_secret(key) => Some(format!(
-                "'{key}=REDACTED' is a mount option; put -o before each option"
-            )),
-            None if follows_flag && is_secret(&pair[1]) => Some(format!(
-                "an option must be key=value, as in -o {}=VALUE",
-                pair[1]
-            )),
-            _ => None,
-        }
-    })
 }
 
 fn is_option_name(text: &str) -> bool {
