@@ -180,6 +180,11 @@ impl Token {
     }
 }
 
+/// Returns the user ID of the system service, which owns [`SHARED_TOKEN_DIR`], if there is one.
+pub(crate) fn shared_dir_owner() -> Option<u32> {
+    fs::metadata(SHARED_TOKEN_DIR).ok().map(|dir| dir.uid())
+}
+
 /// Returns whether `address` (`host:port`) is a loopback address or `localhost`.
 pub(crate) fn is_loopback(address: &str) -> bool {
     loopback_addresses(address).next().is_some()

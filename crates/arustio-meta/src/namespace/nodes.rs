@@ -43,6 +43,10 @@ pub(crate) fn register(
         let message = "each address of a block node must be between 1 and 512 bytes long";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
+    if weight > MAX_WEIGHT {
+        let message = format!("the weight must not exceed {MAX_WEIGHT}; the default is 100");
+        return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
+    }
     let known = txn.get_u64(Family::Nodes, &key::node_instance(instance))?;
     let id = NodeId::new(match known {
         Some(id) => id,

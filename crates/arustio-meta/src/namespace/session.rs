@@ -20,7 +20,7 @@ use std::time::Duration;
 use arustio_types::meta::command::{Command, Outcome, Rejection};
 use arustio_types::{ClientId, ErrorKind, MountId, RequestId, SessionId};
 
-use super::caller::Caller;
+use super::caller::{Caller, Role};
 use super::txn::{Read, Step, Txn};
 use crate::engine::record::SessionRecord;
 use crate::engine::{Family, Scan, key};
@@ -146,7 +146,9 @@ fn may_use(txn: &Txn<'_>, caller: &Caller, session: &SessionRecord) -> Read<bool
             return Ok(false);
         }
     }
-    Ok(session.owner == caller.session_owner)
+    // Callers that cannot have sessions have the same empty owner as the system.
+    let has_sessions = matches!(caller.role, Role::System | Role::User);
+    Ok(has_sessions && session.owner == caller.session_owner)
 }
 
 /// Records that a user's session writes to `mount`.

@@ -206,6 +206,13 @@ impl Audit {
         error: Option<&str>,
     ) {
         let Some(queue) = &self.0 else { return };
+        // Only denials are rate-limited, and anyone can cause the failures of an anonymous caller.
+        let is_anonymous_failure = caller.is_anonymous() && outcome != "ok";
+        let outcome = if is_anonymous_failure {
+            DENIED
+        } else {
+            outcome
+        };
         let is_admitted = outcome != DENIED || queue.admits_denial(caller);
         let Some(slot) = is_admitted
             .then(|| queue.sender.try_reserve().ok())

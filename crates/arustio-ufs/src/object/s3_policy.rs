@@ -55,6 +55,10 @@ pub(super) fn session_policy(scope: PolicyScope<'_>) -> String {
             "Resource": ["*"],
             "Condition": {"StringLike": {"kms:ViaService": ["s3.*"]}},
         }));
+    } else {
+        // Unless it is denied, MinIO lets any credential create a service account, which is
+        // permanent and not subject to this policy.
+        statements.push(json!({"Effect": "Deny", "Action": ["admin:*"]}));
     }
     json!({"Version": "2012-10-17", "Statement": statements}).to_string()
 }
@@ -110,6 +114,20 @@ mod tests {
             let condition = &statements[1]["Condition"]["StringLike"]["s3:prefix"];
             assert_eq!(*condition, json!([pattern]));
         }
+    }
+
+    #[test]
+    fn a12_other_stores_than_amazon_s3_deny_administration() {
+        let policy = session_policy(PolicyScope {
+            partition: "aws",
+            bucket: "b",
+            prefix: "p/",
+            readonly: false,
+            uses_kms: false,
+        });
+        let policy: Value = serde_json::from_str(&policy).unwrap();
+        let denial = json!({"Effect": "Deny", "Action": ["admin:*"]});
+        assert!(policy["Statement"].as_array().unwrap().contains(&denial));
     }
 
     #[test]

@@ -109,7 +109,8 @@ fn describe_write_access(access: Result<WriteAccess, FsError>) -> String {
     match access {
         Ok(WriteAccess::Temporary) => {
             "A writer gets temporary credentials that are limited to this mount's prefix. They \
-             expire at most 15 minutes after the grant is revoked."
+             expire at most 15 minutes after the grant is revoked. On MinIO, a writer can still \
+             overwrite other objects in the bucket, so use one bucket per mount there."
                 .to_owned()
         }
         Ok(WriteAccess::MountCredentials) => {

@@ -315,8 +315,13 @@ impl Connection {
             } => {
                 let socket = UnixStream::connect(path).await?;
                 let token = auth.token(frames.as_deref()).await?;
-                if !matches!(token, NodeToken::None) {
-                    check_socket_owner(&socket, *owner)?;
+                match token {
+                    NodeToken::None => {}
+                    // The node states both `owner` and `frames`, so it could name any local server.
+                    NodeToken::Local(_) => {
+                        check_socket_owner(&socket, crate::token::shared_dir_owner())?
+                    }
+                    NodeToken::Block(_) => check_socket_owner(&socket, *owner)?,
                 }
                 let (read, write) = socket.into_split();
                 let receiver =
