@@ -228,7 +228,7 @@ impl FollowedLinks {
     }
 
     /// Fails with `Conflict` if the layout behind a link has changed since the walk reached it, or if
-    /// a mount above or below its destination was added or removed since the start of the run.
+    /// a mount above or below the directories that it leads to was added or removed since the start of the run.
     fn check_unchanged(&self, stores: &StoreLocator) -> Result<()> {
         let (names, hashes) = &*self.links.lock();
         if names.omitted() > 0 {
@@ -239,9 +239,14 @@ impl FollowedLinks {
         let changed = self.changed_mount_points()?;
         for ((name, _), hash) in names.iter().zip(hashes) {
             let link = self.source.join(&name)?;
-            let (_, destination) = stores.locate(&link);
-            let is_related =
-                |point: &PathBuf| point.starts_with(&destination) || destination.starts_with(point);
+            // Behind a FUSE mount, the link also leads to the directories of `file://` stores.
+            let is_pruned = |below: &str| self.filter.prunes(&format!("{name}/{below}"));
+            let mut directories = OverlapCheck::resolve(stores, &link, is_pruned)?;
+            directories.retain(|(store, ..)| store.is_empty());
+            let is_related = |point: &PathBuf| {
+                let mut paths = directories.iter().map(|(_, path, _)| path);
+                paths.any(|path| point.starts_with(path) || path.starts_with(point))
+            };
             if changed.iter().any(is_related) || self.hash_layout(stores, &name)? != *hash {
                 let message =
                     "a mount behind this link changed during the run; run the command again";
