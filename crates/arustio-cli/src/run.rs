@@ -154,7 +154,7 @@ async fn interruptible(
 }
 
 /// Returns advice if the arguments of a command that mounts something include a secret option that
-/// lacks its `-o` or its `=`. The secret would otherwise be taken for a path or a URI, which errors
+/// lacks its `-o` or its value. The secret would otherwise be taken for a path or a URI, which errors
 /// quote.
 fn misplaced_secret(arguments: &[OsString]) -> Option<String> {
     let arguments: Vec<_> = arguments
@@ -164,17 +164,20 @@ fn misplaced_secret(arguments: &[OsString]) -> Option<String> {
     let command = arguments
         .iter()
         .position(|text| text == "mount" || text == "update-mount")?;
-    arguments[command..].windows(2).find_map(|pair| {
-        let follows_flag = pair[0] == "-o";
-        match pair[1].split_once('=') {
-            Some((key, _)) if !follows_flag && is_secret(key) => Some(format!(
-                "'{key}=REDACTED' is a mount option; put -o before each option"
-            )),
-            None if follows_flag && is_secret(&pair[1]) => Some(format!(
-                "an option must be key=value, as in -o {}=VALUE",
-                pair[1]
-            )),
-            _ => None,
+    let may_be_value = |text: &str| !text.starts_with(['-', '/']) && !text.contains("://");
+    (command + 1..arguments.len()).find_map(|at| {
+        let (key, value) = arguments[at]
+            .split_once('=')
+            .unwrap_or((&arguments[at], ""));
+        if !is_secret(key) && key != "token" {
+            None
+        } else if value.is_empty() {
+            let advice =
+                format!("an option must be key=value without spaces, as in -o {key}=VALUE");
+            may_be_value(arguments.get(at + 1)?).then_some(advice)
+        } else {
+            let advice = format!("'{key}=REDACTED' is a mount option; put -o before each option");
+            (arguments[at - 1] != "-o").then_some(advice)
         }
     })
 }

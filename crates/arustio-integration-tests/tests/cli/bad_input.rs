@@ -507,6 +507,13 @@ async fn c1_usage_errors_do_not_print_secrets() {
             "put -o before",
         ),
         (cli, "fuse mount . secret_access_key=XYZ", "put -o before"),
+        (cli, "fuse mount . token=XYZ", "put -o before"),
+        (
+            cli,
+            "fs mount /a s3://b -o secret_access_key= XYZ",
+            "key=value",
+        ),
+        (cli, "fs update-mount /a secret_access_key XYZ", "key=value"),
         (
             cli,
             "fs mount /a s3://b -o secret_access_key XYZ",
