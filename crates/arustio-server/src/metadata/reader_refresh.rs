@@ -5,8 +5,8 @@
 //! there. A refresh whose reader stops doing so is canceled.
 //!
 //! Each user has a share of the concurrent refreshes. Lookups and listings have separate limits, so
-//! that long listings do not delay a `stat`. Requests over a limit are not queued: the reader is
-//! told to repeat them.
+//! that long listings do not delay a `stat`. Requests over a limit are not queued: the reader must
+//! retry them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
