@@ -239,13 +239,18 @@ impl FollowedLinks {
         let changed = self.changed_mount_points()?;
         for ((name, _), hash) in names.iter().zip(hashes) {
             let link = self.source.join(&name)?;
-            // Behind a FUSE mount, the link also leads to the directories of `file://` stores.
             let is_pruned = |below: &str| self.filter.prunes(&format!("{name}/{below}"));
+            // The link's own directory comes first. Behind a FUSE mount, the directories of `file://`
+            // stores follow, and the filter does not apply to their paths.
             let mut directories = OverlapCheck::resolve(stores, &link, is_pruned)?;
             directories.retain(|(store, ..)| store.is_empty());
             let is_related = |point: &PathBuf| {
-                let mut paths = directories.iter().map(|(_, path, _)| path);
-                paths.any(|path| point.starts_with(path) || path.starts_with(point))
+                let mut paths = directories.iter().map(|(_, path, _)| path).enumerate();
+                paths.any(|(index, path)| {
+                    let is_entered =
+                        |below: &Path| index > 0 || !below.to_str().is_some_and(is_pruned);
+                    path.starts_with(point) || point.strip_prefix(path).is_ok_and(is_entered)
+                })
             };
             if changed.iter().any(is_related) || self.hash_layout(stores, &name)? != *hash {
                 let message =

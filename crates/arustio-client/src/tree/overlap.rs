@@ -96,7 +96,7 @@ impl OverlapCheck {
     }
 
     /// Returns every store or device that holds data at or below `place`, with the path in it and, for
-    /// a device, its mount point.
+    /// a device, its mount point. The location of `place` itself is the first.
     pub(super) fn resolve(
         stores: &StoreLocator,
         place: &TreePath,
