@@ -118,7 +118,7 @@ fn cli_binary() -> PathBuf {
 /// A server with the test bucket mounted at `/data`.
 pub(crate) struct Cluster {
     pub(crate) s3: S3Server,
-    address: String,
+    pub(crate) address: String,
     mount_pids: Arc<Mutex<Vec<Pid>>>,
     progress: mpsc::SyncSender<()>,
     _server: Process,

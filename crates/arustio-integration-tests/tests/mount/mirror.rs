@@ -9,17 +9,23 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use arustio_client::tree::mirror::MirrorOptions;
+use arustio_client::tree::pattern::Filter;
 use arustio_client::tree::place::TreePath;
 use arustio_client::tree::{TreeEvent, TreeRunner, TreeSummary};
-use arustio_client::{MountControl as _, MountRequest};
+use arustio_client::{Client, MountControl as _, MountRequest};
 use arustio_testkit::test_cluster::{TestCluster, p};
 use parking_lot::Mutex;
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use tokio::runtime::Runtime;
 
+use crate::fixture::{Cluster, MountOptions};
 use crate::isolation::isolated_as_root;
 
 const SIDE_CHANGED: &str = "it was replaced or its mounts changed during the run";
+const LINK_CHANGED: &str = "a mount behind this link changed";
+
+/// More entries than the walk of a local directory reads ahead of the comparison.
+const MORE_THAN_READ_AHEAD: usize = 4000;
 
 /// How the mirror accesses a side.
 #[derive(Clone, Copy)]
@@ -42,11 +48,19 @@ impl Fixture {
             mount_points: Mutex::default(),
         };
         for name in ["source/d/f", "source/z", "target/d/extra", "disk/d/extra"] {
-            let path = fixture.path(name);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, "x").unwrap();
+            fixture.create(name);
         }
         fixture
+    }
+
+    fn create(&self, name: &str) {
+        let path = self.path(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, "x").unwrap();
+    }
+
+    fn uri(&self, name: &str) -> String {
+        format!("file://{}", self.path(name).display())
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -74,21 +88,34 @@ impl Fixture {
                 Access::Local => TreePath::Local(self.path(name)),
                 Access::FileStore => {
                     let path = p(&format!("/{name}"));
-                    let uri = format!("file://{}", self.path(name).display());
-                    let request = MountRequest::new(path.clone(), uri);
+                    let request = MountRequest::new(path.clone(), self.uri(name));
                     client.mount(request).await.unwrap();
                     TreePath::Namespace(path)
                 }
             };
             let (from, to) = (side("source", from).await, side("target", to).await);
-            let on_event = |event: TreeEvent<'_>| {
-                if matches!(event, TreeEvent::Copied { to, .. } if to.ends_with("/z")) {
-                    change();
-                }
-            };
-            let runner = TreeRunner::new(&client, Some(NonZeroUsize::MIN), &on_event);
-            let options = MirrorOptions::default().delete(true);
-            runner.mirror(&from, &to, &options).await.unwrap()
+            mirror(&client, &from, &to, "/z", change).await
+        })
+    }
+
+    /// Mirrors the source, with a link to a FUSE mount of `/store`, to a target that has the disk's
+    /// file at `link/disk/d/extra`. Calls `change` before the walk of the source reaches the link.
+    fn mirror_before_link(&self, cluster: &Cluster, change: impl Fn() + Sync) -> TreeSummary {
+        let options = MountOptions {
+            root: Some("/store"),
+            ..MountOptions::default()
+        };
+        let fuse = cluster.mount_with("fuse", &options);
+        std::os::unix::fs::symlink(&fuse.dir, self.path("source/link")).unwrap();
+        self.create("target/link/disk/d/extra");
+        self.create("source/a");
+        for index in 0..MORE_THAN_READ_AHEAD {
+            fs::write(self.path(&format!("source/b{index}.excluded")), "").unwrap();
+        }
+        let [from, to] = ["source", "target"].map(|name| TreePath::Local(self.path(name)));
+        cluster.runtime.block_on(async {
+            let client = arustio_client::connect(&cluster.address).await.unwrap();
+            mirror(&client, &from, &to, "/a", change).await
         })
     }
 
@@ -119,6 +146,26 @@ impl Drop for Fixture {
     }
 }
 
+/// Mirrors with deletion, one file at a time, and without the entries named `*.excluded`. Calls
+/// `change` when the file whose path ends with `trigger` has been copied.
+async fn mirror(
+    client: &Client,
+    from: &TreePath,
+    to: &TreePath,
+    trigger: &str,
+    change: impl Fn() + Sync,
+) -> TreeSummary {
+    let on_event = |event: TreeEvent<'_>| {
+        if matches!(event, TreeEvent::Copied { to, .. } if to.ends_with(trigger)) {
+            change();
+        }
+    };
+    let runner = TreeRunner::new(client, Some(NonZeroUsize::MIN), &on_event);
+    let filter = Filter::new(&[], &["*.excluded".to_owned()]).unwrap();
+    let options = MirrorOptions::default().delete(true).filter(filter);
+    runner.mirror(from, to, &options).await.unwrap()
+}
+
 /// Returns a fixture whose source has a symbolic link to a mount of the disk at `mounted`.
 fn with_link_to_a_mount() -> Fixture {
     let fixture = Fixture::new();
@@ -133,7 +180,7 @@ fn t2_an_unmount_behind_a_followed_link_prevents_deletion() {
         let fixture = with_link_to_a_mount();
         let change = || fixture.unmount("mounted");
         let summary = fixture.mirror_around(Access::Local, Access::Local, change);
-        fixture.assert_nothing_deleted(&summary, "a mount behind this link changed");
+        fixture.assert_nothing_deleted(&summary, LINK_CHANGED);
     });
 }
 
@@ -224,7 +271,7 @@ fn t2_a_replaced_mount_behind_a_followed_link_prevents_deletion() {
         let fixture = with_link_to_a_mount();
         let change = || replace_mount(&fixture, "mounted");
         let summary = fixture.mirror_around(Access::Local, Access::Local, change);
-        fixture.assert_nothing_deleted(&summary, "a mount behind this link changed");
+        fixture.assert_nothing_deleted(&summary, LINK_CHANGED);
     });
 }
 
@@ -237,6 +284,55 @@ fn t2_a_link_that_is_redirected_prevents_deletion() {
             fs::remove_file(fixture.path("source/link")).unwrap();
             std::os::unix::fs::symlink(fixture.path("other"), fixture.path("source/link")).unwrap();
         });
-        fixture.assert_nothing_deleted(&summary, "a mount behind this link changed");
+        fixture.assert_nothing_deleted(&summary, LINK_CHANGED);
+    });
+}
+
+#[test]
+fn t2_a_mount_on_an_excluded_directory_behind_a_link_does_not_prevent_deletion() {
+    isolated_as_root(|| {
+        let fixture = with_link_to_a_mount();
+        fixture.create("other/file");
+        let change = || fixture.bind("other", "mounted/cache.excluded/inner");
+        let summary = fixture.mirror_around(Access::Local, Access::Local, change);
+        assert!(
+            fixture
+                .path("source/link/cache.excluded/inner/file")
+                .exists()
+        );
+        assert_eq!((summary.removed, summary.failed), (1, 0), "{summary:?}");
+    });
+}
+
+#[test]
+fn t2_an_unmount_in_a_file_store_behind_a_link_to_fuse_prevents_deletion() {
+    isolated_as_root(|| {
+        let (fixture, cluster) = (Fixture::new(), Cluster::start());
+        fixture.create("store/top");
+        fixture.bind("disk", "store/disk");
+        cluster.cli(&["fs", "mount", "/store", &fixture.uri("store")]);
+        let summary = fixture.mirror_before_link(&cluster, || {
+            fixture.unmount("store/disk");
+            cluster.cli(&["fs", "sync", "-r", "/store"]);
+        });
+        assert!(fixture.path("target/link/disk/d/extra").exists());
+        fixture.assert_nothing_deleted(&summary, LINK_CHANGED);
+    });
+}
+
+#[test]
+fn t2_a_replaced_store_behind_a_link_to_fuse_prevents_deletion() {
+    isolated_as_root(|| {
+        let (fixture, cluster) = (Fixture::new(), Cluster::start());
+        fixture.create("store/top");
+        fixture.create("other/file");
+        cluster.cli(&["fs", "mount", "/store", &fixture.uri("store")]);
+        cluster.cli(&["fs", "mount", "/store/disk", &fixture.uri("disk")]);
+        let summary = fixture.mirror_before_link(&cluster, || {
+            cluster.cli(&["fs", "unmount", "/store/disk"]);
+            cluster.cli(&["fs", "mount", "/store/disk", &fixture.uri("other")]);
+        });
+        assert!(fixture.path("target/link/disk/d/extra").exists());
+        fixture.assert_nothing_deleted(&summary, LINK_CHANGED);
     });
 }
