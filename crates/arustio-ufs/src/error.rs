@@ -60,6 +60,17 @@ pub enum UfsError {
         /// A description of what is missing, such as `the bucket "b"`.
         what: String,
     },
+    /// The endpoint responded to a listing with status 404, but not with S3's `NoSuchBucket`.
+    #[error(
+        "{ufs}: {endpoint} may not be an S3 server: it responded to a listing with 404, but not \
+         with NoSuchBucket; check the host, port and path of the endpoint"
+    )]
+    NotAnS3Endpoint {
+        /// The store's root URI.
+        ufs: Arc<str>,
+        /// The URL of the endpoint.
+        endpoint: String,
+    },
     /// A create-only write failed because the key already exists.
     #[error("{at}: already exists")]
     AlreadyExists {
@@ -329,11 +340,14 @@ impl UfsError {
         }
     }
 
-    /// Returns whether the bucket or the root directory of the store does not exist.
+    /// Returns whether the bucket or the root directory of the store was not found.
     pub fn is_root_missing(&self) -> bool {
         match self {
             Self::Exhausted { last, .. } => last.is_root_missing(),
-            _ => matches!(self, Self::RootMissing { .. }),
+            _ => matches!(
+                self,
+                Self::RootMissing { .. } | Self::NotAnS3Endpoint { .. }
+            ),
         }
     }
 
@@ -361,7 +375,10 @@ impl UfsError {
             | Self::InvalidResponse { at, .. }
             | Self::Failed { at, .. } => Some(at),
             Self::Exhausted { last, .. } => last.location(),
-            Self::RootMissing { .. } | Self::MissingPermissions { .. } | Self::Config(_) => None,
+            Self::RootMissing { .. }
+            | Self::NotAnS3Endpoint { .. }
+            | Self::MissingPermissions { .. }
+            | Self::Config(_) => None,
         }
     }
 }
@@ -369,7 +386,9 @@ impl UfsError {
 impl Classify for UfsError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::NotFound { .. } | Self::RootMissing { .. } => ErrorKind::NotFound,
+            Self::NotFound { .. } | Self::RootMissing { .. } | Self::NotAnS3Endpoint { .. } => {
+                ErrorKind::NotFound
+            }
             Self::AlreadyExists { .. } => ErrorKind::AlreadyExists,
             Self::Conflict { .. } => ErrorKind::Conflict,
             Self::Stale { .. } => ErrorKind::Stale,

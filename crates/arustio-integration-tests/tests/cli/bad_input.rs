@@ -26,12 +26,26 @@ async fn invalid_mounts_are_rejected_with_the_reason() {
     env.mount("/data/f/below", "s3://test-bucket")
         .await
         .fails("NotADirectory", 9, &["/data/f"]);
-    env.mount("/other", "s3://no-such-bucket")
-        .await
-        .fails("NotFound", 3, &["no-such-bucket"]);
+    env.mount("/other", "s3://no-such-bucket").await.fails(
+        "NotFound",
+        3,
+        &["no-such-bucket", "create it first"],
+    );
     env.mount("/other", "s3://test-bucket/inside")
         .await
         .fails("Conflict", 6, &["/data"]);
+}
+
+#[tokio::test]
+async fn http_server_that_is_not_s3_is_not_reported_as_a_missing_bucket() {
+    let env = TestEnv::start().await;
+    let options = format!(
+        "-o access_key=a -o secret_key=b -o endpoint=http://{}",
+        env.http
+    );
+    let output = env.line(&format!("fs mount /data s3://b {options}")).await;
+    assert!(!output.stderr.contains("create it"), "{output:?}");
+    output.fails("NotFound", 3, &[&env.http, "may not be an S3 server"]);
 }
 
 #[tokio::test]

@@ -71,10 +71,11 @@ impl Listing {
             let result = self.fetch_page().await;
             let (page, truncated) =
                 result.map_err(|fault| match context.clone().into_error(fault) {
-                    // An empty prefix is listed with status 200, so any 404 is about the bucket.
-                    UfsError::NotFound { at } => UfsError::RootMissing {
+                    // S3 lists an empty prefix with status 200, and a missing bucket has already
+                    // become `RootMissing`.
+                    UfsError::NotFound { at } => UfsError::NotAnS3Endpoint {
                         ufs: at.ufs,
-                        what: format!("the bucket {:?}", context.route.bucket),
+                        endpoint: context.route.endpoint.clone(),
                     },
                     error => error,
                 })?;
