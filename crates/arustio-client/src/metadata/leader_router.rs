@@ -184,7 +184,7 @@ impl FailedAttempt {
         if failure.message.contains(NOT_GRPC_MARKER) {
             let message = "this is not the gRPC port of an arustio-server; the server prints that \
                          address when it starts (`ready: grpc ...`)";
-            return ServerError::NoResponse(message.to_owned());
+            return ServerError::WrongPort(message.to_owned());
         }
         if !failure.from_service {
             return ServerError::NoResponse(clean_message(&failure.message));
@@ -201,12 +201,10 @@ impl FailedAttempt {
         let Failure { kind, message, .. } = &self.failure;
         let timed_out = *kind == ErrorKind::Timeout || message.contains(GRPC_TIMEOUT_MARKER);
         match self.to_server_error() {
-            ServerError::NoResponse(reason) if !timed_out && !message.contains(NOT_GRPC_MARKER) => {
-                ServerError::NoResponse(format!(
-                    "{reason}; the peer does not look like a metadata server; check that this is \
+            ServerError::NoResponse(reason) if !timed_out => ServerError::WrongPort(format!(
+                "{reason}; the peer does not look like a metadata server; check that this is \
                      the gRPC port (`ready: grpc ...`, 7411 by default) and not the frame port"
-                ))
-            }
+            )),
             error => error,
         }
     }

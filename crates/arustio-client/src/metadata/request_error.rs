@@ -20,8 +20,10 @@ const MAX_LISTED_SERVERS: usize = 16;
 pub(super) enum ServerError {
     /// The connection failed, so the request did not reach the server.
     Unreachable(String),
-    /// The request was sent, but no response came from an Arustio server.
+    /// The request was sent, but no response arrived.
     NoResponse(String),
+    /// The peer does not appear to be a metadata server. The text includes advice.
+    WrongPort(String),
     /// The server is not the leader. Holds the leader's address if the server reported one.
     NotLeader(Option<String>),
     /// The server responded that it is temporarily unable to serve the request.
@@ -31,9 +33,10 @@ pub(super) enum ServerError {
 impl ServerError {
     fn description(&self) -> String {
         match self {
-            Self::Unreachable(reason) | Self::NoResponse(reason) | Self::Unavailable(reason) => {
-                reason.clone()
-            }
+            Self::Unreachable(reason)
+            | Self::NoResponse(reason)
+            | Self::WrongPort(reason)
+            | Self::Unavailable(reason) => reason.clone(),
             Self::NotLeader(Some(leader)) => format!("reports that {leader} is the leader"),
             Self::NotLeader(None) => "has no leader".to_owned(),
         }
@@ -150,7 +153,16 @@ impl RequestFailure {
         if list.is_empty() {
             return format!("the metadata service did not respond within {waited}; try again");
         }
-        format!("the metadata service did not respond within {waited} ({list})")
+        let message = format!("the metadata service did not respond within {waited} ({list})");
+        // A server without a quorum accepts a query and holds it until a leader is elected.
+        let is_silent = |error| matches!(error, &ServerError::NoResponse(_));
+        if !server_errors.all().any(is_silent) {
+            return message;
+        }
+        format!(
+            "{message}. The cluster may have no leader: a majority of its metadata servers must \
+             be running and able to reach each other; see: arustio admin raft list"
+        )
     }
 }
 
@@ -250,6 +262,16 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("h:9: connection refused"), "{text}");
+    }
+
+    #[test]
+    fn a_timeout_suggests_a_lost_quorum_but_a_wrong_port_does_not() {
+        let suggests_quorum = |error| {
+            let error = failed(&[("h:1", error), ("h:2", connection_refused())]).into_query_error();
+            error.message().contains("arustio admin raft list")
+        };
+        assert!(suggests_quorum(ServerError::NoResponse("timeout".into())));
+        assert!(!suggests_quorum(ServerError::WrongPort("not gRPC".into())));
     }
 
     #[test]

@@ -45,3 +45,21 @@ async fn a_stopped_member_is_listed_as_not_responding_and_causes_a_warning() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listing_without_a_quorum_fails_with_advice() {
+    let env = TestEnv::start().await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
+    cluster.servers[1].stop().await;
+    cluster.servers[2].stop().await;
+    let config = env.file(
+        "short.toml",
+        b"connect_timeout = \"60s\"\nrequest_timeout = \"3s\"\n",
+    );
+    let mut command = env.command();
+    command
+        .env("ARUSTIO_SERVER", cluster.servers[0].address())
+        .args(["--config", &config, "fs", "ls", "/"]);
+    let expected = ["majority", "arustio admin raft list"];
+    env.finish(command).await.fails("Unavailable", 7, &expected);
+}
