@@ -9,6 +9,7 @@ mod bench;
 mod fuse;
 pub mod help;
 mod join;
+mod mount_values;
 mod users;
 
 use std::ffi::OsString;
@@ -23,6 +24,7 @@ pub use self::bench::{
 pub use self::fuse::{FuseCommand, FuseMountArgs};
 use self::help::examples;
 pub use self::join::{JoinTokenArgs, ServerRole};
+pub(crate) use self::mount_values::MOUNT_OPTION_TIP;
 pub use self::users::{GrantArgs, GrantLevel, UserCommand};
 
 /// Arustio is a distributed file system: one namespace over object stores, with a shared cache.
@@ -484,9 +486,10 @@ pub struct MountArgs {
     #[arg(short, long, overrides_with = "verbose")]
     pub verbose: bool,
     /// Mount point in the namespace
-    #[arg(requires = "uri")]
+    #[arg(requires = "uri", value_parser = mount_values::path())]
     pub path: Option<OsString>,
     /// URI of the store, such as s3://bucket/prefix
+    #[arg(value_parser = mount_values::uri)]
     pub uri: Option<String>,
 }
 
@@ -507,8 +510,10 @@ pub struct UpdateMountArgs {
     )]
     pub readonly: Option<bool>,
     /// Mount point to update
+    #[arg(value_parser = mount_values::path())]
     pub path: OsString,
     /// New URI, which must refer to the same store [default: the current URI]
+    #[arg(value_parser = mount_values::uri)]
     pub uri: Option<String>,
 }
 

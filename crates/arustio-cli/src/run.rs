@@ -11,14 +11,13 @@ use std::process::ExitCode;
 
 use arustio_client::FsError;
 use arustio_types::ErrorKind;
-use arustio_ufs::config::is_secret;
-use arustio_ufs::redact::redact_arguments;
-use clap::error::ErrorKind as ClapError;
+use arustio_ufs::redact::{find_misplaced_token, redact_usage_error};
+use clap::error::{ContextKind, ContextValue, ErrorKind as ClapError};
 use clap::{CommandFactory, Parser};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
-use crate::args::{Cli, CommandGroup, FuseCommand};
+use crate::args::{Cli, CommandGroup, FuseCommand, MOUNT_OPTION_TIP};
 use crate::command;
 use crate::compat;
 use crate::config;
@@ -34,14 +33,18 @@ pub fn main() -> ExitCode {
     // With transparent huge pages, every thread that has read a file retains megabytes of memory.
     // If this call fails, the CLI only uses more memory.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
-    let raw_args = compat::normalize_args(std::env::args_os());
-    if let Some(advice) = misplaced_secret(&raw_args) {
-        eprintln!("error: {advice}");
+    let typed_args: Vec<_> = std::env::args_os().collect();
+    if let Some(position) = find_misplaced_token(&typed_args) {
+        eprintln!(
+            "error: argument {position} contains a token, which other users can see in the \
+             process list; use `arustio login`, ARUSTIO_TOKEN or --token-file FILE"
+        );
         return ExitCode::from(2);
     }
+    let raw_args = compat::normalize_args(typed_args.iter().cloned());
     let cli = match Cli::try_parse_from(&raw_args) {
         Ok(cli) => cli,
-        Err(error) => return report_usage_error(&error, &raw_args),
+        Err(error) => return report_usage_error(error, &typed_args),
     };
     if let CommandGroup::Fuse {
         verb: FuseCommand::Mount(args),
@@ -159,47 +162,31 @@ async fn interruptible(
     closed.map(|()| code)
 }
 
-/// Returns advice if the arguments of a command that mounts something include a secret option that
-/// lacks its `-o` or its value. The secret would otherwise be taken for a path or a URI, which errors
-/// quote.
-fn misplaced_secret(arguments: &[OsString]) -> Option<String> {
-    let arguments: Vec<_> = arguments
-        .iter()
-        .map(|text| text.to_string_lossy())
-        .collect();
-    let command = arguments
-        .iter()
-        .position(|text| text == "mount" || text == "update-mount")?;
-    let may_be_value = |text: &str| !text.starts_with(['-', '/']) && !text.contains("://");
-    (command + 1..arguments.len()).find_map(|at| {
-        let (key, value) = arguments[at]
-            .split_once('=')
-            .unwrap_or((&arguments[at], ""));
-        if !is_secret(key) && key != "token" {
-            None
-        } else if value.is_empty() {
-            let advice =
-                format!("an option must be key=value without spaces, as in -o {key}=VALUE");
-            may_be_value(arguments.get(at + 1)?).then_some(advice)
-        } else {
-            let advice = format!("'{key}=REDACTED' is a mount option; put -o before each option");
-            (arguments[at - 1] != "-o").then_some(advice)
-        }
-    })
-}
-
-/// Prints a clap error, or a hint if one applies, and returns the exit code. `--help` and
-/// `--version` go to stdout and succeed.
-fn report_usage_error(error: &clap::Error, raw_args: &[OsString]) -> ExitCode {
-    // clap quotes the offending argument in several places, so parse again without the secrets.
-    let redacted = Cli::try_parse_from(redact_arguments(raw_args)).err();
-    let mut error = redacted
-        .filter(|redacted| redacted.kind() == error.kind())
-        .unwrap_or_else(|| clap::Error::new(error.kind()));
+/// Prints a clap error without the value that it rejects, or a hint if one applies, and returns the
+/// exit code. `--help` and `--version` go to stdout and succeed.
+fn report_usage_error(mut error: clap::Error, typed_args: &[OsString]) -> ExitCode {
     compat::drop_unlikely_suggestions(&mut error);
-    match compat::hint(&error) {
-        Some(hint) => eprintln!("error: {hint}"),
-        None => drop(error.print()),
+    let rejected = [
+        ContextKind::InvalidValue,
+        ContextKind::InvalidSubcommand,
+        ContextKind::InvalidArg,
+    ];
+    let rejected = rejected.into_iter().find_map(|kind| error.get(kind));
+    let rejected = rejected.map(ToString::to_string).unwrap_or_default();
+    let is_mount = |text: &OsString| text == "mount" || text == "update-mount";
+    if error.kind() == ClapError::UnknownArgument
+        && !rejected.starts_with('-')
+        && typed_args.iter().any(is_mount)
+    {
+        let tips = ContextValue::StyledStrs(vec![MOUNT_OPTION_TIP.into()]);
+        error.insert(ContextKind::Suggested, tips);
+    }
+    let is_subcommand = error.kind() == ClapError::InvalidSubcommand;
+    let redacted = redact_usage_error(&error.to_string(), &rejected, is_subcommand, typed_args);
+    match (compat::hint(&error), redacted) {
+        (Some(hint), _) => eprintln!("error: {hint}"),
+        (None, Some(redacted)) => eprint!("{redacted}"),
+        (None, None) => drop(error.print()),
     }
     match error.kind() {
         ClapError::DisplayHelp | ClapError::DisplayVersion => ExitCode::SUCCESS,

@@ -66,6 +66,6 @@ pub struct FuseMountArgs {
     /// Local mount point, which must be an empty directory
     pub dir: PathBuf,
     /// Directory of the namespace to mount
-    #[arg(default_value = "/")]
+    #[arg(default_value = "/", value_parser = super::mount_values::path())]
     pub path: std::ffi::OsString,
 }

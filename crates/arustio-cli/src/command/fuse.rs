@@ -14,6 +14,7 @@ use arustio_fuse::{
 };
 use arustio_types::unit::parse_duration;
 use arustio_types::{ByteSize, ErrorKind, FsPath};
+use arustio_ufs::redact::{redact_unless_name, redact_value};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -311,10 +312,15 @@ fn mount_point(
         std::fs::create_dir_all(&dir).map_err(failed)?;
     }
     let mut entries = std::fs::read_dir(&dir).map_err(|error| match error.kind() {
-        Io::NotFound => reject(
-            Io::NotFound,
-            "the directory does not exist; create it first",
-        ),
+        Io::NotFound => {
+            let message = "the directory does not exist; create it first";
+            // A relative `key=value` is probably a secret option that lacks its `-o`.
+            let shown = match given_dir.to_str() {
+                Some(text) if given_dir.is_relative() => redact_value(text).into(),
+                _ => given_dir.clone(),
+            };
+            self::failed(Io::NotFound, &shown, message.to_owned()).during("mount at")
+        }
         kind => reject(kind, &error.to_string()),
     })?;
     if entries.next().is_some() {
@@ -338,7 +344,7 @@ fn apply_option(
     let unknown = || {
         let valid = FUSE_OPTIONS.map(|(syntax, _)| syntax).join(", ");
         // The name may be misspelled, so the value could be a secret.
-        let option = arustio_ufs::redact::redact_value(option);
+        let option = redact_unless_name(option);
         let message = format!("-o {option}: unknown option; the options are {valid}");
         FsError::new(ErrorKind::InvalidArgument, message)
     };

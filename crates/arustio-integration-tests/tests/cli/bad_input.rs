@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, TestServer};
+use arustio_types::token::{BearerToken, CaFingerprint, TokenKind};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
@@ -507,7 +508,42 @@ async fn usage_errors_exit_with_2_and_help_exits_with_0() {
 async fn c1_usage_errors_do_not_print_secrets() {
     let cli = env!("CARGO_BIN_EXE_arustio-under-test");
     let server = env!("CARGO_BIN_EXE_arustio-server-under-test");
+    let token = |kind| {
+        let (ca, body) = (CaFingerprint([1; 32]), vec![0xab; 40]);
+        BearerToken { kind, ca, body }.reveal()
+    };
+    let (access_token, join_token) = (token(TokenKind::User), token(TokenKind::Join));
     for (program, line, expected) in [
+        (cli, "fs mount /a s3://b XYZ", "'REDACTED' (argument 5)"),
+        (cli, "fs mount /a s3://b XYZ==", "'REDACTED' (argument 5)"),
+        (cli, "fs mount /a XYZ", "expected a URI"),
+        (cli, "fs mount XYZ s3://b", "expected a path"),
+        (cli, "fs update-mount /a -o secret_key= XYZ", "key=value"),
+        (cli, "fuse mount . XYZ", "expected a path"),
+        (cli, "fuse mount -o XYZ .", "unknown option"),
+        (cli, "login XYZ", "(argument 2)"),
+        (cli, "XYZ", "(argument 1)"),
+        (
+            cli,
+            "admin join-token --expires XYZ",
+            "'--expires <DURATION>'",
+        ),
+        (cli, "admin join-token --role XYZ", "possible values"),
+        (cli, "fs ls --token XYZ", "'--token-file'"),
+        (cli, "fs ls ACCESS", "argument 3 contains a token"),
+        (
+            cli,
+            "--token-file=ACCESS whoami",
+            "argument 1 contains a token",
+        ),
+        (cli, "fs lss", "'lss'"),
+        (cli, "fs ls -Z", "'-Z'"),
+        (server, "--join a:1 XYZ", "(argument 3)"),
+        (server, "--join a:1 JOIN", "argument 3 contains a token"),
+        (server, "--join JOIN", "argument 2 contains a token"),
+        (server, "--token-file JOIN", "argument 2 contains a token"),
+        (server, "--token JOIN --token=JOIN", "multiple times"),
+        (server, "join-token --expires XYZ", "(argument 3)"),
         (
             cli,
             "fs mount /a s3://b secret_access_key=XYZ",
@@ -538,34 +574,38 @@ async fn c1_usage_errors_do_not_print_secrets() {
             "fuse mount -o misspelled=XYZ . /a",
             "misspelled=REDACTED",
         ),
-        (
-            cli,
-            "fs mount /a s3://b s3://me:XYZ=XYZ@b",
-            "'s3://REDACTED@b'",
-        ),
+        (cli, "fs mount /a s3://b s3://me:XYZ=XYZ@b", "'REDACTED'"),
         (
             cli,
             "fs mount /a s3://b https://b?signature=XYZ",
-            "'https://b?REDACTED'",
+            "'REDACTED'",
         ),
         (cli, "fs mount /a s3://b -- --key=XYZ", "'--key=REDACTED'"),
         (cli, "fs mount /a s3://b --key=XYZ", "'--key'"),
         (cli, "fs mirror --threads=key=XYZ /a /b", "'key=REDACTED'"),
-        (cli, "fs mirror --threads=2 /a /b surplus", "'surplus'"),
-        (cli, "s3://me:XYZ@b", "'s3://REDACTED@b'"),
+        (cli, "fs mirror --threads=2 /a /b XYZ", "(argument 6)"),
+        (cli, "s3://me:XYZ@b", "'REDACTED'"),
         (
             server,
             "secret_access_key=XYZ",
             "'secret_access_key=REDACTED'",
         ),
-        (server, "--member http://me:XYZ@b", "'http://REDACTED@b'"),
-        (server, "--role=http://me:XYZ,XYZ@b", "'http://REDACTED@b'"),
+        (server, "--member http://me:XYZ@b", "'REDACTED'"),
+        (server, "--role=http://me:XYZ,XYZ@b", "'REDACTED'"),
     ] {
         let mut command = tokio::process::Command::new(program);
+        let line = line
+            .replace("ACCESS", &access_token)
+            .replace("JOIN", &join_token);
         let output = command.args(line.split(' ')).output().await.unwrap();
         let output = CommandOutput::from_output(output);
         assert_eq!(output.code, 2, "{line}: {output:?}");
         assert!(output.stderr.contains(expected), "{line}: {output:?}");
-        assert!(!format!("{output:?}").contains("XYZ"), "{line}: {output:?}");
+        for secret in ["XYZ", "abababab"] {
+            assert!(
+                !format!("{output:?}").contains(secret),
+                "{line}: {output:?}"
+            );
+        }
     }
 }

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_types::unit::{InvalidUnit, parse_duration};
-use arustio_ufs::redact::redact_arguments;
+use arustio_ufs::redact::{find_misplaced_token, redact_usage_error};
+use clap::error::{ContextKind, ErrorKind};
 use clap::{Parser, Subcommand};
 
 use crate::config::{JoinTokenText, LogFormat, Role};
@@ -115,16 +116,28 @@ pub struct Args {
 
 impl Args {
     /// Parses this process's arguments. Exits after printing the help, the version or a usage error,
-    /// in which `key=value` arguments and URLs are redacted.
+    /// which does not quote the value that it rejects.
     pub fn parse_or_exit() -> Self {
         let arguments: Vec<_> = std::env::args_os().collect();
+        if let Some(position) = find_misplaced_token(&arguments) {
+            exit_with_usage_error(&format!(
+                "error: argument {position} contains a token; pass a join token with --token, \
+                 ARUSTIO_JOIN_TOKEN or --token-file FILE\n"
+            ));
+        }
         Self::try_parse_from(&arguments).unwrap_or_else(|error| {
-            // clap quotes the offending argument in several places, so parse again without the secrets.
-            let redacted = Self::try_parse_from(redact_arguments(&arguments)).err();
-            redacted
-                .filter(|redacted| redacted.kind() == error.kind())
-                .unwrap_or_else(|| clap::Error::new(error.kind()))
-                .exit()
+            let rejected = [
+                ContextKind::InvalidValue,
+                ContextKind::InvalidSubcommand,
+                ContextKind::InvalidArg,
+            ];
+            let rejected = rejected.into_iter().find_map(|kind| error.get(kind));
+            let rejected = rejected.map(ToString::to_string).unwrap_or_default();
+            let is_subcommand = error.kind() == ErrorKind::InvalidSubcommand;
+            match redact_usage_error(&error.to_string(), &rejected, is_subcommand, &arguments) {
+                Some(redacted) => exit_with_usage_error(&redacted),
+                None => error.exit(),
+            }
         })
     }
 }
@@ -194,6 +207,12 @@ pub enum MetadataCommand {
         #[arg(long, value_delimiter = ',', value_name = "FAMILY,...")]
         family: Vec<String>,
     },
+}
+
+/// Prints `message`, which starts with `error: `, and exits with the code of a usage error.
+fn exit_with_usage_error(message: &str) -> ! {
+    let message = message.strip_prefix("error: ").unwrap_or(message);
+    clap::Error::raw(ErrorKind::InvalidValue, message).exit()
 }
 
 fn parse_lifetime(text: &str) -> Result<Duration, InvalidUnit> {
