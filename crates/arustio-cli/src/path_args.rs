@@ -1,13 +1,13 @@
 //! Parses path arguments.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use arustio_client::tree::pattern;
 use arustio_client::tree::place::TreePath;
 use arustio_client::{Client, FsError};
-use arustio_types::FsPath;
+use arustio_types::{ErrorKind, FsPath};
 
 /// The prefix that marks a path argument as local instead of in the namespace.
 const LOCAL_PREFIX: &str = "local:";
@@ -48,6 +48,39 @@ pub(crate) fn parse_location(arg: &OsStr) -> Result<TreePath, FsError> {
     }
 }
 
+/// Adds advice to `error` if it is about one of `sources` or `target`, and that argument was
+/// probably meant as a local path: it exists on this machine, or is a target whose parent does.
+pub(crate) fn suggest_local_prefix(
+    error: FsError,
+    sources: &[OsString],
+    target: &OsStr,
+) -> FsError {
+    let is_about = |path: &Path| {
+        error
+            .path()
+            .is_some_and(|at| Path::new(at).starts_with(path))
+    };
+    // The root exists on both sides, so it is no evidence.
+    let exists_locally = |path: &Path| path.parent().is_some() && path.exists();
+    let target = Path::new(target);
+    let is_local_target = exists_locally(target) || target.parent().is_some_and(exists_locally);
+    let sources = sources.iter().map(Path::new);
+    let mut candidates = sources
+        .filter(|source| exists_locally(source))
+        .chain(is_local_target.then_some(target));
+    let is_outside_mounts = matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::Unsupported | ErrorKind::PermissionDenied
+    );
+    match candidates.find(|path| is_outside_mounts && is_about(path)) {
+        Some(path) => {
+            let advice = format!("If you meant the local path, write {LOCAL_PREFIX}");
+            FsError::new(error.kind(), format!("{error}. {advice}{}", path.display()))
+        }
+        None => error,
+    }
+}
+
 /// Returns `true` if the argument ends with a slash and therefore refers to a directory.
 pub(crate) fn means_directory(arg: &OsStr) -> bool {
     arg.as_bytes().ends_with(b"/")
@@ -55,8 +88,6 @@ pub(crate) fn means_directory(arg: &OsStr) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use arustio_types::ErrorKind;
-
     use super::*;
 
     #[test]

@@ -19,7 +19,7 @@ use super::batch::{exit_code, expand_args};
 use crate::args::{CopyArgs, Global, MirrorArgs};
 use crate::command::contents::format_read_sources;
 use crate::output::{Output, counted, printable, size};
-use crate::path_args::{fs_paths, means_directory, parse_location};
+use crate::path_args::{fs_paths, means_directory, parse_location, suggest_local_prefix};
 use crate::progress::Progress;
 
 /// The file argument that means stdin or stdout.
@@ -98,7 +98,12 @@ pub(crate) async fn copy(
         .recursive(args.recursive)
         .overwrite(args.force);
     let copied = runner.copy(sources, &target, options, &mut summary);
-    copied.await?;
+    let advise = |error| match direction {
+        Direction::Inside => suggest_local_prefix(error, &args.from, &args.to),
+        Direction::FromLocal | Direction::ToLocal => error,
+    };
+    copied.await.map_err(advise)?;
+    summary.failures = summary.failures.drain(..).map(advise).collect();
     progress.finish();
     if out.is_json() {
         out.object(&totals(&summary, started))?;
@@ -153,7 +158,9 @@ pub(crate) async fn mirror(
     };
     let runner = TreeRunner::new(fs, threads(args.threads), &on_event).keep_links(args.links);
     let (from, to) = (parse_location(&args.from)?, parse_location(&args.to)?);
-    let summary = runner.mirror(&from, &to, &options).await?;
+    let advise = |error| suggest_local_prefix(error, std::slice::from_ref(&args.from), &args.to);
+    let mut summary = runner.mirror(&from, &to, &options).await.map_err(advise)?;
+    summary.failures = summary.failures.drain(..).map(advise).collect();
     progress.finish();
     if out.is_json() {
         out.object(&totals(&summary, started))?;

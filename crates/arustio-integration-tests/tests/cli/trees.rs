@@ -379,6 +379,31 @@ async fn mirror_copies_changes_and_deletes_only_files_known_to_be_missing() {
 }
 
 #[tokio::test]
+async fn local_path_without_its_prefix_gets_a_hint() {
+    let env = TestEnv::mounted().await;
+    env.put("/data/s/f", b"x").await;
+    env.file("src/f", b"x");
+    for (line, local, kind, code) in [
+        ("fs mirror @/src /data/t", "src", "NotFound", 3),
+        ("fs cp @/src/f /data/t", "src/f", "NotFound", 3),
+        ("fs mirror /data/s @/out", "out", "Unsupported", 9),
+        ("fs cp /data/s/f @/copy", "copy", "Unsupported", 9),
+    ] {
+        let hint = format!("write local:{}", env.path(local).display());
+        env.line(line).await.fails(kind, code, &[&hint]);
+    }
+    for line in [
+        "fs mirror /data/s /not-on-this-machine",
+        "fs mirror /data/none-such @/out",
+        "fs mirror local:@/none /data/t",
+    ] {
+        let output = env.line(line).await;
+        assert_ne!(output.code, 0, "{output:?}");
+        assert!(!output.stderr.contains("write local:"), "{output:?}");
+    }
+}
+
+#[tokio::test]
 async fn mirror_with_include_creates_only_directories_that_receive_a_file() {
     let env = TestEnv::mounted().await;
     for name in ["a/x.csv", "a/deep/y.csv", "b/z.log", "c/only/z.log"] {
