@@ -97,8 +97,11 @@ pub struct TreeSummary {
     pub read: ReadStats,
     /// The total number of failures.
     pub failed: u64,
-    /// The errors of the first [`MAX_REPORTED_FAILURES`] failures.
+    /// The errors of the first [`MAX_REPORTED_FAILURES`] failures, and the reason for `not_removed`.
     pub failures: Vec<FsError>,
+    /// The number of extra entries that a mirror did not attempt to delete. Together they count as
+    /// one failure, which [`failed_entries`](Self::failed_entries) excludes.
+    pub not_removed: u64,
     /// Whether the operation stopped early because of too many consecutive systemic failures.
     pub aborted: bool,
     /// Whether a rename handed objects over to a server, which moves them in the store in the
@@ -130,6 +133,24 @@ impl TreeSummary {
         if self.failures.len() < MAX_REPORTED_FAILURES {
             self.failures.push(error);
         }
+    }
+
+    /// Returns the number of failures, without the one that reports a mirror's skipped deletions.
+    pub fn failed_entries(&self) -> u64 {
+        self.failed.saturating_sub(u64::from(self.not_removed > 0))
+    }
+
+    /// Records that a mirror did not attempt to delete `count` entries of `target`. `reason`
+    /// completes a sentence after "because".
+    fn record_skipped_deletions(&mut self, target: &TreePath, count: u64, reason: &str) {
+        let message = match count {
+            1 => format!("1 extra entry was not deleted because {reason}"),
+            _ => format!("{count} extra entries were not deleted because {reason}"),
+        };
+        let error = plan::copy_error(ErrorKind::NotEmpty, target, message);
+        self.failures.push(error.as_part_of("remove from"));
+        self.failed += 1;
+        self.not_removed = count;
     }
 
     /// Adds the failures of `other` to this summary, and ignores its other counters.

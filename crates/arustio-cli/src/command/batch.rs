@@ -84,15 +84,17 @@ pub(crate) fn exit_code(mut summary: TreeSummary) -> Result<u8, FsError> {
     let unlisted = summary.failed - summary.failures.len() as u64;
     let more = match unlisted {
         0 => String::new(),
-        unlisted => format!(", {unlisted} of which are not listed"),
+        unlisted => format!(" ({unlisted} not listed)"),
     };
     let rest = if summary.aborted {
         "; the rest were skipped after repeated failures"
     } else {
         ""
     };
-    let total = done + summary.failed;
-    eprintln!("{} of {total} failed{more}{rest}", summary.failed);
+    let failed = summary.failed_entries();
+    if failed > 0 {
+        eprintln!("{failed} of {} failed{more}{rest}", done + failed);
+    }
     Ok(match (done, summary.failures.first()) {
         (0, Some(first)) => first.exit_code(),
         _ => EXIT_PARTIAL_FAILURE,

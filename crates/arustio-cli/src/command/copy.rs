@@ -125,7 +125,9 @@ fn totals(summary: &TreeSummary, started: Instant) -> serde_json::Value {
         "ufs_requests": summary.read.ufs_requests,
         "unchanged": summary.unchanged,
         "removed": summary.removed,
-        "failed": summary.failed,
+        "not_removed": summary.not_removed,
+        // Scripts test this field for success, so a run that only skipped its deletions reports 1.
+        "failed": summary.failed_entries().max(summary.failed.min(1)),
         "peak_memory_bytes": crate::process::resource_usage().peak_rss,
     })
 }

@@ -766,11 +766,7 @@ impl TreeRunner<'_> {
             _ => "part of the source could not be read or copied",
         };
         if !skip_reason.is_empty() {
-            let count = state.extra.count();
-            let message = format!("{count} extra entries were not deleted because {skip_reason}");
-            summary.record_failure(
-                copy_error(ErrorKind::NotEmpty, to, message).as_part_of("remove from"),
-            );
+            summary.record_skipped_deletions(to, state.extra.count(), skip_reason);
             return;
         }
         let mut removed = TreeSummary::default();
@@ -801,19 +797,13 @@ impl TreeRunner<'_> {
                 }
             }
         }
-        let omitted = state.extra.omitted();
-        if omitted > 0 {
-            let message = format!(
-                "{omitted} more extra entries were not deleted because there are too many for \
-                 one run; run the command again"
-            );
-            removed.record_failure(
-                copy_error(ErrorKind::NotEmpty, to, message).as_part_of("remove from"),
-            );
-        }
         summary.removed = removed.done;
         summary.add_failures(removed);
         summary.add_failures(std::mem::take(&mut leftover_keys.lock()));
+        if state.extra.omitted() > 0 {
+            let reason = "there are too many for one run; run the command again";
+            summary.record_skipped_deletions(to, state.extra.omitted(), reason);
+        }
     }
 
     /// Deletes one target entry and returns whether it no longer exists. A directory remains if it

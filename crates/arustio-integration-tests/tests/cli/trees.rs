@@ -363,7 +363,12 @@ async fn mirror_copies_changes_and_deletes_only_files_known_to_be_missing() {
     // An unreadable part of the source may contain the files that appear to be deleted.
     symlink("nowhere", env.path("src/dangling")).unwrap();
     let output = env.line(&format!("{mirror} --delete")).await;
-    output.partially_fails(&["dangling", "were not deleted"]);
+    output.partially_fails(&["dangling", "1 extra entry was not deleted"]);
+    assert!(output.stderr.ends_with("\n1 of 3 failed\n"), "{output:?}");
+    let output = env.line(&format!("{mirror} --delete --json")).await;
+    for field in ["\"failed\":1,", "\"not_removed\":1,"] {
+        assert!(output.stdout.contains(field), "{output:?}");
+    }
     assert_eq!(env.object("copy/keep.log"), "keep.log");
     // An unmounted disk looks like an empty directory.
     std::fs::remove_dir_all(env.path("src")).unwrap();
