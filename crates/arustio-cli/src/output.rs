@@ -104,6 +104,19 @@ fn escape_controls(text: &str) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
+/// Formats an error for the terminal. Of advice in the form ``(library: `overwrite`, CLI: --force)``,
+/// only `(--force)` remains.
+pub(crate) fn error_line(error: &FsError) -> String {
+    let mut text = error.to_string();
+    if let Some(start) = text.rfind("(library: `")
+        && let Some((library, _)) = text[start..].split_once("`, CLI: ")
+    {
+        let end = start + library.len() + "`, CLI: ".len();
+        text.replace_range(start..end, "(");
+    }
+    format!("error[{}]: {text}", error.kind())
+}
+
 /// Formats a count with its noun, such as `1 file` or `2 files`.
 pub(crate) fn counted(count: u64, noun: &str) -> String {
     match count {

@@ -22,7 +22,7 @@ use crate::command;
 use crate::compat;
 use crate::config;
 use crate::connect::Connection;
-use crate::output::Output;
+use crate::output::{Output, error_line};
 
 /// The exit code after Ctrl-C.
 pub const EXIT_INTERRUPTED: u8 = 130;
@@ -199,7 +199,7 @@ fn report(error: &FsError, verbose: bool) -> ExitCode {
         // The reader closed the pipe, as in `arustio fs cat f | head`. That is not an error.
         return ExitCode::SUCCESS;
     }
-    eprintln!("error[{}]: {error}", error.kind());
+    eprintln!("{}", error_line(error));
     if verbose {
         let mut cause = error.source();
         while let Some(inner) = cause {

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use arustio_client::tree::TreeSummary;
 use arustio_client::{Client, FsError, FsPath};
 
-use crate::output::{Output, printable};
+use crate::output::{Output, error_line, printable};
 use crate::path_args::{fs_path, fs_paths};
 
 /// The exit code of a command that succeeded for only some of its paths.
@@ -79,7 +79,7 @@ pub(crate) fn exit_code(mut summary: TreeSummary) -> Result<u8, FsError> {
         return Err(summary.failures.remove(0));
     }
     for error in &summary.failures {
-        eprintln!("error[{}]: {}", error.kind(), printable(&error.to_string()));
+        eprintln!("{}", printable(&error_line(error)));
     }
     let unlisted = summary.failed - summary.failures.len() as u64;
     let more = match unlisted {

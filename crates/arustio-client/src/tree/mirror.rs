@@ -332,12 +332,14 @@ impl<'a> Comparison<'a> {
         let (kind, message) = if is_dir {
             (
                 ErrorKind::IsADirectory,
-                "it is a directory, but a file in the source; set `delete` (CLI: --delete)",
+                "it is a directory, but a file in the source; allow deletions to replace it \
+                 (library: `delete`, CLI: --delete)",
             )
         } else {
             (
                 ErrorKind::NotADirectory,
-                "it is a file, but a directory in the source; set `delete` (CLI: --delete)",
+                "it is a file, but a directory in the source; allow deletions to replace it \
+                 (library: `delete`, CLI: --delete)",
             )
         };
         let error = self.target_error(kind, &target.path, message);
@@ -757,10 +759,12 @@ impl TreeRunner<'_> {
                 "the source or the target could not be checked for changes"
             }
             (0, 0) if !options.force => {
-                "the source is empty; if that is intended, set `force` (CLI: --force)"
+                "the source is empty; if that is intended, force the deletion \
+                 (library: `force`, CLI: --force)"
             }
             (0, _) if state.mounts.iter().any(is_emptied) && !options.force => {
-                "a mount in the source is empty; if that is intended, set `force` (CLI: --force)"
+                "a mount in the source is empty; if that is intended, force the deletion \
+                 (library: `force`, CLI: --force)"
             }
             (0, _) => "",
             _ => "part of the source could not be read or copied",

@@ -50,6 +50,16 @@ async fn http_server_that_is_not_s3_is_not_reported_as_a_missing_bucket() {
 }
 
 #[tokio::test]
+async fn advice_names_only_the_option_of_the_cli() {
+    let env = TestEnv::mounted().await;
+    let advice = "or allow existing directories (--parents)";
+    let output = env.line("fs mkdir /data").await;
+    output.fails("AlreadyExists", 4, &[advice]);
+    let output = env.line("fs mkdir /data /data/new").await;
+    output.partially_fails(&[advice]);
+}
+
+#[tokio::test]
 async fn malformed_credential_provider_settings_name_their_variable() {
     let env = TestEnv::start().await;
     let endpoint = format!("endpoint={}", env.s3.endpoint());

@@ -378,7 +378,7 @@ async fn t8_delete_replaces_files_with_directories_and_the_reverse() {
             let output = mirror(flags).await;
             assert_ne!(output.code, 0);
             assert_eq!(
-                output.stderr.matches("CLI: --delete").count(),
+                output.stderr.matches("replace it (--delete)").count(),
                 3,
                 "{output:?}"
             );

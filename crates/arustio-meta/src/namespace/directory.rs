@@ -51,8 +51,8 @@ fn mkdir_existing(
         .into());
     }
     if !request.exist_ok {
-        let message = "the directory already exists; choose another name, or accept it (library: \
-                       `create_dir_all`, CLI: --parents)";
+        let message = "the directory already exists; choose another name, or allow existing \
+                       directories (library: `create_dir_all`, CLI: --parents)";
         return Err(already_exists(message).into());
     }
     mkdir_outcome(txn, ctx, resolved, Vec::new())

@@ -349,8 +349,8 @@ impl BucketRoute {
                  -o endpoint, or set it to that region's endpoint"
             ),
             Some(region) => format!(
-                "the bucket {bucket:?} is in the region {region}, not in {}; set the mount option \
-                 `region` (CLI: -o region={region})",
+                "the bucket {bucket:?} is in the region {region}, not in {}; mount it with \
+                 -o region={region}",
                 self.region
             ),
             None => {

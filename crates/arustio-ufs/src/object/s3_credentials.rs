@@ -213,8 +213,8 @@ impl CredentialChain {
 
 fn no_credentials() -> Fault {
     Fault::NoCredentials(
-        "no credentials found: set the mount options `access_key_id` and `secret_access_key` \
-         (CLI: -o), set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use a profile"
+        "no credentials found: set the mount options `access_key_id` and `secret_access_key`, \
+         set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use a profile"
             .to_owned(),
     )
 }
