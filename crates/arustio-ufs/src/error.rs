@@ -233,7 +233,12 @@ pub enum UfsError {
         in_doubt: bool,
     },
     /// The request failed and will not be retried any further.
-    #[error("{last} ({attempts} attempts in {:.1} s){}", .elapsed.as_secs_f64(), Hint(.last))]
+    #[error(
+        "{last} ({attempts} {} in {:.1} s){}",
+        if *.attempts == 1 { "attempt" } else { "attempts" },
+        .elapsed.as_secs_f64(),
+        Hint(.last)
+    )]
     Exhausted {
         /// Number of attempts, including the first.
         attempts: u32,

@@ -250,8 +250,8 @@ pub(crate) async fn free(fs: &Client, out: &mut Output, paths: &[OsString]) -> R
         let freed = fs.free(&path).await?;
         if freed.unreachable > 0 {
             eprintln!(
-                "warning: {} block nodes did not respond and may still cache blocks of {}",
-                freed.unreachable,
+                "warning: {} did not respond and may still cache blocks of {}",
+                output::counted(freed.unreachable, "block node"),
                 printable(path.as_str())
             );
         }

@@ -177,8 +177,9 @@ impl LoadRun {
         self.summary(out, cache_usage)?;
         if let Some(first) = self.failures.first() {
             let message = format!(
-                "{} of {} files failed to load; see the errors above",
-                self.failed, self.files
+                "{} of {} failed to load; see the errors above",
+                self.failed,
+                counted(self.files, "file")
             );
             if self.failed < self.files {
                 eprintln!("error[{}]: {message}", first.kind());

@@ -7,7 +7,7 @@ use arustio_client::{CacheControl as _, Client, FileLocation, FsError, NodeShare
 use serde_json::{Value, json};
 
 use super::admin::columns;
-use crate::output::{Output, printable, size};
+use crate::output::{Output, counted, printable, size};
 use crate::path_args::fs_path;
 
 /// Runs `fs location`, which shows where each file is cached: one line per block node, or one line
@@ -53,9 +53,9 @@ fn by_node(out: &mut Output, location: &FileLocation) -> Result<(), FsError> {
             share.node.id.to_string(),
             printable(&share.node.address),
             format!(
-                "{} of {} blocks{draining_suffix}",
+                "{} of {}{draining_suffix}",
                 share.owned_blocks,
-                location.blocks()
+                counted(location.blocks(), "block")
             ),
             share
                 .cached_bytes

@@ -172,7 +172,8 @@ impl Verification {
     fn describe_problems(&self) -> Vec<String> {
         let inconsistent = self.members.iter().filter_map(|member| {
             let count = member.report.as_ref().ok()?.problem_count();
-            let message = || format!("member {} has {count} problems", member.id);
+            let noun = if count == 1 { "problem" } else { "problems" };
+            let message = || format!("member {} has {count} {noun}", member.id);
             (count > 0).then(message)
         });
         let hashes = self

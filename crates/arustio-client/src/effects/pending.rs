@@ -618,7 +618,7 @@ fn describe(kind: &EffectKind) -> (String, String) {
         } => {
             let mut what = format!("{old_path} was lost during its move to {new_path}");
             if *others > 0 {
-                what = format!("{what} (and {others} more files in this mount)");
+                what = format!("{what} (and {others} more in this mount)");
             }
             (new_path.to_string(), what)
         }

@@ -273,8 +273,8 @@ fn abandon(txn: &mut Txn<'_>, path: &FsPath, entry: &MountEntry, force: bool) ->
     }
     if pending_count > 0 && !force {
         let message = format!(
-            "the mount has {pending_count} unfinished writes and store operations; wait for \
-             them (arustio fs pending), or abandon them (library: `force`, CLI: --force)"
+            "the mount has unfinished writes or store operations ({pending_count} in total); wait \
+             for them (arustio fs pending), or abandon them (library: `force`, CLI: --force)"
         );
         return Err(reject(ErrorKind::Conflict, path, message));
     }

@@ -15,7 +15,7 @@ use arustio_types::{ErrorKind, NodeId};
 use serde_json::{Value, json};
 
 use crate::args::{AdminMetadataCommand, Global};
-use crate::output::{Output, printable, rfc3339, size};
+use crate::output::{Output, counted, printable, rfc3339, size};
 use crate::path_args::fs_path;
 use crate::progress::Progress;
 
@@ -227,7 +227,7 @@ fn print_text(out: &mut Output, verification: &Verification) -> Result<(), FsErr
 fn print_report(out: &mut Output, label: &str, report: &StateReport) -> Result<(), FsError> {
     let verdict = match report.problem_count() {
         0 => "consistent".to_owned(),
-        problem_count => format!("INCONSISTENT, {problem_count} problems"),
+        problem_count => format!("INCONSISTENT, {}", counted(problem_count, "problem")),
     };
     out.line(&format!("{label}: {verdict} at log index {}", report.index))?;
     out.line(&format!(

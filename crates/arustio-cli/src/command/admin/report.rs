@@ -98,6 +98,9 @@ fn states(nodes: &BlockNodes) -> String {
 
 fn cache(nodes: &BlockNodes) -> String {
     let (used, capacity) = used_and_capacity(nodes);
+    if capacity == 0 {
+        return "none".to_owned();
+    }
     let part = percent(used, capacity);
     format!("{} of {} ({part})", size(used, true), size(capacity, true))
 }
@@ -114,6 +117,9 @@ fn used_and_capacity(nodes: &BlockNodes) -> (u64, u64) {
 fn reads(used: &ClientUsage) -> String {
     let cached = used.cache_bytes;
     let all = read_bytes(used);
+    if all == 0 {
+        return "none".to_owned();
+    }
     let part = percent(cached, all);
     format!("{part} of {} from the cache", size(all, true))
 }
@@ -215,6 +221,7 @@ mod tests {
             stores(&summary.client_usage),
             "6 requests (4 read, 2 list), 1 failed or rejected, 1 MiB read, 0 B written"
         );
+        assert_eq!(reads(&ClientUsage::default()), "none");
         assert_eq!(pending(&summary), "none");
         summary.pending = 1;
         assert_eq!(pending(&summary), "1 operation (arustio fs pending)");
@@ -233,6 +240,6 @@ mod tests {
             epoch: 1,
         };
         assert!(states(&no_nodes).starts_with("no nodes"));
-        assert_eq!(cache(&no_nodes), "0 B of 0 B (-)");
+        assert_eq!(cache(&no_nodes), "none");
     }
 }
