@@ -134,7 +134,7 @@ impl BlockClaims {
             return;
         };
         for (mount, access) in mounts.iter().take(MAX_MOUNTS) {
-            // No content id has a larger mount ID.
+            // A content id has 32 bits for its mount, so a mount with a larger ID has no blocks.
             let Ok(mount) = u32::try_from(mount.get()) else {
                 continue;
             };

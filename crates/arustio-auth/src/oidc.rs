@@ -242,7 +242,7 @@ impl<'a> UnverifiedJwt<'a> {
         let mut validation = Validation::new(self.algorithm);
         validation.set_audience(&[audience]);
         validation.required_spec_claims = HashSet::from(["aud".to_owned()]);
-        // The library would read the system clock.
+        // The expiry is checked separately, because `jsonwebtoken` would read the system clock.
         validation.validate_exp = false;
         let mut error = JwtError::UnknownKey(quoted(self.key_id.as_deref().unwrap_or_default()));
         let keys = keys.0.iter();
@@ -325,7 +325,7 @@ fn time_claim(claims: &Map<String, Value>, name: &str) -> Result<Option<Timestam
 
 fn user_name(claims: &Map<String, Value>, rules: &ClaimRules) -> Result<String, JwtError> {
     let claim = rules.user_claim.as_str();
-    // Some issuers let users enter any address.
+    // Some issuers let users enter any email address, so an unverified one identifies no user.
     if claim == "email" && claims.get("email_verified").is_some_and(|is| *is != true) {
         return Err(bad_claim("email_verified", "is not true"));
     }

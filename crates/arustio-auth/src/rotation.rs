@@ -41,7 +41,8 @@ pub enum RotationStep {
     Retire,
 }
 
-/// The error for a step of a rotation that another rotation has overtaken.
+/// The error for a rotation step whose key is older than the current key, because a later rotation
+/// has already switched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("another key rotation has already switched to a newer key")]
 pub struct RotationOvertaken;

@@ -714,7 +714,7 @@ pub enum AdminCommand {
         "arustio admin join-token --role block --expires 30d",
     ]))]
     JoinToken(JoinTokenArgs),
-    /// Replace the cluster key while the cluster serves
+    /// Replace the cluster key without downtime
     ///
     /// Every metadata server must be running. All join tokens become invalid; access tokens stay
     /// valid. The command is safe to interrupt and to repeat.

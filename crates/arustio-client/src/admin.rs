@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_client::AdminClient;
-use arustio_proto::admin::v1::change_group_request::Change as Asked;
+use arustio_proto::admin::v1::change_group_request::Change as WireChange;
 use arustio_proto::common::v1::Caller;
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 
@@ -363,7 +363,7 @@ impl GroupChange {
     }
 }
 
-impl From<&GroupChange> for Asked {
+impl From<&GroupChange> for WireChange {
     fn from(change: &GroupChange) -> Self {
         match change {
             GroupChange::Add { id, address } => Self::Add(wire::AddMember {

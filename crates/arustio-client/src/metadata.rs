@@ -106,8 +106,8 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
         Err(no_store_access())
     }
 
-    /// Has a server refresh metadata from a store, and waits until it has finished. Dropping the
-    /// future cancels the refresh after some seconds.
+    /// Requests that a server refresh metadata from a store, and waits until it has finished.
+    /// Dropping the future cancels the refresh after a few seconds.
     async fn refresh(&self, _request: RefreshRequest) -> Result<RefreshReport> {
         Err(no_store_access())
     }

@@ -20,7 +20,7 @@ use crate::tasks::ClientTasks;
 
 /// The minimum time between requests for a token after a failure, or after a node has rejected one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a missing grant is assumed to be still missing.
+/// How long a missing grant is cached, before another token is requested to check for it.
 const MISSING_GRANT_TTL: Duration = Duration::from_secs(5);
 
 /// A block token that this client has received.
@@ -57,7 +57,7 @@ struct State {
     /// When and why the last request failed, or `None` if it succeeded.
     failure: Option<(Instant, FsError)>,
     is_renewing: bool,
-    /// The grants that a new token lacked, and when.
+    /// The grants that were missing even from a newly requested token, with the time of that check.
     missing: HashMap<(MountId, Access), Instant>,
 }
 
@@ -124,7 +124,8 @@ impl BlockTokens {
         });
     }
 
-    /// Requests a token, unless the current one is `sufficient` or was requested after this call.
+    /// Requests a token, unless the current one is `sufficient` or a concurrent caller has
+    /// requested it since this call started.
     async fn request_unless(
         &self,
         sufficient: impl Fn(&BlockToken) -> bool,

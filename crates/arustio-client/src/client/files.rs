@@ -451,7 +451,7 @@ enum Removal {
 }
 
 impl Removal {
-    /// Returns the kind and message of the error if this removal does not apply to `entry`.
+    /// Returns the kind and message of the error if `entry` has the wrong type for this removal.
     fn rejects(self, entry: &FileStatus) -> Option<(ErrorKind, &'static str)> {
         match self {
             Self::File if entry.is_dir() => Some((

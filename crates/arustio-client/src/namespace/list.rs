@@ -118,8 +118,8 @@ struct Lister<'a> {
     /// refresh of the directory from the store, instead of waiting for this listing (see L4 in
     /// `docs/semantics.md`).
     paused: Arc<AtomicBool>,
-    /// The trees that a server has synced for this listing, as far as they are still relevant: the
-    /// current directory's ancestors, and their siblings.
+    /// The roots of the trees that a server has synced for this listing. Only the ancestors of the
+    /// current directory and their siblings are retained.
     delegated_trees: Mutex<Vec<(FsPath, MountId)>>,
     recursive: bool,
     skip_mounts: bool,
@@ -432,8 +432,9 @@ impl<'a> Lister<'a> {
         Ok(Some((target_dir, lock)))
     }
 
-    /// Has a server sync `dir` unless it was listed within `max_age`. A recursive listing has the
-    /// whole tree synced, and that of the parent after [`MAX_INDIVIDUAL_SYNCS`] subdirectories.
+    /// Requests that a server sync `dir`, unless it was listed within `max_age`. For a recursive
+    /// listing, the server syncs the whole tree. After [`MAX_INDIVIDUAL_SYNCS`] subdirectories of
+    /// one parent, it syncs the parent's tree instead, which saves requests.
     async fn delegate_sync(
         &self,
         dir: &FileStatus,

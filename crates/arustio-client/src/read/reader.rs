@@ -230,7 +230,8 @@ impl Handle {
         let alignment = match permit {
             Some(_) => prefetch_bytes,
             None if fetcher.may_fill() => config.min_fetch.get(),
-            // Extra bytes would be neither cached nor buffered.
+            // Fetch only the requested bytes, because this client can neither cache nor buffer
+            // more.
             None => 1,
         };
         let fetched = fetch_gaps(fetcher, &gaps, alignment).await?;

@@ -17,7 +17,7 @@ use crate::error::{Result, not_found};
 use crate::fs::SyncSummary;
 
 impl UfsSync {
-    /// Has a server refresh `path`, which is in `mount`, and waits for the result.
+    /// Requests that a server refresh `path`, which is in `mount`, and waits for the result.
     pub(crate) async fn delegate(
         &self,
         mount: MountId,
@@ -35,8 +35,8 @@ impl UfsSync {
         Ok(report)
     }
 
-    /// Has a server list `dir` if this client is a reader, and returns what changed. Returns `None`
-    /// if this client has to list it itself.
+    /// Requests that a server list `dir` if this client has only a read grant, and returns what
+    /// changed. Returns `None` if this client must list the directory itself.
     pub(super) async fn delegate_listing(
         &self,
         dir: &SyncDir,

@@ -93,8 +93,8 @@ impl FreshnessCache {
         self.generation.load(Ordering::SeqCst)
     }
 
-    /// Records that a server has synced something for this client. The server knows how old that
-    /// metadata is, so only the generation changes.
+    /// Records that a server has synced metadata on behalf of this client. It only increments the
+    /// generation, because the server tracks the age of that metadata.
     pub(crate) fn record_delegated_sync(&self) {
         self.generation.fetch_add(1, Ordering::SeqCst);
     }

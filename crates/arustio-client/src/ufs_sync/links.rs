@@ -144,7 +144,8 @@ impl UfsSync {
             && self.mounts.mounted(mount).await?.is_reader()
         {
             drop(choosing);
-            // The server sees only the lookups that miss, so it gets the credits of the others.
+            // Every lookup earns credits for a larger batch, but the server sees only the lookups
+            // that miss the cache. Pass this client's credits on to it.
             let credits = directory.credits.swap(0, Ordering::Relaxed);
             let scope = RefreshScope::Link(u32::try_from(credits).unwrap_or(u32::MAX));
             return self.delegate(mount, path, scope).await.map(drop);

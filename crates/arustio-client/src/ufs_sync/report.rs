@@ -44,8 +44,8 @@ impl UfsSync {
         futures::stream::once(start).try_flatten().boxed()
     }
 
-    /// Has a server list the store under `path`, and returns one finding for all unusable keys. They
-    /// belong to no file, so a reader may not see their names.
+    /// Requests that a server list the store under `path`, and returns one finding for all unusable
+    /// keys. They belong to no file, so a reader may not see their names.
     async fn count_unusable_keys(
         &self,
         mounted: &OpenedMount,

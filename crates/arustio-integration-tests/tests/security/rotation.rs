@@ -1,4 +1,4 @@
-//! Rotation of the cluster key while the cluster serves (A4).
+//! Rotation of the cluster key without downtime (A4).
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -40,7 +40,8 @@ pub(super) fn page(
     let mut names = PageNames::read(view, &dir.resolved, after, limit)?;
     let mut entries = Entries::with_capacity(dir.shared(), names.rows.len());
     let mut stored = StoredInode::default();
-    // Each hidden entry is replaced, so that neither the page's length nor its cursor reveals it.
+    // Read one more entry for each hidden one, so that neither the page's length nor its cursor
+    // reveals that an entry is hidden.
     let next = loop {
         let records = PageRecords::read(view, &names)?;
         let mut hidden = 0;

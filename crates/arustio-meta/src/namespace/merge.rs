@@ -221,7 +221,8 @@ fn entries_in_range(
     }
     let mut names = txn.names(dir.id, &range.from, range.to.as_deref(), limit + 1)?;
     if names.len() > limit {
-        // The caller gets the name at which the range ends, and may not see a nested mount (A5).
+        // The response reveals the name at which the range ends. Do not end it at a nested mount
+        // point, which may be hidden from the caller (A5).
         while let Some((name, entry)) = names.pop() {
             covered.to = Some(name);
             let inode = txn.linked_inode(entry.child)?;

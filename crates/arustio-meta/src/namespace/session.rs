@@ -146,7 +146,8 @@ fn may_use(txn: &Txn<'_>, caller: &Caller, session: &SessionRecord) -> Read<bool
             return Ok(false);
         }
     }
-    // Callers that cannot have sessions have the same empty owner as the system.
+    // A block node or a removed user also has an empty `session_owner`, and must not match the
+    // system's sessions.
     let has_sessions = matches!(caller.role, Role::System | Role::User);
     Ok(has_sessions && session.owner == caller.session_owner)
 }
@@ -257,7 +258,8 @@ pub(crate) fn open(
         let message = format!(
             "this user has {MAX_SESSIONS_PER_USER} sessions; close some clients and retry later"
         );
-        // This is not an abort, which would undo the sweep that lets a retry succeed.
+        // Return a rejection instead of aborting. An abort would also undo the removal of expired
+        // sessions, which lets a retry succeed.
         return Ok(Outcome::Rejected(Rejection::new(
             ErrorKind::Unavailable,
             message,

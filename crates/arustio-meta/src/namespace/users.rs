@@ -156,7 +156,8 @@ fn add_user(txn: &mut Txn<'_>, ctx: &Context, user: &User) -> Step<()> {
     for group in &user.groups {
         valid_name(group)?;
         if group.starts_with(OIDC_PREFIX) {
-            let message = format!("only its issuer decides who is in {group}; use another group");
+            let message =
+                format!("the OIDC issuer defines the members of {group}; use another group");
             return Err(invalid(message).into());
         }
     }

@@ -206,7 +206,8 @@ impl Audit {
         error: Option<&str>,
     ) {
         let Some(queue) = &self.0 else { return };
-        // Only denials are rate-limited, and anyone can cause the failures of an anonymous caller.
+        // Record an anonymous caller's failure as a denial, so that it is rate limited. Any peer
+        // can cause such failures.
         let is_anonymous_failure = caller.is_anonymous() && outcome != "ok";
         let outcome = if is_anonymous_failure {
             DENIED

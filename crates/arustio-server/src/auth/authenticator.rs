@@ -39,7 +39,7 @@ use crate::metadata::node::MetadataNode;
 /// client learns that its request was not executed.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How current the state must be against which a user is checked.
+/// How up to date the local metadata must be when a user's token is checked against it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StateAge {
     /// The state must include every acknowledged change.

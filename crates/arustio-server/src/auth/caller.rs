@@ -49,7 +49,8 @@ impl Caller {
     }
 
     /// Returns the principal with which a request runs, given the one that the client has `stated`.
-    /// Only a caller who may do everything can choose the name and groups, which own its new files.
+    /// The stated name and groups, which own new files, are used only for a caller with system
+    /// authority.
     pub(crate) fn effective_principal(&self, stated: Principal) -> Principal {
         match self.principal.authority {
             authority @ Authority::System => Principal {

@@ -176,7 +176,8 @@ impl Issuer {
                     RETRY_INTERVAL
                 }
             };
-            // Requests notify only after `MIN_FETCH_INTERVAL`, and this future already receives that.
+            // Create the future before publishing the state, so that it receives the notification
+            // of any request that has seen this fetch.
             let requested = self.refresh.notified();
             state.fetched_at = Some(Instant::now());
             self.state.send_replace(state);

@@ -21,9 +21,11 @@ const PREFIX: &str = "ARUSTIO_";
 /// Maximum edit distance at which a known key is suggested for a misspelled one.
 const MAX_SUGGESTION_DISTANCE: usize = 3;
 
-/// The start of the source of a setting that was remembered in the data directory.
+/// The prefix of the source that `--print-config` shows for a setting that was remembered in the
+/// data directory.
 const REMEMBERED: &str = "remembered in";
-/// The source of a default that depends on `cluster.init` or `cluster.join`.
+/// The source that `--print-config` shows for a default that depends on `cluster.init` or
+/// `cluster.join`.
 const CLUSTER_DEFAULT: &str = "default with --init or --join";
 
 /// The merged settings, with the source of each one.

@@ -35,7 +35,8 @@ const MIN_STS_INTERVAL: Duration = Duration::from_secs(1);
 const FAILURE_TTL: Duration = Duration::from_secs(2);
 /// The delay before the one retry of a failed `AssumeRole` call.
 const STS_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// When a writer requests a credential again if it got the previous one because STS is failing.
+/// The delay after which a writer requests a credential again, if STS is failing and the writer was
+/// given the previous credential.
 const RENEWAL_DELAY_DURING_OUTAGE: Duration = Duration::from_secs(20);
 /// How long an unused issuer stays cached, at least.
 const ISSUER_IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -83,7 +84,7 @@ struct CachedCredential {
     requested_at: Instant,
     /// When to replace it: after a third of its lifetime.
     renew_at: Instant,
-    /// Until when it is issued if it cannot be replaced.
+    /// The time until which the credential is still issued if STS fails to replace it.
     usable_until: Instant,
 }
 

@@ -22,7 +22,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const TLS_HANDSHAKE_RECORD: u8 = 22;
 /// A TLS record with the fatal alert `access_denied` (RFC 8446, section 6).
 const ACCESS_DENIED_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
-/// The most that is read from a rejected TLS client, which is the size of the largest record.
+/// The maximum number of bytes to read from a rejected TLS client: the size of the largest record.
 const MAX_DISCARDED_BYTES: u64 = 1 << 14;
 
 /// A connection that is ready for the protocol on top.

@@ -18,7 +18,7 @@ use crate::args::{Global, GrantArgs, GrantLevel, UserCommand};
 use crate::output::{Output, local_time, printable, rfc3339};
 use crate::path_args::fs_path;
 
-/// What an administrator has to know after taking access away.
+/// The note on delayed effects that is printed after access has been revoked.
 const REVOCATION_NOTE: &str = "Metadata access ends now, and access to cached blocks within 5 \
     minutes. A credential for the store that was already issued stays valid until it expires or is \
     changed.";
@@ -178,7 +178,7 @@ fn access_json(grantee: &Grantee, path: &FsPath, access: Access) -> Value {
 
 fn parse_grantee(name: &str) -> Result<Grantee, FsError> {
     name.parse().map_err(|error| {
-        let message = format!("invalid name: {error}, and for a group, group:NAME");
+        let message = format!("invalid name: {error}; for a group, write group:NAME");
         FsError::new(ErrorKind::InvalidArgument, message)
     })
 }

@@ -191,7 +191,8 @@ struct Renewal {
     tokens: Arc<BlockTokens>,
     /// The connection's `Hello`, without a token.
     hello: Hello,
-    /// When the newest token that was sent on the connection had been requested.
+    /// Identifies the newest token that this connection has presented, by its
+    /// [`BlockToken::requested`] time.
     presented: Mutex<Instant>,
 }
 
@@ -317,7 +318,9 @@ impl Connection {
                 let token = auth.token(frames.as_deref()).await?;
                 match token {
                     NodeToken::None => {}
-                    // The node states both `owner` and `frames`, so it could name any local server.
+                    // The node itself reports `owner` and `frames`, so a malicious one could
+                    // request the local token of any server on this host. `owner` is therefore not
+                    // trusted here.
                     NodeToken::Local(_) => {
                         check_socket_owner(&socket, crate::token::shared_dir_owner())?
                     }

@@ -9,7 +9,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// Denials may fill one part in this many of a file.
+/// Denials may fill at most `1 / DENIAL_SHARE` of a file.
 const DENIAL_SHARE: u64 = 8;
 
 /// The audit log and its overflow file.

@@ -22,7 +22,7 @@ use arustio_meta::namespace::Namespace;
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_proto::admin::v1::admin_server::Admin as AdminService;
-use arustio_proto::admin::v1::change_group_request::Change as Asked;
+use arustio_proto::admin::v1::change_group_request::Change as WireChange;
 use arustio_proto::failure::Failure;
 use arustio_types::{ErrorKind, NodeId};
 use async_trait::async_trait;
@@ -375,15 +375,15 @@ fn encode_members(
 }
 
 /// Returns the action and target of a membership change, for the audit log.
-fn describe_change(change: Option<&Asked>) -> (&'static str, String) {
+fn describe_change(change: Option<&WireChange>) -> (&'static str, String) {
     match change {
-        Some(Asked::Add(add)) => ("raft.add", format!("member {} at {}", add.id, add.address)),
-        Some(Asked::Promote(promote)) if promote.replacing != 0 => {
+        Some(WireChange::Add(add)) => ("raft.add", format!("member {} at {}", add.id, add.address)),
+        Some(WireChange::Promote(promote)) if promote.replacing != 0 => {
             let target = format!("member {} replacing {}", promote.id, promote.replacing);
             ("raft.promote", target)
         }
-        Some(Asked::Promote(promote)) => ("raft.promote", member_target(promote.id)),
-        Some(Asked::Remove(remove)) => ("raft.remove", member_target(remove.id)),
+        Some(WireChange::Promote(promote)) => ("raft.promote", member_target(promote.id)),
+        Some(WireChange::Remove(remove)) => ("raft.remove", member_target(remove.id)),
         None => ("raft.change", String::new()),
     }
 }
@@ -393,17 +393,17 @@ fn member_target(number: u64) -> String {
     optional_member_id(number).map_or_else(String::new, |id| format!("member {id}"))
 }
 
-fn decode_change(request: Option<Asked>) -> Result<MembershipChange, Failure> {
+fn decode_change(request: Option<WireChange>) -> Result<MembershipChange, Failure> {
     Ok(match required(request, "the change")? {
-        Asked::Add(add) => MembershipChange::AddLearner {
+        WireChange::Add(add) => MembershipChange::AddLearner {
             id: NodeId::new(add.id),
             address: validate_address(add.address)?,
         },
-        Asked::Promote(promote) => MembershipChange::Promote {
+        WireChange::Promote(promote) => MembershipChange::Promote {
             id: NodeId::new(promote.id),
             replacing: optional_member_id(promote.replacing),
         },
-        Asked::Remove(remove) => MembershipChange::Remove {
+        WireChange::Remove(remove) => MembershipChange::Remove {
             id: NodeId::new(remove.id),
         },
     })

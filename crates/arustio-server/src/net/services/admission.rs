@@ -28,8 +28,8 @@ use crate::auth::caller::Caller;
 use crate::auth::peer::Peer;
 use crate::metrics::Metrics;
 
-/// For how long a check of the caller is valid. Nearly all requests have arrived by then, so they
-/// need only one.
+/// How long a caller's authentication is trusted before it is checked again. Nearly all request
+/// bodies arrive within this time, so they are checked only once.
 const REVALIDATION_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The request extension that holds the expiry time of the caller's token.
@@ -147,7 +147,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // Only the original is known to be ready.
+        // `poll_ready` was called on `self.inner`, so use that service and leave its clone behind.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
         let admission = self.admission.clone();
@@ -185,7 +185,7 @@ where
     }
 }
 
-/// What is needed to check the caller of a running request again.
+/// The state with which the caller of a running request is authenticated again.
 #[derive(Debug, Clone)]
 struct Revalidation {
     admission: Arc<Admission>,

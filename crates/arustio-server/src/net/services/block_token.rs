@@ -62,7 +62,8 @@ impl BlockTokenHandler {
     async fn issue(&self, caller: &Caller) -> Result<wire::IssueBlockTokenResponse, Failure> {
         let node = self.node.get_or_unavailable()?;
         require_leader(&node.store)?;
-        // The lifetime starts first, so that it also covers a revocation during the read.
+        // Compute the expiry before reading the grants. A grant that is revoked during the read
+        // then still ends within one token lifetime.
         let expires = self.issuer.expiry();
         let permissions = node.permissions(&caller.principal);
         let claims = BlockClaims {

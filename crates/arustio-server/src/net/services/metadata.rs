@@ -267,7 +267,8 @@ impl MetadataNode {
         context: RequestContext,
         command: Command,
     ) -> Result<(Outcome, LogIndex), Failure> {
-        // The checks before a proposal report details that only an authorized caller may see.
+        // Check the caller's role first, because the errors of the later checks reveal details that
+        // only an authorized caller may see.
         if context.principal.authority != Authority::System {
             let denial = self
                 .store

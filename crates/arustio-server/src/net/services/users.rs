@@ -83,7 +83,8 @@ impl UserService for UserHandler {
                 tokens: Vec::new(),
             };
             let mut token = None;
-            // The state machine explains why an OIDC user cannot have a token with a lifetime.
+            // An OIDC user gets no token. If the request has a lifetime anyway, add one, so that
+            // the state machine rejects the user and gives the reason.
             if !user.is_oidc() || message.lifetime_millis.is_some() {
                 let (new, record) = self.generate_token(message.lifetime_millis)?;
                 user.tokens.push(record);

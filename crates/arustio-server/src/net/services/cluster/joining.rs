@@ -58,7 +58,8 @@ impl ClusterHandler {
         let denied = |message| Failure::new(ErrorKind::PermissionDenied, message);
         let not_joined = || denied("only a certificate that a join has issued can be renewed");
         let instance = peer.block_instance.ok_or_else(not_joined)?;
-        // An operator cannot see or remove a node that never registers.
+        // Require registration, because an operator cannot list or remove an unregistered node,
+        // which could otherwise renew its certificate indefinitely.
         if !check_not_removed(self.node.get_or_unavailable()?, instance).await? {
             return Err(denied(
                 "a block node must register before it renews its certificate",
@@ -139,7 +140,8 @@ pub(super) async fn add_member(
     let unused_id = NodeId::new(used_ids.max().map_or(1, |id| id.get().saturating_add(1)));
     let reserved = reserve_node_id(&node.store, instance, unused_id).await;
     let id = map_store_result(&node.store, reserved)?;
-    // A server binds its ID only after it has stored the response, and then never joins again.
+    // A member's ID is bound to its data directory only after the member has stored the join
+    // response. It never joins again after that, so a bound ID indicates another server.
     let is_bound = members
         .members
         .get(&id)
@@ -184,7 +186,7 @@ async fn free_address(
     };
     if responding_members(node).await?.contains(&other) {
         let message = format!(
-            "member {other} has responded at {address} within the last seconds; stop it, or pass \
+            "member {other} is still responding at {address}; stop it, or pass \
              another --advertise"
         );
         return Err(Failure::new(ErrorKind::Unavailable, message));

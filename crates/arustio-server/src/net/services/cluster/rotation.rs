@@ -1,4 +1,4 @@
-//! Rotates the cluster key while the cluster serves (A4).
+//! Rotates the cluster key without downtime (A4).
 //!
 //! The leader completes each step on all members before it starts the next:
 //!
@@ -38,8 +38,8 @@ use crate::net::services::{map_store_result, required, wrong_member_error};
 
 /// Timeout for one step on one member.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Each interrupted rotation leaves one more key in the ring. At this size, the last one is finished
-/// before another starts.
+/// The number of keys in the ring at which an interrupted rotation is completed before a new one
+/// starts. Each interrupted rotation leaves one more key.
 const MAX_UNFINISHED_KEYS: usize = 4;
 /// The number of credentials that are resealed concurrently.
 const RESEAL_BATCH_SIZE: usize = 64;
