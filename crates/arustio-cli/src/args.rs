@@ -717,7 +717,8 @@ pub enum AdminCommand {
     /// Replace the cluster key without downtime
     ///
     /// Every metadata server must be running. All join tokens become invalid; access tokens stay
-    /// valid. The command is safe to interrupt and to repeat.
+    /// valid. The command is safe to interrupt and to repeat. It does not exclude an attacker who
+    /// has stolen the key; see docs/security.md.
     #[command(after_help = examples(&["arustio admin rotate-key"]))]
     RotateKey,
     /// Back up, verify or dump the cluster's metadata
@@ -881,6 +882,8 @@ pub enum RaftCommand {
         replace: Option<u64>,
     },
     /// Remove a metadata server permanently; its member ID cannot be reused
+    ///
+    /// The server still holds the cluster key. Wipe its data directory, and rotate the key.
     #[command(alias = "rm")]
     #[command(after_help = examples(&["arustio admin raft remove 2"]))]
     Remove {

@@ -19,6 +19,10 @@ use crate::args::{AdminCommand, AdminMetadataCommand, Global, RaftCommand, Repor
 use crate::config;
 use crate::output::{Output, printable, size};
 
+/// The end of the message about a metadata server that has left the group.
+const ROTATION_ADVICE: &str = "It still holds the cluster key, which gives full control of the \
+                               cluster, so wipe its data directory and run: arustio admin rotate-key";
+
 /// Runs an `arustio admin` subcommand and returns its exit code.
 pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsError> {
     if let AdminCommand::Metadata {
@@ -67,7 +71,7 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
             let message = match replacing {
                 Some(old) => format!(
                     "member {id} replaced member {old} as a voter; the old server can be shut \
-                     down permanently"
+                     down permanently. {ROTATION_ADVICE}"
                 ),
                 None => format!("member {id} is now a voter"),
             };
@@ -75,8 +79,9 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
         }
         RaftCommand::Remove { id } => {
             let id = GroupChange::parse_member_id(id)?;
-            let message =
-                format!("member {id} was removed; its server can be shut down permanently");
+            let message = format!(
+                "member {id} was removed; its server can be shut down permanently. {ROTATION_ADVICE}"
+            );
             change(admin, out, GroupChange::Remove { id }, &message).await
         }
         RaftCommand::Transfer { id } => {
