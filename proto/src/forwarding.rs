@@ -1,8 +1,8 @@
 //! The gRPC metadata keys that mark a request as forwarded between metadata servers (ADR 0044).
 
 /// The gRPC metadata key that marks a request as forwarded by another server, and holds that
-/// server's cluster ID. The receiver never forwards such a request again, and rejects it if it
-/// belongs to another cluster. The key grants no permission.
+/// server's cluster ID and incarnation, as `CLUSTER/INCARNATION` in decimal. The receiver never
+/// forwards such a request again, and rejects it if either differs. The key grants no permission.
 pub const FORWARDED_IN_CLUSTER: &str = "arustio-forwarded-in-cluster";
 
 /// The gRPC metadata key that a server adds to the response when it has forwarded the request. The

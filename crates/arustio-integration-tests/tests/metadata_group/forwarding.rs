@@ -260,30 +260,36 @@ async fn a_follower_serves_stale_reads_itself_except_for_the_cluster_view() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forwarded_request_is_not_forwarded_again_or_executed_in_another_cluster() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    let send = async |index: usize, cluster_id: u128| {
+    let send = async |index: usize, cluster_id: u128, incarnation: u64| {
         let mut request = Request::new(meta::ProposeRequest {
             context: Some((&context()).into()),
             command: convert::encode_command_with_secrets(&open_session()).into(),
             more: Vec::new(),
         });
-        let cluster_id = cluster_id.to_string().parse().unwrap();
+        let cluster_id = format!("{cluster_id}/{incarnation}").parse().unwrap();
         request
             .metadata_mut()
             .insert(FORWARDED_IN_CLUSTER, cluster_id);
         let mut service = service(&cluster.servers[index].address()).await.unwrap();
         service.propose(request).await.err().map(Failure::from)
     };
-    let cluster_id = cluster.servers[0].metadata().identity().cluster.get();
+    let own = cluster.servers[0].metadata().identity();
+    let (cluster_id, incarnation) = (own.cluster.get(), own.incarnation.get());
     let failure = eventually("the follower names the leader", async || {
-        let failure = send(cluster.follower().await, cluster_id).await?;
+        let failure = send(cluster.follower().await, cluster_id, incarnation).await?;
         let leader = cluster.servers[cluster.leader().await].address();
         (failure.leader == Some(leader)).then_some(failure)
     })
     .await;
     assert!(failure.not_leader && !failure.undecided);
     assert_eq!(forwarded_requests(&cluster).await, 0);
-    let failure = send(cluster.leader().await, cluster_id ^ 1).await.unwrap();
-    assert!(failure.message.contains("another cluster"), "{failure}");
+    for (cluster_id, incarnation) in [(cluster_id ^ 1, incarnation), (cluster_id, incarnation ^ 1)]
+    {
+        let failure = send(cluster.leader().await, cluster_id, incarnation)
+            .await
+            .unwrap();
+        assert!(failure.message.contains("another cluster"), "{failure}");
+    }
     cluster.stop_all().await;
 }
 

@@ -121,7 +121,7 @@ impl Forwarder {
     {
         let node = self.node.get()?;
         if let Some(cluster) = request.metadata().get(FORWARDED_IN_CLUSTER) {
-            let is_foreign = *cluster != cluster_id(node);
+            let is_foreign = *cluster != cluster_and_incarnation(node);
             return is_foreign.then(|| Err(foreign_cluster().into()));
         }
         let target = match destination {
@@ -202,16 +202,17 @@ impl Forwarder {
 /// metadata, in particular the caller's token.
 fn forwarded_request<Q: Clone>(node: &MetadataNode, request: &Request<Q>) -> Request<Q> {
     let mut metadata = MetadataMap::new();
-    metadata.insert(FORWARDED_IN_CLUSTER, cluster_id(node));
+    metadata.insert(FORWARDED_IN_CLUSTER, cluster_and_incarnation(node));
     if let Some(timeout) = request.metadata().get(GRPC_TIMEOUT) {
         metadata.insert(GRPC_TIMEOUT, timeout.clone());
     }
     Request::from_parts(metadata, Extensions::new(), request.get_ref().clone())
 }
 
-fn cluster_id(node: &MetadataNode) -> AsciiMetadataValue {
-    let id = node.store.identity().cluster.get().to_string();
-    AsciiMetadataValue::try_from(id).expect("decimal digits are valid metadata")
+fn cluster_and_incarnation(node: &MetadataNode) -> AsciiMetadataValue {
+    let own = node.store.identity();
+    let text = format!("{}/{}", own.cluster.get(), own.incarnation.get());
+    AsciiMetadataValue::try_from(text).expect("digits and a slash are valid metadata")
 }
 
 /// Waits until this server knows of a leader other than `leader`.
@@ -258,8 +259,8 @@ fn unreachable_member(target: NodeId, status: &Status) -> Failure {
 }
 
 fn foreign_cluster() -> Failure {
-    let message = "the request was forwarded to a server of another cluster; check the member \
-                   addresses with: arustio admin raft list";
+    let message = "the request was forwarded to a server of another cluster, or of another \
+                   incarnation after a restore; check the member addresses with: arustio admin raft list";
     Failure::new(ErrorKind::Unavailable, message)
 }
 
