@@ -3,7 +3,8 @@
 //! A rotation applies each [`RotationStep`] to all members before it starts the next. Keys are
 //! totally ordered, and no step moves a member back to an older key or deletes a newer one. So every
 //! member always accepts the current key of every other member, even if rotations are interrupted,
-//! overlap, or have their requests delayed.
+//! overlap, or have their requests delayed. It also means that a newer key survives the last step,
+//! so a rotation is complete only if that step leaves each member with one key.
 //!
 //! A key file holds either the cluster's first key in hexadecimal, or these lines:
 //!
@@ -20,6 +21,9 @@ use std::fmt;
 use crate::keys::{ClusterKey, KEY_LEN, KeyRing};
 
 const HEADER: &str = "arustio key ring 1";
+/// How far the generation of a new key may exceed that of a member's newest key. A member lags only
+/// by the number of interrupted rotations. The limit keeps a peer from using up the generations.
+const MAX_GENERATION_JUMP: u64 = 1 << 20;
 
 /// A cluster key with its position in the order of keys. `Debug` omits the key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,11 +45,19 @@ pub enum RotationStep {
     Retire,
 }
 
-/// The error for a rotation step whose key is older than the current key, because a later rotation
-/// has already switched.
+/// The reason why a member rejects a step of a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("another key rotation has already switched to a newer key")]
-pub struct RotationOvertaken;
+pub enum RotationError {
+    /// The member's current key is newer than the key of the step.
+    #[error("another key rotation has already switched to a newer key")]
+    Overtaken,
+    /// The generation of the key is higher than rotations can have made it.
+    #[error(
+        "the key's generation is far ahead of this member's, which no rotation causes. The cluster \
+         key may have been stolen; see \"Recovering from a stolen key\" in docs/security.md"
+    )]
+    GenerationTooHigh,
+}
 
 /// The keys that a metadata server stores. `Debug` omits the secrets.
 #[derive(Clone, PartialEq, Eq)]
@@ -130,14 +142,14 @@ impl StoredKeys {
     ///
     /// # Errors
     ///
-    /// Fails without a change if the current key is newer than `key`.
-    pub fn apply(
-        &mut self,
-        step: RotationStep,
-        key: VersionedKey,
-    ) -> Result<(), RotationOvertaken> {
+    /// Fails without a change if the current key is newer than `key`, or if the generation of `key`
+    /// is implausibly high.
+    pub fn apply(&mut self, step: RotationStep, key: VersionedKey) -> Result<(), RotationError> {
         if self.current > key {
-            return Err(RotationOvertaken);
+            return Err(RotationError::Overtaken);
+        }
+        if key.generation.saturating_sub(self.newest().generation) > MAX_GENERATION_JUMP {
+            return Err(RotationError::GenerationTooHigh);
         }
         self.accepted.extend([self.current, key]);
         if step != RotationStep::Accept {

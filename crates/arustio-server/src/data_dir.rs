@@ -89,8 +89,8 @@ impl DataDirOwner {
 pub struct KeyFile {
     /// Path of the key file. `None` means `cluster.key` in the data directory.
     pub path: Option<PathBuf>,
-    /// Whether to generate the key if the file is missing. Only a single-server cluster may do
-    /// that.
+    /// Whether to generate the key if the file is missing. Only a server that is about to create
+    /// a cluster by itself may do that.
     pub may_generate: bool,
 }
 
@@ -113,6 +113,9 @@ struct NodeFile {
     joined: bool,
     #[serde(default)]
     started: bool,
+    /// Whether a rotation has written `cluster.key`, which makes `cluster.key_file` obsolete.
+    #[serde(default)]
+    key_rotated: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -256,11 +259,29 @@ impl DataDir {
     /// Fails if the key file is missing and may not be generated, is accessible to other users, or
     /// does not contain a valid key.
     pub(crate) fn cluster_keys(&self, key: &KeyFile) -> Result<StoredKeys, ServerError> {
-        let path = effective_key_file(&self.path, key.path.as_deref())?;
+        // If the rotated keys are lost, the configured file would reinstate a retired key.
+        let configured = key
+            .path
+            .as_deref()
+            .filter(|_| !self.node.lock().key_rotated);
+        let path = effective_key_file(&self.path, configured)?;
         match read_keys(&path) {
             Err(ServerError::KeyMissing { .. }) if key.may_generate => generate_key(&path),
             result => result,
         }
+    }
+
+    /// Writes `keys` to `cluster.key`. They are durable on return. `cluster.key_file` is never
+    /// written, because it may be read-only or shared.
+    pub(crate) fn store_rotated_keys(&self, keys: &StoredKeys) -> Result<(), ServerError> {
+        write_line(&self.path.join(CLUSTER_KEY_FILE), &keys.reveal(), 0o600)?;
+        let mut node = self.node.lock().clone();
+        if !node.key_rotated {
+            node.key_rotated = true;
+            write_node(&self.path.join("node.json"), &node)?;
+            *self.node.lock() = node;
+        }
+        Ok(())
     }
 
     /// Reads the file `name` that [`write_json`](Self::write_json) wrote, or returns `None` if it
@@ -354,6 +375,19 @@ impl RestoreDir {
     /// (`log` or `state`).
     pub fn engine(&self, name: &str) -> PathBuf {
         self.path.join(RESTORE_DIR_NAME).join(name)
+    }
+
+    /// Generates a cluster key, unless the directory has one or the settings name a `configured`
+    /// key file. Returns whether it did.
+    pub(crate) fn generate_missing_key(
+        &self,
+        configured: Option<&Path>,
+    ) -> Result<bool, ServerError> {
+        let path = self.path.join(CLUSTER_KEY_FILE);
+        if configured.is_some() || path.exists() {
+            return Ok(false);
+        }
+        generate_key(&path).map(|_| true)
     }
 
     /// Moves the restored metadata databases into place and assigns the data directory to `member`
@@ -536,8 +570,8 @@ fn generate_key(path: &Path) -> Result<StoredKeys, ServerError> {
 }
 
 fn damaged_key(path: &Path) -> ServerError {
-    let reason = "not a valid cluster key; copy the file from another metadata server, or \
-                  delete it and set the mount credentials again with arustio fs update-mount";
+    let reason = "not a valid cluster key; copy the file from another metadata server or from \
+                  your backup";
     ServerError::data_file(path, reason)
 }
 

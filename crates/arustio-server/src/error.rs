@@ -76,11 +76,12 @@ pub enum ServerError {
         /// Path of the existing file.
         path: PathBuf,
     },
-    /// The cluster key file is missing on a server that is part of a multi-server cluster.
+    /// The cluster key file is missing on a server that belongs to a cluster or lists other servers.
     #[error(
-        "cannot read the cluster key {0}: no such file. All metadata servers in a cluster need \
-         the same key. Generate it once (arustio-server --make-key {0}) or take it from a \
-         server that has it, then copy it to {0} on each server", .path.display()
+        "cannot read the cluster key {0}: no such file. Copy it from another metadata server \
+         (cluster.key in its data directory, or else its cluster.key_file) or from your backup. \
+         Generate a key (arustio-server --make-key {0}) only for a new cluster or if no copy is \
+         left, because existing tokens and mount credentials do not work with a new one", .path.display()
     )]
     KeyMissing {
         /// The path at which the key was expected.

@@ -1,5 +1,7 @@
 //! `--init`, `--join` and join tokens, with real processes (A3).
 
+mod recovery;
+
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;

@@ -1,5 +1,7 @@
 //! Rotation of the cluster key without downtime (A4).
 
+mod old_keys;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,8 +10,8 @@ use arustio_client::admin::{Admin, JoinRoles};
 use arustio_client::internal::net::{self, Channel};
 use arustio_client::{FileSystem as _, MountControl as _, OpenOptions};
 use arustio_proto::cluster::v1::Step;
-use arustio_proto::cluster::v1::UpdateKeysRequest;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::{UpdateKeysRequest, UpdateKeysResponse};
 use arustio_proto::failure::Failure;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, TestServer, eventually, p};
 use arustio_types::ErrorKind;
@@ -51,18 +53,29 @@ fn member_channel(from: &TestServer, to: &TestServer) -> Channel {
     )
 }
 
-async fn send_step(channel: Channel, to: &TestServer, step: Step) -> Result<(), ErrorKind> {
-    let request = UpdateKeysRequest {
+fn step_request(to: &TestServer, step: Step) -> UpdateKeysRequest {
+    UpdateKeysRequest {
+        incarnation: to.metadata().identity().incarnation.get(),
         member: to.member_id(),
         cluster: Some(to.metadata().identity().cluster.get().into()),
         step: step.into(),
         generation: 2,
         key: vec![9; 32].into(),
-    };
+    }
+}
+
+async fn send(
+    channel: Channel,
+    request: UpdateKeysRequest,
+) -> Result<UpdateKeysResponse, ErrorKind> {
     let response = ClusterClient::new(channel).update_keys(request).await;
     response
-        .map(drop)
+        .map(tonic::Response::into_inner)
         .map_err(|status| Failure::from(status).kind)
+}
+
+async fn send_step(channel: Channel, to: &TestServer, step: Step) -> Result<(), ErrorKind> {
+    send(channel, step_request(to, step)).await.map(drop)
 }
 
 #[tokio::test]

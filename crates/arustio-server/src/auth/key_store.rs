@@ -1,6 +1,5 @@
 //! The cluster keys of a metadata server, on disk and in use.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use arustio_auth::keys::KeyRing;
@@ -10,22 +9,20 @@ use arustio_types::ErrorKind;
 use parking_lot::Mutex;
 
 use crate::auth::keys::Keys;
-use crate::data_dir::{CLUSTER_KEY_FILE, DataDir, write_line};
+use crate::data_dir::DataDir;
 
 /// Applies the steps of a key rotation. A key is used only after it is durable.
 #[derive(Debug)]
 pub(crate) struct KeyStore {
-    /// The key file in the data directory. `cluster.key_file` is never written, because it may be
-    /// read-only or shared.
-    path: PathBuf,
+    data: Arc<DataDir>,
     stored: Mutex<StoredKeys>,
     pub(crate) in_use: Arc<Keys>,
 }
 
 impl KeyStore {
-    pub(crate) fn new(data: &DataDir, stored: StoredKeys) -> Self {
+    pub(crate) fn new(data: Arc<DataDir>, stored: StoredKeys) -> Self {
         Self {
-            path: data.path().join(CLUSTER_KEY_FILE),
+            data,
             in_use: Arc::new(Keys::new(stored.ring())),
             stored: Mutex::new(stored),
         }
@@ -39,15 +36,24 @@ impl KeyStore {
         self.stored.lock().clone()
     }
 
-    /// Applies one step of the rotation to `key`. Does blocking I/O.
-    pub(crate) fn apply(&self, step: RotationStep, key: VersionedKey) -> Result<(), Failure> {
+    /// Applies one step of the rotation to `key`, and returns the resulting keys. Does blocking I/O.
+    ///
+    /// `check_sender` runs while no other step can, so that a request that was admitted with a key
+    /// has no effect once that key is retired.
+    pub(crate) fn apply(
+        &self,
+        step: RotationStep,
+        key: VersionedKey,
+        check_sender: impl FnOnce() -> Result<(), Failure>,
+    ) -> Result<StoredKeys, Failure> {
         let mut stored = self.stored.lock();
+        check_sender()?;
         let mut changed = stored.clone();
         let applied = changed.apply(step, key);
         applied.map_err(|error| Failure::new(ErrorKind::Conflict, error.to_string()))?;
-        write_line(&self.path, &changed.reveal(), 0o600)?;
+        self.data.store_rotated_keys(&changed)?;
         self.in_use.replace(changed.ring());
-        *stored = changed;
-        Ok(())
+        stored.clone_from(&changed);
+        Ok(changed)
     }
 }

@@ -23,10 +23,15 @@ use crate::data_dir::{DataDir, RestoreDir, write_atomically};
 use crate::error::ServerError;
 
 /// Runs a `metadata` subcommand on the data directory `data` and returns the exit code.
-pub(crate) fn run(verb: &MetadataCommand, data: &Path) -> Result<ExitCode, ServerError> {
+/// `key_file` is the setting `cluster.key_file`.
+pub(crate) fn run(
+    verb: &MetadataCommand,
+    data: &Path,
+    key_file: Option<&Path>,
+) -> Result<ExitCode, ServerError> {
     match verb {
         MetadataCommand::Backup { file } => back_up(data, file),
-        MetadataCommand::Restore { file } => restore(data, file),
+        MetadataCommand::Restore { file } => restore(data, file, key_file),
         MetadataCommand::Verify => verify(data),
         MetadataCommand::Dump { family } => dump(data, family),
     }
@@ -114,7 +119,7 @@ fn format_summary(summary: &BackupSummary, file: &Path) -> String {
     )
 }
 
-fn restore(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
+fn restore(data: &Path, file: &Path, key_file: Option<&Path>) -> Result<ExitCode, ServerError> {
     let open = || File::open(file).map_err(ServerError::io("open", file));
     // Validate the entire backup before creating anything.
     let mut reader = BufReader::new(open()?);
@@ -133,15 +138,24 @@ fn restore(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
         backup::restore(&mut from, &*log, &*state, identity).map_err(backup_error(file))?
     };
     let cluster = restored.summary.header.cluster;
+    let has_new_key = dir.generate_missing_key(key_file)?;
     dir.finish(cluster, identity.incarnation, identity.member)?;
     print_stdout(&format_restore_report(&restored, file, &path))?;
+    print_stdout(if has_new_key {
+        "generated a new cluster key and CA, so clients need new tokens and block nodes must join \
+         again; to avoid that, copy the previous cluster.key into the directory before you start it\n"
+    } else {
+        "kept the existing cluster key, so block nodes that were removed after the backup can \
+         register again; check: arustio admin node list\n"
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn format_restore_report(restored: &Restored, file: &Path, data: &Path) -> String {
     let mut text = format!(
         "restored {}\ninto {}, as member 1 of a new incarnation of the cluster\nstart it with: \
-         arustio-server --data-dir {}\n",
+         arustio-server --data-dir {}\nusers, tokens and grants that were removed after the backup \
+         are valid again; remove them again\n",
         format_summary(&restored.summary, file),
         data.display(),
         data.display()

@@ -79,7 +79,7 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     let mut checked = loaded.config.validate()?;
     checked.remembered = remembered;
     if let Some(ServerCommand::Metadata { verb }) = &args.command {
-        return offline::run(verb, &checked.data_dir);
+        return offline::run(verb, &checked.data_dir, checked.cluster.key_file.as_deref());
     }
     raise_open_file_limit();
     let runtime = Runtime::new();

@@ -191,7 +191,7 @@ fn check_cluster_key(local: &LocalMember, responses: &HelloResponses) -> Option<
     let reason = format!(
         "member {member_id} at {} has a different cluster key than this server (member {}). All \
          members need the same key to decrypt mount credentials; copy the key file (cluster.key \
-         in the data directory, or cluster.key_file) from one server to all others",
+         in the data directory, or cluster.key_file) from an existing member to the new servers",
         listed_address(local, member_id),
         local.member
     );

@@ -88,8 +88,9 @@ impl PeerHandshake {
             HelloError::OtherKey => {
                 let message = format!(
                     "the server at {address} has a different cluster key than this server (member \
-                     {}): copy the file (cluster.key in the data directory, or cluster.key_file) \
-                     from one member to all others",
+                     {}): on the server whose key differs from the majority's, move the file \
+                     (cluster.key in the data directory, or cluster.key_file) aside and copy the \
+                     majority's",
                     self.me.member
                 );
                 Failure::new(ErrorKind::Unauthenticated, message)

@@ -89,14 +89,12 @@ impl MetadataNodeStarter {
         })?;
         let owner = data.owner()?;
         let member = resolve_member_id(owner.as_ref(), cluster.member, &data)?;
-        let single_node = owner
-            .as_ref()
-            .is_none_or(DataDirOwner::bootstrapped_single_node);
         let key_file = KeyFile {
             path: cluster.key_file.clone(),
-            may_generate: single_node && !cluster.has_others(),
+            may_generate: owner.is_none() && !cluster.has_others(),
         };
-        let key_store = Arc::new(KeyStore::new(&data, data.cluster_keys(&key_file)?));
+        let stored = data.cluster_keys(&key_file)?;
+        let key_store = Arc::new(KeyStore::new(Arc::clone(&data), stored));
         let keys = Arc::clone(&key_store.in_use);
         let tls = ServerTls::for_metadata_server(keys, &settings, Arc::new(SystemClock))?;
         if let Some(warning) = cluster.warning().filter(|_| owner.is_none()) {

@@ -147,7 +147,13 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<wire::UpdateKeysRequest>,
     ) -> Result<Response<wire::UpdateKeysResponse>, Status> {
-        let work = self.unless_stopped(self.apply_step(request.get_ref()));
+        let (caller, peer) = (Caller::of(&request)?, Peer::of(&request)?);
+        let request = request.get_ref();
+        let step = wire::Step::try_from(request.step).map_or("unknown", |step| step.as_str_name());
+        let step = step.trim_start_matches("STEP_").to_lowercase();
+        let target = format!("{step} generation {}", request.generation);
+        let work = self.unless_stopped(self.apply_step(request, Some(peer)));
+        let work = self.audit.run(caller, "cluster.update_keys", target, work);
         handle_request(&self.metrics, "update_keys", work).await
     }
 }

@@ -9,6 +9,9 @@
 //! The cluster works after any prefix of these steps, so no progress is recorded. A repeated
 //! rotation uses another new key, because a member that has since been removed may have received
 //! the previous one. `arustio_auth::rotation` has the rules that make overlapping rotations safe.
+//!
+//! The steps are authenticated with the old key, so a rotation cannot exclude an attacker who uses
+//! that key before it has completed (ADR 0050).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +31,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::{ClusterHandler, PROPOSAL_TIMEOUT, catch_up, membership_on_leader};
+use crate::auth::peer::Peer;
 use crate::auth::random::random;
 use crate::auth::seal::SealError;
 use crate::block::registration::context;
@@ -43,6 +47,12 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_UNFINISHED_KEYS: usize = 4;
 /// The number of credentials that are resealed concurrently.
 const RESEAL_BATCH_SIZE: usize = 64;
+/// The end of an error about a key that the leader did not send.
+const THEFT_ADVICE: &str = "The cluster key may have been stolen; see \"Recovering from a stolen \
+                            key\" in docs/security.md";
+
+/// The response of each member to one step.
+type StepResponses = Vec<(NodeId, wire::UpdateKeysResponse)>;
 
 impl ClusterHandler {
     /// Replaces the cluster key on all members. Cancel safe.
@@ -50,16 +60,33 @@ impl ClusterHandler {
         let node = self.node.get_or_unavailable()?;
         let _exclusive = self.lock().await?;
         let members = membership_on_leader(node).await?;
-        let newest_generation = self.broadcast(node, &members, Step::Check, None).await?;
+        let checked = self.broadcast(node, &members, Step::Check, None).await?;
+        let newest = checked.iter().map(|(_, keys)| keys.newest_generation).max();
+        let generation = newest.unwrap_or_default().checked_add(1);
+        let generation = generation.ok_or_else(|| {
+            let message = format!(
+                "a member holds a key with the highest possible generation, which no rotation \
+                 causes. Nothing was changed. {THEFT_ADVICE}"
+            );
+            Failure::new(ErrorKind::Conflict, message)
+        })?;
         let stored = node.key_store.stored();
         if stored.count() >= MAX_UNFINISHED_KEYS {
             self.rotate_to(node, &members, stored.newest()).await?;
         }
         let key = VersionedKey {
-            generation: newest_generation.saturating_add(1),
+            generation,
             secret: random()?,
         };
-        let credentials = self.rotate_to(node, &members, key).await?;
+        let (credentials, retired) = self.rotate_to(node, &members, key).await?;
+        if let Some((id, _)) = retired.iter().find(|(_, keys)| keys.key_count != 1) {
+            let message = format!(
+                "member {id} received another key during the rotation, and still accepts it. If \
+                 two rotations overlapped, run the command again. Otherwise find the sender under \
+                 cluster.update_keys in that member's audit log. {THEFT_ADVICE}"
+            );
+            return Err(Failure::new(ErrorKind::Conflict, message));
+        }
         tracing::info!(generation = key.generation, "rotated the cluster key");
         Ok(wire::RotateKeyResponse {
             generation: key.generation,
@@ -68,15 +95,22 @@ impl ClusterHandler {
         })
     }
 
-    /// Applies one step of a rotation to this member. It is durable on return.
+    /// Applies one step of a rotation to this member. It is durable on return. `sender` is `None`
+    /// if this member runs the rotation itself.
     pub(super) async fn apply_step(
         &self,
         request: &wire::UpdateKeysRequest,
+        sender: Option<Peer>,
     ) -> Result<wire::UpdateKeysResponse, Failure> {
         let node = self.node.get_or_unavailable()?;
         let own = node.store.identity();
         let cluster = request.cluster.map(u128::from);
-        if request.member != own.member.get() || cluster != Some(own.cluster.get()) {
+        if cluster != Some(own.cluster.get()) || request.incarnation != own.incarnation.get() {
+            let message = "this server belongs to another cluster, or to another incarnation of it \
+                           that a restore from a backup has created or replaced";
+            return Err(Failure::new(ErrorKind::Stale, message));
+        }
+        if request.member != own.member.get() {
             return Err(wrong_member_error(own.member, request.member));
         }
         let step = match required(Step::try_from(request.step).ok(), "a known step")? {
@@ -85,6 +119,7 @@ impl ClusterHandler {
             Step::Switch => Some(RotationStep::Switch),
             Step::Retire => Some(RotationStep::Retire),
         };
+        let mut stored = node.key_store.stored();
         if let Some(step) = step {
             let key = VersionedKey {
                 generation: request.generation,
@@ -94,47 +129,50 @@ impl ClusterHandler {
                 // A stale read on this member must not find a credential under the old key.
                 catch_up(node).await?;
             }
-            let keys = Arc::clone(&node.key_store);
-            blocking(move || keys.apply(step, key)).await?;
+            let (keys, tls) = (Arc::clone(&node.key_store), Arc::clone(&self.tls));
+            let check_sender =
+                move || sender.map_or(Ok(()), |peer| tls.recheck(peer).require_member());
+            stored = blocking(move || keys.apply(step, key, check_sender)).await?;
             if step == RotationStep::Switch {
                 drop(node.sealing.write().await);
             }
         }
         Ok(wire::UpdateKeysResponse {
-            newest_generation: node.key_store.stored().newest().generation,
+            newest_generation: stored.newest().generation,
+            key_count: stored.count() as u64,
         })
     }
 
-    /// Runs the steps of a rotation to `key`, and returns the number of resealed credentials.
+    /// Runs the steps of a rotation to `key`. Returns the number of resealed credentials, and the
+    /// responses to the last step.
     async fn rotate_to(
         &self,
         node: &MetadataNode,
         members: &Membership,
         key: VersionedKey,
-    ) -> Result<u64, Failure> {
+    ) -> Result<(u64, StepResponses), Failure> {
         self.broadcast(node, members, Step::Accept, Some(key))
             .await?;
         self.broadcast(node, members, Step::Switch, Some(key))
             .await?;
         let credentials = reseal_credentials(node).await?;
-        self.broadcast(node, members, Step::Retire, Some(key))
-            .await?;
-        Ok(credentials)
+        let retired = self.broadcast(node, members, Step::Retire, Some(key));
+        Ok((credentials, retired.await?))
     }
 
-    /// Applies `step` on all `members`, and checks that no other member has been added. Returns the
-    /// highest generation of any member's keys.
+    /// Applies `step` on all `members`, and checks that no other member has been added.
     async fn broadcast(
         &self,
         node: &MetadataNode,
         members: &Membership,
         step: Step,
         key: Option<VersionedKey>,
-    ) -> Result<u64, Failure> {
+    ) -> Result<StepResponses, Failure> {
         let requests = members.members.iter().map(|(id, info)| async move {
             let request = wire::UpdateKeysRequest {
                 member: id.get(),
                 cluster: Some(node.store.identity().cluster.get().into()),
+                incarnation: node.store.identity().incarnation.get(),
                 step: step.into(),
                 generation: key.map_or(0, |key| key.generation),
                 key: key
@@ -145,10 +183,11 @@ impl ClusterHandler {
             let sent = self.send_step(node, &info.address, request);
             let timed_out = |_| Err(Failure::new(ErrorKind::Timeout, "no response"));
             let result = timeout(STEP_TIMEOUT, sent).await.unwrap_or_else(timed_out);
-            result.map_err(|cause| member_failed(*id, &info.address, step, &cause))
+            let result = result.map_err(|cause| member_failed(*id, &info.address, step, &cause));
+            result.map(|response| (*id, response))
         });
         let responses: Result<Vec<_>, _> = join_all(requests).await.into_iter().collect();
-        let generations = responses?.into_iter().map(|one| one.newest_generation);
+        let responses = responses?;
         let current = membership_on_leader(node).await?;
         if !current
             .members
@@ -158,7 +197,7 @@ impl ClusterHandler {
             let message = "a member was added during the key rotation; run the command again";
             return Err(Failure::new(ErrorKind::Conflict, message));
         }
-        Ok(generations.max().unwrap_or_default())
+        Ok(responses)
     }
 
     async fn send_step(
@@ -168,7 +207,7 @@ impl ClusterHandler {
         request: wire::UpdateKeysRequest,
     ) -> Result<wire::UpdateKeysResponse, Failure> {
         if request.member == node.store.identity().member.get() {
-            return self.apply_step(&request).await;
+            return self.apply_step(&request, None).await;
         }
         let mut client = ClusterClient::new(self.handshake.connect(address).await?);
         Ok(client.update_keys(request).await?.into_inner())

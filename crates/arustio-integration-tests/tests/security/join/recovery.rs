@@ -1,0 +1,122 @@
+//! The documented procedures after a cluster key was lost or stolen, or a backup was restored.
+
+use std::fs;
+use std::sync::Arc;
+
+use arustio_auth::rotation::StoredKeys;
+use arustio_proto::node::v1::HeartbeatRequest;
+use arustio_proto::node::v1::node_service_client::NodeServiceClient;
+use arustio_proto::users::v1::WhoAmIRequest;
+use arustio_proto::users::v1::user_service_client::UserServiceClient;
+use arustio_server::{Keys, ServerConfig, ServerTls};
+use arustio_testkit::test_cluster::{eventually, with_timeout};
+use arustio_types::SystemClock;
+
+use super::{Machine, SERVER};
+
+impl Machine {
+    fn key_file(&self) -> String {
+        fs::read_to_string(self.data("cluster.key")).unwrap()
+    }
+
+    /// Stops the server, moves its data directory to `old`, and restores the file `backup`. Returns
+    /// the output of the restore.
+    async fn restore(&mut self, keep_key: bool) -> String {
+        self.kill().await;
+        let old = self.home.path().join("old");
+        fs::rename(self.data(""), &old).unwrap();
+        if keep_key {
+            fs::create_dir(self.data("")).unwrap();
+            fs::copy(old.join("cluster.key"), self.data("cluster.key")).unwrap();
+        }
+        self.run(SERVER, "metadata restore backup").await.unwrap()
+    }
+
+    /// Returns whether the holder of the key file `text` is accepted as a member, and whether it is
+    /// accepted as a block node.
+    async fn accepts(&self, text: &str) -> (bool, bool) {
+        let keys = Arc::new(Keys::new(StoredKeys::parse(text).unwrap().ring()));
+        let settings = ServerConfig::ephemeral(self.home.path());
+        let tls = ServerTls::for_metadata_server(keys, &settings, Arc::new(SystemClock)).unwrap();
+        let mut users = UserServiceClient::new(self.channel(&tls.member_credentials()));
+        let mut nodes = NodeServiceClient::new(self.channel(&tls.block_node_credentials()));
+        (
+            users.who_am_i(WhoAmIRequest {}).await.is_ok(),
+            nodes.heartbeat(HeartbeatRequest::default()).await.is_ok(),
+        )
+    }
+}
+
+#[tokio::test]
+async fn the_first_member_does_not_replace_a_lost_key() {
+    let (mut one, token) = Machine::init().await;
+    let mut two = Machine::new();
+    two.start(&two.join_flags(&one, &token)).await;
+    one.kill().await;
+    fs::remove_file(one.data("cluster.key")).unwrap();
+    for flags in ["", "--init"] {
+        one.assert_rejected(flags, "Copy it from another metadata server")
+            .await;
+        assert!(!one.data("cluster.key").exists());
+    }
+    fs::copy(two.data("cluster.key"), one.data("cluster.key")).unwrap();
+    one.start("").await;
+    let removed = one.cli("admin raft remove 2").await;
+    assert!(removed.contains("arustio admin rotate-key"), "{removed}");
+}
+
+#[tokio::test]
+async fn a4_a_restore_without_the_key_excludes_a_thief_that_followed_a_rotation() {
+    let (mut one, token) = Machine::init().await;
+    one.cli("fs mkdir /kept").await;
+    let first = one.key_file();
+    // The thief's own member receives the rotated key.
+    let mut thief = Machine::new();
+    thief.start(&thief.join_flags(&one, &token)).await;
+    one.cli("admin rotate-key").await;
+    let rotated = thief.key_file();
+    assert_eq!(one.accepts(&rotated).await, (true, true));
+    // The first key still yields the CA, which certifies block nodes.
+    assert_eq!(one.accepts(&first).await, (false, true));
+
+    one.cli("admin metadata backup backup").await;
+    let report = one.restore(false).await;
+    assert!(report.contains("a new cluster key and CA"), "{report}");
+    one.start(&format!("--init --advertise {}", one.host)).await;
+    assert!(one.cli("fs ls /").await.contains("kept"));
+    one.wait_for_members(&[(1, &one, "voter")]).await;
+    assert_eq!(one.accepts(&one.key_file()).await, (true, true));
+    for stolen in [first, rotated] {
+        assert_eq!(one.accepts(&stolen).await, (false, false));
+    }
+}
+
+#[tokio::test]
+async fn n9_a_restore_with_the_key_reports_that_removed_block_nodes_return() {
+    let (mut one, token) = Machine::init().await;
+    let mut cache = Machine::new();
+    cache
+        .start(&(cache.join_flags(&one, &token) + " --role block"))
+        .await;
+    one.wait_for_nodes(&[(1, &one, "serves"), (2, &cache, "serves")])
+        .await;
+    one.cli("admin metadata backup backup").await;
+    cache.kill().await;
+    one.cli("admin node remove 2").await;
+
+    let report = one.restore(true).await;
+    assert!(report.contains("can register again"), "{report}");
+    one.start(&format!("--init --advertise {}", one.host)).await;
+    cache.start("").await;
+    eventually(async || {
+        let log = cache.read("stderr");
+        let is_registered = log.contains("registered with the cluster");
+        is_registered.then_some(()).ok_or(log)
+    })
+    .await;
+    one.cli("admin node remove 2").await;
+    with_timeout(cache.server.take().unwrap().wait())
+        .await
+        .unwrap();
+    cache.assert_rejected("", "was removed").await;
+}
