@@ -46,17 +46,17 @@ pub(crate) fn load_for_login(global: &Global) -> Result<ClientConfig, FsError> {
     load_with_login(global).map(|(config, _)| config)
 }
 
-/// Returns the settings, and the stored login if it is for one of their servers.
+/// Returns the settings, and the stored login if it is for all of their servers.
 fn load_with_login(global: &Global) -> Result<(ClientConfig, Option<SavedLogin>), FsError> {
-    let mut config = match find(global) {
+    let (mut config, file_has_addresses) = match find(global) {
         Some(path) => read(&path)?,
-        None => ClientConfig::default(),
+        None => (ClientConfig::default(), false),
     };
     let login = SavedLogin::load()?;
     if !global.server.is_empty() {
         config.addresses = global.server.clone();
     } else if let Some(login) = &login
-        && config.addresses == ClientConfig::default().addresses
+        && !file_has_addresses
     {
         config.addresses.clone_from(&login.addresses);
     }
@@ -72,8 +72,11 @@ fn load_with_login(global: &Global) -> Result<(ClientConfig, Option<SavedLogin>)
     config.token_file = config.token_file.map(absolute_if_exists);
     let ca = environment.ca.or(config.ca);
     config.ca = ca.map(|ca| absolute_if_exists(ca.into()).display().to_string());
-    let is_configured = |address: &String| config.addresses.contains(address);
-    let login = login.filter(|login| login.addresses.iter().any(is_configured));
+    // The client may send the token to any of the addresses.
+    let login = login.filter(|login| {
+        let mut addresses = config.addresses.iter();
+        addresses.all(|address| login.addresses.contains(address))
+    });
     Ok((config, login))
 }
 
@@ -123,14 +126,18 @@ fn find(global: &Global) -> Option<PathBuf> {
     [user, system].into_iter().flatten().find(|p| p.is_file())
 }
 
-fn read(path: &Path) -> Result<ClientConfig, FsError> {
+/// Returns the settings in a configuration file, and whether the file sets `addresses`.
+fn read(path: &Path) -> Result<(ClientConfig, bool), FsError> {
     let reject = |message: String| {
         FsError::new(ErrorKind::InvalidArgument, message)
             .during("read the configuration")
             .at_text(&path.to_string_lossy())
     };
     let text = std::fs::read_to_string(path).map_err(|e| reject(e.to_string()))?;
-    toml::from_str(&text).map_err(|e| reject(explain(&e)))
+    let invalid = |error| reject(explain(&error));
+    let config = toml::from_str(&text).map_err(invalid)?;
+    let keys: toml::Table = toml::from_str(&text).map_err(invalid)?;
+    Ok((config, keys.contains_key("addresses")))
 }
 
 /// Returns the TOML parser's error message, with a suggestion if an unknown key resembles a known
@@ -262,7 +269,7 @@ mod tests {
         let path = dir.path().join("config.toml");
         let map = "[ufs.endpoint_map]\n\"http://minio:9000\" = \"http://localhost:9000\"\n";
         std::fs::write(&path, map).unwrap();
-        let config = read(&path).unwrap();
+        let (config, _) = read(&path).unwrap();
         assert_eq!(
             config.ufs.endpoint_map["http://minio:9000"],
             "http://localhost:9000"

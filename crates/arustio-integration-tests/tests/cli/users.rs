@@ -115,3 +115,48 @@ async fn login_stores_a_verified_token_for_later_commands() {
         "system"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_login_never_replaces_an_address_and_is_used_only_for_its_own() {
+    let env = TestEnv::start().await;
+    let ann = env.as_root("admin user add ann").await.ok();
+    let login = format!("login --server {}", env.address);
+    env.as_user(&[], &ann, &login).await.ok();
+    // Returns the effective addresses, and whether there is a token.
+    let effective = async |variables: &[(&str, &str)], options: &str| {
+        let line = format!("--print-config --json{options}");
+        let settings = parse(env.as_user(variables, "", &line).await);
+        (settings["addresses"].clone(), !settings["token"].is_null())
+    };
+    let stored = (json!([env.address]), true);
+    let no_address = env.file("none.toml", b"session_ttl = '5s'");
+    assert_eq!(
+        effective(&[("ARUSTIO_CONFIG", &no_address)], "").await,
+        stored
+    );
+    assert_eq!(
+        effective(&[("ARUSTIO_SERVER", &env.address)], "").await,
+        stored
+    );
+
+    let default = "127.0.0.1:7411";
+    let explicit = (json!([default]), false);
+    let file = env.file("dev.toml", format!("addresses = ['{default}']").as_bytes());
+    assert_eq!(effective(&[], &format!(" --config {file}")).await, explicit);
+    assert_eq!(effective(&[("ARUSTIO_CONFIG", &file)], "").await, explicit);
+    assert_eq!(
+        effective(&[("ARUSTIO_SERVER", default)], "").await,
+        explicit
+    );
+    assert_eq!(
+        effective(&[], &format!(" --server {default}")).await,
+        explicit
+    );
+    let both = format!(" --server {default},{}", env.address);
+    assert_eq!(
+        effective(&[], &both).await,
+        (json!([default, env.address]), false)
+    );
+    fs::copy(&file, env.path("user/arustio/config.toml")).unwrap();
+    assert_eq!(effective(&[], "").await, explicit);
+}
