@@ -138,7 +138,8 @@ pub struct IssuerKeys(Vec<(Option<String>, DecodingKey)>);
 
 impl IssuerKeys {
     /// Parses a JSON Web Key Set (RFC 7517). Skips keys that are symmetric, unsupported or not for
-    /// signatures. Returns `None` if `json` is not a key set or has no usable key.
+    /// signatures. Returns `None` if `json` is not a key set. The result may be empty, which is how
+    /// an issuer withdraws all of its keys.
     pub fn parse(json: &[u8]) -> Option<Self> {
         #[derive(Deserialize)]
         struct KeySet {
@@ -152,8 +153,13 @@ impl IssuerKeys {
             (signs && key.family() != AlgorithmFamily::Hmac).then_some((jwk.common.key_id, key))
         };
         let keys = serde_json::from_slice::<KeySet>(json).ok()?.keys;
-        let keys: Vec<_> = keys.into_iter().filter_map(usable).take(MAX_KEYS).collect();
-        (!keys.is_empty()).then_some(Self(keys))
+        let keys = keys.into_iter().filter_map(usable).take(MAX_KEYS);
+        Some(Self(keys.collect()))
+    }
+
+    /// Returns whether the set has no usable key, and so verifies no token.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 }
 

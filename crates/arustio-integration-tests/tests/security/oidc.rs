@@ -32,7 +32,7 @@ const ISSUER_TOKEN: &str = "service-account-token";
 struct Issuer {
     url: String,
     files: TempDir,
-    /// The seed and ID of the published key.
+    /// The seed and ID of the published key, or 0 if no key is published.
     key: AtomicU8,
     /// Whether requests get no response.
     hangs: AtomicBool,
@@ -93,7 +93,10 @@ impl Issuer {
             let seed = self.key.load(Ordering::SeqCst);
             let public = URL_SAFE_NO_PAD.encode(key_pair(seed).public_key());
             let key = json!({"kty": "OKP", "crv": "Ed25519", "kid": seed.to_string(), "x": public});
-            (200, json!({"keys": [key]}))
+            (
+                200,
+                json!({"keys": Vec::from_iter((seed != 0).then_some(key))}),
+            )
         };
         let body = body.to_string();
         let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}", body.len());
@@ -230,6 +233,23 @@ async fn a_new_key_is_fetched_on_demand_at_a_limited_rate() {
     }
     let fetches = u64::from(issuer.key_requests.load(Ordering::SeqCst));
     assert!(fetches <= 1 + started.elapsed().as_secs() / 3, "{fetches}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_key_set_revokes_the_cached_keys() {
+    let issuer = Issuer::start().await;
+    let (cluster, _) = start_cluster(vec![issuer.config()]).await;
+    let [token, unknown_key] = [1, 2].map(|key| issuer.token(key, json!({})));
+    eventually(|| present(&cluster, &token)).await;
+    issuer.key.store(0, Ordering::SeqCst);
+    let failure = eventually(async || {
+        // An unknown key triggers a fetch.
+        present(&cluster, &unknown_key).await.unwrap_err();
+        present(&cluster, &token).await.err().ok_or("accepted")
+    });
+    assert_eq!(failure.await.kind, ErrorKind::Unauthenticated);
+    issuer.key.store(1, Ordering::SeqCst);
+    eventually(|| present(&cluster, &token)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 //!
 //! Each issuer has a task that fetches its keys: periodically, and when a token names an unknown
 //! key. Only a request with such a token waits for that task. If a fetch fails, the previous keys
-//! stay in use.
+//! stay in use. Any well-formed key set replaces them, even an empty one.
 
 mod fetch;
 
@@ -162,6 +162,13 @@ impl Issuer {
             let mut state = self.state.borrow().clone();
             let interval = match fetched {
                 Ok(keys) => {
+                    let previous = state.cache.as_ref();
+                    if keys.is_empty() && previous.is_none_or(|cache| !cache.keys.is_empty()) {
+                        tracing::warn!(
+                            issuer = config.issuer,
+                            "an OIDC issuer publishes no usable key, so its tokens are rejected"
+                        );
+                    }
                     let verified = Mutex::default();
                     state.cache = Some(Arc::new(KeyCache { keys, verified }));
                     state.error = None;

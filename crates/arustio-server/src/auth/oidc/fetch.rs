@@ -39,7 +39,7 @@ pub(super) async fn fetch_keys(config: &IssuerConfig) -> Result<IssuerKeys, Stri
         None => discover(config).await?,
     };
     let keys = IssuerKeys::parse(&get(config, &url).await?);
-    keys.ok_or_else(|| format!("{} has no usable public key", redact_url(&url)))
+    keys.ok_or_else(|| format!("{} is not a JSON Web Key Set", redact_url(&url)))
 }
 
 /// Returns the URL of the issuer's keys.
