@@ -2,11 +2,11 @@
 //!
 //! Each fails only if the state cannot be read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arustio_types::access::Permissions;
 use arustio_types::meta::command::Principal;
-use arustio_types::meta::users::{Grant, TokenRecord, User};
+use arustio_types::meta::users::{Grant, Grantee, TokenRecord, User};
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse, Rejection};
 use arustio_types::{InodeId, MountId};
 
@@ -48,6 +48,11 @@ impl Namespace {
     /// Returns all grants, sorted by grantee and mount point.
     pub fn grants(&self) -> Result<Vec<Grant>, StateMachineError> {
         users::list_grants(&self.txn())
+    }
+
+    /// Returns the grants of `grantees`, sorted like [`Self::grants`]. It reads no other grants.
+    pub fn grants_of(&self, grantees: &BTreeSet<Grantee>) -> Result<Vec<Grant>, StateMachineError> {
+        users::list_grants_of(&self.txn(), grantees)
     }
 
     /// Returns the effective access of `principal`. A block node and a removed user have none.

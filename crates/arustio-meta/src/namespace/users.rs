@@ -3,7 +3,7 @@
 //! Every token is indexed by its ID. A grant refers to an existing mount, and to an existing user
 //! unless its grantee is a group or an OIDC user. So a new user or mount never inherits a grant.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use arustio_types::access::Access;
@@ -127,6 +127,23 @@ pub(crate) fn list_grants(txn: &Txn<'_>) -> Read<Vec<Grant>> {
                 access,
             })
         }));
+    }
+    grants.sort_by(|a, b| (&a.grantee, &a.path).cmp(&(&b.grantee, &b.path)));
+    Ok(grants)
+}
+
+/// Returns the grants of `grantees` in the order of [`list_grants`], without reading any others.
+pub(crate) fn list_grants_of(txn: &Txn<'_>, grantees: &BTreeSet<Grantee>) -> Read<Vec<Grant>> {
+    let mut grants = Vec::new();
+    for grantee in grantees {
+        for (mount, access) in grants_of(txn, grantee)?.0 {
+            grants.extend(txn.mount(mount)?.map(|entry| Grant {
+                grantee: grantee.clone(),
+                mount,
+                path: entry.spec.path,
+                access,
+            }));
+        }
     }
     grants.sort_by(|a, b| (&a.grantee, &a.path).cmp(&(&b.grantee, &b.path)));
     Ok(grants)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::counting_engine::{CountingEngine, ReadCounter};
 use crate::world::World;
 use arustio_meta::namespace::limits::Limits;
+use arustio_types::meta::users::Grantee;
 
 /// Returns a namespace whose engine reads are counted, and the counter.
 fn counting_world() -> (World, Arc<ReadCounter>) {
@@ -157,4 +158,23 @@ fn deleted_trees_do_not_slow_down_later_commands() {
         world.run_unchecked(&format!("c1 mkdir /gone{index}/in parents"));
         world.run_unchecked(&format!("c1 rm /gone{index} r"));
     });
+}
+
+#[test]
+fn listing_the_grants_of_one_group_reads_no_other_grant_or_mount() {
+    let (mut world, reads) = mounted(0);
+    world.run_unchecked("c1 access grant group:ml /data write");
+    let grantees = [Grantee::Group("ml".to_owned())].into();
+    let list = |world: &World| {
+        reads.take();
+        (world.namespace.grants_of(&grantees).unwrap(), reads.take())
+    };
+    let before = list(&world);
+    assert_eq!(before.0, world.namespace.grants().unwrap());
+    for number in 0..20 {
+        world.run_unchecked(&format!("c1 mount /m{number} mem://b{number}"));
+        world.run_unchecked(&format!("c1 access grant group:g{number} /m{number} write"));
+    }
+    assert_eq!(world.namespace.grants().unwrap().len(), 21);
+    assert_eq!(list(&world), before);
 }

@@ -227,14 +227,14 @@ fn describe_caller(state: &Namespace, caller: &Caller) -> Result<wire::WhoAmIRes
         let groups = record.into_iter().flat_map(|user| user.groups);
         principal.groups.extend(groups);
     }
-    let applies = |grant: &&Grant| match &grant.grantee {
-        Grantee::User(name) => *name == principal.user,
-        Grantee::Group(name) => principal.groups.contains(name),
-    };
     let mut grants = Vec::new();
     if !admin {
-        let all = state.grants().map_err(failure)?;
-        grants.extend(all.iter().filter(applies).map(encode_grant));
+        let groups = principal.groups.iter().cloned().map(Grantee::Group);
+        let grantees = groups
+            .chain([Grantee::User(principal.user.clone())])
+            .collect();
+        let own = state.grants_of(&grantees).map_err(failure)?;
+        grants.extend(own.iter().map(encode_grant));
     }
     Ok(wire::WhoAmIResponse {
         principal: Some((&principal).into()),
