@@ -2,8 +2,12 @@
 //!
 //! Tonic buffers a message until its last byte arrives, and has no timeout for that. This layer
 //! counts the bytes of incomplete messages as they arrive, rather than by their declared length,
-//! against a global limit and a per-connection limit. Once started, a message must also arrive at a
-//! minimum rate. A stream may be idle between messages.
+//! against a per-connection limit and a [`Budget`]. Anonymous peers, users and servers have separate
+//! budgets, so none of them can block another. Once started, a message must also arrive at a
+//! minimum rate.
+//!
+//! A server's stream may be idle between messages. Other callers send only unary requests. Tonic
+//! holds those until their body ends, so they count as incomplete until then.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -12,6 +16,7 @@ use std::time::Duration;
 
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
+use arustio_types::access::Authority;
 use bytes::Bytes;
 use http::Request;
 use http_body::{Frame, SizeHint};
@@ -20,11 +25,18 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
+use crate::auth::caller::Caller;
 use crate::net::connection_limit::BufferedBytes;
 use crate::net::incoming::ConnectionInfo;
 
-/// Maximum total size of partially received messages across all connections, in bytes.
+/// Maximum total size of partially received messages from users, and from servers, in bytes.
 const MAX_BUFFERED_BYTES: u64 = 256 << 20;
+/// Maximum total size of partially received messages from anonymous peers, in bytes. They can only
+/// request to join.
+const MAX_ANONYMOUS_BUFFERED_BYTES: u64 = 4 << 20;
+/// The size up to which a message is accepted even if a limit is reached, in bytes. It needs less
+/// memory than its stream does. Joins, heartbeats and most other requests are this small.
+const SMALL_MESSAGE_BYTES: u64 = 4 << 10;
 /// Maximum total size of partially received messages on one connection, in bytes.
 const MAX_BUFFERED_BYTES_PER_CONNECTION: u64 = MAX_BUFFERED_BYTES / 8;
 /// Time allowed for receiving a message of any length. Large messages get additional time.
@@ -36,14 +48,48 @@ const PREFIX_LEN: usize = 5;
 
 /// A Tower layer that limits the memory and time that each partially received gRPC message may use.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ReceiveLimitLayer(BufferedBytes);
+pub(crate) struct ReceiveLimitLayer {
+    anonymous: BufferedBytes,
+    /// Users and block nodes, also if a follower has forwarded the request.
+    users: BufferedBytes,
+    /// Metadata servers and the holder of the local token.
+    system: BufferedBytes,
+}
+
+impl ReceiveLimitLayer {
+    fn budget(&self, caller: Option<&Caller>) -> Budget {
+        let caller = caller.filter(|caller| !caller.is_anonymous());
+        let authority = caller.map(|caller| caller.principal.authority);
+        let (used, max_bytes) = match authority {
+            None => (&self.anonymous, MAX_ANONYMOUS_BUFFERED_BYTES),
+            Some(Authority::System) => (&self.system, MAX_BUFFERED_BYTES),
+            Some(Authority::User | Authority::Oidc | Authority::BlockNode) => {
+                (&self.users, MAX_BUFFERED_BYTES)
+            }
+        };
+        Budget {
+            used: used.clone(),
+            max_bytes,
+            has_streams: authority == Some(Authority::System),
+        }
+    }
+}
+
+/// The limit that all callers of one kind share.
+#[derive(Debug)]
+struct Budget {
+    used: BufferedBytes,
+    max_bytes: u64,
+    /// Whether these callers can send several messages in one request.
+    has_streams: bool,
+}
 
 impl<S> Layer<S> for ReceiveLimitLayer {
     type Service = ReceiveLimitService<S>;
 
     fn layer(&self, inner: S) -> ReceiveLimitService<S> {
-        let total = self.0.clone();
-        ReceiveLimitService { inner, total }
+        let limits = self.clone();
+        ReceiveLimitService { inner, limits }
     }
 }
 
@@ -51,7 +97,7 @@ impl<S> Layer<S> for ReceiveLimitLayer {
 #[derive(Debug, Clone)]
 pub(crate) struct ReceiveLimitService<S> {
     inner: S,
-    total: BufferedBytes,
+    limits: ReceiveLimitLayer,
 }
 
 impl<S: Service<Request<Body>>> Service<Request<Body>> for ReceiveLimitService<S> {
@@ -66,7 +112,7 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for ReceiveLimitService<S
     fn call(&mut self, request: Request<Body>) -> S::Future {
         let info = request.extensions().get::<ConnectionInfo>();
         let connection = info.map(|info| info.buffered.clone()).unwrap_or_default();
-        let total = self.total.clone();
+        let total = self.limits.budget(request.extensions().get());
         let request = request.map(|body| Body::new(LimitedBody::new(body, total, connection)));
         self.inner.call(request)
     }
@@ -77,7 +123,7 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for ReceiveLimitService<S
 struct LimitedBody {
     body: Body,
     message: PartialMessage,
-    total: BufferedBytes,
+    total: Budget,
     connection: BufferedBytes,
     /// The number of this body's bytes that currently count against the per-connection and
     /// server-wide buffer limits.
@@ -87,7 +133,7 @@ struct LimitedBody {
 }
 
 impl LimitedBody {
-    fn new(body: Body, total: BufferedBytes, connection: BufferedBytes) -> Self {
+    fn new(body: Body, total: Budget, connection: BufferedBytes) -> Self {
         Self {
             body,
             message: PartialMessage::default(),
@@ -104,9 +150,10 @@ impl LimitedBody {
                 .update(self.counted, buffered, MAX_BUFFERED_BYTES_PER_CONNECTION);
         let over_total_limit = self
             .total
-            .update(self.counted, buffered, MAX_BUFFERED_BYTES);
+            .used
+            .update(self.counted, buffered, self.total.max_bytes);
         self.counted = buffered;
-        if buffered > 0 && (over_connection_limit || over_total_limit) {
+        if buffered > SMALL_MESSAGE_BYTES && (over_connection_limit || over_total_limit) {
             let message = "the server's buffer for partially received requests is full; retry later or \
                  reduce concurrency";
             return Err(Failure::new(ErrorKind::Unavailable, message).into());
@@ -148,7 +195,11 @@ impl http_body::Body for LimitedBody {
             .as_ref()
             .and_then(|frame| frame.as_ref().ok()?.data_ref());
         if let Some(data) = data {
-            this.message.advance(data);
+            if this.total.has_streams {
+                this.message.advance(data);
+            } else {
+                this.message.extend(data);
+            }
             this.update_usage(this.message.received)?;
         }
         Poll::Ready(frame)
@@ -187,6 +238,16 @@ impl PartialMessage {
         (self.received >= PREFIX_LEN as u64).then(|| u32::from_be_bytes(length).into())
     }
 
+    /// Counts `data` as part of the current message, even if it exceeds the message's length.
+    fn extend(&mut self, data: &[u8]) {
+        let missing = self.prefix.iter_mut().skip(self.received as usize);
+        for (slot, byte) in missing.zip(data) {
+            *slot = *byte;
+        }
+        self.received += data.len() as u64;
+    }
+
+    /// Counts `data`, and starts a new message whenever one is complete.
     fn advance(&mut self, mut data: &[u8]) {
         while let Some((first, rest)) = data.split_first() {
             let Some(length) = self.length() else {
@@ -220,145 +281,4 @@ impl PartialMessage {
 }
 
 #[cfg(test)]
-mod tests {
-    use futures::channel::mpsc;
-    use futures::{SinkExt as _, StreamExt as _};
-    use http_body_util::{BodyExt as _, StreamBody};
-    use proptest::prelude::*;
-
-    use std::sync::atomic::Ordering;
-
-    use super::*;
-
-    fn message(length: usize) -> Vec<u8> {
-        let prefix = u32::try_from(length).unwrap().to_be_bytes();
-        [&[0][..], &prefix, &vec![7; length]].concat()
-    }
-
-    type Sender = mpsc::Sender<Vec<u8>>;
-
-    fn stream(total: &BufferedBytes, connection: &BufferedBytes) -> (Sender, LimitedBody) {
-        let (sender, chunks) = mpsc::channel::<Vec<u8>>(0);
-        let frames = chunks.map(|chunk| Ok::<_, Status>(Frame::data(Bytes::from(chunk))));
-        let body = Body::new(StreamBody::new(frames));
-        (
-            sender,
-            LimitedBody::new(body, total.clone(), connection.clone()),
-        )
-    }
-
-    fn bytes(held: &BufferedBytes) -> u64 {
-        held.0.load(Ordering::Relaxed)
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn stream_may_idle_between_messages_but_not_within_one() {
-        let held = BufferedBytes::default();
-        let (mut sender, mut body) = stream(&held, &held);
-        let hour = Duration::from_secs(3_600);
-        for _ in 0..2 {
-            let started = Instant::now();
-            let (next, _) = tokio::join!(body.frame(), async {
-                sleep(hour).await;
-                sender.send(message(100)).await
-            });
-            next.unwrap().unwrap();
-            assert!(started.elapsed() >= hour);
-        }
-        let half = message(MIN_BYTES_PER_SECOND as usize * 20)[..1_000].to_vec();
-        let (next, _) = tokio::join!(body.frame(), sender.send(half));
-        next.unwrap().unwrap();
-        let started = Instant::now();
-        // Trickling single bytes does not prevent the timeout.
-        let trickle = async {
-            while sender.send(vec![7]).await.is_ok() {
-                sleep(Duration::from_secs(1)).await;
-            }
-        };
-        let read = async {
-            loop {
-                if let Err(status) = body.frame().await.unwrap() {
-                    drop(body);
-                    return status;
-                }
-            }
-        };
-        let (status, ()) = tokio::join!(read, trickle);
-        assert_eq!(Failure::from(&status).kind, ErrorKind::Timeout);
-        assert!(
-            started.elapsed() <= Duration::from_secs(31),
-            "{:?}",
-            started.elapsed()
-        );
-        assert_eq!(bytes(&held), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn slow_reader_does_not_cause_a_receive_timeout() {
-        let held = BufferedBytes::default();
-        let (mut sender, mut body) = stream(&held, &held);
-        let whole = message(1_000);
-        let send = async {
-            for chunk in whole.chunks(100) {
-                sender.send(chunk.to_vec()).await.unwrap();
-            }
-        };
-        let read = async {
-            for _ in 0..whole.chunks(100).len() {
-                body.frame().await.unwrap().unwrap();
-                sleep(BASE_MESSAGE_TIMEOUT * 2).await;
-            }
-        };
-        tokio::join!(send, read);
-    }
-
-    #[tokio::test]
-    async fn connection_at_its_limit_does_not_block_other_connections() {
-        let (total, one, other) = (
-            BufferedBytes::default(),
-            BufferedBytes::default(),
-            BufferedBytes::default(),
-        );
-        let mut open_streams = Vec::new();
-        let limit = MAX_BUFFERED_BYTES_PER_CONNECTION as usize;
-        let chunk = message(limit)[..limit / 4].to_vec();
-        let rejected = loop {
-            let (mut sender, mut body) = stream(&total, &one);
-            let (next, _) = tokio::join!(body.frame(), sender.send(chunk.clone()));
-            match next.unwrap() {
-                Ok(_) => open_streams.push((sender, body)),
-                Err(status) => break status,
-            }
-        };
-        assert_eq!(Failure::from(&rejected).kind, ErrorKind::Unavailable);
-        assert_eq!(open_streams.len(), 4);
-        let (mut sender, mut body) = stream(&total, &other);
-        let (next, _) = tokio::join!(body.frame(), sender.send(chunk.clone()));
-        next.unwrap().unwrap();
-        drop((open_streams, body));
-        assert_eq!((bytes(&total), bytes(&one), bytes(&other)), (0, 0, 0));
-    }
-
-    proptest! {
-        #[test]
-        fn message_boundaries_are_found_however_the_stream_is_split(
-            lengths in prop::collection::vec(0_usize..40, 0..8),
-            cuts in prop::collection::vec(1_usize..30, 1..60),
-        ) {
-            let stream: Vec<u8> = lengths.iter().flat_map(|length| message(*length)).collect();
-            let mut ends = vec![0];
-            ends.extend(lengths.iter().scan(0, |offset, length| {
-                *offset += length + PREFIX_LEN;
-                Some(*offset)
-            }));
-            let (mut partial, mut offset) = (PartialMessage::default(), 0);
-            for cut in cuts {
-                let next = (offset + cut).min(stream.len());
-                partial.advance(&stream[offset..next]);
-                offset = next;
-                let message_start = ends.iter().rfind(|end| **end <= offset).unwrap();
-                prop_assert_eq!(partial.received, (offset - message_start) as u64);
-            }
-        }
-    }
-}
+mod tests;
