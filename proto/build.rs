@@ -1,12 +1,15 @@
 //! Generates the protobuf messages, and the gRPC stubs if the `client` or `server` feature is
-//! enabled.
+//! enabled. It also generates the schema with which `src/convert/list_limits.rs` checks requests.
 //!
 //! The files are parsed by `protox`, a Rust library, so that users do not have to install `protoc`.
 
+use std::collections::BTreeMap;
 use std::error::Error;
-use std::io;
+use std::path::PathBuf;
+use std::{env, fs, io};
 
 use protox::prost_reflect::prost_types::FileDescriptorSet;
+use protox::prost_reflect::{Cardinality, DescriptorPool, Kind, MessageDescriptor};
 
 const PROTO_FILES: &[&str] = &[
     "proto/arustio/common/v1/common.proto",
@@ -26,7 +29,63 @@ const PROTO_FILES: &[&str] = &[
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(PROTO_FILES, ["proto"])?;
+    let pool = DescriptorPool::from_file_descriptor_set(files.clone())?;
+    let indexes = pool.all_messages().enumerate();
+    let indexes = indexes.map(|(index, message)| (message.full_name().to_owned(), index));
+    let indexes: MessageIndexes = indexes.collect();
+    let out = PathBuf::from(env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
+    fs::write(out.join("schema.rs"), schema(&pool, &indexes))?;
+    fs::write(out.join("rpc_messages.rs"), rpc_messages(&pool, &indexes))?;
     Ok(generate(files, prost_config())?)
+}
+
+/// The position of each message in the schema, by its full name.
+type MessageIndexes = BTreeMap<String, usize>;
+
+/// Returns the code that defines the schema: the lists and the message fields of every message.
+fn schema(pool: &DescriptorPool, indexes: &MessageIndexes) -> String {
+    let command = indexes["arustio.meta.v1.Command"];
+    let mut code = format!("pub(super) const COMMAND: usize = {command};\n");
+    code += "static MESSAGES: &[&[Field]] = &[\n";
+    for message in pool.all_messages() {
+        code += "&[";
+        for field in message.fields() {
+            let is_list = field.cardinality() == Cardinality::Repeated;
+            let kind = match field.kind() {
+                Kind::Message(inner) => format!("Message({})", indexes[inner.full_name()]),
+                _ if !is_list => continue,
+                Kind::String | Kind::Bytes => "Bytes".to_owned(),
+                _ => "Number".to_owned(),
+            };
+            let (number, name) = (field.number(), field.name());
+            code += &format!(
+                "Field {{ number: {number}, name: {name:?}, is_list: {is_list}, kind: Kind::{kind} }},"
+            );
+        }
+        code += "],\n";
+    }
+    code + "];\n"
+}
+
+/// Returns the code that implements `RpcMessage` for the request and the response of every RPC.
+fn rpc_messages(pool: &DescriptorPool, indexes: &MessageIndexes) -> String {
+    let path = |message: MessageDescriptor| {
+        let name = message.full_name().replacen("arustio", "crate", 1);
+        name.replace('.', "::")
+    };
+    let mut schemas = BTreeMap::new();
+    for service in pool.services() {
+        let is_limited = service.package_name() != "arustio.raft.v1";
+        for method in service.methods() {
+            let index = indexes[method.input().full_name()];
+            schemas.insert(path(method.input()), is_limited.then_some(index));
+            schemas.entry(path(method.output())).or_insert(None);
+        }
+    }
+    let implement = |(path, schema): (String, Option<usize>)| {
+        format!("impl RpcMessage for {path} {{ const SCHEMA: Option<usize> = {schema:?}; }}\n")
+    };
+    schemas.into_iter().map(implement).collect()
 }
 
 /// Returns the code generator's configuration.
@@ -56,6 +115,7 @@ fn generate(files: FileDescriptorSet, mut config: prost_build::Config) -> io::Re
 #[cfg(feature = "grpc")]
 fn generate(files: FileDescriptorSet, config: prost_build::Config) -> io::Result<()> {
     tonic_prost_build::configure()
+        .codec_path("crate::codec::LimitedCodec")
         .build_client(cfg!(feature = "client"))
         .build_server(cfg!(feature = "server"))
         .compile_fds_with_config(files, config)

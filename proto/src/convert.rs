@@ -20,6 +20,7 @@ mod command;
 mod context;
 mod effect;
 mod field;
+pub(crate) mod list_limits;
 mod merge;
 mod mount;
 mod node;
@@ -108,6 +109,16 @@ pub enum ConvertError {
         /// The maximum allowed length.
         limit: usize,
     },
+    /// The lists with one name in a message have too many elements in total.
+    #[error("{what} has more than {limit} elements in `{field}`; send fewer at a time")]
+    TooManyElements {
+        /// A description of the message.
+        what: &'static str,
+        /// The name of the lists.
+        field: &'static str,
+        /// The maximum number of elements.
+        limit: usize,
+    },
     /// A numeric field holds an unknown enum code or an out-of-range value.
     #[error("{field} has the invalid value {value}")]
     Value {
@@ -129,6 +140,7 @@ impl Classify for ConvertError {
             Self::Decode { .. } => ErrorKind::InvalidArgument,
             Self::Missing { .. } => ErrorKind::InvalidArgument,
             Self::TooLong { .. } => ErrorKind::InvalidArgument,
+            Self::TooManyElements { .. } => ErrorKind::InvalidArgument,
             Self::Value { .. } => ErrorKind::InvalidArgument,
             Self::PlaintextSecret => ErrorKind::Internal,
         }
@@ -161,7 +173,10 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, ConvertError> {
 /// requests and then encrypts the credential. Fails if the bytes are malformed or use another
 /// format.
 pub fn decode_command_with_secrets(bytes: &[u8]) -> Result<Command, ConvertError> {
-    decode::<wire::Command>(bytes, MAX_COMMAND_BYTES, "a command")?.try_into()
+    let what = "a command";
+    field::check_length(bytes.len(), MAX_COMMAND_BYTES, what)?;
+    list_limits::check(bytes, list_limits::COMMAND, what)?;
+    decode::<wire::Command>(bytes, MAX_COMMAND_BYTES, what)?.try_into()
 }
 
 /// Encodes a command and its request context as a Raft log entry. Fails if the command contains a

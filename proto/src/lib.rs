@@ -14,6 +14,8 @@
 //! is valid, a list is within its length limit), but not whether an operation is allowed.
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "grpc")]
+mod codec;
 pub mod convert;
 #[cfg(feature = "grpc")]
 pub mod failure;

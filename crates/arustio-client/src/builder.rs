@@ -154,9 +154,10 @@ impl Builder {
     }
 
     /// Sets the user and groups on whose behalf the client makes requests. The default has no user
-    /// name and no groups.
+    /// name and no groups. Only the first group is sent, which owns new files.
     #[must_use]
-    pub fn principal(mut self, principal: Principal) -> Self {
+    pub fn principal(mut self, mut principal: Principal) -> Self {
+        principal.groups.truncate(1);
         self.principal = principal;
         self
     }

@@ -23,7 +23,7 @@ use crate::meta::v1 as wire;
 /// Maximum number of settings that one `SetConf` command can reset to their inherited values.
 const MAX_UNSET_SETTINGS: usize = 64;
 /// Maximum number of inodes of a deleted directory tree that one command can free.
-const MAX_FREED_INODES: usize = 10 * MAX_MERGE_ENTRIES;
+pub(super) const MAX_FREED_INODES: usize = 10 * MAX_MERGE_ENTRIES;
 
 impl From<&Command> for wire::Command {
     fn from(command: &Command) -> Self {

@@ -14,7 +14,7 @@ use super::field::{
 use crate::meta::v1 as wire;
 
 /// Maximum number of groups that the user in a request may belong to.
-const MAX_GROUPS: usize = 4096;
+pub(super) const MAX_GROUPS: usize = 4096;
 
 impl From<&RequestContext> for wire::RequestContext {
     fn from(context: &RequestContext) -> Self {
