@@ -8,6 +8,7 @@
 
 mod audit;
 mod blocks;
+mod floods;
 mod grants;
 mod join;
 mod oidc;

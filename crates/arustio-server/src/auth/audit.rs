@@ -4,10 +4,12 @@
 //! A request only puts its record into a bounded queue, and never waits. One task formats and
 //! writes the records. A record that cannot be queued or written is dropped and counted.
 //!
-//! Any peer can cause denials, so they cannot displace other records: they get only half of the
-//! queue, those of anonymous peers are rate limited, and `files` limits their share of the file.
+//! Any caller can cause records at will. So each record has the [`Privilege`] that is needed to
+//! cause it, and cannot displace the records of a higher one: it gets a smaller part of the queue,
+//! and `files` retains each privilege separately. Records of anonymous peers are also rate limited.
 
 mod files;
+mod privilege;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::files::AuditFiles;
+pub(crate) use self::privilege::Privilege;
 use crate::auth::caller::Caller;
 use crate::config::AuditConfig;
 use crate::error::ServerError;
@@ -38,10 +41,9 @@ const FILE_NAME: &str = "audit.log";
 /// Maximum number of records that wait for the disk. It covers a stall of about a second at the
 /// highest rate of mutations.
 const MAX_QUEUED_RECORDS: usize = 32_768;
-/// Maximum length of a target, in bytes. With the limits below and JSON escapes, a line has at most
-/// 16 KiB.
+/// Maximum length of a target, in bytes of JSON. With the limit below, a line has at most 3 KiB.
 const MAX_TARGET_BYTES: usize = 2_048;
-/// Maximum length of a user name, an action or a reason, in bytes.
+/// Maximum length of a user name, an action or a reason, in bytes of JSON.
 const MAX_TEXT_BYTES: usize = 200;
 /// Maximum number of denials of anonymous peers that are recorded per `REPORT_INTERVAL`.
 const MAX_ANONYMOUS_RECORDS: u32 = 200;
@@ -96,6 +98,8 @@ struct Queue {
 /// One line of the log. The field names are an interface.
 #[derive(Debug, Serialize)]
 struct Record {
+    #[serde(skip)]
+    privilege: Privilege,
     #[serde(serialize_with = "serialize_time")]
     time: Timestamp,
     user: String,
@@ -151,31 +155,54 @@ impl Audit {
         Ok(Some((Self(Some(queue)), writer)))
     }
 
-    /// Records an action without waiting. `action` and `target` must contain no secret.
+    /// Records an action that any user could cause, without waiting. `action` and `target` must
+    /// contain no secret.
     pub(crate) fn record(&self, caller: &Caller, action: &str, target: &str, outcome: Outcome) {
+        self.record_as(Privilege::None, caller, action, target, outcome);
+    }
+
+    /// Records an action like [`record`](Self::record). A caller without `privilege` must not be
+    /// able to cause this call, except with a denial.
+    pub(crate) fn record_as(
+        &self,
+        privilege: Privilege,
+        caller: &Caller,
+        action: &str,
+        target: &str,
+        outcome: Outcome,
+    ) {
         let (outcome, error) = match outcome {
             Outcome::Ok => ("ok", None),
             Outcome::Denied => (DENIED, None),
             Outcome::Failed(ErrorKind::Unknown) => ("unknown", None),
             Outcome::Failed(kind) => ("failed", Some(kind.name())),
         };
-        self.push(caller, action, target, outcome, error);
+        self.push(privilege, caller, action, target, outcome, error);
     }
 
     /// Records a denial together with its `reason`, which must contain no secret.
     pub(crate) fn record_denial(&self, caller: &Caller, action: &str, target: &str, reason: &str) {
-        self.push(caller, action, target, DENIED, Some(reason));
+        self.push(
+            Privilege::None,
+            caller,
+            action,
+            target,
+            DENIED,
+            Some(reason),
+        );
     }
 
     /// Starts the record of an action that continues even if its request is canceled.
     pub(crate) fn start<'a>(
         &'a self,
+        privilege: Privilege,
         caller: &'a Caller,
         action: &'a str,
         target: String,
     ) -> PendingRecord<'a> {
         PendingRecord {
             audit: self,
+            privilege,
             caller,
             action,
             target,
@@ -183,15 +210,28 @@ impl Audit {
         }
     }
 
-    /// Runs `work` and records its result. If the future is dropped, the outcome is `unknown`.
-    pub(crate) async fn run<T>(
+    /// Runs the `work` of an RPC that admits only administrators or members, and records its result.
+    /// If the future is dropped, the outcome is `unknown`.
+    pub(crate) fn run<T>(
         &self,
         caller: &Caller,
         action: &str,
         target: String,
         work: impl Future<Output = Result<T, Failure>>,
+    ) -> impl Future<Output = Result<T, Failure>> {
+        self.run_as(Privilege::Admin, caller, action, target, work)
+    }
+
+    /// Runs `work` like [`run`](Self::run), for an action that needs only `privilege`.
+    pub(crate) async fn run_as<T>(
+        &self,
+        privilege: Privilege,
+        caller: &Caller,
+        action: &str,
+        target: String,
+        work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let record = self.start(caller, action, target);
+        let record = self.start(privilege, caller, action, target);
         let result = work.await;
         record.finish(Some(Outcome::of(&result)));
         result
@@ -199,6 +239,7 @@ impl Audit {
 
     fn push(
         &self,
+        privilege: Privilege,
         caller: &Caller,
         action: &str,
         target: &str,
@@ -214,8 +255,13 @@ impl Audit {
         } else {
             outcome
         };
-        let is_admitted = outcome != DENIED || queue.admits_denial(caller);
-        let Some(slot) = is_admitted
+        let privilege = if outcome == DENIED {
+            Privilege::None
+        } else {
+            privilege
+        };
+        let Some(slot) = queue
+            .admits(privilege, caller)
             .then(|| queue.sender.try_reserve().ok())
             .flatten()
         else {
@@ -231,6 +277,7 @@ impl Audit {
             Authority::BlockNode => ("block-node".to_owned(), "certificate"),
         };
         slot.send(Record {
+            privilege,
             time: queue.clock.now(),
             user,
             auth,
@@ -244,12 +291,19 @@ impl Audit {
 }
 
 impl Queue {
-    fn admits_denial(&self, caller: &Caller) -> bool {
+    fn admits(&self, privilege: Privilege, caller: &Caller) -> bool {
+        // The part of the queue that is reserved for higher privileges.
+        let reserved = match privilege {
+            Privilege::None => MAX_QUEUED_RECORDS / 2,
+            Privilege::Read => MAX_QUEUED_RECORDS / 4,
+            Privilege::Write => MAX_QUEUED_RECORDS / 32,
+            Privilege::Admin => 0,
+        };
+        let is_limited = privilege == Privilege::None && caller.is_anonymous();
         let count = |count: u32| (count < MAX_ANONYMOUS_RECORDS).then_some(count + 1);
         let relaxed = Ordering::Relaxed;
-        self.sender.capacity() > MAX_QUEUED_RECORDS / 2
-            && (!caller.is_anonymous()
-                || self.anonymous.fetch_update(relaxed, relaxed, count).is_ok())
+        self.sender.capacity() > reserved
+            && (!is_limited || self.anonymous.fetch_update(relaxed, relaxed, count).is_ok())
     }
 }
 
@@ -258,6 +312,7 @@ impl Queue {
 #[derive(Debug)]
 pub(crate) struct PendingRecord<'a> {
     audit: &'a Audit,
+    privilege: Privilege,
     caller: &'a Caller,
     action: &'a str,
     pub(crate) target: String,
@@ -274,8 +329,13 @@ impl PendingRecord<'_> {
 impl Drop for PendingRecord<'_> {
     fn drop(&mut self) {
         if let Some(outcome) = self.outcome {
-            self.audit
-                .record(self.caller, self.action, &self.target, outcome);
+            self.audit.record_as(
+                self.privilege,
+                self.caller,
+                self.action,
+                &self.target,
+                outcome,
+            );
         }
     }
 }
@@ -334,19 +394,18 @@ impl AuditWriter {
 
     fn write(&mut self, records: &[Record], dropped: u64) {
         for record in records {
-            if record.outcome == DENIED {
-                self.files.append_denial(&json_line(record));
-            } else {
-                self.files.append(&json_line(record));
-            }
+            self.files.append(record.privilege, &json_line(record));
         }
         if dropped > 0 {
-            // Peers can cause these lines too, so they count as denials.
-            self.files.append_denial(&json_line(&DropReport {
-                time: self.queue.clock.now(),
-                action: "audit.dropped",
-                count: dropped,
-            }));
+            // Any peer can cause these lines.
+            self.files.append(
+                Privilege::None,
+                &json_line(&DropReport {
+                    time: self.queue.clock.now(),
+                    action: "audit.dropped",
+                    count: dropped,
+                }),
+            );
         }
         self.queue.dropped.inc_by(self.files.flush());
     }
@@ -363,11 +422,18 @@ fn serialize_time<S: serde::Serializer>(time: &Timestamp, out: S) -> Result<S::O
     out.serialize_str(&time.to_rfc3339_opts(SecondsFormat::Millis, true))
 }
 
-/// Returns `text`, or its first `max_bytes` followed by `...` if it is longer.
+/// Returns `text`, or its start followed by `...` if it takes more than `max_bytes` in JSON.
 fn truncated(text: &str, max_bytes: usize) -> String {
-    if text.len() <= max_bytes {
-        return text.to_owned();
+    let mut bytes = 0;
+    for (offset, character) in text.char_indices() {
+        bytes += match character {
+            '"' | '\\' => 2,
+            ..' ' => r"\u0000".len(),
+            _ => character.len_utf8(),
+        };
+        if bytes > max_bytes {
+            return format!("{}...", &text[..offset]);
+        }
     }
-    let start = (0..=max_bytes).rev().find_map(|end| text.get(..end));
-    format!("{}...", start.unwrap_or_default())
+    text.to_owned()
 }

@@ -20,7 +20,8 @@ pub struct AuditConfig {
     /// Path of the audit log. Defaults to `audit.log` in the data directory. A path that is not a
     /// regular file, such as `/dev/stdout`, is not rotated.
     pub file: Option<PathBuf>,
-    /// The size at which the file is rotated. Must be at least 256KiB.
+    /// The size at which the file is rotated. The files for administrative records and for denials
+    /// are rotated at an eighth of it. Must be at least 256KiB.
     pub file_size: ByteSize,
     /// How many rotated files are retained, from 1 to 1000.
     pub rotated_files: u32,

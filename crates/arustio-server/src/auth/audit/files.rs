@@ -1,22 +1,39 @@
 //! The files of the audit log, and their rotation.
 //!
-//! Denials may fill only a share of each file. Further ones go to an overflow file with its own
-//! rotation, so they never cause the rotation that deletes other records. A path that is not a
-//! regular file, such as `/dev/stdout`, is never rotated and gets all lines.
+//! | Privilege | Main file | Its own file |
+//! |---|---|---|
+//! | `Admin` | every record | `.admin` has a copy of every record |
+//! | `Write` | every record | |
+//! | `Read` | up to a share of each file | `.reads` has the others |
+//! | `None` | up to a share of each file | `.denials` has the others |
+//!
+//! Each file has its own rotation, and only `Write` and `Admin` records rotate the main one. A path
+//! that is not a regular file, such as `/dev/stdout`, is never rotated and gets each line once.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// Denials may fill at most `1 / DENIAL_SHARE` of a file.
-const DENIAL_SHARE: u64 = 8;
+use super::privilege::Privilege;
 
-/// The audit log and its overflow file.
+/// The records of each privilege below `Write` may fill at most `1 / SHARE_DIVISOR` of the main
+/// file. The files for denials and administrative records, which are normally rare, have that size.
+const SHARE_DIVISOR: u64 = 8;
+
+/// The files of the audit log.
 #[derive(Debug)]
 pub(super) struct AuditFiles {
     main: RotatingFile,
-    overflow: Option<RotatingFile>,
+    /// `None` if the main file is not rotated.
+    separate: Option<SeparateFiles>,
+}
+
+#[derive(Debug)]
+struct SeparateFiles {
+    admin: RotatingFile,
+    reads: RotatingFile,
+    denials: RotatingFile,
 }
 
 impl AuditFiles {
@@ -24,38 +41,50 @@ impl AuditFiles {
     pub(super) fn open(path: &Path, max_bytes: u64, rotated: u32) -> io::Result<Self> {
         let mut main = RotatingFile::new(path.to_owned(), max_bytes, rotated);
         main.open()?;
-        let overflow = if fs::symlink_metadata(path)?.is_file() {
-            let path = with_suffix(path, "denials");
-            Some(RotatingFile::new(path, max_bytes / DENIAL_SHARE, 1))
+        let file =
+            |suffix, bytes, older| RotatingFile::new(with_suffix(path, suffix), bytes, older);
+        let separate = if fs::symlink_metadata(path)?.is_file() {
+            Some(SeparateFiles {
+                admin: file("admin", max_bytes / SHARE_DIVISOR, rotated),
+                reads: file("reads", max_bytes, rotated),
+                denials: file("denials", max_bytes / SHARE_DIVISOR, 1),
+            })
         } else {
             main.max_bytes = u64::MAX;
             None
         };
-        Ok(Self { main, overflow })
+        Ok(Self { main, separate })
     }
 
-    pub(super) fn append(&mut self, line: &[u8]) {
-        self.main.append(line);
-    }
-
-    pub(super) fn append_denial(&mut self, line: &[u8]) {
+    pub(super) fn append(&mut self, privilege: Privilege, line: &[u8]) {
         let main = &mut self.main;
-        let length = line.len() as u64;
-        let fits = main.denial_bytes + length <= main.max_bytes / DENIAL_SHARE
-            && main.bytes + length <= main.max_bytes;
-        match &mut self.overflow {
-            Some(overflow) if !fits => overflow.append(line),
-            _ => {
-                main.append(line);
-                main.denial_bytes += length;
+        let Some(separate) = &mut self.separate else {
+            return main.append(line);
+        };
+        let (used, overflow) = match privilege {
+            Privilege::Admin => {
+                separate.admin.append(line);
+                return main.append(line);
             }
+            Privilege::Write => return main.append(line),
+            Privilege::Read => (&mut main.read_bytes, &mut separate.reads),
+            Privilege::None => (&mut main.denial_bytes, &mut separate.denials),
+        };
+        let length = line.len() as u64;
+        if *used + length <= main.max_bytes / SHARE_DIVISOR && main.bytes + length <= main.max_bytes
+        {
+            *used += length;
+            main.append(line);
+        } else {
+            overflow.append(line);
         }
     }
 
     /// Writes the buffered lines. Returns the number of lines that were lost since the last call.
     pub(super) fn flush(&mut self) -> u64 {
-        let files = [&mut self.main].into_iter().chain(&mut self.overflow);
-        let lost = files.map(|file| {
+        let separate = self.separate.iter_mut();
+        let separate = separate.flat_map(|all| [&mut all.admin, &mut all.reads, &mut all.denials]);
+        let lost = separate.chain([&mut self.main]).map(|file| {
             file.flush();
             std::mem::take(&mut file.lost_lines)
         });
@@ -73,7 +102,9 @@ struct RotatingFile {
     buffer: Vec<u8>,
     /// The length of the file, including `buffer`.
     bytes: u64,
-    /// The length of the denials that this process has appended to the file.
+    /// The length of the `Read` records that this process has appended to the main file.
+    read_bytes: u64,
+    /// The length of the `None` records that this process has appended to the main file.
     denial_bytes: u64,
     lost_lines: u64,
     is_failing: bool,
@@ -88,6 +119,7 @@ impl RotatingFile {
             rotated,
             file: None,
             buffer: Vec::new(),
+            read_bytes: 0,
             denial_bytes: 0,
             lost_lines: 0,
             is_failing: false,
@@ -125,7 +157,7 @@ impl RotatingFile {
                 _ => {}
             }
         }
-        (self.bytes, self.denial_bytes) = (0, 0);
+        (self.bytes, self.read_bytes, self.denial_bytes) = (0, 0, 0);
         Ok(())
     }
 

@@ -42,7 +42,7 @@ impl Fixture {
 
     fn lines(&self, name: &str) -> Vec<Value> {
         let text = fs::read_to_string(self.dir.path().join(name)).unwrap();
-        assert!(text.lines().all(|line| line.len() <= 16 << 10));
+        assert!(text.lines().all(|line| line.len() <= 3 << 10));
         let lines = text.lines();
         lines.map(|line| line.parse().unwrap()).collect()
     }
@@ -88,7 +88,10 @@ async fn each_record_is_one_bounded_json_line() {
     log.audit.record_denial(&user(&long), &long, &long, &long);
     let wide = format!("a{}", "€".repeat(10_000));
     log.audit.record(&user("ann"), "mkdir", &wide, Outcome::Ok);
-    drop(log.audit.start(&user("ann"), "delete", "/a".to_owned()));
+    drop(
+        log.audit
+            .start(Privilege::Write, &user("ann"), "delete", "/a".to_owned()),
+    );
     drain(writer).await;
     let lines = log.lines(FILE_NAME);
     let expected = json!({
@@ -106,8 +109,13 @@ async fn a8_rotation_bounds_the_log_and_keeps_the_newest_records() {
     let (log, writer) = Fixture::open();
     for number in 0..20_000 {
         let target = format!("/{number}");
-        log.audit
-            .record(&user("ann"), "mkdir", &target, Outcome::Ok);
+        log.audit.record_as(
+            Privilege::Write,
+            &user("ann"),
+            "mkdir",
+            &target,
+            Outcome::Ok,
+        );
     }
     drain(writer).await;
     assert_eq!(log.files(), ["audit.log", "audit.log.1", "audit.log.2"]);
@@ -122,13 +130,15 @@ async fn a8_rotation_bounds_the_log_and_keeps_the_newest_records() {
 #[tokio::test]
 async fn a8_a_flood_of_denials_displaces_no_other_record_and_its_losses_are_counted() {
     let (log, writer) = Fixture::open();
-    log.audit.record(&user("ann"), "mkdir", "/1", Outcome::Ok);
+    log.audit
+        .record_as(Privilege::Write, &user("ann"), "mkdir", "/1", Outcome::Ok);
     for caller in [user(""), user("mallory")] {
         for _ in 0..MAX_QUEUED_RECORDS {
             log.audit.record(&caller, "query", "/", Outcome::Denied);
         }
     }
-    log.audit.record(&user("ann"), "mkdir", "/2", Outcome::Ok);
+    log.audit
+        .record_as(Privilege::Write, &user("ann"), "mkdir", "/2", Outcome::Ok);
     drain(writer).await;
     let expected = ["audit.log", "audit.log.denials", "audit.log.denials.1"];
     assert_eq!(log.files(), expected);
@@ -144,14 +154,48 @@ async fn a8_a_flood_of_denials_displaces_no_other_record_and_its_losses_are_coun
     assert_eq!(report.unwrap()["count"], dropped);
 }
 
+#[tokio::test]
+async fn a8_a_flood_displaces_no_record_of_a_higher_privilege() {
+    use Privilege::{Admin, None, Read, Write};
+    for flood in [None, Read, Write] {
+        let (log, writer) = Fixture::open();
+        let higher = [Read, Write, Admin].into_iter();
+        let higher: Vec<_> = higher.filter(|privilege| *privilege > flood).collect();
+        let record_higher = |target| {
+            for privilege in &higher {
+                log.audit
+                    .record_as(*privilege, &user("ann"), "action", target, Outcome::Ok);
+            }
+        };
+        record_higher("before");
+        for _ in 0..MAX_QUEUED_RECORDS {
+            log.audit
+                .record_as(flood, &user("mallory"), "action", "/", Outcome::Ok);
+        }
+        record_higher("after");
+        drain(writer).await;
+        let name = if flood == Write {
+            "audit.log.admin"
+        } else {
+            FILE_NAME
+        };
+        let retained = log
+            .lines(name)
+            .into_iter()
+            .filter(|line| line["user"] == "ann");
+        assert_eq!(retained.count(), 2 * higher.len(), "{flood:?}");
+        assert!(log.files().iter().any(|name| name.ends_with(".1")));
+    }
+}
+
 #[test]
 fn lines_that_cannot_be_written_are_counted_and_the_log_recovers() {
     let (log, mut writer) = Fixture::open();
     fs::remove_dir_all(log.dir.path()).unwrap();
-    writer.files.append(b"1\n");
+    writer.files.append(Privilege::Write, b"1\n");
     assert_eq!(writer.files.flush(), 1);
     fs::create_dir(log.dir.path()).unwrap();
-    writer.files.append(b"2\n");
+    writer.files.append(Privilege::Write, b"2\n");
     assert_eq!(writer.files.flush(), 0);
     assert_eq!(log.lines(FILE_NAME), [json!(2)]);
 }

@@ -2,11 +2,12 @@
 
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
+use arustio_types::access::Authority;
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::users::AccessChange;
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 
-use crate::auth::audit::{self, Audit, PendingRecord};
+use crate::auth::audit::{self, Audit, PendingRecord, Privilege};
 use crate::auth::caller::Caller;
 
 /// The audit record of a command that is being proposed.
@@ -18,10 +19,18 @@ pub(super) struct CommandRecord<'a> {
 }
 
 impl<'a> CommandRecord<'a> {
-    pub(super) fn start(audit: &'a Audit, caller: &'a Caller, command: &Command) -> Self {
+    /// Starts the record. `privilege` is that of the caller, because any user can make a command
+    /// fail, succeed without a change, or end with an unknown outcome.
+    pub(super) fn start(
+        audit: &'a Audit,
+        caller: &'a Caller,
+        privilege: Privilege,
+        command: &Command,
+    ) -> Self {
+        let privilege = privilege.min(privilege_to_cause(caller, command));
         let (action, target) = describe_command(command);
         Self {
-            record: audit.start(caller, action, target),
+            record: audit.start(privilege, caller, action, target),
             is_upkeep: matches!(
                 command,
                 Command::OpenSession { .. } | Command::KeepSession | Command::CloseSession
@@ -48,6 +57,30 @@ impl<'a> CommandRecord<'a> {
         let is_recorded = |outcome: &_| !self.is_upkeep || *outcome == audit::Outcome::Denied;
         let outcome = outcome.filter(is_recorded);
         self.record.finish(outcome);
+    }
+}
+
+/// Returns the least privilege with which a user can send `command`, or make a server send it.
+fn privilege_to_cause(caller: &Caller, command: &Command) -> Privilege {
+    match command {
+        Command::Mount(_)
+        | Command::UpdateMount(_)
+        | Command::Unmount { .. }
+        | Command::ResealCredential { .. }
+        | Command::ReserveNodeId { .. }
+        | Command::ChangeNode { .. }
+        | Command::ChangeAccess(_) => Privilege::Admin,
+        Command::Merge(_) => privilege_to_sync(caller),
+        _ => Privilege::Write,
+    }
+}
+
+/// Returns the privilege of the records that a sync causes. A server syncs on behalf of readers.
+fn privilege_to_sync(caller: &Caller) -> Privilege {
+    if caller.principal.authority == Authority::System {
+        Privilege::Read
+    } else {
+        Privilege::Write
     }
 }
 
@@ -117,7 +150,14 @@ pub(super) fn audit_query(audit: &Audit, caller: &Caller, query: &Query, respons
         && !secrets.is_empty()
     {
         let path = entry.spec.path.as_str();
-        audit.record(caller, "credential.mount", path, audit::Outcome::Ok);
+        let privilege = privilege_to_sync(caller);
+        audit.record_as(
+            privilege,
+            caller,
+            "credential.mount",
+            path,
+            audit::Outcome::Ok,
+        );
     }
     if !response.is_denied() {
         return;

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::forward::{Destination, Forwarder};
 use super::{handle_request, require_leader, unless_stopped};
-use crate::auth::audit::{Audit, Outcome};
+use crate::auth::audit::{Audit, Outcome, Privilege};
 use crate::auth::block_token::{TokenIssuer, millis};
 use crate::auth::caller::Caller;
 use crate::lifecycle::deferred::Deferred;
@@ -88,8 +88,9 @@ impl BlockTokenHandler {
                 }
             }
         }
+        let privilege = Privilege::of(&claims.permissions).min(Privilege::Read);
         self.audit
-            .record(caller, "block_token.issue", &target, Outcome::Ok);
+            .record_as(privilege, caller, "block_token.issue", &target, Outcome::Ok);
         Ok(response)
     }
 }

@@ -31,7 +31,7 @@ use tonic::{Request, Response, Status};
 
 use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result, require_leader, required, stopping_error};
-use crate::auth::audit::Audit;
+use crate::auth::audit::{Audit, Privilege};
 use crate::auth::caller::Caller;
 use crate::auth::peer::Peer;
 use crate::auth::tls::ServerTls;
@@ -71,12 +71,16 @@ impl ClusterService for ClusterHandler {
     ) -> Result<Response<wire::JoinResponse>, Status> {
         let (caller, peer) = (Caller::of(&request)?.clone(), Peer::of(&request)?);
         let request = request.into_inner();
-        let target = match &request.role {
-            Some(RequestedRole::MemberAddress(address)) => format!("metadata {address}"),
-            Some(RequestedRole::BlockPublicKey(_)) | None => "block".to_owned(),
+        let (privilege, target) = match &request.role {
+            Some(RequestedRole::MemberAddress(address)) => {
+                (Privilege::Admin, format!("metadata {address}"))
+            }
+            Some(RequestedRole::BlockPublicKey(_)) | None => (Privilege::Write, "block".to_owned()),
         };
         let work = self.unless_stopped(self.admit(peer, request));
-        let work = self.audit.run(&caller, "cluster.join", target, work);
+        let work = self
+            .audit
+            .run_as(privilege, &caller, "cluster.join", target, work);
         handle_request(&self.metrics, "join", work).await
     }
 
@@ -90,9 +94,13 @@ impl ClusterService for ClusterHandler {
             .map(|instance| format!("{instance:032x}"));
         let work = self.unless_stopped(self.renew(peer, &request.get_ref().public_key));
         let action = "cluster.renew_certificate";
-        let work = self
-            .audit
-            .run(caller, action, target.unwrap_or_default(), work);
+        let work = self.audit.run_as(
+            Privilege::Write,
+            caller,
+            action,
+            target.unwrap_or_default(),
+            work,
+        );
         handle_request(&self.metrics, "renew_certificate", work).await
     }
 

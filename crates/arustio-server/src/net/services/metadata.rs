@@ -28,7 +28,6 @@ use arustio_types::meta::command::Principal;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::query::Page;
-use arustio_types::meta::sync::MAX_SYNCED_SUBDIRS;
 use arustio_types::meta::{
     Command, Consistency, FileKind, FileStatus, Outcome, Query, QueryResponse, RequestContext,
 };
@@ -46,7 +45,7 @@ use super::{
     MESSAGE_OVERHEAD, decode_required, handle_request, map_store_result, require_leader,
     unless_stopped,
 };
-use crate::auth::audit::{self, Audit};
+use crate::auth::audit::{self, Audit, Privilege};
 use crate::auth::caller::Caller;
 use crate::error::failure;
 use crate::lifecycle::deferred::Deferred;
@@ -156,8 +155,7 @@ impl MetadataService for MetadataHandler {
         let work = async {
             let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
-            let below = request.below.into_iter().take(MAX_SYNCED_SUBDIRS);
-            let below: Vec<InodeId> = below.map(InodeId::new).collect();
+            let below: Vec<InodeId> = request.below.into_iter().map(InodeId::new).collect();
             let (principal, ticket) = (&caller.principal, request.ticket);
             let released = node.release_sync_lock(principal, ticket, request.completed, &below)?;
             if released.denied {
@@ -221,14 +219,14 @@ impl MetadataNode {
         mut request: wire::ProposeRequest,
     ) -> Result<wire::ProposeResponse, Failure> {
         let more = std::mem::take(&mut request.more);
-        check_batch_size(more.len())?;
-        let first = self.propose(audit, caller, request);
+        let privilege = self.privilege(&caller.principal)?;
+        let first = self.propose(audit, caller, privilege, request);
         if more.is_empty() {
             return first.await;
         }
         let more = join_all(
             more.into_iter()
-                .map(|other| self.propose(audit, caller, other)),
+                .map(|other| self.propose(audit, caller, privilege, other)),
         );
         let (first, more) = tokio::join!(first, more);
         let more = more.into_iter().map(isolate_rejection);
@@ -238,10 +236,23 @@ impl MetadataNode {
         })
     }
 
+    /// Returns the highest privilege with which the commands of `principal` are audited.
+    fn privilege(&self, principal: &Principal) -> Result<Privilege, Failure> {
+        Ok(match principal.authority {
+            Authority::System => Privilege::Admin,
+            Authority::BlockNode => Privilege::Write,
+            Authority::User | Authority::Oidc => {
+                let permissions = self.store.with_state(|state| state.permissions(principal));
+                Privilege::of(&permissions.map_err(failure)?)
+            }
+        })
+    }
+
     async fn propose(
         &self,
         audit: &Audit,
         caller: &Caller,
+        privilege: Privilege,
         request: wire::ProposeRequest,
     ) -> Result<wire::ProposeResponse, Failure> {
         let mut context: RequestContext =
@@ -249,7 +260,7 @@ impl MetadataNode {
         context.deadline = cap_timeout(context.deadline);
         context.principal = caller.effective_principal(context.principal);
         let command = convert::decode_command_with_secrets(&request.command).map_err(failure)?;
-        let record = CommandRecord::start(audit, caller, &command);
+        let record = CommandRecord::start(audit, caller, privilege, &command);
         let result = self.execute(context, command).await;
         record.finish(result.as_ref().map(|(outcome, _)| outcome));
         let (outcome, position) = result?;
@@ -518,7 +529,6 @@ fn check_mount(spec: &MountSpec) -> Result<(), Failure> {
 /// Decodes the additional queries of a batch. Only `Stat` queries are allowed, because their
 /// responses are small.
 fn decode_batched_queries(more: Vec<wire::Query>) -> Result<Vec<Query>, Failure> {
-    check_batch_size(more.len())?;
     more.into_iter()
         .map(|query| match decode_required(Some(query), "a query")? {
             stat @ Query::Stat { .. } => Ok(stat),
@@ -547,18 +557,6 @@ fn isolate_rejection(
         }
         proposed => proposed,
     }
-}
-
-/// Fails if a batch with `more` items after the first exceeds the batch size limit.
-fn check_batch_size(more: usize) -> Result<(), Failure> {
-    if more < convert::MAX_REQUESTS_PER_BATCH {
-        return Ok(());
-    }
-    let message = format!(
-        "a batch of {} requests is too large; send smaller batches",
-        more + 1
-    );
-    Err(Failure::new(ErrorKind::InvalidArgument, message))
 }
 
 fn cap_timeout(deadline: Duration) -> Duration {

@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status};
 
 use super::forward::{Destination, Forwarder};
 use super::{handle_request, require_leader, unless_stopped};
-use crate::auth::audit::{Audit, Outcome};
+use crate::auth::audit::{Audit, Outcome, Privilege};
 use crate::auth::caller::Caller;
 use crate::error::failure;
 use crate::lifecycle::deferred::Deferred;
@@ -157,7 +157,9 @@ impl StoreAccessService for StoreAccessHandler {
                 Ok(_) => ("credential.mount", Outcome::Ok),
                 Err(rejection) => (ISSUE_CREDENTIAL, rejection.kind.into()),
             };
-            self.audit.record(&caller, action, &target, outcome);
+            let privilege = Privilege::of(&permissions).min(Privilege::Write);
+            self.audit
+                .record_as(privilege, &caller, action, &target, outcome);
             Ok(issued.map(|(credential, _)| credential).into())
         };
         handle_request(&self.metrics, "issue_credential", work).await
@@ -247,7 +249,10 @@ impl StoreAccessHandler {
         // A key without a file is recorded as a denial, whose share of the log is limited.
         let is_stale = outcome == Outcome::Failed(ErrorKind::Stale);
         let outcome = if is_stale { Outcome::Denied } else { outcome };
-        self.audit.record(caller, SIGN_READ, &target, outcome);
+        // Only a user with a grant on the mount gets its issuer.
+        let privilege = issuer.as_ref().map_or(Privilege::None, |_| Privilege::Read);
+        self.audit
+            .record_as(privilege, caller, SIGN_READ, &target, outcome);
         signed
     }
 

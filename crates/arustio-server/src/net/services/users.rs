@@ -24,7 +24,7 @@ use super::admission::TokenExpiry;
 use super::audit_entries::CommandRecord;
 use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result};
-use crate::auth::audit::Audit;
+use crate::auth::audit::{Audit, Privilege};
 use crate::auth::caller::Caller;
 use crate::auth::random::random;
 use crate::auth::tls::ServerTls;
@@ -201,7 +201,7 @@ impl UserHandler {
             ..RequestContext::default()
         };
         let command = Command::ChangeAccess(change);
-        let record = CommandRecord::start(&self.audit, caller, &command);
+        let record = CommandRecord::start(&self.audit, caller, Privilege::Admin, &command);
         let result = map_store_result(store, store.propose(context, command).await);
         record.finish(result.as_ref().map(|proposed| &proposed.outcome));
         match result?.outcome.into_visible() {

@@ -14,6 +14,7 @@ use arustio_types::{ErrorKind, NodeId};
 use tokio::time::Instant;
 
 use super::{AdminHandler, request_timeout};
+use crate::auth::audit::Privilege;
 use crate::auth::caller::Caller;
 use crate::block::registration::context;
 use crate::error::failure;
@@ -56,7 +57,7 @@ impl AdminHandler {
         let deadline = request_timeout(request.deadline_millis);
         let mut context = context(deadline);
         context.principal = caller.principal.clone();
-        let record = CommandRecord::start(&self.audit, caller, &command);
+        let record = CommandRecord::start(&self.audit, caller, Privilege::Admin, &command);
         let result = map_store_result(store, store.propose(context, command).await);
         record.finish(result.as_ref().map(|proposed| &proposed.outcome));
         match result?.outcome.into_visible() {

@@ -1,0 +1,144 @@
+//! Users who try to exhaust a server's audit log or memory.
+
+use std::fs;
+
+use arustio_client::internal::net::Channel;
+use arustio_proto::convert::{MAX_REQUESTS_PER_BATCH, encode_command_with_secrets};
+use arustio_proto::failure::Failure;
+use arustio_proto::meta::v1 as wire;
+use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use arustio_proto::meta::v1::store_access_service_client::StoreAccessServiceClient;
+use arustio_proto::node::v1::IssueBlockTokenRequest;
+use arustio_proto::node::v1::block_token_service_client::BlockTokenServiceClient;
+use arustio_testkit::s3::Profile;
+use arustio_testkit::test_cluster::{TestCluster, p};
+use arustio_types::access::Access;
+use arustio_types::meta::{Command, RequestContext};
+use arustio_types::{ByteSize, ErrorKind, SystemClock, WallClock as _};
+
+use crate::readers::user;
+use crate::users::channel_to;
+
+fn channel(cluster: &TestCluster, token: &str) -> Channel {
+    channel_to(&cluster.servers[0].address(), &cluster.config_as(token))
+}
+
+/// Causes 1 MiB of audit records with commands that fail, because their session does not exist.
+async fn flood_with_commands(channel: Channel) {
+    let mut service = MetadataServiceClient::new(channel);
+    let hello = service.hello(wire::HelloRequest::default()).await;
+    let hello = hello.unwrap().into_inner();
+    let context = RequestContext {
+        now: SystemClock.now(),
+        ..RequestContext::default()
+    };
+    let command = Command::Rename {
+        from: p(&format!("/{}", "\"".repeat(250)).repeat(9)),
+        to: p("/data/b"),
+        replace: false,
+        write_id: arustio_types::content::WriteId::new(1),
+        proofs: Vec::new(),
+        guards: Vec::new(),
+        keep_parent: None,
+    };
+    let request = wire::ProposeRequest {
+        context: Some(wire::RequestContext {
+            cluster: hello.cluster,
+            incarnation: hello.incarnation,
+            session: 999,
+            sequence: 1,
+            ..(&context).into()
+        }),
+        command: encode_command_with_secrets(&command).into(),
+        more: Vec::new(),
+    };
+    let batch = wire::ProposeRequest {
+        more: vec![request.clone(); MAX_REQUESTS_PER_BATCH - 1],
+        ..request
+    };
+    for _ in 0..8 {
+        service.propose(batch.clone()).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a8_a_user_cannot_displace_the_audit_records_of_a_higher_privilege() {
+    for access in [None, Some(Access::Read), Some(Access::Write)] {
+        let (mut cluster, root) = TestCluster::mounted_with(Profile::Aws, |config| {
+            (config.audit.file_size, config.audit.rotated_files) = (ByteSize::kib(256), 1);
+        })
+        .await;
+        root.create_dir("/data/evidence").await.unwrap();
+        let token = cluster.add_user("mallory", false, &[]).await;
+        if let Some(access) = access {
+            cluster.grant("mallory", "/data", access).await;
+        }
+        flood_with_commands(channel(&cluster, &token)).await;
+        // Each record has over 100 bytes, so these exceed their share of the main file.
+        let mut block_tokens = BlockTokenServiceClient::new(channel(&cluster, &token));
+        for _ in 0..400 {
+            let request = IssueBlockTokenRequest::default();
+            block_tokens.issue_block_token(request).await.unwrap();
+        }
+        cluster.stop_all().await;
+
+        let dir = cluster.servers[0].data_dir();
+        let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap();
+        let (main, admin) = (read("audit.log"), read("audit.log.admin"));
+        assert!(admin.contains("user.add") && !admin.contains("rename"));
+        assert!(main.contains(r#""outcome":"failed""#));
+        let is_writer = access == Some(Access::Write);
+        assert_eq!(main.contains("/data/evidence"), !is_writer, "{access:?}");
+        let overflow = match access {
+            None => read("audit.log.denials"),
+            Some(_) => read("audit.log.reads"),
+        };
+        assert!(overflow.contains("block_token.issue"), "{access:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_and_nested_lists_are_rejected_before_a_request_is_decoded() {
+    let (cluster, _root) = TestCluster::mounted().await;
+    let channel = channel(
+        &cluster,
+        &user(&cluster, "ann", "/data", Access::Read).await,
+    );
+    let mut metadata = MetadataServiceClient::new(channel.clone());
+    let assert_exceeds = |status: tonic::Status, field: &str| {
+        let failure = Failure::from(status);
+        assert_eq!(failure.kind, ErrorKind::InvalidArgument, "{failure}");
+        let expected = format!("elements in `{field}`");
+        assert!(failure.message.contains(&expected), "{failure}");
+    };
+    let batch = |more| wire::ProposeRequest {
+        more,
+        ..Default::default()
+    };
+    let flat = |count| batch(vec![batch(Vec::new()); count]);
+    metadata
+        .propose(flat(MAX_REQUESTS_PER_BATCH - 1))
+        .await
+        .unwrap();
+    for request in [flat(MAX_REQUESTS_PER_BATCH), batch(vec![flat(8); 8])] {
+        assert_exceeds(metadata.propose(request).await.unwrap_err(), "more");
+    }
+    let stat = wire::query::Kind::Stat(wire::QueryStat {
+        guards: vec![wire::Guard::default(); 100_000],
+        ..Default::default()
+    });
+    let query = wire::QueryRequest {
+        more: vec![wire::Query { kind: Some(stat) }],
+        ..Default::default()
+    };
+    assert_exceeds(metadata.query(query).await.unwrap_err(), "guards");
+    let end_sync = wire::EndSyncRequest {
+        below: vec![1; 100_000],
+        ..Default::default()
+    };
+    assert_exceeds(metadata.end_sync(end_sync).await.unwrap_err(), "below");
+    let objects = vec![wire::ObjectToSign::default(); 100_000];
+    let mut store_access = StoreAccessServiceClient::new(channel);
+    let signed = store_access.sign_reads(wire::SignReadsRequest { objects });
+    assert_exceeds(signed.await.unwrap_err(), "objects");
+}
