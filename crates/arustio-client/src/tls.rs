@@ -35,7 +35,7 @@ pub enum TlsError {
     #[error(
         "the certificate is not issued by the cluster's CA ({expected}): either the token or CA \
          setting belongs to another cluster, or the server is an impostor. Check the address and \
-         the token"
+         the token (CLI: `arustio logout` deletes a stored token)"
     )]
     UnknownCa {
         /// The fingerprints of the trusted CAs.

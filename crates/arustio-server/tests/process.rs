@@ -249,6 +249,47 @@ fn make_key_creates_a_private_file_and_never_overwrites_it() {
 }
 
 #[test]
+fn join_token_replaces_its_output_with_a_private_file_and_prints_nothing() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("block.token");
+    std::fs::write(&file, "an older token").unwrap();
+    let written = write_block_token(dir.path(), &file);
+    assert_eq!((written.stdout.len(), written.stderr.len()), (0, 0));
+    let token = std::fs::read_to_string(&file).unwrap();
+    assert!(token.starts_with("arustio_join_"), "{token}");
+    let mode = std::fs::metadata(&file).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+}
+
+/// Creates a cluster key in `dir`, and writes a join token for it to `file`.
+fn write_block_token(dir: &Path, file: &Path) -> Output {
+    let key = dir.join("shared.key");
+    let (key, file) = (key.to_str().unwrap(), file.to_str().unwrap());
+    assert!(output(dir, &["--make-key", key]).status.success());
+    let written = output(dir, &["join-token", "--key-file", key, "--output", file]);
+    assert!(written.status.success(), "{written:?}");
+    written
+}
+
+#[test]
+fn a_block_node_that_starts_before_its_cluster_does_not_begin_with_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = dir.path().join("block.token");
+    write_block_token(dir.path(), &token);
+    let mut waiting = command(dir.path());
+    waiting.args(["--role", "block", "--join", "127.0.0.1:1", "--token-file"]);
+    let mut child = waiting.arg(&token).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
+    let line = lines.find_map(|line| line.ok().filter(|line| line.contains("waiting to join")));
+    child.kill().unwrap();
+    child.wait().unwrap();
+    let line = line.unwrap();
+    assert!(line.contains("INFO"), "{line}");
+    assert!(line.contains("127.0.0.1:1"), "{line}");
+}
+
+#[test]
 fn a_server_waiting_for_peers_logs_why_and_exits_with_0_on_sigterm() {
     let dir = tempfile::tempdir().unwrap();
     let key = dir.path().join("shared.key");

@@ -19,7 +19,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::command::{health, join_token, offline, telemetry};
 use crate::config::args::{Args, ServerCommand};
 use crate::config::{self, CheckedServer};
-use crate::data_dir::create_key_file;
+use crate::data_dir::{create_key_file, write_line};
 use crate::error::ServerError;
 use crate::lifecycle::server::Server;
 use crate::metadata::engines::Engine;
@@ -69,9 +69,12 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     if let Some(ServerCommand::Health { ready }) = &args.command {
         return health::run(loaded.config.health_address()?, *ready);
     }
-    if let Some(ServerCommand::JoinToken { expires }) = &args.command {
+    if let Some(ServerCommand::JoinToken { expires, output }) = &args.command {
         let token = join_token::offline(&loaded.config, args.key_file.as_deref(), *expires)?;
-        print_stdout(&format!("{token}\n"))?;
+        match output {
+            Some(path) => write_line(path, &token, 0o600)?,
+            None => print_stdout(&format!("{token}\n"))?,
+        }
         return Ok(ExitCode::SUCCESS);
     }
     telemetry::install(&loaded.config.log, env.get("ARUSTIO_LOG"))?;

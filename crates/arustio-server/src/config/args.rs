@@ -159,6 +159,10 @@ pub enum ServerCommand {
         /// How long the token is valid, such as 1h or 365d, or `never`
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_lifetime)]
         expires: Duration,
+        /// Write the token to this file, which only its owner can read, instead of printing it.
+        /// Replaces an existing file
+        #[arg(long, value_name = "FILE")]
+        output: Option<PathBuf>,
     },
     /// Check the HTTP endpoint of the server that uses the same settings; exit 0 if it is healthy,
     /// otherwise 1

@@ -210,7 +210,13 @@ async fn request(
             continue;
         }
         if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-            tracing::warn!("waiting to join the cluster: {server}: {failure}");
+            let waiting = format!("waiting to join the cluster: {server}: {failure}");
+            // The first failure is normal if all servers are started together.
+            if last_logged.is_none() {
+                tracing::info!("{waiting}");
+            } else {
+                tracing::warn!("{waiting}");
+            }
             last_logged = Some(Instant::now());
         }
         sleep(RETRY_INTERVAL).await;
