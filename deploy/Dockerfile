@@ -14,15 +14,16 @@ LABEL org.opencontainers.image.title="Arustio" \
       org.opencontainers.image.licenses="Apache-2.0"
 COPY --from=root /image/ /
 # Directories owned by the arustio user. /data is for files that commands in the container copy out
-# of Arustio, and /etc/arustio is for a configuration file or a cluster key.
+# of Arustio, /etc/arustio is for a configuration file, a cluster key or a join token, and
+# /run/arustio receives the server's local token.
 COPY --from=root --chown=10001:10001 /empty/ /var/lib/arustio/
 COPY --from=root --chown=10001:10001 /empty/ /etc/arustio/
+COPY --from=root --chown=10001:10001 /empty/ /run/arustio/
 COPY --from=root --chown=10001:10001 /empty/ /data/
 COPY --from=root --chown=10001:10001 /empty/ /tmp/
 USER 10001:10001
 WORKDIR /data
-# Listen on all of the container's interfaces.  Clients then need a token, unless the operator
-# passes --insecure.
+# Listen on all of the container's interfaces. Clients outside the container need an access token.
 ENV PATH=/usr/local/bin \
     HOME=/var/lib/arustio \
     SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt \

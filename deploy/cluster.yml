@@ -8,11 +8,9 @@
 # This example shows how the servers find each other. Everything runs on one machine, so it does not
 # survive a machine failure. To set up three machines, see ../docs/getting-started.md.
 #
-# --insecure: the servers listen on non-loopback addresses, with TLS and client
-# authentication turned off. Secrets and data are sent unencrypted, and anyone who can
-# reach a port has full access. This file publishes no Arustio port, so only the host and the
-# containers in this network can connect. Until TLS is supported, connect multiple machines through
-# a network that is private to the servers and clients (a VPN such as WireGuard).
+# Security: all Arustio connections between containers use TLS. Only the metadata servers get the
+# cluster key. Block nodes get a join token, which is valid for their role only. Clients need an
+# access token; mount.sh creates one, and logs in the `arustio` CLI of this machine.
 #
 # Addresses: each server has a fixed IP address in this network and advertises that instead of its
 # container name. On Linux, the host can reach these addresses too, so clients outside the
@@ -27,15 +25,25 @@ x-arustio: &arustio
   security_opt: ["no-new-privileges:true"]
   stop_grace_period: 30s
   restart: unless-stopped
-  environment: &environment
-    ARUSTIO_CLUSTER__MEMBERS: "1=${ARUSTIO_SUBNET:-172.30.74}.11:7411,2=${ARUSTIO_SUBNET:-172.30.74}.12:7411,3=${ARUSTIO_SUBNET:-172.30.74}.13:7411"
 
 x-metadata: &metadata
   ARUSTIO_SERVER__ROLE: metadata
+  ARUSTIO_CLUSTER__MEMBERS: "1=${ARUSTIO_SUBNET:-172.30.74}.11:7411,2=${ARUSTIO_SUBNET:-172.30.74}.12:7411,3=${ARUSTIO_SUBNET:-172.30.74}.13:7411"
   ARUSTIO_CLUSTER__KEY_FILE: /etc/arustio/cluster.key
 
+x-block: &block
+  <<: *arustio
+  environment:
+    ARUSTIO_SERVER__ROLE: block
+    ARUSTIO_CLUSTER__JOIN: "${ARUSTIO_SUBNET:-172.30.74}.11,${ARUSTIO_SUBNET:-172.30.74}.12,${ARUSTIO_SUBNET:-172.30.74}.13"
+    ARUSTIO_CLUSTER__TOKEN_FILE: /etc/arustio/block.token
+  depends_on:
+    token:
+      condition: service_completed_successfully
+
 services:
-  # Generates the shared cluster key, which encrypts mount credentials. `up` does not start this.
+  # Generates the shared cluster key, from which the certificates are derived, and which encrypts
+  # mount credentials. `up` does not start this.
   key:
     <<: *arustio
     profiles: [setup]
@@ -44,44 +52,55 @@ services:
     network_mode: none
     volumes: ["cluster-key:/etc/arustio"]
 
+  # Writes a new join token at every `up`, and exits. The token is valid for an hour; a block node
+  # needs it only once, to get its certificate. After a key rotation, the current key is in meta1's
+  # data directory.
+  token:
+    <<: *arustio
+    command: ["join-token", "--output", "/data/block.token"]
+    environment: *metadata
+    restart: "no"
+    network_mode: none
+    volumes: ["cluster-key:/etc/arustio:ro", "meta1-data:/var/lib/arustio:ro", "block-token:/data"]
+
   meta1:
     <<: *arustio
-    command: ["--insecure", "--member", "1"]
-    environment: {<<: [*environment, *metadata]}
+    command: ["--member", "1"]
+    environment: *metadata
     networks: {default: {ipv4_address: "${ARUSTIO_SUBNET:-172.30.74}.11"}}
     volumes: ["cluster-key:/etc/arustio:ro", "meta1-data:/var/lib/arustio"]
 
   meta2:
     <<: *arustio
-    command: ["--insecure", "--member", "2"]
-    environment: {<<: [*environment, *metadata]}
+    command: ["--member", "2"]
+    environment: *metadata
     networks: {default: {ipv4_address: "${ARUSTIO_SUBNET:-172.30.74}.12"}}
     volumes: ["cluster-key:/etc/arustio:ro", "meta2-data:/var/lib/arustio"]
 
   meta3:
     <<: *arustio
-    command: ["--insecure", "--member", "3"]
-    environment: {<<: [*environment, *metadata]}
+    command: ["--member", "3"]
+    environment: *metadata
     networks: {default: {ipv4_address: "${ARUSTIO_SUBNET:-172.30.74}.13"}}
     volumes: ["cluster-key:/etc/arustio:ro", "meta3-data:/var/lib/arustio"]
 
   block1:
-    <<: *arustio
-    command: ["--insecure", "--role", "block", "--advertise", "${ARUSTIO_SUBNET:-172.30.74}.21:7411"]
+    <<: *block
+    command: ["--advertise", "${ARUSTIO_SUBNET:-172.30.74}.21:7411"]
     networks: {default: {ipv4_address: "${ARUSTIO_SUBNET:-172.30.74}.21"}}
-    volumes: ["block1-data:/var/lib/arustio"]
+    volumes: ["block-token:/etc/arustio:ro", "block1-data:/var/lib/arustio"]
 
   block2:
-    <<: *arustio
-    command: ["--insecure", "--role", "block", "--advertise", "${ARUSTIO_SUBNET:-172.30.74}.22:7411"]
+    <<: *block
+    command: ["--advertise", "${ARUSTIO_SUBNET:-172.30.74}.22:7411"]
     networks: {default: {ipv4_address: "${ARUSTIO_SUBNET:-172.30.74}.22"}}
-    volumes: ["block2-data:/var/lib/arustio"]
+    volumes: ["block-token:/etc/arustio:ro", "block2-data:/var/lib/arustio"]
 
   block3:
-    <<: *arustio
-    command: ["--insecure", "--role", "block", "--advertise", "${ARUSTIO_SUBNET:-172.30.74}.23:7411"]
+    <<: *block
+    command: ["--advertise", "${ARUSTIO_SUBNET:-172.30.74}.23:7411"]
     networks: {default: {ipv4_address: "${ARUSTIO_SUBNET:-172.30.74}.23"}}
-    volumes: ["block3-data:/var/lib/arustio"]
+    volumes: ["block-token:/etc/arustio:ro", "block3-data:/var/lib/arustio"]
 
   minio:
     image: minio/minio:RELEASE.2025-09-07T16-13-09Z
@@ -106,6 +125,7 @@ networks:
 
 volumes:
   cluster-key:
+  block-token:
   meta1-data:
   meta2-data:
   meta3-data:

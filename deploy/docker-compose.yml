@@ -2,6 +2,8 @@
 #   docker-compose up -d
 #   sleep 10
 #   ./local/mount.sh
+# The server generates its keys at its first start. Clients outside its container need TLS and a
+# token; mount.sh creates one, and logs in the `arustio` CLI of this machine.
 # All published ports are bound to 127.0.0.1. The user and password below are MinIO's well-known
 # defaults; set MINIO_ROOT_USER and MINIO_ROOT_PASSWORD if other people can reach the store. Data is
 # stored in named volumes: `down` keeps them, and `down --volumes` deletes them.
@@ -28,20 +30,17 @@ services:
     build:
       context: ..
       dockerfile: deploy/Dockerfile.source
-    # --insecure: the server listens on a non-loopback address, with TLS and client
-    # authentication turned off. Secrets and data are sent unencrypted, and anyone who
-    # can reach the port has full access. Keep the ports below bound to 127.0.0.1, so that only this
-    # machine can connect. Until TLS is supported, connect other machines through a private network
-    # (a VPN such as WireGuard) or an SSH tunnel instead of publishing the ports.
     # --advertise: the address that clients connect to. The container's name does not resolve on the
     # host, but 127.0.0.1 works both in the container and, through the ports below, on the host.
-    command: ["--insecure", "--advertise", "127.0.0.1:7411"]
+    command: ["--advertise", "127.0.0.1:7411"]
     ports:
       - "127.0.0.1:7411:7411"
       - "127.0.0.1:7412:7412"
       - "127.0.0.1:7413:7413"
     volumes:
       - arustio-data:/var/lib/arustio
+      # The server writes its local token here at every start. sidecar.yml uses it.
+      - arustio-run:/run/arustio
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     stop_grace_period: 30s
@@ -50,3 +49,4 @@ services:
 volumes:
   minio-data:
   arustio-data:
+  arustio-run:

@@ -11,7 +11,8 @@ services:
     # Mount on a subdirectory of the shared volume, so that readers see the new mount after a
     # restart.
     command: ["fuse", "mount", "--foreground", "-o", "allow_other,X-mount.mkdir", "/mnt/data", "/data"]
-    # The quick start server advertises 127.0.0.1. To use another server, set ARUSTIO_SERVER.
+    # The quick start server advertises 127.0.0.1. To use another server, set ARUSTIO_SERVER and
+    # ARUSTIO_TOKEN_FILE, and remove the arustio-run volume.
     network_mode: service:arustio
     user: "0:0"
     devices: ["/dev/fuse"]
@@ -22,6 +23,9 @@ services:
       XDG_CACHE_HOME: /var/cache
     volumes:
       - ${ARUSTIO_SHARED:-/mnt/arustio}:/mnt:rshared
+      # The server's local token, which makes this container an administrator. The reader does not
+      # get it, and can access only the mounted directory.
+      - arustio-run:/run/arustio:ro
       # Holds the read cache and staging files. Files that could not be published stay for a week.
       - mount-cache:/var/cache
     healthcheck:

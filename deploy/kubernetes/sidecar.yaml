@@ -1,5 +1,8 @@
 # A pod that mounts Arustio's /data at /mnt/data. Kubernetes 1.29 and later start the sidecar before
 # the application and stop it afterward. Set your image and metadata servers, then run:
+#   arustio admin user add reader --json | jq -r .token |
+#     kubectl create secret generic arustio-reader --from-file=token=/dev/stdin
+#   arustio admin grant reader /data read --fill
 #   kubectl apply -f sidecar.yaml && kubectl logs -f arustio-reader
 apiVersion: v1
 kind: Pod
@@ -20,6 +23,8 @@ spec:
       env:
         - name: ARUSTIO_SERVER
           value: arustio:7411
+        - name: ARUSTIO_TOKEN_FILE
+          value: /etc/arustio/token
         - name: XDG_CACHE_HOME
           value: /var/cache
       securityContext:
@@ -40,6 +45,9 @@ spec:
           mountPropagation: Bidirectional
         - name: cache
           mountPath: /var/cache
+        - name: token
+          mountPath: /etc/arustio
+          readOnly: true
   containers:
     - name: reader
       image: debian:bookworm-slim
@@ -54,6 +62,11 @@ spec:
   volumes:
     - name: shared
       emptyDir: {}
+    # Only the sidecar gets the token.
+    - name: token
+      secret:
+        secretName: arustio-reader
+        defaultMode: 0400
     # Files that could not be uploaded are lost with the pod. Use a persistent volume to keep them.
     - name: cache
       emptyDir: {}

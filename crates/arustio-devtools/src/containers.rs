@@ -2,9 +2,9 @@
 //!
 //! [`run`] builds the image from local binaries, starts the Compose files, and checks what a user
 //! would see: the three quick start commands run verbatim, data written through Arustio and read
-//! from the bucket (and the reverse), a client outside the containers, a second `up`, wrong
-//! passwords, and ports that are in use. Every step is an assertion. The first failure ends the run
-//! and is reported with the container logs.
+//! from the bucket (and the reverse), a client outside the containers, a client without a
+//! token, a second `up`, wrong passwords, and ports that are in use. Every step is an assertion. The
+//! first failure ends the run and is reported with the container logs.
 //!
 //! If a Docker daemon is running, the test uses it with unique project names. Otherwise it starts a
 //! private daemon in new network, PID and mount namespaces (module `daemon`). That daemon touches
@@ -174,11 +174,22 @@ impl Fixture {
 
     fn project(&self, name: &str) -> Project {
         let name = format!("arustio-proof-{name}-{}", std::process::id());
-        let project = Project::new(&self.deploy, &name);
+        // `mount.sh` logs in the CLI under test, and must not touch the caller's own login.
+        let project = Project::new(&self.deploy, &name)
+            .with(
+                "ARUSTIO_CLI",
+                &self.bin_dir.join("arustio").to_string_lossy(),
+            )
+            .with("XDG_CONFIG_HOME", &self.config_home().to_string_lossy());
         match &self.host {
             Some(host) => project.with("DOCKER_HOST", host),
             None => project,
         }
+    }
+
+    /// Returns the `XDG_CONFIG_HOME` of the user who runs `mount.sh` and the CLI on the host.
+    fn config_home(&self) -> PathBuf {
+        self.dir.join("config")
     }
 
     /// Removes whatever exists of the quick start and multi-node projects.

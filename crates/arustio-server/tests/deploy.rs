@@ -43,6 +43,7 @@ fn the_sample_for_three_machines_requires_a_member_id() {
             &[("ARUSTIO_CLUSTER__MEMBER", member)],
         );
         assert_eq!(config.cluster.members.len(), 3);
+        assert!(!config.server.insecure);
         config.validate().unwrap();
     }
     let without_member = load_sample("three-machines.toml", &[]).validate();
@@ -174,13 +175,20 @@ fn systemd_analyze_accepts_the_unit_and_the_drop_in() {
 
 /// A shell script that stands in for `docker`. It simulates the command to run in the container,
 /// which it finds at the end of its arguments. A simulated mount accepts only the user `test-user`
-/// with the password `right`.
+/// with the password `right`. The file `$CLUSTER` holds the simulated cluster's only valid token.
 const FAKE_DOCKER: &str = r#"#!/bin/sh
 echo "$*" >>"$CALLS"
 case "$*" in
 *"health --ready") exit 0 ;;
 *'$MINIO_ROOT_USER"') printf test-user; exit 0 ;;
 *'$MINIO_ROOT_PASSWORD"') printf right; exit 0 ;;
+*"arustio whoami") [ "$ARUSTIO_TOKEN" = "$(cat "$CLUSTER")" ] && exit 0 || exit 5 ;;
+*"admin user add "* | *"admin user rotate-token "*)
+    case "$*" in *" add "*) [ ! -e "$CLUSTER" ] || exit 4 ;; esac
+    echo "token-$(wc -l <"$CALLS")." >"$CLUSTER"
+    echo "{\"name\":\"host\",\"token\":\"$(cat "$CLUSTER")\"}"
+    exit 0 ;;
+*"admin raft list --json") printf '{"address":"%s","id":1}\n' a:7411 b:7411; exit 0 ;;
 *"fs mount"*) ;;
 *) echo "not played: $*" >&2; exit 2 ;;
 esac
@@ -199,10 +207,20 @@ fi
 [ -n "$checks" ] || echo "mounted s3://arustio on /data (rw)"
 "#;
 
+const TOKEN_FILE: &str = "config/arustio/compose.token";
+const LOGIN_FILE: &str = "config/arustio/login.toml";
+
 /// A fake `docker-compose` that implements `ps -q SERVICE`.
 const FAKE_COMPOSE: &str = "#!/bin/sh\necho \"container-of-$3\"\n";
 
-/// Runs the real `mount.sh` with fake `docker` and `docker-compose` commands.
+/// A fake `arustio` that implements `login --server ADDRESSES`.
+const FAKE_CLI: &str = r#"#!/bin/sh
+echo "$*" >>"$CALLS"
+echo "token = \"$(cat)\"" >"$XDG_CONFIG_HOME/arustio/login.toml"
+echo "logged in to $3"
+"#;
+
+/// Runs the real `mount.sh` with fake `docker`, `docker-compose` and `arustio` commands.
 struct MountScript {
     dir: tempfile::TempDir,
 }
@@ -211,7 +229,11 @@ impl MountScript {
     fn new() -> Self {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
-        for (name, text) in [("docker", FAKE_DOCKER), ("docker-compose", FAKE_COMPOSE)] {
+        for (name, text) in [
+            ("docker", FAKE_DOCKER),
+            ("docker-compose", FAKE_COMPOSE),
+            ("arustio", FAKE_CLI),
+        ] {
             let path = dir.path().join(name);
             std::fs::write(&path, text).unwrap();
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -226,7 +248,15 @@ impl MountScript {
         let path = format!("{}:{old_path}", self.dir.path().display());
         let mut command = Command::new(deploy_path("local/mount.sh"));
         command.env("PATH", path).env("CALLS", self.calls());
-        for name in ["MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD", "STANDS", "SILENT"] {
+        command.env("CLUSTER", self.path("cluster"));
+        command.env("XDG_CONFIG_HOME", self.path("config"));
+        for name in [
+            "MINIO_ROOT_USER",
+            "MINIO_ROOT_PASSWORD",
+            "ARUSTIO_CLI",
+            "STANDS",
+            "SILENT",
+        ] {
             command.env_remove(name);
         }
         let output = command.envs(variables.iter().copied()).output().unwrap();
@@ -236,7 +266,28 @@ impl MountScript {
 
     /// Returns the path of the file in which the fake `docker` logs its command lines.
     fn calls(&self) -> PathBuf {
-        self.dir.path().join("calls")
+        self.path("calls")
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.path(name)).unwrap()
+    }
+
+    /// Runs the script, and asserts that the CLI is logged in with the cluster's current token.
+    /// Returns that token.
+    fn run_and_expect_login(&self) -> String {
+        let (code, text) = self.run(&[]);
+        assert_eq!(code, Some(0), "{text}");
+        let token = self.read("cluster");
+        assert!(!text.contains(token.trim()), "{text}");
+        assert_eq!(self.read(TOKEN_FILE), token);
+        let login = format!("token = \"{}\"\n", token.trim());
+        assert_eq!(self.read(LOGIN_FILE), login);
+        token
     }
 }
 
@@ -245,13 +296,16 @@ fn mount_sh_mounts_the_bucket_and_prints_the_mount() {
     let script = MountScript::new();
     let (code, text) = script.run(&[]);
     assert_eq!(code, Some(0), "{text}");
-    assert_eq!(text, "mounted s3://arustio on /data (rw)\n");
+    assert_eq!(
+        text,
+        "mounted s3://arustio on /data (rw)\nlogged in to a:7411,b:7411\n"
+    );
     let (code, text) = script.run(&[("STANDS", "yes")]);
     assert_eq!(code, Some(0), "{text}");
     assert_eq!(text, "is mounted: s3://arustio on /data (rw)\n");
     let calls = std::fs::read_to_string(script.calls()).unwrap();
     assert!(
-        !calls.contains("right"),
+        !calls.contains("right") && !calls.contains(script.read("cluster").trim()),
         "a secret was passed on a command line"
     );
 }
@@ -280,4 +334,54 @@ fn mount_sh_times_out_if_the_store_does_not_respond() {
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("waiting for MinIO at"), "{text}");
     assert!(text.contains("gave up after 0 s"), "{text}");
+}
+
+#[test]
+fn mount_sh_replaces_its_token_only_if_it_no_longer_works() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let script = MountScript::new();
+    let first = script.run_and_expect_login();
+    let file = std::fs::metadata(script.path(TOKEN_FILE)).unwrap();
+    assert_eq!(file.permissions().mode() & 0o777, 0o600);
+    assert_eq!(script.run_and_expect_login(), first);
+
+    // `arustio logout`
+    std::fs::remove_file(script.path(LOGIN_FILE)).unwrap();
+    assert_eq!(script.run_and_expect_login(), first);
+
+    // `docker-compose down --volumes`
+    std::fs::remove_file(script.path("cluster")).unwrap();
+    let second = script.run_and_expect_login();
+    assert_ne!(second, first);
+
+    // The user exists, but its token is lost.
+    std::fs::remove_dir_all(script.path("config")).unwrap();
+    assert_ne!(script.run_and_expect_login(), second);
+}
+
+#[test]
+fn mount_sh_keeps_the_login_of_another_cluster() {
+    let script = MountScript::new();
+    std::fs::create_dir_all(script.path("config/arustio")).unwrap();
+    std::fs::write(script.path(LOGIN_FILE), "production").unwrap();
+    for _ in 0..2 {
+        let (code, text) = script.run(&[]);
+        assert_eq!(code, Some(0), "{text}");
+        assert!(text.contains("another cluster"), "{text}");
+        assert!(text.contains("ARUSTIO_SERVER=a:7411,b:7411 "), "{text}");
+        assert_eq!(script.read(LOGIN_FILE), "production");
+    }
+}
+
+#[test]
+fn mount_sh_succeeds_without_a_cli_or_a_configuration_directory() {
+    let script = MountScript::new();
+    let (code, text) = script.run(&[("ARUSTIO_CLI", "not-installed")]);
+    assert_eq!(code, Some(0), "{text}");
+    assert!(text.contains("ARUSTIO_TOKEN_FILE="), "{text}");
+    assert_eq!(script.read(TOKEN_FILE), script.read("cluster"));
+
+    let (code, text) = script.run(&[("XDG_CONFIG_HOME", "/dev/null")]);
+    assert_eq!(code, Some(0), "{text}");
+    assert!(text.contains("has no access"), "{text}");
 }

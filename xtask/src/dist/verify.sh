@@ -60,6 +60,47 @@ check_service() {
     wait_for grep -q kept /mnt/data/file
 }
 
+# Sets up the service as a member of a cluster, as deploy/README.md describes, from the samples under
+# the prefix $1. The other two members are plain processes on other ports.
+check_cluster() {
+    step "the service as a member of a cluster of three"
+    systemctl stop arustio-mount@mnt-data arustio-server
+    rm -r /var/lib/arustio
+    samples=$1/share/doc/arustio/deploy
+    echo '127.0.0.1 node1 node2 node3' >>/etc/hosts
+    sed 's/node2:7411/node2:7421/; s/node3:7411/node3:7431/' "$samples/three-machines.toml" >/etc/arustio/server.toml
+    echo ARUSTIO_CLUSTER__MEMBER=1 >/etc/arustio/member.env
+    arustio-server --make-key /etc/arustio/cluster.key
+    install -D -m 644 {"$samples/systemd",/etc/systemd/system}/arustio-server.service.d/cluster.conf
+    systemctl daemon-reload
+    systemctl start arustio-server
+    for n in 2 3; do
+        systemd-run --unit "arustio-member$n" arustio-server --member $n --data-dir /srv/member$n \
+            --listen "0.0.0.0:74${n}1" --http-listen "127.0.0.1:74${n}3"
+    done
+    wait_for arustio-server health --ready
+    arustio fs mount /kept file:///srv/store
+
+    step "a user without the local token needs an access token"
+    gpasswd --delete user arustio
+    fails as_user arustio fs list
+    (umask 077 && arustio admin user add ada | grep '^arustio_user_' >/etc/arustio/mnt-data.token)
+    arustio admin grant ada /kept write
+    as_user arustio login --server node1:7411 </etc/arustio/mnt-data.token
+    test "$(as_user arustio fs cat /kept/file)" = kept
+
+    step "the mount unit with an access token"
+    printf 'NAMESPACE=/kept\nOPTIONS=allow_other,server=node2:7421,token=@/etc/arustio/mnt-data.token\n' >/etc/arustio/mnt-data.mount
+    systemctl start arustio-mount@mnt-data
+    wait_for grep -q kept /mnt/data/file
+
+    step "the service restarts after a key rotation"
+    arustio admin rotate-key
+    systemctl restart arustio-server
+    wait_for arustio-server health --ready
+    test "$(as_user arustio fs cat /kept/file)" = kept
+}
+
 tarball() {
     step "install the tarball"
     tar -xzf arustio-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
@@ -67,6 +108,7 @@ tarball() {
     useradd --system --user-group --home-dir /var/lib/arustio --shell /usr/sbin/nologin arustio
     systemctl daemon-reload
     check_service
+    check_cluster /usr/local
 }
 
 package() {

@@ -192,9 +192,24 @@ async fn volume_not_writable(fixture: &Fixture, project: &Project) -> Result<()>
 }
 
 async fn unresolvable_host(fixture: &Fixture, project: &Project) -> Result<()> {
-    let file = "services:\n  arustio:\n    command: [\"--insecure\", \"--role\", \"block\", \
-                \"--metadata\", \"nowhere.invalid:7411\", \"--advertise\", \"127.0.0.1:7411\"]\n";
-    let block = with_override(fixture, project, (QUICK_START, "nowhere.yml"), file)?;
+    // Any valid join token will do, because the node never reaches a cluster.
+    let server = fixture.bin_dir.join("arustio-server");
+    let server = server.to_string_lossy();
+    let key = fixture.dir.join("unused.key");
+    let key = key.to_string_lossy();
+    project
+        .run(&[&server, "--make-key", &key])
+        .await?
+        .expect_success()?;
+    let token = project
+        .run(&[&server, "join-token", "--key-file", &key])
+        .await?;
+    let file = format!(
+        "services:\n  arustio:\n    command: [--role, block, --join, nowhere.invalid, --advertise, \
+         127.0.0.1]\n    environment: {{ARUSTIO_JOIN_TOKEN: {}}}\n",
+        token.expect_success()?.stdout.trim()
+    );
+    let block = with_override(fixture, project, (QUICK_START, "nowhere.yml"), &file)?;
     expect_log_line(&block, "arustio", &["waiting", "nowhere.invalid:7411"]).await?;
     fixture
         .progress

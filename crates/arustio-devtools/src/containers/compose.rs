@@ -23,6 +23,9 @@ pub(super) const MOUNT_SCRIPT: &str = "./local/mount.sh";
 /// The address at which both Compose files publish MinIO on the host.
 pub(super) const STORE_ENDPOINT: &str = "http://127.0.0.1:9000";
 
+/// The prefixes of all kinds of tokens.
+pub(super) const TOKEN_PREFIXES: [&str; 3] = ["arustio_user_", "arustio_join_", "arustio_local_"];
+
 /// A Compose project: a working directory and environment variables, including the project name.
 #[derive(Debug, Clone)]
 pub(super) struct Project {
@@ -64,7 +67,14 @@ impl Project {
         command.current_dir(&self.dir);
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
         // Do not inherit these variables from the caller's shell.
-        for name in ["MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD", "ARUSTIO_SERVER"] {
+        for name in [
+            "MINIO_ROOT_USER",
+            "MINIO_ROOT_PASSWORD",
+            "ARUSTIO_SERVER",
+            "ARUSTIO_TOKEN",
+            "ARUSTIO_TOKEN_FILE",
+            "ARUSTIO_CA",
+        ] {
             if !self.env.iter().any(|(given, _)| given == name) {
                 command.env_remove(name);
             }
@@ -196,10 +206,14 @@ impl Project {
         Ok(id)
     }
 
-    /// Fails if the logs contain a warning, error or panic that matches none of the `expected`
-    /// substrings.
+    /// Fails if the logs contain a token, or a warning, error or panic that matches none of the
+    /// `expected` substrings.
     pub(super) async fn check_logs_clean(&self, expected: &[&str]) -> Result<()> {
         let logs = self.logs().await?;
+        ensure!(
+            !TOKEN_PREFIXES.iter().any(|prefix| logs.contains(prefix)),
+            "the logs contain a token"
+        );
         let is_warning = |line: &&str| {
             ["WARN", "ERROR", "FATAL", "panicked", "error["]
                 .iter()
@@ -263,6 +277,11 @@ impl CommandOutput {
                 self.combined.trim()
             )
         }
+    }
+
+    /// Fails unless the server rejected the command because it had no valid token.
+    pub(super) fn expect_unauthenticated(self) -> Result<Self> {
+        self.expect_failure()?.expect_text("error[Unauthenticated]")
     }
 
     /// Fails unless the command printed exactly one line.

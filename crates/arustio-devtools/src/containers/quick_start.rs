@@ -32,6 +32,7 @@ async fn run_steps(fixture: &Fixture, project: &Project) -> Result<()> {
     round_trip_through_bucket(fixture, project).await?;
     copy_inside_container(fixture, project).await?;
     client_on_host(fixture, project).await?;
+    check_token_required(fixture, "127.0.0.1:7411").await?;
     repeat_up_and_mount(fixture, project).await?;
     project.check_logs_clean(&EXPECTED_WARNINGS).await?;
     fixture.progress.passed(
@@ -39,16 +40,17 @@ async fn run_steps(fixture: &Fixture, project: &Project) -> Result<()> {
              drive",
     );
     super::sidecar::run_checks(fixture).await?;
-    restart_keeps_data(fixture, project).await
+    restart_keeps_data(fixture, project).await?;
+    start_over_without_volumes(fixture, project).await
 }
 
 /// Runs the three quick start commands verbatim, and concurrently measures how long the server
 /// takes to become ready.
 async fn run_documented_commands(fixture: &Fixture, project: &Project) -> Result<()> {
     let output = project.shell("docker-compose up -d\nsleep 10\n./local/mount.sh");
-    let client = Client::new(fixture, "127.0.0.1:7411")?;
+    let client = Client::new(fixture)?;
     let ready = eventually("the server is ready", READY_TIMEOUT, async || {
-        client.is_ready().await
+        client.is_ready("127.0.0.1").await
     });
     let (output, ready) = tokio::join!(output, ready);
     output?
@@ -165,26 +167,25 @@ fn random_bytes(length: usize) -> Vec<u8> {
     bytes
 }
 
-/// A client that runs on the host, outside the containers.
+/// A client that runs on the host, outside the containers. It has no address or token other than
+/// those that `mount.sh` stored.
 pub(super) struct Client {
     bin_dir: PathBuf,
     home: PathBuf,
-    server: String,
     dir: PathBuf,
 }
 
 impl Client {
     /// Creates a client whose configuration maps MinIO's in-container endpoint to the one published
     /// on the host.
-    pub(super) fn new(fixture: &Fixture, server: &str) -> Result<Self> {
-        let home = fixture.dir.join("home");
+    pub(super) fn new(fixture: &Fixture) -> Result<Self> {
+        let home = fixture.config_home();
         std::fs::create_dir_all(home.join("arustio"))?;
         let map = format!("[ufs.endpoint_map]\n\"http://minio:9000\" = \"{STORE_ENDPOINT}\"\n");
         std::fs::write(home.join("arustio").join("config.toml"), map)?;
         Ok(Self {
             bin_dir: fixture.bin_dir.clone(),
             home,
-            server: server.to_owned(),
             dir: fixture.dir.clone(),
         })
     }
@@ -194,19 +195,17 @@ impl Client {
         let program = self.bin_dir.join("arustio");
         let home = self.home.to_str().context("the path is not valid UTF-8")?;
         let project = Project::new(&self.dir, "outside");
-        let project = project
-            .with("ARUSTIO_SERVER", &self.server)
-            .with("XDG_CONFIG_HOME", home);
+        let project = project.with("XDG_CONFIG_HOME", home);
         let program = program.to_str().context("the path is not valid UTF-8")?;
         project.run(&[&[program], args].concat()).await
     }
 
-    /// Returns whether the quick start's server reports that it is ready, queried from the host.
-    async fn is_ready(&self) -> Result<bool> {
+    /// Returns whether the server at the IP address `host` reports that it is ready.
+    pub(super) async fn is_ready(&self, host: &str) -> Result<bool> {
         let program = self.bin_dir.join("arustio-server");
         let program = program.to_str().context("the path is not valid UTF-8")?;
         let project = Project::new(&self.dir, "outside");
-        let project = project.with("ARUSTIO_HTTP__LISTEN", "127.0.0.1:7413");
+        let project = project.with("ARUSTIO_HTTP__LISTEN", &format!("{host}:7413"));
         let health = project.run(&[program, "health", "--ready"]).await?;
         Ok(health.code == 0)
     }
@@ -242,16 +241,36 @@ impl Client {
 }
 
 async fn client_on_host(fixture: &Fixture, project: &Project) -> Result<()> {
-    let client = Client::new(fixture, "127.0.0.1:7411")?;
+    let client = Client::new(fixture)?;
     client.round_trip("outside", USER, USER).await?;
     // The file is now cached on the server, which is listed under its advertised address.
     let cached = client.arustio(&["fs", "location", "/data/outside"]).await?;
     cached.expect_success()?.expect_text("127.0.0.1:7411")?;
     let output = project.run(&arustio(&["fs", "ls", "/data"])).await?;
     output.expect_success()?.expect_text("outside")?;
-    fixture
-        .progress
-        .passed("a client on the host writes and reads, using [ufs.endpoint_map]");
+    fixture.progress.passed(
+        "mount.sh logged in the host's CLI, which writes and reads using [ufs.endpoint_map]",
+    );
+    Ok(())
+}
+
+/// Checks that `server` rejects a client on the host that has no token, and accepts the same client
+/// with the token file that `mount.sh` wrote.
+pub(super) async fn check_token_required(fixture: &Fixture, server: &str) -> Result<()> {
+    let mut client = Client::new(fixture)?;
+    let token_file = client.home.join("arustio/compose.token");
+    let token_file = token_file.to_string_lossy();
+    client.home = fixture.dir.join("not-logged-in");
+    for command in [vec!["fs", "list"], vec!["admin", "user", "list"]] {
+        let args = [&["--server", server], command.as_slice()].concat();
+        let output = client.arustio(&args).await?;
+        output.expect_unauthenticated()?.expect_text("token")?;
+        let args = [&["--token-file", &*token_file], args.as_slice()].concat();
+        client.arustio(&args).await?.expect_success()?;
+    }
+    fixture.progress.passed(&format!(
+        "{server} rejects a client without a token, and accepts it with one"
+    ));
     Ok(())
 }
 
@@ -263,8 +282,14 @@ async fn repeat_up_and_mount(fixture: &Fixture, project: &Project) -> Result<()>
         project.container("arustio").await? == before,
         "a second up recreated the container"
     );
+    let token_file = fixture.config_home().join("arustio/compose.token");
+    let token = std::fs::read(&token_file)?;
     let twice = project.mount().await?.expect_success()?;
     twice.expect_text("is mounted")?.expect_one_line()?;
+    ensure!(
+        std::fs::read(&token_file)? == token,
+        "a second mount.sh replaced the token"
+    );
     fixture
         .progress
         .passed("a second up changes nothing; a second mount.sh reports the existing mount");
@@ -296,7 +321,7 @@ async fn restart_keeps_data(fixture: &Fixture, project: &Project) -> Result<()> 
     ));
 
     project.down_and_up().await?;
-    let client = Client::new(fixture, "127.0.0.1:7411")?;
+    let client = Client::new(fixture)?;
     let target = fixture.dir.join("survived");
     let to = target.to_str().context("the path is not valid UTF-8")?;
     client
@@ -311,5 +336,28 @@ async fn restart_keeps_data(fixture: &Fixture, project: &Project) -> Result<()> 
     fixture
         .progress
         .passed("the mount, bucket and data survive down and up, with no new warnings");
+    Ok(())
+}
+
+/// Checks that the quick start works again after `down --volumes`, which invalidates the host's
+/// login.
+async fn start_over_without_volumes(fixture: &Fixture, project: &Project) -> Result<()> {
+    project.remove().await?;
+    project.up().await?;
+    let client = Client::new(fixture)?;
+    eventually("the server is ready", READY_TIMEOUT, async || {
+        client.is_ready("127.0.0.1").await
+    })
+    .await?;
+    let stale = client.arustio(&["fs", "list"]).await?;
+    stale
+        .expect_unauthenticated()?
+        .expect_text("arustio logout")?;
+    let mounted = project.mount().await?.expect_success()?;
+    mounted.expect_text("mounted s3://arustio on /data")?;
+    client.round_trip("again", USER, USER).await?;
+    fixture
+        .progress
+        .passed("after down --volumes, the old token is rejected and mount.sh logs in again");
     Ok(())
 }
