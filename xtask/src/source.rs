@@ -108,7 +108,8 @@ fn read_file(root: &Path, path: &Path, sources: &mut Vec<Source>) -> Result<()> 
         .extension()
         .and_then(|suffix| suffix.to_str())
         .is_some_and(|suffix| EXTENSIONS.contains(&suffix));
-    let included = known || path.starts_with(root.join(".ci"));
+    let is_under = |dir| path.starts_with(root.join(dir));
+    let included = known || is_under(".ci") || is_under("deploy");
     if !included || !path.is_file() {
         return Ok(());
     }

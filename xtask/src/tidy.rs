@@ -47,12 +47,13 @@ impl fmt::Display for Finding {
 
 type Rule = fn(&[Source]) -> Vec<Finding>;
 
-const RULES: [Rule; 14] = [
+const RULES: [Rule; 15] = [
     files::headers,
     files::file_lengths,
     files::untracked_todos,
     files::contracts,
     files::machine_paths,
+    files::secure_examples,
     files::unsafe_forbidden,
     files::types_crate_size,
     manifests::workspace_tables,

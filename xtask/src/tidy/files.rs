@@ -176,6 +176,27 @@ fn has_path_under(text: &str, dir: &str) -> bool {
     })
 }
 
+/// Checks that no deployment file, example or code block of a document turns on `--insecure`, as a
+/// flag, setting or variable. The prose of a document may describe it.
+pub(super) fn secure_examples(sources: &[Source]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for source in sources {
+        let is_document = source.path.ends_with(".md");
+        let is_under = |dir| source.path.starts_with(dir);
+        let mut is_example = !is_document && (is_under("deploy/") || is_under("examples/"));
+        for line in source.lines() {
+            let text = line.text.trim().to_lowercase();
+            if is_document && text.starts_with("```") {
+                is_example = !is_example;
+            } else if is_example && text.contains("insecure") && text != "insecure = false" {
+                let message = "an example must not use --insecure; give its clients a token";
+                findings.push(Finding::new(source, line.number, message));
+            }
+        }
+    }
+    findings
+}
+
 /// Checks that every crate root forbids `unsafe`, or denies it if the crate is in
 /// [`MAY_BE_UNSAFE`].
 pub(super) fn unsafe_forbidden(sources: &[Source]) -> Vec<Finding> {

@@ -281,3 +281,25 @@ fn a_package_missing_from_the_optimized_config_is_reported() {
     check(rule, &files[..2], &[]);
     check(rule, &files, &[("xtask/optimized.toml", 1)]);
 }
+
+#[test]
+fn examples_must_not_turn_off_security() {
+    let guide = "`--insecure` exists.\n  ```sh\n  server --insecure\n  ```\nAvoid `--insecure`.";
+    let files = [
+        ("deploy/a.yml", "command: [\"--insecure\"]"),
+        ("deploy/Dockerfile", "ENV ARUSTIO_SERVER__INSECURE=true"),
+        ("deploy/a.toml", "insecure = false\ninsecure = true"),
+        ("examples/src/a.rs", "config.server.insecure = true;"),
+        ("docs/guide.md", guide),
+        ("deploy/README.md", "No file uses `--insecure`."),
+        ("crates/a/tests/a.rs", "config.server.insecure = true;"),
+    ];
+    let expected = [
+        ("deploy/a.yml", 1),
+        ("deploy/Dockerfile", 1),
+        ("deploy/a.toml", 2),
+        ("examples/src/a.rs", 1),
+        ("docs/guide.md", 3),
+    ];
+    check(files::secure_examples, &files, &expected);
+}
