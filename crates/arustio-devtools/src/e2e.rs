@@ -8,9 +8,13 @@
 //! namespace, with the data that clients read, and with the bucket. The logs are checked after each
 //! step, and an unexpected warning fails the step (module `logs`).
 //!
+//! The cluster is secured. Files are accessed by an ordinary user with `write` grants, and only the
+//! actions of an operator use an administrator.
+//!
 //! This test deliberately injects no faults into the store or the network. The seeded lower-level
 //! tests cover those.
 
+mod access;
 mod backup;
 mod cache;
 mod compare;
@@ -76,6 +80,7 @@ pub async fn run(options: E2eOptions) -> Result<()> {
 /// Runs all steps in order.
 async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     files::run_steps(fixture).await?;
+    access::run_steps(fixture).await?;
     external_program::run_steps(fixture).await?;
     namespace::run_steps(fixture).await?;
     cache::run_steps(fixture).await?;

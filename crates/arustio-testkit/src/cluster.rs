@@ -5,6 +5,10 @@
 //! start the nodes. A process is identified by its PID and start time ([`process`]), so unrelated
 //! processes are never signaled.
 //!
+//! Every cluster is secured. The initial metadata servers share a key file, and block nodes get only
+//! a join token. A client without an access token ([`add_user`]) uses the servers' local tokens, with
+//! which it is an administrator and, on loopback, does not use TLS.
+//!
 //! The servers keep running after the process that started them exits, unless it stops them. Tests
 //! should use [`LocalCluster::stop_on_drop`].
 
@@ -15,11 +19,11 @@ pub mod process;
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use arustio_client::admin::Admin;
+use arustio_client::admin::{Admin, JoinRoles, NewUser};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
@@ -37,6 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_PORT_ATTEMPTS: usize = 3;
 /// Number of log lines shown when a server fails.
 const LOG_TAIL_LINES: usize = 20;
+/// The file in its data directory that a block node writes when it has joined.
+const BLOCK_CERTIFICATE_FILE: &str = "block-certificate.json";
 
 /// A cluster of `arustio-server` processes on this machine.
 #[derive(Debug)]
@@ -208,8 +214,12 @@ impl LocalCluster {
         if namespace.is_some_and(|namespace| !network::namespace_exists(namespace)) {
             self.plan.enter_network()?;
         }
-        let node = self.node_mut(name)?;
+        let node = self.plan.find(name)?;
         ensure!(!node.is_running(), "{name} is already running");
+        if node.role == NodeRole::Block && !node.data.join(BLOCK_CERTIFICATE_FILE).exists() {
+            node.write_join_token(&self.block_join_token()?)?;
+        }
+        let node = self.node_mut(name)?;
         let log = File::options().create(true).append(true).open(&node.log);
         let mut command = network::command_in(node.namespace.as_deref(), &program);
         command
@@ -228,6 +238,24 @@ impl LocalCluster {
         node.process = Some(ProcessId::of(child.id())?);
         self.children.push(child);
         self.plan.save()
+    }
+
+    /// Returns a join token for block nodes. It is created from a member's current key, so the
+    /// cluster does not have to be running.
+    fn block_join_token(&self) -> Result<String> {
+        let members = self.plan.nodes.iter().filter(|node| node.member.is_some());
+        // A member that is down may have been removed before a key rotation.
+        let member = members.min_by_key(|node| !node.is_running());
+        let member = member.context("the cluster has no metadata server")?;
+        let mut command = Command::new(&self.plan.program);
+        command.args(["join-token", "--config"]).arg(&member.config);
+        let output = command.output().context("cannot create a join token")?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success(),
+            "cannot create a join token: {stderr}"
+        );
+        Ok(String::from_utf8(output.stdout)?.trim().to_owned())
     }
 
     /// Waits until a node reports that it is ready.
@@ -338,6 +366,31 @@ impl LocalCluster {
         Ok(name)
     }
 
+    /// Starts the new metadata server `name` with a join token from `admin`, waits until it is
+    /// ready, and returns the member ID that the cluster has assigned.
+    ///
+    /// # Errors
+    /// Fails if no token is issued, or if the server does not become ready.
+    pub async fn join_with_token(&mut self, name: &str, admin: &Admin) -> Result<u64> {
+        let issued = admin.create_join_token(JoinRoles::Metadata, START_TIMEOUT);
+        let token = issued.await?.token;
+        self.reload()?;
+        self.plan.join_with_token(name, &token)?;
+        self.plan.save()?;
+        self.start(name).await?;
+        let members = admin.group().await?.members;
+        let node = self.node_mut(name)?;
+        let address = node.grpc.to_string();
+        let member = members.iter().find(|member| member.address == address);
+        let id = member
+            .with_context(|| format!("{name} is not a member"))?
+            .id
+            .get();
+        node.member = Some(id);
+        self.plan.save()?;
+        Ok(id)
+    }
+
     /// Adds a block node, starts it, and returns its name. The node registers itself.
     ///
     /// # Errors
@@ -391,7 +444,7 @@ impl LocalCluster {
         }
         let nodes = admin.nodes().await?;
         let running = self.plan.nodes.iter();
-        for node in running.filter(|node| node.member.is_none() && node.is_running()) {
+        for node in running.filter(|node| node.role == NodeRole::Block && node.is_running()) {
             let address = node.grpc.to_string();
             let mut registered = nodes.nodes.iter();
             let registered = registered
@@ -459,6 +512,15 @@ impl Drop for LocalCluster {
         }
         self.plan.leave_network();
     }
+}
+
+/// Creates `user` and returns its access token.
+///
+/// # Errors
+/// Fails if the cluster rejects the user or is unavailable.
+pub async fn add_user(admin: &Admin, user: NewUser) -> Result<String> {
+    let token = admin.add_user(&user).await?;
+    Ok(token.context("no token was issued")?.reveal().to_owned())
 }
 
 fn is_port_conflict(error: &anyhow::Error) -> bool {

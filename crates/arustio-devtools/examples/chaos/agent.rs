@@ -2,7 +2,8 @@
 //!
 //! It reads requests from stdin, runs them concurrently and writes the replies to stdout. The mapping of
 //! errors to replies encodes the guarantees of `docs/semantics.md`: an error is [`Reply::Failed`] only
-//! where the operation is guaranteed to have no effect, and the checker then holds it to that.
+//! where the operation is guaranteed to have no effect, and the checker then holds it to that. No fault
+//! changes a user or a grant, so an error that reports missing access is never retried.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -12,8 +13,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use arustio_client::{
-    Builder, Client, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _, FsError, FsPath,
-    ListOptions, ObjectsMove, OpenOptions, RenameOptions,
+    Builder, Client, ClientConfig, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _,
+    FsError, FsPath, ListOptions, ObjectsMove, OpenOptions, RenameOptions,
 };
 use arustio_testkit::processes::{ArustioCommand, Process};
 use futures::TryStreamExt as _;
@@ -37,6 +38,10 @@ pub(crate) enum Interface {
 pub(crate) struct AgentConfig {
     pub(crate) interface: Interface,
     pub(crate) servers: Vec<String>,
+    /// The access token of the client's user.
+    pub(crate) token: String,
+    /// Whether that user has a `write` grant. Otherwise it has a `read` grant.
+    pub(crate) may_write: bool,
     /// The directory that serves as the simulated client host's local disk.
     pub(crate) home: PathBuf,
 }
@@ -73,11 +78,12 @@ impl Backend {
         fs::write(&boot_id, format!("{:032x}\n", rand::random::<u128>()))?;
         rustix::mount::mount_bind(&boot_id, "/proc/sys/kernel/random/boot_id")?;
         let cli = ArustioCommand::new(bin_dir, &config.servers.join(","), &config.home);
+        let cli = cli.with_token(&config.token);
         match config.interface {
             Interface::Library => {
                 tracing_subscriber::fmt().with_writer(io::stderr).init();
                 let connect = async || {
-                    let builder = Builder::new();
+                    let builder = Builder::new().config(ClientConfig::new().token(&*config.token));
                     Ok(builder.addresses(&config.servers).connect().await?)
                 };
                 Ok(Self::Library(eventually(connect).await?))
@@ -126,9 +132,12 @@ fn verified(bytes: &[u8]) -> Reply {
 fn classify(operation: &Operation, kind: ErrorKind, message: String) -> Reply {
     match (operation, kind) {
         (_, ErrorKind::Internal | ErrorKind::Corrupt) => Reply::Violation(message),
+        (_, ErrorKind::Unauthenticated | ErrorKind::PermissionDenied) => Reply::Denied(message),
         (_, ErrorKind::NotFound) => Reply::NotFound,
         (_, ErrorKind::AlreadyExists) => Reply::Exists,
-        (Operation::Read { .. } | Operation::List { .. }, _) => Reply::Failed(message),
+        (Operation::Read { .. } | Operation::ReadCached { .. } | Operation::List { .. }, _) => {
+            Reply::Failed(message)
+        }
         // Only `Unknown` leaves the outcome of a write open (W2).
         (Operation::Write { .. }, kind) if kind != ErrorKind::Unknown => Reply::Failed(message),
         _ => Reply::Unknown(message),
@@ -143,6 +152,7 @@ fn classify_errno(operation: &Operation, error: &io::Error) -> Reply {
         (_, io::ErrorKind::NotConnected | io::ErrorKind::ConnectionAborted) => {
             Reply::Violation(format!("the FUSE daemon has exited: {message}"))
         }
+        (_, io::ErrorKind::PermissionDenied) => Reply::Denied(message),
         (_, io::ErrorKind::NotFound) => Reply::NotFound,
         // `O_EXCL` also fails while another client is writing the name, and that write may still abort.
         (Operation::Write { .. }, io::ErrorKind::AlreadyExists) => Reply::Failed(message),
@@ -178,19 +188,33 @@ pub(crate) async fn call_library(fs: &Client, operation: &Operation) -> Result<R
             for file in TREE_FILES {
                 let options = CreateOptions::new().parents(true);
                 if let Err(error) = write(&format!("{staging}/{file}"), *token, options).await {
-                    return Ok(Reply::Failed(error.to_string()));
+                    // The tree was not renamed to `path`, whatever the outcome of this write.
+                    return Ok(match classify(operation, error.kind(), error.to_string()) {
+                        denied @ Reply::Denied(_) => denied,
+                        _ => Reply::Failed(error.to_string()),
+                    });
                 }
             }
             let options = RenameOptions::new().objects(ObjectsMove::ByServer);
             fs.rename_with(&fs_path(&staging)?, &fs_path(path)?, options)
                 .await?;
         }
-        Operation::Read { path } => {
+        Operation::Read { path } | Operation::ReadCached { path } => {
             let reader = fs
                 .open_with(&fs_path(path)?, OpenOptions::default())
                 .await?;
             let buffers: Vec<_> = reader.stream(0..u64::MAX).try_collect().await?;
-            return Ok(verified(&buffers.concat()));
+            let (reply, stats) = (verified(&buffers.concat()), reader.stats());
+            let must_hit = matches!(
+                (operation, &reply),
+                (Operation::ReadCached { .. }, Reply::Content(_))
+            );
+            if must_hit && stats.cache_bytes == 0 {
+                return Ok(Reply::Failed(format!(
+                    "{path} was not read from the cache: {stats:?}"
+                )));
+            }
+            return Ok(reply);
         }
         Operation::List { path } => {
             let entries = fs.list(&fs_path(path)?, ListOptions::default());
@@ -245,7 +269,9 @@ async fn call_cli(cli: &ArustioCommand, operation: &Operation) -> Result<Reply> 
             command.arg("mv").args(force(overwrite));
             command.args([full(from), full(to)])
         }
-        Operation::CreateTree { .. } => bail!("only library clients create trees"),
+        Operation::CreateTree { .. } | Operation::ReadCached { .. } => {
+            bail!("the CLI cannot run {operation:?}")
+        }
     };
     command.stdin(Stdio::piped());
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -310,7 +336,7 @@ fn call_mount(dir: &Path, operation: &Operation) -> io::Result<Reply> {
             };
             rustix::fs::renameat_with(CWD, dir.join(from), CWD, dir.join(to), flags)?;
         }
-        Operation::List { .. } | Operation::CreateTree { .. } => {
+        Operation::List { .. } | Operation::CreateTree { .. } | Operation::ReadCached { .. } => {
             return Ok(Reply::Violation(format!(
                 "a mount cannot run {operation:?}"
             )));

@@ -52,7 +52,10 @@ pub(crate) async fn run(bin_dir: &Path, dir: &Path, seed: u64, rounds: &[Round])
     println!("times are in seconds since {now} UTC");
     let pending = Arc::new(PendingSpans::default());
     let mut monitor = JoinSet::new();
-    monitor.spawn(watch_pending(testbed.fs.clone(), Arc::clone(&pending)));
+    monitor.spawn(watch_pending(
+        testbed.admin_fs.clone(),
+        Arc::clone(&pending),
+    ));
     let mut load = JoinSet::new();
     let (clients, fs) = (testbed.clients.clone(), testbed.fs.clone());
     load.spawn(workload::run(Arc::clone(&recorder), clients, fs, seed));
@@ -61,7 +64,11 @@ pub(crate) async fn run(bin_dir: &Path, dir: &Path, seed: u64, rounds: &[Round])
     let injected = inject_all(&mut testbed, &recorder, rounds, &mut outcomes).await;
     load.shutdown().await;
     // The final checks add operations, which must not count toward the coverage.
-    let clients: Vec<_> = testbed.clients.iter().map(|c| &*c.host.name).collect();
+    let clients: Vec<_> = testbed
+        .clients
+        .iter()
+        .map(|c| (&*c.host.name, c.config.may_write))
+        .collect();
     let coverage = workload::check_coverage(&recorder.histories.lock(), &clients);
     let healed = outcomes
         .last()
@@ -129,12 +136,14 @@ async fn inject(testbed: &mut Testbed, recorder: &Recorder, round: &Round) -> Re
     let recovered = liveness::wait_for_service(testbed, recorder, healed + RECOVERY_LIMIT).await;
     testbed.check_processes().and(recovered)?;
     let recovery = healed.elapsed();
+    liveness::wait_for_cache(testbed, recorder, healed + RECOVERY_LIMIT).await?;
     println!(
-        "{:>7.1} {} ({targets}) for {:.1} s, recovered in {:.1} s",
+        "{:>7.1} {} ({targets}) for {:.1} s, recovered in {:.1} s, cache in {:.1} s",
         (injected - recorder.start).as_secs_f64(),
         round.fault,
         (healed - injected).as_secs_f64(),
-        recovery.as_secs_f64()
+        recovery.as_secs_f64(),
+        healed.elapsed().as_secs_f64()
     );
     Ok(Outcome {
         round: *round,

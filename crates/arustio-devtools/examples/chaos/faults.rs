@@ -1,7 +1,8 @@
 //! Injects faults and heals them.
 //!
 //! A fault that has no effect is an error: a packet filter must match a packet, a full disk must reject
-//! a write, and a block node must detect the corruption of its files.
+//! a write, a block node must detect the corruption of its files, and a key rotation must reach every
+//! member.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use arustio_client::admin::{GroupChange, GroupRole};
-use arustio_testkit::cluster::{ProcessId, network};
+use arustio_testkit::cluster::{NodeRole, ProcessId, network};
 use arustio_types::NodeId;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
@@ -67,8 +68,37 @@ impl<'a> Injection<'a> {
             killed_clients: Vec::new(),
             servers_to_restart: Vec::new(),
         };
-        injection.inject(round.fault).await?;
+        if round.fault.affects_sts() {
+            injection
+                .inject_without_cached_credential(round.fault)
+                .await?;
+        } else {
+            injection.inject(round.fault).await?;
+        }
         Ok(injection)
+    }
+
+    /// Injects a fault of the store, and moves the leadership to a member that has just restarted. A
+    /// server caches the writers' credential for minutes, so no other leader would call STS during
+    /// the fault. Each new CLI process needs that credential.
+    async fn inject_without_cached_credential(&mut self, fault: Fault) -> Result<()> {
+        let leader = self.testbed.leader().await?;
+        let mut followers = self.testbed.members.clone();
+        followers.retain(|name| *name != leader);
+        let name = self.choose(&followers)?;
+        self.testbed.cluster.signal(&name, Signal::TERM).await?;
+        self.testbed.cluster.start(&name).await?;
+        eventually(|| self.testbed.cluster.check_health(&self.testbed.admin)).await?;
+        self.inject(fault).await?;
+        let testbed = &*self.testbed;
+        let id = testbed.cluster.plan().find(&name)?.member.map(NodeId::new);
+        eventually(async || {
+            if testbed.admin.group().await?.leader != id {
+                testbed.admin.transfer(id).await?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     pub(crate) fn targets(&self) -> String {
@@ -85,6 +115,7 @@ impl<'a> Injection<'a> {
         let client_hosts: Vec<_> = clients.iter().map(|client| client.host.clone()).collect();
         let (mounts, others): (Vec<_>, Vec<_>) = clients
             .into_iter()
+            .filter(|client| client.config.may_write)
             .partition(|client| client.config.interface == Interface::Mount);
         let leader_host = self.testbed.hosts(&leader)?;
         let server_hosts = self.testbed.hosts(&self.testbed.servers())?;
@@ -165,6 +196,7 @@ impl<'a> Injection<'a> {
             }
             Fault::CorruptCache => self.corrupt_cache().await,
             Fault::ReplaceMember => self.replace_member().await,
+            Fault::RotateKey => self.rotate_key().await,
         }
     }
 
@@ -354,23 +386,39 @@ impl<'a> Injection<'a> {
         }
     }
 
-    /// Replaces the newest member of the metadata group with a new server. The other two members
-    /// are never replaced, so the server addresses in the clients' configuration stay valid.
+    /// Rotates the cluster key. The servers' key file and the join tokens in their settings are
+    /// then outdated, which must not affect a later restart.
+    async fn rotate_key(&mut self) -> Result<()> {
+        self.targets.clone_from(&self.testbed.members);
+        let rotated = eventually(async || Ok(self.testbed.admin.rotate_key().await?)).await?;
+        ensure!(
+            rotated.members == self.targets.len() as u64 && rotated.credentials == 1,
+            "the rotation missed a member or the mount's credential: {rotated:?}"
+        );
+        Ok(())
+    }
+
+    /// Replaces the newest member of the metadata group with a new server, which joins with a
+    /// token. The other two members are never replaced, so the server addresses in the clients'
+    /// configuration stay valid.
     async fn replace_member(&mut self) -> Result<()> {
         let testbed = &mut *self.testbed;
         let old_name = testbed.members.pop().context("no members")?;
         let old = testbed.cluster.plan().find(&old_name)?.clone();
         let old_id = NodeId::new(old.member.context("not a member")?);
-        let id = NodeId::new(old_id.get() + 1);
-        mount_disk(
-            &testbed
+        let plan = testbed.cluster.plan();
+        let servers = plan
+            .nodes
+            .iter()
+            .filter(|node| node.role == NodeRole::Metadata);
+        let name = format!("meta-{}", servers.count() + 1);
+        mount_disk(&plan.dir.join(&name))?;
+        let id = NodeId::new(
+            testbed
                 .cluster
-                .plan()
-                .dir
-                .join(format!("meta-{}", id.get())),
-        )?;
-        let name = testbed.cluster.join(id.get())?;
-        let address = testbed.cluster.plan().find(&name)?.grpc.to_string();
+                .join_with_token(&name, &testbed.admin)
+                .await?,
+        );
         self.targets.extend([old_name, name.clone()]);
         testbed.members.push(name);
         let admin = &testbed.admin;
@@ -379,10 +427,6 @@ impl<'a> Injection<'a> {
             let role = |id| members.iter().find(|m| m.id == id).map(|m| m.role);
             let change = match (role(old_id), role(id)) {
                 (None, _) => return Ok(()),
-                (_, None) => GroupChange::Add {
-                    id,
-                    address: address.clone(),
-                },
                 (Some(GroupRole::Leader), _) => {
                     admin.transfer(None).await?;
                     bail!("the old member was still the leader")

@@ -69,7 +69,9 @@ impl Record {
             Some(Reply::NotFound) => CallOutcome::NotFound,
             Some(Reply::Exists) => CallOutcome::Exists,
             Some(Reply::Failed(_)) => CallOutcome::NoEffect,
-            Some(Reply::Unknown(_) | Reply::Violation(_)) | None => CallOutcome::Unknown,
+            Some(Reply::Unknown(_) | Reply::Denied(_) | Reply::Violation(_)) | None => {
+                CallOutcome::Unknown
+            }
         };
         let nanos = |time: Duration| time.as_nanos().try_into().unwrap_or(u64::MAX);
         Event {
@@ -120,7 +122,7 @@ impl History {
     /// passes and prints a note.
     pub(crate) fn check(&self) -> Result<()> {
         for record in &self.records {
-            if let Some(Reply::Violation(message)) = record.reply() {
+            if let Some(Reply::Denied(message) | Reply::Violation(message)) = record.reply() {
                 bail!("{}: {record}: {message}", self.directory);
             }
         }

@@ -24,8 +24,11 @@ use crate::workload::Recorder;
 
 /// How many files or directories are checked concurrently.
 const CONCURRENCY: usize = 8;
+/// How many files are read from the cache after each fault. They are usually on both block nodes.
+const CACHE_PROBE_FILES: usize = 4;
 
 /// Waits until every client has written a new file and read an old one, and all servers are healthy.
+/// The write of a client with a `read` grant must be denied.
 pub(crate) async fn wait_for_service(
     testbed: &Testbed,
     recorder: &Recorder,
@@ -41,12 +44,43 @@ pub(crate) async fn wait_for_service(
         .context("the servers did not recover")
 }
 
-async fn probe(client: &Client, recorder: &Recorder, deadline: Instant) -> Result<()> {
-    // A violation must not be retried, so it ends the loop like a success.
-    let call = async |operation| match client.call(operation).await {
+/// Waits until every library client reads from the block nodes. A client whose block token is
+/// rejected reads from the store instead, which no other check would notice.
+pub(crate) async fn wait_for_cache(
+    testbed: &Testbed,
+    recorder: &Recorder,
+    deadline: Instant,
+) -> Result<()> {
+    let mut clients = testbed.clients.clone();
+    clients.retain(|client| client.config.interface == Interface::Library);
+    // A reader's misses are not cached, so the writers go first.
+    clients.sort_by_key(|client| !client.config.may_write);
+    let reads = (0..CACHE_PROBE_FILES).map(async |_| {
+        let token = recorder.token() % STATIC_FILES;
+        let path = static_file(token);
+        for client in &clients {
+            let read = || attempt(client, Operation::ReadCached { path: path.clone() });
+            let reply = retry_until(deadline, read).await;
+            let reply =
+                reply.with_context(|| format!("{} cannot use the cache", client.host.name))?;
+            ensure!(reply == Reply::Content(token), "{path} read as {reply:?}");
+        }
+        Ok(())
+    });
+    try_join_all(reads).await.map(drop)
+}
+
+/// Runs `operation`, and fails if it should be retried. A violation or a denial must not be retried,
+/// so it is returned like a success.
+async fn attempt(client: &Client, operation: Operation) -> Result<Reply> {
+    match client.call(operation).await {
         Reply::Failed(message) | Reply::Unknown(message) => bail!(message),
         reply => Ok(reply),
-    };
+    }
+}
+
+async fn probe(client: &Client, recorder: &Recorder, deadline: Instant) -> Result<()> {
+    let call = |operation| attempt(client, operation);
     let write = || {
         let token = recorder.token();
         call(Operation::Write {
@@ -56,7 +90,12 @@ async fn probe(client: &Client, recorder: &Recorder, deadline: Instant) -> Resul
         })
     };
     let reply = retry_until(deadline, write).await?;
-    ensure!(reply == Reply::Done, "a write returned {reply:?}");
+    let is_expected = if client.config.may_write {
+        reply == Reply::Done
+    } else {
+        matches!(reply, Reply::Denied(_))
+    };
+    ensure!(is_expected, "a write returned {reply:?}");
     let token = recorder.token() % STATIC_FILES;
     let path = static_file(token);
     let reply = retry_until(deadline, || call(Operation::Read { path: path.clone() })).await?;
@@ -72,7 +111,7 @@ pub(crate) async fn wait_until_idle(
     deadline: Instant,
 ) -> Result<()> {
     retry_until(deadline, async || {
-        let pending = testbed.fs.pending().await?;
+        let pending = testbed.admin_fs.pending().await?;
         ensure!(pending.is_empty(), "still pending: {pending:#?}");
         if let Some((history, record)) = recorder.in_flight().first() {
             bail!(
@@ -160,6 +199,7 @@ pub(crate) async fn use_every_name(
     let histories = stream::iter(histories.iter().enumerate()).map(Ok);
     let checked = histories.try_for_each_concurrent(CONCURRENCY, async |(index, history)| {
         let mut clients = testbed.clients.clone();
+        clients.retain(|client| client.config.may_write);
         if history.subject == Subject::Trees {
             clients.retain(|client| client.config.interface == Interface::Library);
         }

@@ -98,6 +98,8 @@ async fn run_in_sandbox(args: &Args, seed: u64) -> Result<()> {
     println!("chaos: seed {seed}, {} minutes", args.minutes);
     let mut command = Command::new("unshare");
     command.args(["--pid", "--mount-proc", "--net", "--kill-child"]);
+    // Concurrent runs use the same addresses, after which the files of local tokens are named.
+    command.env("XDG_RUNTIME_DIR", scratch.path(""));
     command.arg(std::env::current_exe()?);
     command.args(std::env::args_os().skip(1));
     command.arg("--controller").arg(scratch.path(""));

@@ -24,6 +24,10 @@ pub(crate) enum Operation {
     Read {
         path: String,
     },
+    /// Reads a file, and fails unless a block node served some of it. Only for library clients.
+    ReadCached {
+        path: String,
+    },
     List {
         path: String,
     },
@@ -52,6 +56,9 @@ pub(crate) enum Reply {
     Failed(String),
     /// The operation failed, but may have taken effect or may still do so.
     Unknown(String),
+    /// The cluster or the store rejected the client's credentials. This is acceptable only for a
+    /// change by a client with a `read` grant, which the workload never records.
+    Denied(String),
     /// A result that is never acceptable, such as wrong bytes or a panic.
     Violation(String),
 }
@@ -61,7 +68,7 @@ impl Reply {
     pub(crate) fn is_definite(&self) -> bool {
         !matches!(
             self,
-            Self::Failed(_) | Self::Unknown(_) | Self::Violation(_)
+            Self::Failed(_) | Self::Unknown(_) | Self::Denied(_) | Self::Violation(_)
         )
     }
 }

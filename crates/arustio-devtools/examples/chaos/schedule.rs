@@ -12,7 +12,7 @@ use rand::{Rng as _, SeedableRng as _};
 
 /// The nominal length of a round that injects one short fault. It is short enough to inject every
 /// kind of fault once within two minutes.
-const ROUND_TIME: Duration = Duration::from_secs(5);
+const ROUND_TIME: Duration = Duration::from_millis(4_800);
 const SHORT_FAULT_MILLIS: std::ops::Range<u64> = 1_500..3_500;
 /// The duration of a long fault, in milliseconds. It exceeds the 60 s lease of a client session.
 const LONG_FAULT_MILLIS: std::ops::Range<u64> = 65_000..85_000;
@@ -43,9 +43,18 @@ pub(crate) enum Fault {
     FullMountDisk,
     CorruptCache,
     ReplaceMember,
+    RotateKey,
 }
 
 impl Fault {
+    /// Returns whether the fault can keep the metadata leader from using the store's STS.
+    pub(crate) fn affects_sts(self) -> bool {
+        matches!(
+            self,
+            Self::KillStore | Self::PauseStore | Self::ResetStore | Self::FullStoreDisk
+        )
+    }
+
     /// Returns whether the fault can leave work pending until a lease or a store request has expired.
     fn settles_slowly(self) -> bool {
         matches!(

@@ -1,20 +1,24 @@
-//! The system under test: three metadata servers, two block nodes, MinIO and five clients.
+//! The system under test: three metadata servers, two block nodes, MinIO and six clients.
 //!
 //! Every host has its own network namespace, and a `tmpfs` as its disk so that the disk can be filled.
 //! All timeouts and leases have their default values. The controller is on the same bridge, and no
 //! partition applies to it.
+//!
+//! The cluster is secured. Each client is a user with one grant, and so is the controller when it reads
+//! and writes files. Only the actions of an operator use an administrator.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use arustio_client::admin::Admin;
+use arustio_client::admin::{Admin, NewUser};
 use arustio_client::{
     Builder, ClientConfig, FileSystem as _, FsPath, MkdirOptions, MountControl as _, MountRequest,
 };
-use arustio_testkit::cluster::{ClusterShape, LocalCluster, Node, NodeRole};
+use arustio_testkit::cluster::{ClusterShape, LocalCluster, Node, NodeRole, add_user};
 use arustio_testkit::processes::{self, ACCESS_KEY, ArustioCommand, ProcessHost, SECRET_KEY};
+use arustio_types::access::Access;
 use futures::future::try_join_all;
 use tokio::process::{Child, Command};
 
@@ -31,12 +35,14 @@ pub(crate) const DISK_ONLY_NODE: &str = "block-1";
 pub(crate) const STATIC_FILES: u64 = 32;
 /// The size of a disk that is not full. A `tmpfs` uses memory only for its contents.
 pub(crate) const DISK_SIZE: &str = "size=8g";
-const CLIENTS: [(&str, Interface); 5] = [
-    ("library-1", Interface::Library),
-    ("library-2", Interface::Library),
-    ("cli", Interface::Cli),
-    ("mount-1", Interface::Mount),
-    ("mount-2", Interface::Mount),
+/// The name of each client's host and user, its interface, and its grant.
+const CLIENTS: [(&str, Interface, Access); 6] = [
+    ("library-1", Interface::Library, Access::Write),
+    ("library-2", Interface::Library, Access::Write),
+    ("cli", Interface::Cli, Access::Write),
+    ("mount-1", Interface::Mount, Access::Write),
+    ("mount-2", Interface::Mount, Access::Write),
+    ("reader", Interface::Library, Access::Read),
 ];
 
 pub(crate) struct Testbed {
@@ -47,7 +53,10 @@ pub(crate) struct Testbed {
     pub(crate) clients: Vec<Arc<Client>>,
     /// The test controller's own client of the cluster, which no injected partition affects.
     pub(crate) fs: arustio_client::Client,
+    /// An administrator's client, which sees all pending operations.
+    pub(crate) admin_fs: arustio_client::Client,
     pub(crate) admin: Admin,
+    /// An administrator's CLI.
     pub(crate) cli: ArustioCommand,
 }
 
@@ -80,11 +89,25 @@ impl Testbed {
         let store = Store::start(add_host(&mut cluster, "store")?, dir).await?;
         let mut cluster = cluster.start_planned().await?;
         let servers = cluster.plan().metadata();
+        let config = ClientConfig::new().addresses(servers.clone());
+        // Only the first user is created with a server's local token.
+        let operator = NewUser::new("operator").admin(true);
+        let admin_token = add_user(&Admin::new(&config)?, operator).await?;
+        let admin = Admin::new(&config.clone().token(&*admin_token))?;
+        let connect = |token: &str| {
+            Builder::isolated()
+                .config(config.clone().token(token))
+                .connect()
+        };
+        let admin_fs = connect(&admin_token).await?;
+        mount_bucket(&admin_fs, &store).await?;
         let mut clients = Vec::new();
-        for (name, interface) in CLIENTS {
+        for (name, interface, access) in CLIENTS {
             let config = AgentConfig {
                 interface,
                 servers: servers.clone(),
+                token: add_user_with_grant(&admin, name, access).await?,
+                may_write: access == Access::Write,
                 home: dir.join(name),
             };
             mount_disk(&config.home)?;
@@ -92,13 +115,14 @@ impl Testbed {
             let host = add_host(&mut cluster, name)?;
             clients.push(Arc::new(Client::new(host, config, bin_dir, log)));
         }
-        let config = ClientConfig::new().addresses(servers.clone());
+        let token = add_user_with_grant(&admin, "controller", Access::Write).await?;
         let members = cluster.plan().nodes.iter().filter(|n| n.member.is_some());
         let testbed = Self {
             members: members.map(|node| node.name.clone()).collect(),
-            admin: Admin::new(&config)?,
-            fs: Builder::isolated().config(config).connect().await?,
-            cli: ArustioCommand::new(bin_dir, &servers.join(","), dir),
+            fs: connect(&token).await?,
+            cli: ArustioCommand::new(bin_dir, &servers.join(","), dir).with_token(&admin_token),
+            admin_fs,
+            admin,
             cluster,
             store,
             clients,
@@ -109,13 +133,6 @@ impl Testbed {
     }
 
     async fn populate(&self) -> Result<()> {
-        let request = MountRequest::new(FsPath::new(ROOT)?, format!("s3://{BUCKET}"))
-            .option("endpoint", &self.store.endpoint)
-            .option("access_key_id", ACCESS_KEY)
-            .option("secret_access_key", SECRET_KEY);
-        eventually(async || Ok(self.fs.mount(request.clone()).await?))
-            .await
-            .context("cannot mount the bucket")?;
         eventually(|| self.cluster.check_health(&self.admin)).await?;
         for directory in ["static", "staging", "probes"] {
             create_directory(&self.fs, directory).await?;
@@ -134,7 +151,8 @@ impl Testbed {
     /// Returns the node name of the current leader.
     pub(crate) async fn leader(&self) -> Result<String> {
         let query = async || self.admin.group().await?.leader.context("no leader");
-        Ok(format!("meta-{}", eventually(query).await?.get()))
+        let leader = eventually(query).await?.get();
+        Ok(self.cluster.plan().find_member(leader)?.name.clone())
     }
 
     pub(crate) fn block_nodes(&self) -> Vec<String> {
@@ -192,6 +210,24 @@ impl Store {
             command,
         })
     }
+}
+
+async fn mount_bucket(fs: &arustio_client::Client, store: &Store) -> Result<()> {
+    let request = MountRequest::new(FsPath::new(ROOT)?, format!("s3://{BUCKET}"))
+        .option("endpoint", &store.endpoint)
+        .option("access_key_id", ACCESS_KEY)
+        .option("secret_access_key", SECRET_KEY);
+    let mounted = eventually(async || Ok(fs.mount(request.clone()).await?)).await;
+    mounted.map(drop).context("cannot mount the bucket")
+}
+
+/// Creates a user with `access` to the bucket's mount, and returns its token.
+async fn add_user_with_grant(admin: &Admin, name: &str, access: Access) -> Result<String> {
+    let token = add_user(admin, NewUser::new(name)).await?;
+    admin
+        .grant(&name.parse()?, &FsPath::new(ROOT)?, access)
+        .await?;
+    Ok(token)
 }
 
 pub(crate) fn static_file(token: u64) -> String {

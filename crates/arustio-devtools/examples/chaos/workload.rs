@@ -18,7 +18,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::agent::Interface;
+use crate::agent::{AgentConfig, Interface};
 use crate::client::Client;
 use crate::history::{History, NAMES, Record, Subject};
 use crate::operation::Reply;
@@ -179,8 +179,7 @@ async fn issue(
                 Interface::Mount => subject == Subject::Files && own.all(|(at, _)| *at != history),
             };
             if takes_part && has_capacity && client.is_running() && recorder.has_capacity(history) {
-                let call =
-                    random_call(&mut rng, subject, client.config.interface, recorder.token());
+                let call = random_call(&mut rng, subject, &client.config, recorder.token());
                 let delay = Duration::from_millis(rng.random_range(0..MAX_JITTER_MILLIS));
                 burst.push(tokio::spawn(recorder.call(history, client, call, delay)));
             }
@@ -192,27 +191,29 @@ async fn issue(
 fn random_call(
     rng: &mut SmallRng,
     subject: Subject,
-    interface: Interface,
+    client: &AgentConfig,
     token: u64,
 ) -> Call<u64> {
     let name = rng.random_range(0..NAMES.len());
     let other = (name + rng.random_range(1..NAMES.len())) % NAMES.len();
-    match (rng.random_range(0..20), subject) {
+    let first_choice = if client.may_write { 0 } else { 11 };
+    match (rng.random_range(first_choice..20), subject) {
         (0..4, Subject::Files) => Call::Write(name, token),
         (0..6, _) => Call::Create(name, token),
         (6..8, _) => Call::Delete(name),
         (8..10, Subject::Files) => Call::Replace(name, other),
         (8..11, _) => Call::Rename(name, other),
         // `readdir` takes several requests, so it is not atomic (N5).
-        (11..13, _) if interface != Interface::Mount => Call::List,
+        (11..13, _) if client.interface != Interface::Mount => Call::List,
         _ => Call::Stat(name),
     }
 }
 
-/// Fails if so few operations succeeded that the other checks would pass vacuously.
-pub(crate) fn check_coverage(histories: &[History], clients: &[&str]) -> Result<()> {
+/// Fails if so few operations succeeded that the other checks would pass vacuously. `clients` has
+/// the name of each client, and whether it may write.
+pub(crate) fn check_coverage(histories: &[History], clients: &[(&str, bool)]) -> Result<()> {
     let records = || histories.iter().flat_map(|history| &history.records);
-    for client in clients {
+    for (client, may_write) in clients {
         let replies = || {
             let own = records().filter(|record| record.client == *client);
             own.filter_map(Record::reply)
@@ -220,7 +221,8 @@ pub(crate) fn check_coverage(histories: &[History], clients: &[&str]) -> Result<
         let changes = replies().filter(|reply| **reply == Reply::Done).count();
         let reads = replies().filter(|r| matches!(r, Reply::Content(_))).count();
         ensure!(
-            changes.min(reads) >= MIN_SUCCESSES_PER_CLIENT,
+            reads >= MIN_SUCCESSES_PER_CLIENT
+                && (changes >= MIN_SUCCESSES_PER_CLIENT || !may_write),
             "{client} completed only {changes} changes and {reads} reads"
         );
     }
@@ -260,9 +262,13 @@ mod tests {
     fn a_run_with_an_idle_client_or_mostly_errors_fails() {
         let (changes, reads) = ((Reply::Done, 10), (Reply::Content(1), 10));
         let good = history(&[changes.clone(), reads.clone()]);
-        check_coverage(&good, &["busy"]).unwrap();
-        assert!(check_coverage(&good, &["busy", "idle"]).is_err());
+        let writer = ("busy", true);
+        check_coverage(&good, &[writer]).unwrap();
+        assert!(check_coverage(&good, &[writer, ("idle", false)]).is_err());
+        let only_reads = history(std::slice::from_ref(&reads));
+        check_coverage(&only_reads, &[("busy", false)]).unwrap();
+        assert!(check_coverage(&only_reads, &[writer]).is_err());
         let errors = (Reply::Failed(String::new()), 20);
-        assert!(check_coverage(&history(&[changes, reads, errors]), &["busy"]).is_err());
+        assert!(check_coverage(&history(&[changes, reads, errors]), &[writer]).is_err());
     }
 }

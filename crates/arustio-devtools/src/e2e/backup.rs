@@ -28,9 +28,11 @@ pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
 async fn back_up(fixture: &mut Fixture) -> Result<StepCounters> {
     let file = fixture.path("metadata.backup");
     let backup = fixture
-        .arustio(&["admin", "metadata", "backup", path_str(&file)])
+        .arustio_as_admin(&["admin", "metadata", "backup", path_str(&file)])
         .await?;
-    let verified = fixture.arustio(&["admin", "metadata", "verify"]).await?;
+    let verified = fixture
+        .arustio_as_admin(&["admin", "metadata", "verify"])
+        .await?;
     Ok(StepCounters {
         operations: backup.number("records")?,
         bytes: backup.number("bytes")?,
@@ -49,18 +51,19 @@ async fn restore(fixture: &mut Fixture) -> Result<StepCounters> {
         namespaces: fixture.options.namespaces,
     };
     let planned = LocalCluster::planned(&dir, &program, shape)?.stop_on_drop();
+    // With the same key, the restored cluster has the same CA, and the users' tokens stay valid.
+    std::fs::copy(fixture.cluster.plan().key_path(), planned.plan().key_path())?;
     let data = planned.plan().find("meta-1")?.data.clone();
     restore_data_dir(&program, &data, &fixture.path("metadata.backup")).await?;
     let mut cluster = planned.start_planned().await?;
-    let servers = cluster.plan().metadata();
-    let cli = fixture.cli_for(&servers.join(","));
+    let cli = fixture.cli_for(&cluster, &fixture.admin_token);
     // Backups contain no secrets, so set the mount's credentials again.
     let options = fixture.store_options();
     let mut args = vec!["fs", "update-mount"];
     args.extend(options.iter().map(String::as_str));
     args.push(MOUNT);
     let mut counters = fixture.arustio_with(&cli, &args).await?.counters();
-    let fs = connect(servers).await?;
+    let fs = connect(&cluster, &fixture.writer_token).await?;
     compare::verify_listing(&fs, &fixture.model).await?;
     let sample = fixture.model.sample(SAMPLE_INTERVAL, 0);
     counters += compare::verify_reads(&fs, &sample).await?.0;

@@ -77,7 +77,9 @@ async fn replace_block_node(fixture: &mut Fixture) -> Result<StepCounters> {
     let new = fixture.cluster.add_block().await?;
     let id = find_block_node(fixture, old).await?.id().to_string();
     wait_for_state(fixture, &new, "serves").await?;
-    fixture.arustio(&["admin", "node", "drain", &id]).await?;
+    fixture
+        .arustio_as_admin(&["admin", "node", "drain", &id])
+        .await?;
     wait_for_state(fixture, old, "draining").await?;
     load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
     let (dir, subtree) = nth_largest_dir(fixture, 1)?;
@@ -86,7 +88,9 @@ async fn replace_block_node(fixture: &mut Fixture) -> Result<StepCounters> {
     let mut counters = fixture.arustio(&args).await?.counters();
     fixture.cluster.signal(old, Signal::TERM).await?;
     load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
-    fixture.arustio(&["admin", "node", "remove", &id]).await?;
+    fixture
+        .arustio_as_admin(&["admin", "node", "remove", &id])
+        .await?;
     wait_for_state(fixture, old, "removed").await?;
     load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
     counters += read_warm(fixture, &subtree).await?;

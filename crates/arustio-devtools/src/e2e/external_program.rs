@@ -25,6 +25,8 @@ async fn run(fixture: &mut Fixture) -> Result<StepCounters> {
     std::fs::create_dir_all(&dir)?;
     let servers = fixture.cluster.plan().metadata().join(",");
     let mut command = Command::new(program);
+    // The program creates a mount, which only an administrator can do.
+    command.env("ARUSTIO_TOKEN", &fixture.admin_token);
     let output = command.arg(servers).arg(&dir).kill_on_drop(true).output();
     let output = output
         .await

@@ -60,10 +60,10 @@ async fn leader_name(fixture: &Fixture) -> Result<String> {
     };
     eventually("no leader", has_leader).await?;
     let leader = admin.group().await?.leader.context("there is no leader")?;
-    let mut nodes = fixture.cluster.plan().nodes.iter();
-    let node = nodes.find(|node| node.member == Some(leader.get()));
-    Ok(node
-        .context("the leader is not a node of this cluster")?
+    Ok(fixture
+        .cluster
+        .plan()
+        .find_member(leader.get())?
         .name
         .clone())
 }

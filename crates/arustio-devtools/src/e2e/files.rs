@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 
 use super::compare;
-use super::fixture::{BUCKET, Fixture, MOUNT, PREFIX, close};
+use super::fixture::{BUCKET, Fixture, MOUNT, PREFIX, WRITER, close};
 use super::table::StepCounters;
 use super::tree::{FileDigest, Tree};
 use crate::demo::data;
@@ -49,14 +49,18 @@ async fn mount(fixture: &mut Fixture) -> Result<StepCounters> {
     let mut args = vec!["fs", "mount"];
     args.extend(options.iter().map(String::as_str));
     args.extend([MOUNT, &uri]);
-    let mut counters = fixture.arustio(&args).await?.counters();
+    let mut counters = fixture.arustio_as_admin(&args).await?.counters();
     let local = fixture.path("local");
     std::fs::create_dir_all(&local)?;
     let uri = format!("file://{}", local.display());
     counters += fixture
-        .arustio(&["fs", "mount", "/local", &uri])
+        .arustio_as_admin(&["fs", "mount", "/local", &uri])
         .await?
         .counters();
+    for path in [MOUNT, "/local"] {
+        let grant = ["admin", "grant", WRITER, path, "write"];
+        counters += fixture.arustio_as_admin(&grant).await?.counters();
+    }
     // Write to the bucket without caching, so that the first read is a cache miss.
     let tree = format!("{MOUNT}/{TREE_DIR}");
     counters += fixture.arustio(&["fs", "mkdir", &tree]).await?.counters();

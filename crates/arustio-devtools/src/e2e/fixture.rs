@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use arustio_client::admin::Admin;
+use arustio_client::admin::{Admin, NewUser};
 use arustio_client::{Builder, Client, ClientConfig};
-use arustio_testkit::cluster::{ClusterShape, LocalCluster};
+use arustio_testkit::cluster::{ClusterShape, LocalCluster, add_user};
 use arustio_testkit::processes::{
     self, ACCESS_KEY, ArustioCommand, Process, ProcessHost, RunningS3, S3RequestCounts, SECRET_KEY,
 };
@@ -32,6 +32,8 @@ pub(crate) const BUCKET: &str = "e2e-bucket";
 /// The namespace path at which the bucket's `PREFIX` is mounted.
 pub(crate) const MOUNT: &str = "/data";
 pub(crate) const PREFIX: &str = "from/here";
+/// The user who reads and writes the files. It is not an administrator.
+pub(crate) const WRITER: &str = "writer";
 /// The name of the last step of the end-to-end test, which stops all servers.
 pub(crate) const STOP_STEP: &str = "stop all servers";
 /// Maximum number of files in a run with `--small`.
@@ -87,7 +89,10 @@ pub(crate) struct Fixture {
     pub(crate) model: Tree,
     pub(crate) store: RunningS3,
     pub(crate) cluster: LocalCluster,
-    cli: ArustioCommand,
+    /// The access token of [`WRITER`].
+    pub(crate) writer_token: String,
+    /// The access token of an administrator.
+    pub(crate) admin_token: String,
     table: Table,
     logs: LogChecker,
     cli_log: Mutex<File>,
@@ -135,8 +140,11 @@ impl Fixture {
         let (s3, store) = s3.await?;
         let servers = cluster.plan().metadata().join(",");
         eprintln!("metadata servers {servers}, S3 server {}", store.endpoint);
+        // Only the first users are created with a server's local token.
+        let local = Admin::new(&ClientConfig::new().addresses(cluster.plan().metadata()))?;
         Ok(Self {
-            cli: ArustioCommand::new(&options.bin_dir, &servers, &scratch.path("")),
+            writer_token: add_user(&local, NewUser::new(WRITER)).await?,
+            admin_token: add_user(&local, NewUser::new("operator").admin(true)).await?,
             logs: LogChecker::new(scratch.path("commands.log")),
             cli_log: Mutex::new(cli_log),
             table: Table::default(),
@@ -224,9 +232,17 @@ impl Fixture {
         self.scratch.path(name)
     }
 
-    /// Runs the CLI with `args` against the main cluster. Fails on a nonzero exit code.
+    /// Runs the CLI with `args` against the main cluster, as [`WRITER`]. Fails on a nonzero exit
+    /// code.
     pub(crate) async fn arustio(&self, args: &[&str]) -> Result<CliOutput> {
-        self.arustio_with(&self.cli, args).await
+        let cli = self.cli_for(&self.cluster, &self.writer_token);
+        self.arustio_with(&cli, args).await
+    }
+
+    /// Runs the CLI like [`arustio`](Self::arustio), but as an administrator.
+    pub(crate) async fn arustio_as_admin(&self, args: &[&str]) -> Result<CliOutput> {
+        let cli = self.cli_for(&self.cluster, &self.admin_token);
+        self.arustio_with(&cli, args).await
     }
 
     /// Runs `cli` with `args`, and appends its stderr to the CLI log. Fails on a nonzero exit code.
@@ -256,9 +272,11 @@ impl Fixture {
         })
     }
 
-    /// Returns a CLI configured for `servers`, a comma-separated list of metadata server addresses.
-    pub(crate) fn cli_for(&self, servers: &str) -> ArustioCommand {
-        ArustioCommand::new(&self.options.bin_dir, servers, &self.scratch.path(""))
+    /// Returns a CLI that connects to `cluster` with the access token `token`.
+    pub(crate) fn cli_for(&self, cluster: &LocalCluster, token: &str) -> ArustioCommand {
+        let servers = cluster.plan().metadata().join(",");
+        ArustioCommand::new(&self.options.bin_dir, &servers, &self.scratch.path(""))
+            .with_token(token)
     }
 
     /// Returns the `-o` arguments, credentials and endpoint, for mounting the bucket.
@@ -279,15 +297,15 @@ impl Fixture {
         processes::bucket(&self.store.endpoint, BUCKET)
     }
 
-    /// Connects a new client to the cluster.
+    /// Connects a new client to the cluster, as [`WRITER`].
     pub(crate) async fn client(&self) -> Result<Client> {
-        connect(self.cluster.plan().metadata()).await
+        connect(&self.cluster, &self.writer_token).await
     }
 
     /// Returns an admin client for the cluster.
     pub(crate) fn admin(&self) -> Result<Admin> {
         let config = ClientConfig::new().addresses(self.cluster.plan().metadata());
-        Ok(Admin::new(&config)?)
+        Ok(Admin::new(&config.token(&*self.admin_token))?)
     }
 
     /// Returns the requests that the store has received since the snapshot `before`, or `None` if
@@ -311,10 +329,10 @@ impl Fixture {
     }
 }
 
-/// Connects a client to the metadata servers at `addresses`.
-pub(crate) async fn connect(addresses: Vec<String>) -> Result<Client> {
-    let builder = Builder::new().addresses(addresses);
-    Ok(builder.connect().await?)
+/// Connects a client to `cluster` with the access token `token`.
+pub(crate) async fn connect(cluster: &LocalCluster, token: &str) -> Result<Client> {
+    let config = ClientConfig::new().addresses(cluster.plan().metadata());
+    Ok(Builder::new().config(config.token(token)).connect().await?)
 }
 
 /// Closes a client and adds its metadata retries to `counters`.

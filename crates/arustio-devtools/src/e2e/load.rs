@@ -96,7 +96,7 @@ impl Load {
             let shared = Arc::clone(&load.shared);
             load.tasks.spawn(run_reader(fs, files, number, shared));
         }
-        let cli = fixture.cli_for(&fixture.cluster.plan().metadata().join(","));
+        let cli = fixture.cli_for(&fixture.cluster, &fixture.writer_token);
         load.tasks
             .spawn(run_cli_loop(cli, Arc::clone(&load.shared)));
         Ok(load)

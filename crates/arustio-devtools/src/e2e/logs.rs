@@ -56,6 +56,11 @@ const EXPECTED_WARNINGS: &[ExpectedWarning] = &[
         steps: &[STOP_STEP],
         substring: "stepped down to follower since quorum is not active",
     },
+    // Block nodes start together with the metadata servers, and can join only once there is a leader.
+    ExpectedWarning {
+        steps: &[files::MOUNT_STEP, backup::RESTORE_STEP],
+        substring: "waiting to join the cluster",
+    },
     // Initial members wait for each other during bootstrap, and a restarted member waits for a
     // leader.
     ExpectedWarning {

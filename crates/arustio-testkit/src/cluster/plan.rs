@@ -48,7 +48,8 @@ pub struct Node {
     pub name: String,
     /// Whether the node is a metadata server or a block node.
     pub role: NodeRole,
-    /// The member ID of a metadata server; `None` for a block node.
+    /// The member ID of a metadata server; `None` for a block node, and for a metadata server that
+    /// has not yet joined with its token.
     pub member: Option<u64>,
     /// The address of the gRPC listener.
     pub grpc: SocketAddr,
@@ -147,12 +148,12 @@ impl Plan {
     fn add_initial_nodes(&mut self, metadata: usize, block: usize) -> Result<()> {
         let members = (1..)
             .take(metadata)
-            .map(|member| (format!("meta-{member}"), Some(member)));
-        let blocks = (1..=block).map(|number| (format!("block-{number}"), None));
+            .map(|member| (format!("meta-{member}"), NodeRole::Metadata, Some(member)));
+        let blocks = (1..=block).map(|number| (format!("block-{number}"), NodeRole::Block, None));
         let mut reservations = Vec::new();
-        for (name, member) in members.chain(blocks) {
+        for (name, role, member) in members.chain(blocks) {
             let reserved = self.reserve_addresses(&name)?;
-            let node = self.node(name, member, &reserved);
+            let node = self.node(name, role, member, &reserved);
             self.nodes.push(node);
             reservations.push(reserved);
         }
@@ -181,7 +182,13 @@ impl Plan {
         })
     }
 
-    fn node(&self, name: String, member: Option<u64>, reserved: &ReservedAddresses) -> Node {
+    fn node(
+        &self,
+        name: String,
+        role: NodeRole,
+        member: Option<u64>,
+        reserved: &ReservedAddresses,
+    ) -> Node {
         let [grpc, http, frames] = reserved.addresses;
         let file = |suffix: &str| self.dir.join(format!("{name}.{suffix}"));
         Node {
@@ -189,10 +196,7 @@ impl Plan {
             config: file("toml"),
             log: file("log"),
             out: file("out"),
-            role: match member {
-                Some(_) => NodeRole::Metadata,
-                None => NodeRole::Block,
-            },
+            role,
             name,
             member,
             grpc,
@@ -225,7 +229,17 @@ impl Plan {
     /// Fails if no port is free.
     pub fn join(&mut self, member: u64) -> Result<String> {
         let name = format!("meta-{member}");
-        self.add(name, Some(member))
+        self.add(name, NodeRole::Metadata, Some(member))
+    }
+
+    /// Adds the metadata server `name` to the plan. It joins with `token`, and the cluster assigns
+    /// its member ID.
+    ///
+    /// # Errors
+    /// Fails if the name is in use, or if no port is free.
+    pub fn join_with_token(&mut self, name: &str, token: &str) -> Result<()> {
+        self.add(name.to_owned(), NodeRole::Metadata, None)?;
+        self.find(name)?.write_join_token(token)
     }
 
     /// Adds a block node to the plan and returns its name.
@@ -238,13 +252,13 @@ impl Plan {
             .iter()
             .filter(|node| node.role == NodeRole::Block);
         let name = format!("block-{}", blocks.count() + 1);
-        self.add(name, None)
+        self.add(name, NodeRole::Block, None)
     }
 
-    fn add(&mut self, name: String, member: Option<u64>) -> Result<String> {
+    fn add(&mut self, name: String, role: NodeRole, member: Option<u64>) -> Result<String> {
         ensure!(self.find(&name).is_err(), "{name} already exists");
         let reserved = self.reserve_addresses(&name)?;
-        let node = self.node(name.clone(), member, &reserved);
+        let node = self.node(name.clone(), role, member, &reserved);
         self.write_config(&node)?;
         self.nodes.push(node);
         Ok(name)
@@ -308,13 +322,7 @@ impl Plan {
         let key = self.key_path();
         if !key.exists() {
             let bytes: [u8; KEY_BYTES] = rand::random();
-            let mut file = fs::OpenOptions::new()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(&key)
-                .with_context(|| format!("cannot create {}", key.display()))?;
-            writeln!(file, "{}", hex::encode(bytes))?;
+            write_secret(&key, &hex::encode(bytes))?;
         }
         self.nodes
             .iter()
@@ -334,10 +342,8 @@ impl Plan {
             NodeRole::Metadata => "metadata",
             NodeRole::Block => "block",
         };
-        let insecure = !node.grpc.ip().is_loopback();
         let mut text = format!(
-            "[server]\nrole = [{role:?}]\ndata_dir = {:?}\nlisten = \"{}\"\ninsecure = \
-             {insecure}\n\n[http]\nlisten = \
+            "[server]\nrole = [{role:?}]\ndata_dir = {:?}\nlisten = \"{}\"\n\n[http]\nlisten = \
              \"{}\"\n\n[block.memory]\ncapacity = \"128MiB\"\n\n[block.disk]\ncapacity = \
              \"1GiB\"\nmin_free = \"64MiB\"\n\n",
             node.data, node.grpc, node.http
@@ -346,21 +352,18 @@ impl Plan {
             text.push_str(&format!("[frames]\nlisten = \"{frames}\"\n\n"));
         }
         text.push_str("[cluster]\n");
-        match node.member {
-            Some(member) if self.members().count() > 1 || member > 1 => {
-                let members: Vec<String> = self
-                    .members()
-                    .map(|(member, address)| format!("{member}={address}"))
-                    .collect();
-                text.push_str(&format!(
-                    "member = {member}\nmembers = {members:?}\nkey_file = {:?}\n",
-                    self.key_path()
-                ));
-            }
-            Some(_) => {}
-            None => text.push_str(&format!("metadata = {:?}\n", self.metadata())),
+        let Some(member) = node.member else {
+            let (servers, token) = (self.metadata(), node.join_token_path());
+            return text + &format!("join = {servers:?}\ntoken_file = {token:?}\n");
+        };
+        if self.members().count() > 1 || member > 1 {
+            let members: Vec<String> = self
+                .members()
+                .map(|(member, address)| format!("{member}={address}"))
+                .collect();
+            text.push_str(&format!("member = {member}\nmembers = {members:?}\n"));
         }
-        text
+        text + &format!("key_file = {:?}\n", self.key_path())
     }
 
     fn members(&self) -> impl Iterator<Item = (u64, SocketAddr)> + '_ {
@@ -368,7 +371,9 @@ impl Plan {
         metadata.filter_map(|node| Some((node.member?, node.grpc)))
     }
 
-    fn key_path(&self) -> PathBuf {
+    /// Returns the key file of the metadata servers that do not join with a token. It holds the
+    /// cluster's first key, because a rotation writes to their data directories.
+    pub fn key_path(&self) -> PathBuf {
         self.dir.join("cluster.key")
     }
 
@@ -389,6 +394,15 @@ impl Plan {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
             format!("unknown node {name}; the nodes are {}", names.join(", "))
         })
+    }
+
+    /// Returns the metadata server with the given member ID.
+    ///
+    /// # Errors
+    /// Fails if there is no such server.
+    pub fn find_member(&self, member: u64) -> Result<&Node> {
+        let found = self.nodes.iter().find(|node| node.member == Some(member));
+        found.with_context(|| format!("member {member} is not a node of this cluster"))
     }
 
     /// Returns a machine-readable description of the cluster and the status of its nodes.
@@ -426,7 +440,7 @@ impl Plan {
                 _ => Ok(()),
             };
             ignore_not_found(fs::remove_dir_all(&node.data))?;
-            for file in [&node.config, &node.log, &node.out] {
+            for file in [&node.config, &node.log, &node.out, &node.join_token_path()] {
                 ignore_not_found(fs::remove_file(file))?;
             }
         }
@@ -447,6 +461,25 @@ impl Node {
     pub fn is_running(&self) -> bool {
         self.process.is_some_and(|process| process.is_alive())
     }
+
+    /// Writes the token with which the node joins the cluster.
+    pub(super) fn write_join_token(&self, token: &str) -> Result<()> {
+        write_secret(&self.join_token_path(), token)
+    }
+
+    fn join_token_path(&self) -> PathBuf {
+        self.config.with_extension("token")
+    }
+}
+
+/// Writes one line to a file that only its owner can read.
+fn write_secret(path: &Path, line: &str) -> Result<()> {
+    let mut options = fs::OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let written = options
+        .open(path)
+        .and_then(|mut file| writeln!(file, "{line}"));
+    written.with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn free_ports(count: usize) -> Result<Vec<TcpListener>> {
@@ -502,6 +535,7 @@ mod tests {
         }
         let block = plan.config(plan.find("block-1").unwrap());
         assert!(block.contains(&plan.metadata()[2]), "{block}");
+        assert!(block.contains("token_file"), "{block}");
         assert!(!block.contains("key_file"), "{block}");
     }
 
