@@ -186,7 +186,7 @@ pub(crate) fn shared_dir_owner() -> Option<u32> {
 }
 
 /// Returns whether `address` (`host:port`) is a loopback address or `localhost`.
-pub(crate) fn is_loopback(address: &str) -> bool {
+pub fn is_loopback(address: &str) -> bool {
     loopback_addresses(address).next().is_some()
 }
 

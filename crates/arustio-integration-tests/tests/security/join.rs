@@ -202,6 +202,7 @@ impl Machine {
             token: token.to_owned(),
             instance: Some(instance.into()),
             role: Some(role),
+            has_certificate_files: false,
         };
         let response = ClusterClient::new(self.channel(&credentials))
             .join(request)

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod fixtures;
+mod joining;
 mod members;
 
 use std::time::Duration;

@@ -26,11 +26,13 @@ use arustio_types::{Classify as _, ErrorKind, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::auth::tls::ServerTls;
 use crate::block::certificate::NodeCertificate;
 use crate::config::join::{JoinSettings, REMEMBERED_FILE};
 use crate::config::{CheckedServer, Role};
 use crate::data_dir::{CLUSTER_KEY_FILE, DataDir};
 use crate::error::ServerError;
+use crate::lifecycle::tasks::blocking;
 use crate::metadata::bootstrap::JoinError;
 use crate::metadata::handshake::endpoint;
 
@@ -120,7 +122,12 @@ async fn join_as_member(
     address: &str,
 ) -> Result<MemberRecord, ServerError> {
     let role = RequestedRole::MemberAddress(address.to_owned());
-    let Granted::Member(granted) = request(&checked.cluster.join, data, role).await? else {
+    // Unusable files must fail the start before the cluster has added this server.
+    let settings = checked.settings.clone();
+    let files = blocking(move || ServerTls::from_files(&settings)).await?;
+    let files_ca = files.map(|tls| tls.fingerprint());
+    let Granted::Member(granted) = request(&checked.cluster.join, data, role, files_ca).await?
+    else {
         return Err(invalid_response());
     };
     let keys = StoredKeys::parse(&granted.key_ring).ok_or_else(invalid_response)?;
@@ -163,7 +170,7 @@ async fn join_as_block_node(
     }
     let key = LeafKey::generate().map_err(ServerError::start("generate a private key"))?;
     let role = RequestedRole::BlockPublicKey(key.public_key().into());
-    let Granted::Block(granted) = request(join, data, role).await? else {
+    let Granted::Block(granted) = request(join, data, role, None).await? else {
         return Err(invalid_response());
     };
     let certificate = NodeCertificate::new(&key, &granted);
@@ -174,20 +181,31 @@ async fn join_as_block_node(
 }
 
 /// Sends the `Join` request to the listed servers, one after another, until one of them admits or
-/// rejects this server.
+/// rejects this server. `files_ca` is the CA in `tls.ca_file`, if that is set.
 async fn request(
     join: &JoinSettings,
     data: &DataDir,
     role: RequestedRole,
+    files_ca: Option<CaFingerprint>,
 ) -> Result<Granted, ServerError> {
     let token = join_token::parse(&join.read_token()?.0);
     let token = token.map_err(|error| JoinError::new(error.kind(), error.to_string()))?;
+    if let Some(files_ca) = files_ca.filter(|ca| *ca != token.ca) {
+        let reason = format!(
+            "tls.ca_file has the CA {files_ca}, but the join token is from a cluster with the CA \
+             {}; use that cluster's CA file, or remove the tls.* settings if the cluster issues \
+             its own certificates",
+            token.ca
+        );
+        return Err(JoinError::new(ErrorKind::Conflict, reason).into());
+    }
     let trust = Trust::from_fingerprint(token.ca);
     let credentials = Credentials::from_trust(METADATA_NAME, move || trust.clone());
     let request = wire::JoinRequest {
         token: token.reveal(),
         instance: Some(data.instance()?.into()),
         role: Some(role),
+        has_certificate_files: files_ca.is_some(),
     };
     let mut listed = join.servers.iter().cloned().cycle();
     let mut leader_hint = None;

@@ -99,10 +99,10 @@ async fn a_block_node_replaces_its_certificate_only_with_one_from_its_ca() {
 }
 
 /// An operator's CA. It uses ECDSA, unlike the cluster's own.
-struct ExternalCa(CertifiedIssuer<'static, KeyPair>);
+pub(super) struct ExternalCa(CertifiedIssuer<'static, KeyPair>);
 
 impl ExternalCa {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "CA");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -110,7 +110,7 @@ impl ExternalCa {
     }
 
     /// Writes the three files for a new certificate with `names`, and returns that certificate.
-    fn write(&self, dir: &Path, names: &[&str]) -> CertificateDer<'static> {
+    pub(super) fn write(&self, dir: &Path, names: &[&str]) -> CertificateDer<'static> {
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
         let (params, key) = (CertificateParams::new(names), KeyPair::generate().unwrap());
         let leaf = params.unwrap().signed_by(&key, &self.0).unwrap();
@@ -125,7 +125,7 @@ impl ExternalCa {
     }
 }
 
-fn use_files(config: &mut ServerConfig, dir: &Path) {
+pub(super) fn use_files(config: &mut ServerConfig, dir: &Path) {
     config.tls.cert_file = Some(dir.join("tls.crt"));
     config.tls.key_file = Some(dir.join("tls.key"));
     config.tls.ca_file = Some(dir.join("ca.crt"));

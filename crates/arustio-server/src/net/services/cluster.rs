@@ -186,6 +186,9 @@ impl ClusterHandler {
             RequestedRole::MemberAddress(address) => {
                 verify(JoinRole::Metadata)?;
                 let instance = required(instance, "the instance")?;
+                if self.tls.authority().is_none() && !request.has_certificate_files {
+                    return Err(joining::certificate_files_required());
+                }
                 let _exclusive = self.lock().await?;
                 // A rotation may have revoked the token while this request waited for it to finish.
                 verify(JoinRole::Metadata)?;

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use arustio_client::internal::token::is_loopback;
 use arustio_meta::consensus::{Membership, MembershipChange};
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::failure::Failure;
@@ -74,17 +75,23 @@ impl ClusterHandler {
         instance: u128,
         public_key: &[u8],
     ) -> Result<wire::BlockCredentials, Failure> {
-        let Some(ca) = self.tls.authority() else {
-            let message = "this cluster takes its certificates from files and cannot issue one; \
-                           set tls.cert_file, tls.key_file and tls.ca_file on the block node";
-            return Err(Failure::new(ErrorKind::Unsupported, message));
-        };
+        let ca = self
+            .tls
+            .authority()
+            .ok_or_else(certificate_files_required)?;
         let certificate = ca.issue_to_block_node(instance, public_key, SystemClock.now());
         Ok(wire::BlockCredentials {
             certificate: certificate.map_err(failure)?.to_vec().into(),
             ca_certificate: ca.certificate().to_vec().into(),
         })
     }
+}
+
+/// Returns the error for a server without `tls.*` files in a cluster that uses them.
+pub(super) fn certificate_files_required() -> Failure {
+    let message = "this cluster takes its certificates from files and cannot issue one; set \
+                   tls.cert_file, tls.key_file and tls.ca_file on the new server";
+    Failure::new(ErrorKind::Unsupported, message)
 }
 
 /// Fails if an operator has removed the block node with the data directory `instance`. Otherwise
@@ -126,6 +133,16 @@ pub(super) async fn add_member(
         let message = "the leader advertises no address that a new member could connect to; \
                        restart it with --advertise HOST";
         return Err(Failure::new(ErrorKind::Conflict, message));
+    }
+    if let Some(leader) = members.address(own_id)
+        && is_loopback(address)
+        && !is_loopback(leader)
+    {
+        let message = format!(
+            "{address} is a loopback address, but the leader is at {leader}; pass --advertise HOST \
+             with an address that the other servers can reach"
+        );
+        return Err(Failure::new(ErrorKind::InvalidArgument, message));
     }
     let mut voters = members.voters.union(&members.outgoing);
     if let Some(other) = voters.find(|id| members.address(**id) == Some(address)) {
