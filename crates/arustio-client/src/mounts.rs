@@ -341,6 +341,17 @@ impl MountTable {
         Ok(mounted)
     }
 
+    /// Returns whether `error`, from a sync that this client ran as a writer, means that its grant on
+    /// `mount` has been reduced to read access. The caller then has a server run the sync.
+    pub(crate) async fn became_reader(&self, mount: MountId, error: &FsError) -> bool {
+        if error.kind() != ErrorKind::PermissionDenied {
+            return false;
+        }
+        let cached = self.cached_entry(mount).map(|(_, mounted)| mounted);
+        let current = Box::pin(self.fetch_mount(mount, cached)).await;
+        current.is_ok_and(|mounted| mounted.is_reader())
+    }
+
     /// Returns the open store of a mount. Queries the metadata service unless the cached entry is
     /// recent enough.
     pub(crate) async fn mounted(&self, mount: MountId) -> Result<Arc<OpenedMount>> {

@@ -202,19 +202,23 @@ impl UfsSync {
                 None => return Ok(SyncOutcome::Unchanged),
             }
         };
-        if mounted.is_reader() {
-            self.delegate(mount, &status.path, entry_scope(force))
-                .await?;
-            return Ok(SyncOutcome::Updated);
+        if !mounted.is_reader() {
+            if self.freshness.synced_within(mount, key.as_str(), max_age) {
+                return Ok(SyncOutcome::Unchanged);
+            }
+            let Some(dir) = self.parent_inode(status, &parent).await? else {
+                return Ok(SyncOutcome::Updated);
+            };
+            let synced =
+                self.sync_name_or_dir(&mounted, (&parent, dir), name, Some(status), max_age);
+            match synced.await {
+                Err(error) if self.mounts.became_reader(mount, &error).await => {}
+                result => return result,
+            }
         }
-        if self.freshness.synced_within(mount, key.as_str(), max_age) {
-            return Ok(SyncOutcome::Unchanged);
-        }
-        let Some(dir) = self.parent_inode(status, &parent).await? else {
-            return Ok(SyncOutcome::Updated);
-        };
-        self.sync_name_or_dir(&mounted, (&parent, dir), name, Some(status), max_age)
-            .await
+        self.delegate(mount, &status.path, entry_scope(force))
+            .await?;
+        Ok(SyncOutcome::Updated)
     }
 
     /// Checks whether the store still has the version in `status`, regardless of `sync.interval`, and
@@ -262,12 +266,7 @@ impl UfsSync {
         let mounted = self.mounts.mounted(mount).await?;
         mounted.check_key_len(&path)?;
         if mounted.is_reader() {
-            let report = self.delegate(mount, &path, entry_scope(force)).await?;
-            return Ok(if report.exists {
-                SyncOutcome::Updated
-            } else {
-                SyncOutcome::Unchanged
-            });
+            return self.delegate_missing(mount, &path, force).await;
         }
         let key = mounted.file_key(&path)?;
         if self.freshness.synced_within(mount, key.as_str(), max_age) {
@@ -287,8 +286,27 @@ impl UfsSync {
             return Ok(SyncOutcome::Unchanged);
         }
         let dir = (&absent.dir, absent.dir_inode);
-        self.sync_name_or_dir(&mounted, dir, &absent.name, None, max_age)
-            .await
+        let synced = self.sync_name_or_dir(&mounted, dir, &absent.name, None, max_age);
+        match synced.await {
+            Err(error) if self.mounts.became_reader(mount, &error).await => {}
+            result => return result,
+        }
+        self.delegate_missing(mount, &path, force).await
+    }
+
+    /// Has a server check the store for `path`, which the namespace does not have.
+    async fn delegate_missing(
+        &self,
+        mount: MountId,
+        path: &FsPath,
+        force: bool,
+    ) -> Result<SyncOutcome> {
+        let report = self.delegate(mount, path, entry_scope(force)).await?;
+        Ok(if report.exists {
+            SyncOutcome::Updated
+        } else {
+            SyncOutcome::Unchanged
+        })
     }
 
     /// Syncs the entry `name` of a directory with the store, or the whole directory if that is

@@ -418,8 +418,13 @@ impl<'a> Lister<'a> {
             dir: dir.inode,
             name: None,
         };
-        let Some(lock) = ufs_sync.acquire_lock(target, max_age).await? else {
-            return Ok(None);
+        let lock = match ufs_sync.acquire_lock(target, max_age).await {
+            Ok(Some(lock)) => lock,
+            Ok(None) => return Ok(None),
+            Err(error) if self.namespace.mounts.became_reader(mount, &error).await => {
+                return self.delegate_sync(dir, mount, max_age).await.map(|()| None);
+            }
+            Err(error) => return Err(error),
         };
         lock.yield_while(&self.paused);
         let target_dir = SyncDir {

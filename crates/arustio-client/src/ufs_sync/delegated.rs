@@ -35,27 +35,23 @@ impl UfsSync {
         Ok(report)
     }
 
-    /// Requests that a server list `dir` if this client has only a read grant, and returns what
-    /// changed. Returns `None` if this client must list the directory itself.
+    /// Requests that a server list `dir`, and returns what changed.
     pub(super) async fn delegate_listing(
         &self,
         dir: &SyncDir,
         scope: RefreshScope,
-    ) -> Result<Option<SyncSummary>> {
-        if !self.mounts.mounted(dir.mount).await?.is_reader() {
-            return Ok(None);
-        }
+    ) -> Result<SyncSummary> {
         let report = self.delegate(dir.mount, &dir.path, scope).await?;
         if !report.exists {
             return Err(not_found(&dir.path));
         }
-        Ok(Some(SyncSummary {
+        Ok(SyncSummary {
             added: report.added,
             changed: report.changed,
             removed: report.removed,
             directories: report.directories,
             unusable: report.unusable,
-        }))
+        })
     }
 
     /// Executes a reader's request. The caller must have checked the reader's grant on its mount.

@@ -152,7 +152,16 @@ impl UfsSync {
         }
         let following = self.choose_following(&parent, path, &mut batch).await;
         drop(choosing);
-        self.check_links(&parent, &status, following).await
+        let Err(error) = self.check_links(&parent, &status, following).await else {
+            return Ok(());
+        };
+        match status.mount {
+            Some(mount) if self.mounts.became_reader(mount, &error).await => self
+                .delegate(mount, path, RefreshScope::Link(0))
+                .await
+                .map(drop),
+            _ => Err(error),
+        }
     }
 
     /// Adds the files after `path` that may be symbolic links to `batch`, as many as the

@@ -82,22 +82,20 @@ impl UfsSync {
     /// Syncs the direct entries of the directory at `path`.
     pub(crate) async fn sync_dir(&self, path: &FsPath) -> Result<SyncSummary> {
         let target_dir = self.resolve_dir(path).await?;
-        let scope = RefreshScope::Directory(Duration::ZERO);
-        if let Some(summary) = self.delegate_listing(&target_dir, scope).await? {
-            return Ok(summary);
-        }
-        let lock = self.force_acquire_lock(&target_dir).await?;
+        let Some(lock) = self.lock_unless_reader(&target_dir).await? else {
+            let scope = RefreshScope::Directory(Duration::ZERO);
+            return self.delegate_listing(&target_dir, scope).await;
+        };
         Ok(self.load_dir_locked(target_dir, lock, false).await?.summary)
     }
 
     /// Syncs the directory `root` and everything under it with the store.
     pub(crate) async fn load_tree(&self, root: &FsPath) -> Result<SyncSummary> {
         let target_dir = self.resolve_dir(root).await?;
-        let scope = RefreshScope::Tree(Duration::ZERO);
-        if let Some(summary) = self.delegate_listing(&target_dir, scope).await? {
-            return Ok(summary);
-        }
-        let lock = self.force_acquire_lock(&target_dir).await?;
+        let Some(lock) = self.lock_unless_reader(&target_dir).await? else {
+            let scope = RefreshScope::Tree(Duration::ZERO);
+            return self.delegate_listing(&target_dir, scope).await;
+        };
         Ok(self.load_tree_locked(target_dir, lock).await?.summary)
     }
 
@@ -261,6 +259,18 @@ impl UfsSync {
             }
         }
         Ok(())
+    }
+
+    /// Acquires the sync lock like [`Self::force_acquire_lock`]. Returns `None` if this client is a
+    /// reader, which cannot hold it.
+    async fn lock_unless_reader(&self, target_dir: &SyncDir) -> Result<Option<SyncLock>> {
+        if self.mounts.mounted(target_dir.mount).await?.is_reader() {
+            return Ok(None);
+        }
+        match self.force_acquire_lock(target_dir).await {
+            Err(error) if self.mounts.became_reader(target_dir.mount, &error).await => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     /// Acquires the sync lock (the right to refresh a directory from the store), regardless of how
