@@ -83,8 +83,8 @@ pub enum CommandGroup {
     },
     /// Verify a token and store it, with the server's address, for later commands and FUSE mounts
     ///
-    /// The token is read from stdin, with a prompt on a terminal. It is stored in the private file
-    /// `$XDG_CONFIG_HOME/arustio/login.toml`. An OIDC token also needs `ARUSTIO_CA`.
+    /// The token is read from stdin, with a prompt on a terminal. It is stored in a private file
+    /// under `$XDG_CONFIG_HOME/arustio`. An OIDC token also needs `ARUSTIO_CA`.
     #[command(after_help = examples(&["arustio login --server node1:7411"]))]
     Login,
     /// Delete the token that `login` has stored

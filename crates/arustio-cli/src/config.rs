@@ -35,7 +35,7 @@ pub(crate) fn load(global: &Global) -> Result<ClientConfig, FsError> {
         && config.token.is_none()
         && config.token_file.is_none()
     {
-        config.token = Some(login.token.into());
+        config.token_file = Some(login.token_file);
         config.ca = config.ca.or(Some(login.ca));
     }
     Ok(config)

@@ -1,20 +1,29 @@
-//! The private file in which `arustio login` stores a token and the addresses of its cluster.
+//! The private files in which `arustio login` stores a token and the addresses of its cluster.
+//!
+//! The token has its own file, which a running client reads again when it changes. That file is
+//! named after the cluster and the user. A FUSE mount therefore follows a new token of its user, but
+//! never changes its identity or sends the token of another cluster.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use arustio_client::FsError;
 use arustio_client::tree::local::local_error;
+use arustio_client::{CallerIdentity, FsError};
 use arustio_types::ErrorKind;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
-/// The contents of the login file. It has no `Debug`, because the token is a secret.
-#[derive(Serialize, Deserialize)]
+/// The directory next to the login file that holds its token file.
+const TOKEN_DIR: &str = "login.d";
+
+/// The contents of the login file.
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SavedLogin {
     pub(crate) addresses: Vec<String>,
-    pub(crate) token: String,
+    /// The file that holds the token. It is stored relative to the login file.
+    pub(crate) token_file: PathBuf,
     /// The fingerprint of the cluster's CA, which an OIDC token does not contain.
     pub(crate) ca: String,
 }
@@ -28,7 +37,8 @@ pub(crate) fn user_config_dir() -> Option<PathBuf> {
 }
 
 fn path() -> Option<PathBuf> {
-    user_config_dir().map(|dir| dir.join("login.toml"))
+    // A FUSE mount changes its working directory.
+    std::path::absolute(user_config_dir()?.join("login.toml")).ok()
 }
 
 impl SavedLogin {
@@ -38,52 +48,92 @@ impl SavedLogin {
             return Ok(None);
         };
         let text = fs::read_to_string(&path).map_err(|error| local_error("read", &path, &error))?;
-        // The parser's error would quote the token.
-        toml::from_str(&text).map(Some).map_err(|_| {
+        let mut login: Self = toml::from_str(&text).map_err(|_| {
             let path = path.display();
             let message = format!("{path} is corrupt; run `arustio logout`, and log in again");
             FsError::new(ErrorKind::InvalidArgument, message)
-        })
+        })?;
+        login.token_file = path.with_file_name(&login.token_file);
+        Ok(Some(login))
     }
 
-    /// Replaces the stored login atomically, and returns the path of its file.
-    pub(crate) fn store(&self) -> Result<PathBuf, FsError> {
+    /// Replaces the stored login atomically with the `token` of `identity`, and returns the path of
+    /// the login file.
+    pub(crate) fn store(
+        addresses: Vec<String>,
+        identity: &CallerIdentity,
+        token: &str,
+    ) -> Result<PathBuf, FsError> {
         let path = path().ok_or_else(|| {
             let message = "cannot store the token, because neither XDG_CONFIG_HOME nor HOME is \
                            set; use ARUSTIO_TOKEN instead";
             FsError::new(ErrorKind::InvalidArgument, message)
         })?;
-        let temporary = path.with_extension(format!("{:016x}", rand::random::<u64>()));
-        let written = self.write(&temporary);
-        if let Err(error) = written.and_then(|()| fs::rename(&temporary, &path)) {
-            let _ = fs::remove_file(&temporary);
-            return Err(local_error("write", &path, &error));
-        }
+        let digest = Sha256::digest(format!("{} {}", identity.ca, identity.user));
+        let name: String = digest[..16]
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        let login = Self {
+            addresses,
+            token_file: Path::new(TOKEN_DIR).join(name),
+            ca: identity.ca.clone(),
+        };
+        let token_file = path.with_file_name(&login.token_file);
+        replace_file(&token_file, token)
+            .map_err(|error| local_error("write", &token_file, &error))?;
+        let text = toml::to_string(&login).map_err(io::Error::other);
+        text.and_then(|text| replace_file(&path, &text))
+            .map_err(|error| local_error("write", &path, &error))?;
+        remove_tokens(&path, Some(&token_file))?;
         Ok(path)
     }
 
     /// Deletes the stored login. Returns `false` if there was none.
     pub(crate) fn delete() -> Result<bool, FsError> {
         let Some(path) = path() else { return Ok(false) };
-        match fs::remove_file(&path) {
-            Ok(()) => Ok(true),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(local_error("remove", &path, &error)),
-        }
+        let existed = remove_if_exists(&path)?;
+        remove_tokens(&path, None)?;
+        Ok(existed)
     }
+}
 
-    fn write(&self, path: &Path) -> io::Result<()> {
-        if let Some(dir) = path.parent() {
-            DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        }
-        let text = toml::to_string(self).map_err(io::Error::other)?;
-        let mut options = OpenOptions::new();
-        let mut file = options
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
+/// Deletes the token files of the login file `login`, except for `keep`.
+fn remove_tokens(login: &Path, keep: Option<&Path>) -> Result<(), FsError> {
+    let dir = login.with_file_name(TOKEN_DIR);
+    if !dir.is_dir() {
+        return Ok(());
     }
+    let failed = |error| local_error("list", &dir, &error);
+    for entry in fs::read_dir(&dir).map_err(failed)? {
+        let file = entry.map_err(failed)?.path();
+        if Some(&*file) != keep {
+            remove_if_exists(&file)?;
+        }
+    }
+    Ok(())
+}
+
+fn remove_if_exists(path: &Path) -> Result<bool, FsError> {
+    match fs::remove_file(path) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(local_error("remove", path, &error)),
+    }
+}
+
+/// Replaces the file at `path` atomically with a private file that contains `text`.
+fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+    if let Some(dir) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    }
+    let temporary = path.with_extension(format!("{:016x}", rand::random::<u64>()));
+    let mut options = OpenOptions::new();
+    let options = options.write(true).create_new(true).mode(0o600);
+    let mut file = options.open(&temporary)?;
+    let written = file
+        .write_all(text.as_bytes())
+        .and_then(|()| file.sync_all());
+    let replaced = written.and_then(|()| fs::rename(&temporary, path));
+    replaced.inspect_err(|_| drop(fs::remove_file(&temporary)))
 }

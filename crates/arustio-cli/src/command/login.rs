@@ -45,19 +45,13 @@ pub(crate) async fn login(global: &Global) -> Result<u8, FsError> {
         return Err(FsError::new(ErrorKind::InvalidArgument, message));
     }
     let server = addresses.join(",");
-    let ca = identity.ca.clone();
-    let path = SavedLogin {
-        addresses,
-        token,
-        ca,
-    }
-    .store()?;
+    let path = SavedLogin::store(addresses, &identity, &token)?;
     let mut out = Output::new(global.json);
     if out.is_json() {
         out.object(&identity_json(&identity, &server))?;
     } else {
         let (user, path) = (&identity.user, path.display());
-        let message = format!("logged in to {server} as {user}; the token is stored in {path}");
+        let message = format!("logged in to {server} as {user}; the login is stored in {path}");
         out.line(&printable(&message))?;
     }
     out.flush().map(|()| 0)

@@ -88,7 +88,10 @@ async fn login_stores_a_verified_token_for_later_commands() {
     truncated.fails("Unauthenticated", 5, &["truncated"]);
     assert!(!stored.exists());
     env.as_user(&[], &ann, &login).await.ok();
-    assert_eq!(fs::metadata(&stored).unwrap().mode() & 0o777, 0o600);
+    let mut tokens = fs::read_dir(env.path("user/arustio/login.d")).unwrap();
+    for file in [stored, tokens.next().unwrap().unwrap().path()] {
+        assert_eq!(fs::metadata(file).unwrap().mode() & 0o777, 0o600);
+    }
 
     let user = async |variables: &[(&str, &str)], options: &str| {
         let line = format!("whoami --json{options}");
