@@ -109,11 +109,12 @@ impl TryFrom<wire::MountCapabilities> for MountCapabilities {
 
 impl From<&Credential> for wire::Credential {
     fn from(credential: &Credential) -> Self {
-        use wire::credential::{Kind, Provider};
+        use wire::credential::{Kind, Missing, Provider};
         let kind = match credential {
             Credential::Provider => Kind::Provider(Provider {}),
             Credential::Clear(secrets) => Kind::Clear(secrets.into()),
             Credential::Sealed(sealed) => Kind::Sealed(Bytes::copy_from_slice(sealed)),
+            Credential::Missing => Kind::Missing(Missing {}),
         };
         Self { kind: Some(kind) }
     }
@@ -125,6 +126,7 @@ impl TryFrom<wire::Credential> for Credential {
         use wire::credential::Kind;
         Ok(match required(credential.kind, "credential")? {
             Kind::Provider(_) => Self::Provider,
+            Kind::Missing(_) => Self::Missing,
             Kind::Clear(secrets) => Self::Clear(secrets.try_into()?),
             Kind::Sealed(sealed) => {
                 check_length(

@@ -222,6 +222,9 @@ fn details(out: &mut Output, entry: &MountEntry) -> Result<(), FsError> {
     let credential = match spec.credential {
         Credential::Provider => "provided by each client (environment, profile or instance)",
         Credential::Clear(_) | Credential::Sealed(_) => "set",
+        Credential::Missing => {
+            "missing since a restore; set it again with: arustio fs update-mount"
+        }
     };
     out.line(&format!("    credential: {credential}"))?;
     for (key, value) in &spec.options {

@@ -16,7 +16,7 @@ pub(crate) fn store(txn: &mut Txn<'_>, mount: MountId, credential: &Credential) 
         Credential::Sealed(bytes) => {
             txn.put_raw(Family::Credentials, key::mount(mount), bytes.clone());
         }
-        Credential::Clear(_) => {
+        Credential::Clear(_) | Credential::Missing => {
             let message = "a credential reached the log unsealed; this is a bug in the server";
             return Err(Rejection::new(ErrorKind::Internal, message).into());
         }

@@ -46,6 +46,9 @@ pub enum Credential {
     Clear(SecretOptions),
     /// Secrets encrypted with the cluster key.
     Sealed(Vec<u8>),
+    /// The mount's secrets were lost in a restore, because backups omit them. This appears only in
+    /// a list of mounts.
+    Missing,
 }
 
 impl fmt::Debug for Credential {
@@ -54,6 +57,7 @@ impl fmt::Debug for Credential {
             Self::Provider => "Provider",
             Self::Clear(_) => "Clear(set)",
             Self::Sealed(_) => "Sealed(set)",
+            Self::Missing => "Missing",
         })
     }
 }

@@ -404,11 +404,12 @@ impl MetadataNode {
         })
     }
 
-    /// Replaces each mount's credential with a marker that only reveals whether one is set.
+    /// Replaces each mount's credential with a marker that only reveals whether it is set or missing.
     fn redact_credentials(&self, mut entries: Vec<MountEntry>) -> Result<Vec<MountEntry>, Failure> {
         for entry in &mut entries {
             entry.spec.credential = match self.credential(entry)? {
-                Credential::Sealed(_) => Credential::Sealed(Vec::new()),
+                Credential::Sealed(sealed) if !sealed.is_empty() => Credential::Sealed(Vec::new()),
+                Credential::Sealed(_) | Credential::Missing => Credential::Missing,
                 Credential::Provider | Credential::Clear(_) => Credential::Provider,
             };
         }
@@ -516,7 +517,7 @@ fn check_mount(spec: &MountSpec) -> Result<(), Failure> {
     let secrets = match &spec.credential {
         Credential::Clear(secrets) => secrets,
         Credential::Provider => &none,
-        Credential::Sealed(_) => {
+        Credential::Sealed(_) | Credential::Missing => {
             let message = "credentials must be sent in plaintext; the server encrypts them";
             return Err(Failure::new(ErrorKind::InvalidArgument, message).on(&spec.path));
         }

@@ -331,7 +331,9 @@ impl MetadataNode {
                 let unsealed = self.sealer.unseal(&entry.spec.path, &sealed);
                 unsealed.map_err(|error| Failure::of(&error).on(&entry.spec.path))
             }
-            Credential::Provider | Credential::Clear(_) => Ok(SecretOptions::default()),
+            Credential::Provider | Credential::Clear(_) | Credential::Missing => {
+                Ok(SecretOptions::default())
+            }
         }
     }
 }
