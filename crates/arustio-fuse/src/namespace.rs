@@ -176,7 +176,8 @@ impl Namespace {
             }
             Err(error) if !is_deleted(&error) => Err(error),
             _ => {
-                let message = "the directory was deleted by another client";
+                let message = "the directory was deleted by another client, or your grant on its \
+                               mount was revoked";
                 Err(FsError::on(ErrorKind::Moved, &path, message))
             }
         }

@@ -403,7 +403,7 @@ pub enum StoreError {
     /// it was before a restore from backup (guarantee N9).
     #[error(
         "the request is for a different cluster or incarnation; this is cluster {cluster}, \
-         incarnation {incarnation}: reconnect"
+         incarnation {incarnation}: reconnect, by restarting this client or FUSE mount"
     )]
     WrongCluster {
         /// The cluster that this server belongs to.

@@ -19,6 +19,9 @@ pub enum FuseCommand {
     ]))]
     Mount(FuseMountArgs),
     /// Check that a directory is mounted and its process is running
+    ///
+    /// This sends no request to the cluster, so it also succeeds during an outage and with an
+    /// expired token. To check those, list the directory.
     #[command(after_help = examples(&["arustio fuse status /mnt/data"]))]
     Status {
         /// Local mount point to check

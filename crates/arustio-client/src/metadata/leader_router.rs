@@ -201,6 +201,10 @@ impl FailedAttempt {
         let Failure { kind, message, .. } = &self.failure;
         let timed_out = *kind == ErrorKind::Timeout || message.contains(GRPC_TIMEOUT_MARKER);
         match self.to_server_error() {
+            // A block node responds with `Unsupported`, and explains that itself.
+            ServerError::NoResponse(reason) if *kind == ErrorKind::Unsupported => {
+                ServerError::WrongPort(reason)
+            }
             ServerError::NoResponse(reason) if !timed_out => ServerError::WrongPort(format!(
                 "{reason}; the peer does not look like a metadata server; check that this is \
                      the gRPC port (`ready: grpc ...`, 7411 by default) and not the frame port"

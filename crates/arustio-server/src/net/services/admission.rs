@@ -32,6 +32,10 @@ use crate::metrics::Metrics;
 /// bodies arrive within this time, so they are checked only once.
 const REVALIDATION_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The response of a block-only node to every gRPC request.
+const BLOCK_NODE_MESSAGE: &str = "this is a block node, and the request needs a metadata server; \
+    set --server or ARUSTIO_SERVER to the address of one";
+
 /// The request extension that holds the expiry time of the caller's token.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TokenExpiry(pub(super) Timestamp);
@@ -153,7 +157,10 @@ where
         let admission = self.admission.clone();
         Box::pin(async move {
             let (mut head, mut body) = request.into_parts();
-            let (Some(admission), Some(peer)) = (admission, head.extensions.get::<Peer>()) else {
+            let Some(admission) = admission else {
+                return Ok(Status::unimplemented(BLOCK_NODE_MESSAGE).into_http());
+            };
+            let Some(peer) = head.extensions.get::<Peer>() else {
                 return Ok(Status::unimplemented("").into_http());
             };
             let admitted = admission.admit(head.uri.path(), peer, &head.headers).await;
