@@ -98,9 +98,21 @@ impl TryFrom<wire::Grantee> for Grantee {
 
 impl From<&AccessChange> for wire::AccessChange {
     fn from(change: &AccessChange) -> Self {
-        use wire::access_change::{AddToken, Grant, Kind, RemoveToken, Revoke, RotateToken};
+        use wire::access_change::update_user::Groups;
+        use wire::access_change::{
+            AddToken, Grant, Kind, RemoveToken, Revoke, RotateToken, UpdateUser,
+        };
         let kind = match change {
             AccessChange::AddUser(user) => Kind::AddUser(user.into()),
+            AccessChange::UpdateUser {
+                name,
+                admin,
+                groups,
+            } => Kind::UpdateUser(UpdateUser {
+                name: name.clone(),
+                admin: *admin,
+                groups: groups.clone().map(|names| Groups { names }),
+            }),
             AccessChange::RemoveUser { name } => Kind::RemoveUser(name.clone()),
             AccessChange::AddToken {
                 name,
@@ -148,6 +160,13 @@ impl TryFrom<wire::AccessChange> for AccessChange {
         use wire::access_change::Kind;
         Ok(match required(change.kind, "change_access.kind")? {
             Kind::AddUser(user) => Self::AddUser(user.try_into()?),
+            Kind::UpdateUser(update) => Self::UpdateUser {
+                name: name(update.name)?,
+                admin: update.admin,
+                groups: (update.groups)
+                    .map(|groups| texts(groups.names, MAX_USER_LIST_LEN, "update_user.groups"))
+                    .transpose()?,
+            },
             Kind::RemoveUser(user) => Self::RemoveUser { name: name(user)? },
             Kind::AddToken(add) => Self::AddToken {
                 name: name(add.name)?,

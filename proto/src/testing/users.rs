@@ -21,6 +21,13 @@ pub(super) fn access_change() -> BoxedStrategy<AccessChange> {
             groups,
             tokens
         })),
+        (NAME, of(any::<bool>()), of(vec(NAME, 0..2))).prop_map(|(name, admin, groups)| {
+            AccessChange::UpdateUser {
+                name,
+                admin,
+                groups,
+            }
+        }),
         NAME.prop_map(|name| AccessChange::RemoveUser { name }),
         (NAME, token(), any::<bool>()).prop_map(|(name, token, revoke_others)| {
             AccessChange::AddToken {

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use arustio_types::unit::parse_duration;
-use clap::{Args, Subcommand, ValueEnum};
+use arustio_types::unit::{InvalidUnit, parse_duration};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
 use super::help::examples;
 
@@ -29,8 +29,35 @@ pub enum UserCommand {
         #[arg(long = "group", value_name = "GROUP", value_delimiter = ',')]
         groups: Vec<String>,
         /// How long the token is valid, such as 12h or 90d [default: no expiry]
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
         expires: Option<Duration>,
+    },
+    /// Change a user's groups or administrator rights, and keep its tokens and grants
+    #[command(group(ArgGroup::new("change").required(true).multiple(true)))]
+    #[command(after_help = examples(&[
+        "arustio admin user set alice --group research,ml",
+        "arustio admin user set ops --no-admin --no-groups",
+    ]))]
+    Set {
+        /// Name of the user
+        name: String,
+        /// Let the user administer the cluster and access every mount
+        #[arg(long, group = "change")]
+        admin: bool,
+        /// Remove the user's administrator rights
+        #[arg(long, group = "change", conflicts_with = "admin")]
+        no_admin: bool,
+        /// Group that the user is in; may be repeated, and replaces all previous groups
+        #[arg(
+            long = "group",
+            value_name = "GROUP",
+            value_delimiter = ',',
+            group = "change"
+        )]
+        groups: Vec<String>,
+        /// Remove the user from all groups
+        #[arg(long, group = "change", conflicts_with = "groups")]
+        no_groups: bool,
     },
     /// List the users with their groups and the expiry of their tokens
     #[command(alias = "ls")]
@@ -49,8 +76,9 @@ pub enum UserCommand {
     RotateToken {
         /// Name of the user
         name: String,
-        /// How long the new token is valid, such as 12h or 90d [default: no expiry]
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        /// How long the new token is valid, such as 12h, 90d or never [default: until the current
+        /// token expires]
+        #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
         expires: Option<Duration>,
         /// Keep the other tokens valid for up to this long, so that running jobs can switch
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
@@ -80,4 +108,11 @@ pub enum GrantLevel {
     Read,
     /// All file operations
     Write,
+}
+
+fn parse_lifetime(text: &str) -> Result<Duration, InvalidUnit> {
+    match text {
+        "never" => Ok(Duration::MAX),
+        text => parse_duration(text),
+    }
 }

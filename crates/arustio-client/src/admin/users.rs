@@ -151,11 +151,13 @@ impl Admin {
         Ok(response.value.token.map(IssuedToken::from_wire))
     }
 
-    /// Issues a new access token for the user `name`, which is valid for `lifetime` or indefinitely.
-    /// The user's other tokens stay valid for at most `keep_old`; zero revokes them immediately.
+    /// Issues a new access token for the user `name`, which is valid for `lifetime`. With
+    /// [`Duration::MAX`] it never expires, and with `None` it expires when the user's newest token
+    /// does. The other tokens stay valid for at most `keep_old`; zero revokes them immediately.
     ///
     /// # Errors
-    /// Returns `NotFound` if there is no such user, and `Unknown` if the response was lost.
+    /// Returns `NotFound` if there is no such user, `InvalidArgument` if `lifetime` is `None` and
+    /// the newest token has expired, and `Unknown` if the response was lost.
     pub async fn rotate_token(
         &self,
         name: &str,
@@ -177,6 +179,27 @@ impl Admin {
         })?;
         let token = response.value.token.map(IssuedToken::from_wire);
         token.ok_or_else(|| invalid_response("it has no token"))
+    }
+
+    /// Sets whether the user `name` is an administrator, and replaces its groups. `None` leaves that
+    /// property unchanged. The user keeps its tokens and its own grants.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if there is no such user, `InvalidArgument` for an invalid group, and
+    /// `Unknown` if the response was lost.
+    pub async fn update_user(
+        &self,
+        name: &str,
+        admin: Option<bool>,
+        groups: Option<Vec<String>>,
+    ) -> Result<()> {
+        let change = AccessChange::UpdateUser {
+            name: name.to_owned(),
+            admin,
+            groups,
+        };
+        let updated = self.change_access(change, CHECK_USERS_HINT).await;
+        updated.map_err(|error| error.during("update the user"))
     }
 
     /// Removes a user with its tokens and grants. Its requests fail from then on.

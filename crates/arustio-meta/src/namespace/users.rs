@@ -24,11 +24,26 @@ use crate::error::StateMachineError;
 const MAX_USERS: usize = 10_000;
 /// The maximum number of grants. Adding a grant and unmounting read all of them.
 const MAX_GRANTS: usize = 50_000;
+/// The names of the callers that are not users, in the audit log and in `arustio whoami`.
+const RESERVED_USER_NAMES: [&str; 3] = ["anonymous", "block-node", "system"];
 
 /// Applies an administrator's change to users or grants.
 pub(crate) fn change(txn: &mut Txn<'_>, ctx: &Context, change: &AccessChange) -> Step<Outcome> {
     match change {
         AccessChange::AddUser(user) => add_user(txn, ctx, user)?,
+        AccessChange::UpdateUser {
+            name,
+            admin,
+            groups,
+        } => {
+            let mut entry = existing(txn, name)?;
+            entry.user.admin = admin.unwrap_or(entry.user.admin);
+            if let Some(groups) = groups {
+                valid_groups(groups)?;
+                entry.user.groups.clone_from(groups);
+            }
+            txn.put(Family::Access, key::user(name), &entry);
+        }
         AccessChange::RemoveUser { name } => {
             let entry = existing(txn, name)?;
             unindex_tokens(txn, &entry.user.tokens);
@@ -166,18 +181,14 @@ pub(crate) fn needs_record(grantee: &Grantee) -> bool {
 
 fn add_user(txn: &mut Txn<'_>, ctx: &Context, user: &User) -> Step<()> {
     valid_name(&user.name)?;
-    if user.groups.len() > MAX_USER_GROUPS {
-        let message = format!("a user can be in at most {MAX_USER_GROUPS} groups");
+    if RESERVED_USER_NAMES.contains(&user.name.as_str()) {
+        let message = format!(
+            "the audit log uses the name {} for a built-in identity; choose another name",
+            user.name
+        );
         return Err(invalid(message).into());
     }
-    for group in &user.groups {
-        valid_name(group)?;
-        if group.starts_with(OIDC_PREFIX) {
-            let message =
-                format!("the OIDC issuer defines the members of {group}; use another group");
-            return Err(invalid(message).into());
-        }
-    }
+    valid_groups(&user.groups)?;
     match load(txn, &user.name)? {
         Some(entry) if entry.user == *user => return Ok(()),
         Some(_) => {
@@ -306,6 +317,22 @@ fn existing(txn: &Txn<'_>, name: &str) -> Step<UserEntry> {
         let message = format!("user {name} does not exist; see: arustio admin user list");
         Rejection::new(ErrorKind::NotFound, message).into()
     })
+}
+
+fn valid_groups(groups: &[String]) -> Result<(), Rejection> {
+    if groups.len() > MAX_USER_GROUPS {
+        let message = format!("a user can be in at most {MAX_USER_GROUPS} groups");
+        return Err(invalid(message));
+    }
+    for group in groups {
+        valid_name(group)?;
+        if group.starts_with(OIDC_PREFIX) {
+            let message =
+                format!("the OIDC issuer defines the members of {group}; use another group");
+            return Err(invalid(message));
+        }
+    }
+    Ok(())
 }
 
 fn valid_name(name: &str) -> Result<(), Rejection> {

@@ -122,6 +122,8 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
         Command::Unmount { .. } => ["DDDDDUA" "unmount /a force"],
         Command::ChangeAccess(_) => [
             "DDDDDUA" "access add-user new admin",
+            "DDDDDUA" "access set-user reader role=admin",
+            "DDDDDUA" "access set-user writer group=ops",
             "DDDDDUA" "access grant reader /a write"
         ],
         Command::RegisterNode { .. } => ["DDDDAUA" "register 78 host:2"],

@@ -252,7 +252,7 @@ impl Authenticator {
             let ago = Duration::from_secs(now.since(expired).as_secs().max(1));
             return Err(unauthenticated(format!(
                 "the access token of {0} expired {1} ago; an administrator can issue a new one \
-                 with: arustio admin user rotate-token {0}",
+                 with: arustio admin user rotate-token {0} --expires DURATION",
                 user.name,
                 format_duration(ago),
             )));

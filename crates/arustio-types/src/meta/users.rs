@@ -119,6 +119,15 @@ pub struct Grant {
 pub enum AccessChange {
     /// Creates a user. Fails if a different user has the name.
     AddUser(User),
+    /// Changes the properties of a user that are not `None`.
+    UpdateUser {
+        /// The user's name.
+        name: String,
+        /// Whether the user is an administrator.
+        admin: Option<bool>,
+        /// The groups that replace the user's current ones.
+        groups: Option<Vec<String>>,
+    },
     /// Deletes a user with its tokens and grants.
     RemoveUser {
         /// The user's name.

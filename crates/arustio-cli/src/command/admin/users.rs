@@ -19,9 +19,9 @@ use crate::output::{Output, local_time, printable, rfc3339};
 use crate::path_args::fs_path;
 
 /// The note on delayed effects that is printed after access has been revoked.
-const REVOCATION_NOTE: &str = "Metadata access ends now, and access to cached blocks within 5 \
-    minutes. A credential for the store that was already issued stays valid until it expires or is \
-    changed.";
+const REVOCATION_NOTE: &str = "Metadata access ends now, and access to cached blocks within 3 \
+    minutes (metadata.nodes.token_lifetime). A credential for the store that was already issued \
+    stays valid until it expires or is changed.";
 
 /// Runs an `arustio admin user` subcommand.
 pub(super) async fn run(
@@ -49,6 +49,19 @@ pub(super) async fn run(
             }
             let object = json!({"name": user.name, "admin": user.admin, "groups": user.groups});
             print_token(out, global, token.as_ref(), object, &summary)
+        }
+        UserCommand::Set {
+            name,
+            admin: is_admin,
+            no_admin,
+            groups,
+            no_groups,
+        } => {
+            let is_admin = (is_admin || no_admin).then_some(is_admin);
+            let groups = (no_groups || !groups.is_empty()).then_some(groups);
+            admin.update_user(&name, is_admin, groups).await?;
+            let text = format!("updated user {name}. If it has lost access to a mount:");
+            print_revocation(out, &json!({"name": name, "updated": true}), &text)
         }
         UserCommand::RotateToken {
             name,

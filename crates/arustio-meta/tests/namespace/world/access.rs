@@ -41,6 +41,11 @@ pub(super) fn change(args: &ScriptLine<'_>) -> AccessChange {
             groups: Vec::from_iter(args.value("group").map(str::to_owned)),
             tokens: Vec::from_iter(token),
         }),
+        "set-user" => AccessChange::UpdateUser {
+            name,
+            admin: args.value("role").map(|role| role == "admin"),
+            groups: args.value("group").map(|group| vec![group.to_owned()]),
+        },
         "remove-user" => AccessChange::RemoveUser { name },
         "add-token" => AccessChange::AddToken {
             name,

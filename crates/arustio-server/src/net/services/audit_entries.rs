@@ -126,9 +126,20 @@ fn describe_access_change(change: &AccessChange) -> (&'static str, String) {
     match change {
         AccessChange::AddUser(user) => {
             let admin = if user.admin { " --admin" } else { "" };
-            let groups = user.groups.iter().map(|name| format!(" --group {name}"));
-            let groups: String = groups.collect();
+            let groups = group_flags(&user.groups);
             ("user.add", format!("{}{admin}{groups}", user.name))
+        }
+        AccessChange::UpdateUser {
+            name,
+            admin,
+            groups,
+        } => {
+            let admin = admin.map_or("", |admin| if admin { " --admin" } else { " --no-admin" });
+            let groups = match groups.as_deref() {
+                Some([]) => " --no-groups".to_owned(),
+                groups => group_flags(groups.unwrap_or_default()),
+            };
+            ("user.set", format!("{name}{admin}{groups}"))
         }
         AccessChange::RemoveUser { name } => ("user.remove", name.clone()),
         AccessChange::AddToken { name, .. } | AccessChange::RotateToken { name, .. } => {
@@ -142,6 +153,11 @@ fn describe_access_change(change: &AccessChange) -> (&'static str, String) {
         } => ("grant", format!("{grantee} {path} {access}")),
         AccessChange::Revoke { grantee, path } => ("revoke", format!("{grantee} {path}")),
     }
+}
+
+fn group_flags(groups: &[String]) -> String {
+    let flags = groups.iter().map(|name| format!(" --group {name}"));
+    flags.collect()
 }
 
 /// Records a query if it was denied, or if its response contains a credential.

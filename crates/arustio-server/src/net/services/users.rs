@@ -86,7 +86,8 @@ impl UserService for UserHandler {
             // An OIDC user gets no token. If the request has a lifetime anyway, add one, so that
             // the state machine rejects the user and gives the reason.
             if !user.is_oidc() || message.lifetime_millis.is_some() {
-                let (new, record) = self.generate_token(message.lifetime_millis)?;
+                let expires = self.expiry(message.lifetime_millis.unwrap_or(u64::MAX))?;
+                let (new, record) = self.generate_token(expires)?;
                 user.tokens.push(record);
                 token = Some(new);
             }
@@ -110,7 +111,11 @@ impl UserService for UserHandler {
         }
         let work = async {
             let message = request.get_ref();
-            let (new, token) = self.generate_token(message.lifetime_millis)?;
+            let expires = match message.lifetime_millis {
+                Some(millis) => self.expiry(millis)?,
+                None => self.inherited_expiry(&message.name).await?,
+            };
+            let (new, token) = self.generate_token(expires)?;
             let name = message.name.clone();
             let change = match message.keep_old_millis {
                 0 => AccessChange::AddToken {
@@ -171,20 +176,43 @@ impl UserHandler {
         self.clock.now().plus(Duration::from_millis(millis))
     }
 
-    fn generate_token(
-        &self,
-        lifetime_millis: Option<u64>,
-    ) -> Result<(wire::NewToken, TokenRecord), Failure> {
-        if lifetime_millis == Some(0) {
-            let message = "a token's lifetime must be greater than 0; omit it for no expiry";
+    /// Returns when a new token with this lifetime expires, or `None` for `u64::MAX`.
+    fn expiry(&self, lifetime_millis: u64) -> Result<Option<Timestamp>, Failure> {
+        if lifetime_millis == 0 {
+            let message = "a token's lifetime must be greater than 0; for no expiry, pass \
+                           --expires never";
             return Err(Failure::new(ErrorKind::InvalidArgument, message));
         }
+        Ok((lifetime_millis != u64::MAX).then(|| self.after(lifetime_millis)))
+    }
+
+    /// Returns the expiry of the user's newest token, which is the one that an administrator chose:
+    /// a rotation shortens only the older ones. Fails if that time has passed.
+    async fn inherited_expiry(&self, name: &str) -> Result<Option<Timestamp>, Failure> {
+        let store = self.current_store().await?;
+        let user = store.with_state(|state| state.user(name));
+        let user = user.map_err(failure)?;
+        let expires = user.and_then(|user| user.tokens.last()?.expires);
+        if expires.is_some_and(|at| at <= self.clock.now()) {
+            let message = format!(
+                "the token of {name} has expired, so the new one needs a lifetime (library: \
+                 `lifetime`, CLI: --expires 90d or --expires never)"
+            );
+            return Err(Failure::new(ErrorKind::InvalidArgument, message));
+        }
+        Ok(expires)
+    }
+
+    fn generate_token(
+        &self,
+        expires: Option<Timestamp>,
+    ) -> Result<(wire::NewToken, TokenRecord), Failure> {
         let random = random().map_err(failure)?;
         let (token, digest) = access_token::create(self.tls.fingerprint(), random);
         let record = TokenRecord {
             id: digest.id,
             hash: digest.hash,
-            expires: lifetime_millis.map(|millis| self.after(millis)),
+            expires,
         };
         let token = wire::NewToken {
             text: token.reveal(),
