@@ -8,6 +8,7 @@
     reason = "test helpers may panic, but clippy only exempts the test functions themselves"
 )]
 
+mod access_changes;
 mod bad_input;
 mod basic_usage;
 mod cache;

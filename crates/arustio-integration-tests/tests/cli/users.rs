@@ -129,7 +129,10 @@ async fn a_stored_login_never_replaces_an_address_and_is_used_only_for_its_own()
     let effective = async |variables: &[(&str, &str)], options: &str| {
         let line = format!("--print-config --json{options}");
         let settings = parse(env.as_user(variables, "", &line).await);
-        (settings["addresses"].clone(), !settings["token"].is_null())
+        (
+            settings["addresses"].clone(),
+            !settings["token_file"].is_null(),
+        )
     };
     let stored = (json!([env.address]), true);
     let no_address = env.file("none.toml", b"session_ttl = '5s'");

@@ -6,6 +6,7 @@
     reason = "test helpers may panic, but clippy only exempts the test functions themselves"
 )]
 
+mod access_changes;
 mod audit;
 mod blocks;
 mod floods;
