@@ -132,10 +132,8 @@ json_field() {
 
 # Returns whether the CLI's stored login has $token.
 is_logged_in() {
-    case $(cat "$login_file" 2>/dev/null) in
-    *"token = \"$token\""*) return 0 ;;
-    *) return 1 ;;
-    esac
+    stored=$(sed -n 's/^token_file = "\(.*\)"$/\1/p' "$login_file" 2>/dev/null)
+    [ -n "$stored" ] && [ "$(cat "$config_dir/$stored" 2>/dev/null)" = "$token" ]
 }
 
 # Returns whether the cluster accepts $token. Exit code 5 means that it does not.

@@ -216,7 +216,8 @@ const FAKE_COMPOSE: &str = "#!/bin/sh\necho \"container-of-$3\"\n";
 /// A fake `arustio` that implements `login --server ADDRESSES`.
 const FAKE_CLI: &str = r#"#!/bin/sh
 echo "$*" >>"$CALLS"
-echo "token = \"$(cat)\"" >"$XDG_CONFIG_HOME/arustio/login.toml"
+cat >"$XDG_CONFIG_HOME/arustio/stored"
+echo 'token_file = "stored"' >"$XDG_CONFIG_HOME/arustio/login.toml"
 echo "logged in to $3"
 "#;
 
@@ -285,8 +286,8 @@ impl MountScript {
         let token = self.read("cluster");
         assert!(!text.contains(token.trim()), "{text}");
         assert_eq!(self.read(TOKEN_FILE), token);
-        let login = format!("token = \"{}\"\n", token.trim());
-        assert_eq!(self.read(LOGIN_FILE), login);
+        assert_eq!(self.read(LOGIN_FILE), "token_file = \"stored\"\n");
+        assert_eq!(self.read("config/arustio/stored"), token);
         token
     }
 }
