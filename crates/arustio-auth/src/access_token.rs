@@ -58,9 +58,39 @@ impl fmt::Debug for TokenDigest {
     }
 }
 
+/// Fuzzes the decoder of access tokens. `bytes` are also used as a token's body, because a fuzzer
+/// cannot guess the checksum.
+///
+/// # Panics
+/// Panics if a token does not round-trip, or if it has a digest although it is not an access token.
+#[cfg(any(test, feature = "testing"))]
+pub fn fuzz(bytes: &[u8]) {
+    let (kind, ca, body) = (TokenKind::User, CaFingerprint([3; 32]), bytes.to_vec());
+    let wrapped = BearerToken { kind, ca, body }.reveal();
+    for text in [&*String::from_utf8_lossy(bytes), &wrapped] {
+        if let Ok(token) = text.parse::<BearerToken>() {
+            assert!(token.reveal().eq_ignore_ascii_case(text.trim()));
+            let is_access_token = token.kind == kind && token.body.len() == ACCESS_TOKEN_BYTES;
+            assert_eq!(TokenDigest::of(&token).is_some(), is_access_token);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mutated_tokens_are_rejected_or_round_trip() {
+        let (token, _) = create(CaFingerprint([1; 32]), [7; ACCESS_TOKEN_BYTES]);
+        let seed = token.reveal().into_bytes();
+        for at in 0..seed.len() {
+            fuzz(&seed[..at]);
+            for byte in [seed[at].to_ascii_uppercase(), b' ', b'_', b'0', 0xff] {
+                fuzz(&[&seed[..at], &[byte], &seed[at + 1..]].concat());
+            }
+        }
+    }
 
     #[test]
     fn a_token_matches_its_digest_only_with_every_byte_intact() {

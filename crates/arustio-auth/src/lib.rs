@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access_token;
+pub mod assertion;
 pub mod block_token;
 pub mod ca;
 pub mod join_token;

@@ -32,4 +32,6 @@ mod tls_verifier;
 mod transfer;
 
 pub use s3::{S3Provider, S3Ufs};
+#[cfg(any(test, feature = "testing"))]
+pub use s3_issuer::fuzz_sts_response;
 pub use s3_issuer::{S3Issuer, StsCredential};

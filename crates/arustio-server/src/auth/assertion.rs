@@ -2,54 +2,31 @@
 //!
 //! It is accepted only over a connection with a member certificate. Tokens are never forwarded.
 
-use std::net::SocketAddr;
-
+use arustio_auth::assertion::CallerAssertion;
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
-use arustio_types::access::Authority;
 use arustio_types::meta::command::Principal;
-use serde::{Deserialize, Serialize};
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::auth::caller::Caller;
 
-#[derive(Serialize, Deserialize)]
-struct Assertion {
-    #[serde(with = "AuthorityName")]
-    authority: Authority,
-    user: String,
-    groups: Vec<String>,
-    peer: SocketAddr,
-    /// Whether the sender has checked a credential, which it does unless it runs with `--insecure`.
-    verified: bool,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Authority")]
-enum AuthorityName {
-    System,
-    User,
-    Oidc,
-    BlockNode,
-}
-
 /// Returns the header for `caller`. `is_secured` specifies whether this server checks credentials.
 pub(crate) fn encode(caller: &Caller, is_secured: bool) -> Result<AsciiMetadataValue, Failure> {
-    let json = serde_json::to_vec(&Assertion {
+    let assertion = CallerAssertion {
         authority: caller.principal.authority,
         user: caller.principal.user.clone(),
         groups: caller.principal.groups.clone(),
         peer: caller.peer,
         verified: is_secured,
-    });
-    let header = json.ok().and_then(|json| json.as_slice().try_into().ok());
-    header.ok_or_else(|| Failure::new(ErrorKind::Internal, "cannot encode the caller's name"))
+    };
+    let header = AsciiMetadataValue::try_from(assertion.encode().as_slice());
+    header.map_err(|_| Failure::new(ErrorKind::Internal, "cannot encode the caller's name"))
 }
 
 /// Returns the caller in a header from a member. If this server checks credentials (`is_secured`)
 /// and the sender does not, the caller is anonymous.
 pub(crate) fn decode(header: &[u8], is_secured: bool) -> Result<Caller, Failure> {
-    let assertion: Assertion = serde_json::from_slice(header).map_err(|_| {
+    let assertion = CallerAssertion::decode(header).ok_or_else(|| {
         let message = "cannot decode the caller of a forwarded request; run the same release on \
                        all metadata servers";
         Failure::new(ErrorKind::Unauthenticated, message)
@@ -69,6 +46,8 @@ pub(crate) fn decode(header: &[u8], is_secured: bool) -> Result<Caller, Failure>
 
 #[cfg(test)]
 mod tests {
+    use arustio_types::access::Authority;
+
     use super::*;
 
     #[test]

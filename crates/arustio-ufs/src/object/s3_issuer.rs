@@ -322,9 +322,42 @@ fn parse_credential(body: &[u8], date: Option<Timestamp>) -> Result<StsCredentia
     })
 }
 
+/// Fuzzes the decoders of STS responses.
+///
+/// # Panics
+/// Panics if a credential is valid for longer than was requested, or if an error's description
+/// contains a control character.
+#[cfg(any(test, feature = "testing"))]
+pub fn fuzz_sts_response(body: &[u8]) {
+    if let Ok(credential) = parse_credential(body, Some(Timestamp::default())) {
+        assert!(credential.valid_for <= CREDENTIAL_LIFETIME);
+    }
+    let description = parse_sts_error(400, body).describe();
+    assert!(!description.contains(char::is_control));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mutated_sts_responses_cause_no_panic() {
+        let credential = "<AssumeRoleResponse><AssumeRoleResult><Credentials>\
+            <AccessKeyId>a</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
+            <SessionToken>t</SessionToken><Expiration>1970-01-01T00:10:00Z</Expiration>\
+            </Credentials></AssumeRoleResult></AssumeRoleResponse>";
+        let parsed = parse_credential(credential.as_bytes(), Some(Timestamp::default()));
+        assert_eq!(parsed.unwrap().valid_for, Duration::from_secs(600));
+        let error = "<R><Error><Code>Denied</Code><Message>text</Message></Error></R>";
+        for seed in [credential.as_bytes(), error.as_bytes()] {
+            for at in 0..seed.len() {
+                fuzz_sts_response(&seed[..at]);
+                for byte in *b"<>&/9\x1b\xff" {
+                    fuzz_sts_response(&[&seed[..at], &[byte], &seed[at + 1..]].concat());
+                }
+            }
+        }
+    }
 
     #[test]
     fn a12_only_an_s3_error_document_can_show_that_a_store_has_no_sts() {
