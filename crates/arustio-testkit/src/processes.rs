@@ -328,18 +328,13 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
 /// # Errors
 /// Fails if MinIO is missing and cannot be installed.
 pub async fn find_minio() -> Result<PathBuf> {
-    if let Some(found) = find_program("minio") {
+    if let Some(found) = installed_minio() {
         return Ok(found);
     }
     let cache = user_cache()?.join("arustio").join("bin");
-    let built = cache.join("minio");
-    if built.is_file() {
-        return Ok(built);
-    }
     let prefix = cache.with_file_name("minio");
-    let packaged = prefix.join("bin").join("minio");
-    if packaged.is_file() || install_conda_package("minio-server", &prefix).await {
-        return Ok(packaged);
+    if install_conda_package("minio-server", &prefix).await {
+        return Ok(prefix.join("bin").join("minio"));
     }
     std::fs::create_dir_all(&cache)?;
     eprintln!("building MinIO with Go (first run only, about four minutes)");
@@ -350,7 +345,16 @@ pub async fn find_minio() -> Result<PathBuf> {
         .await
         .context("MinIO is missing; put `minio` on the PATH, or install micromamba or Go")?;
     ensure!(status.success(), "Go could not build MinIO");
-    Ok(built)
+    Ok(cache.join("minio"))
+}
+
+/// Returns the path of MinIO if it is on the `PATH`, or if [`find_minio`] has installed it.
+pub fn installed_minio() -> Option<PathBuf> {
+    find_program("minio").or_else(|| {
+        let cache = user_cache().ok()?.join("arustio");
+        let candidates = ["bin/minio", "minio/bin/minio"].map(|path| cache.join(path));
+        candidates.into_iter().find(|path| path.is_file())
+    })
 }
 
 /// Installs a conda-forge package into a new environment at `prefix`, and returns whether that worked.
