@@ -3,9 +3,10 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 
+use arustio_testkit::test_cluster::BUCKET;
 use serde_json::{Value, json};
 
-use super::env::{CommandOutput, TestEnv};
+use super::env::{CommandOutput, TestEnv, can_mount};
 
 impl TestEnv {
     /// Runs a command line with the server's local token.
@@ -165,4 +166,64 @@ async fn a_stored_login_never_replaces_an_address_and_is_used_only_for_its_own()
     );
     fs::copy(&file, env.path("user/arustio/config.toml")).unwrap();
     assert_eq!(effective(&[], "").await, explicit);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a6_a_fuse_mount_uses_the_stored_login_and_has_only_its_grants() {
+    if !can_mount() {
+        return;
+    }
+    let env = TestEnv::start().await;
+    let bucket = env.s3.backdoor();
+    for (path, prefix) in [
+        ("/data", "own"),
+        ("/data/shared", "shared"),
+        ("/data/secret", "secret"),
+    ] {
+        bucket.put(BUCKET, &format!("{prefix}/f"), prefix);
+        env.mount(path, &format!("s3://{BUCKET}/{prefix}"))
+            .await
+            .ok();
+    }
+    // These commands use another configuration directory, which has no login.
+    let admin = async |line: &str| {
+        let variables = [("ARUSTIO_SERVER", &*env.address)];
+        env.as_user(&variables, "", line).await.ok()
+    };
+    let token = admin("admin user add ann").await;
+    admin("admin grant ann /data write").await;
+    admin("admin grant ann /data/shared read").await;
+    let mut login = env.command();
+    login.stdin(fs::File::open(env.file("token", token.as_bytes())).unwrap());
+    login.arg("login");
+    env.finish(login).await.ok();
+
+    // Without the login, the mount would find the local token and be an administrator.
+    let mount = env.fuse_as(None, "one", &[]).await;
+    let fails = async |script: &str, expected: &str| {
+        let output = mount.run(&format!("export LC_ALL=C; {script}")).await;
+        assert!(
+            output.code != 0 && output.stderr.contains(expected),
+            "{script}: {output:?}"
+        );
+    };
+    assert_eq!(mount.stdout_of("ls").await, "f\nshared");
+    assert_eq!(mount.stdout_of("cp shared/f g; cat g").await, "shared");
+    fails("cat secret/f", "No such file").await;
+    fails("cp f shared/f", "Read-only").await;
+    for script in ["rm shared/f", "mkdir shared/d", "chmod 600 shared/f"] {
+        fails(script, "Permission denied").await;
+    }
+
+    admin("admin revoke ann /data/shared").await;
+    fails("cat shared/f", "No such file").await;
+    admin("admin grant ann /data read").await;
+    fails("rm g", "Permission denied").await;
+    assert_ne!(mount.run("cp f new").await.code, 0);
+    assert_eq!(mount.stdout_of("cat f").await, "own");
+    admin("admin user remove ann").await;
+    fails("cat f", "Permission denied").await;
+    let keys = ["own/f", "own/g", "secret/f", "shared/f"];
+    assert_eq!(bucket.list(BUCKET, ""), keys);
+    assert_eq!(bucket.get(BUCKET, "shared/f").unwrap(), "shared");
 }

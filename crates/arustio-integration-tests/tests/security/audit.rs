@@ -2,16 +2,20 @@
 
 use std::fs;
 
+use arustio_proto::cluster::v1::{JoinRequest, JoinResponse};
 use arustio_proto::convert;
 use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{SECRET, TestCluster, TestServer, eventually, p};
 use arustio_types::access::Access;
 use arustio_types::meta::users::AccessChange;
 use arustio_types::meta::{Command, RequestContext};
+use arustio_types::{ByteSize, ErrorKind};
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpSocket};
 
+use crate::rpcs::hostile::{RawClient, anonymous};
 use crate::users::{channel_to, present};
 
 /// Returns the text and the records of a stopped server's audit log.
@@ -119,5 +123,32 @@ async fn a8_every_command_of_a_forwarded_batch_is_recorded_with_the_original_pee
     assert_eq!(summaries, expected);
     for record in records {
         assert!(record["peer"].as_str().unwrap().starts_with("127.0.0.42:"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a8_failed_requests_of_an_anonymous_peer_do_not_displace_other_records() {
+    let configure = |config: &mut arustio_server::ServerConfig| {
+        config.audit.file_size = ByteSize::kib(256);
+        config.audit.rotated_files = 1;
+    };
+    let mut cluster = TestCluster::start_with(Profile::Aws, configure).await;
+    cluster.add_user("ann", false, &[]).await;
+    let peer = RawClient::new(&cluster.servers[0].address(), &anonymous(&cluster));
+    // A request without a role fails before its token is checked. These records would fill the file.
+    for _ in 0..2_000 {
+        let response = peer.send::<JoinResponse>("cluster.v1.Cluster/Join", JoinRequest::default());
+        assert_eq!(response.await.unwrap_err().kind, ErrorKind::InvalidArgument);
+    }
+    cluster.stop_all().await;
+    let summaries: Vec<_> = (read_log(&cluster.servers[0]).1.iter())
+        .filter(|record| record["action"] != "audit.dropped")
+        .map(summary)
+        .collect();
+    for expected in [
+        "system | user.add | ann | ok",
+        "anonymous | cluster.join | block | denied",
+    ] {
+        assert!(summaries.iter().any(|line| line == expected), "{expected}");
     }
 }

@@ -4,19 +4,28 @@ mod hostile;
 
 use std::time::{Duration, Instant};
 
+use arustio_client::admin::JoinRoles;
+use arustio_client::internal::block::local::boot_id;
 use arustio_client::{Builder, CacheControl as _, Client, ErrorKind, FileReader, LoadOptions};
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::Profile;
-use arustio_testkit::test_cluster::{SECRET, TestCluster, TestServer, eventually, p, with_timeout};
+use arustio_testkit::test_cluster::{
+    HANG_TIMEOUT, SECRET, TestCluster, TestServer, eventually, p, with_timeout,
+};
 use arustio_types::access::Access;
+use arustio_types::cluster::DataEndpoints;
+use arustio_types::meta::Command;
 use arustio_types::{MountId, token::BLOCK_NAME};
 use arustio_ufs::registry::Environment;
 use futures::TryStreamExt as _;
 use hostile::{Connection, Probe, Transport, block_token, frames_address, trust};
 use rustix::fs::OFlags;
+use rustix::process::Uid;
 use tokio::io::AsyncReadExt as _;
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket, UnixListener};
+
+use crate::rpcs::hostile::{RawClient, heartbeat, join_as_block_node};
 
 const LIFETIME: Duration = Duration::from_secs(2);
 const UNAUTHENTICATED: Status = Status::Failed(ErrorKind::Unauthenticated);
@@ -246,6 +255,16 @@ async fn a9_a_connection_without_a_valid_token_can_do_nothing() {
         let not_hello = Some(Status::Failed(ErrorKind::InvalidArgument));
         assert_eq!(connection.run(probe, &target).await, not_hello, "{probe:?}");
     }
+    // Another block node's certificate is no substitute for a token.
+    let node = join_as_block_node(&fixture.cluster, 77).await;
+    let node = node.block_node_credentials().trust().unwrap();
+    let socket = TcpStream::connect(frames_address(fixture.server())).await;
+    let stream = node.connect(socket.unwrap(), BLOCK_NAME).await.unwrap();
+    let mut connection = Connection::over(stream, Transport::Tls);
+    assert_eq!(connection.hello(&[]).await.0, UNAUTHENTICATED);
+    for probe in Probe::ALL {
+        assert_eq!(connection.run(probe, &target).await, None, "{probe:?}");
+    }
     admin.assert_unchanged(&target, "no valid token").await;
     let mut connection = Connection::open(fixture.server(), Transport::Tls).await;
     fixture.present(&mut connection, &root).await;
@@ -291,6 +310,149 @@ async fn a10_a_revoked_grant_ends_on_a_connection_that_stays_open() {
         assert_eq!(status, Some(DENIED));
     }
     admin.assert_unchanged(&target, "revoked").await;
+}
+
+#[tokio::test]
+async fn a10_a_removed_user_can_send_no_frame_once_the_token_has_expired() {
+    let fixture = Fixture::start(short_tokens).await;
+    let alice = fixture.user("alice", &[("/a", Access::Write)]).await;
+    let mut admin = fixture.connect_as_admin().await;
+    let target = admin.prepare(fixture.a, fixture.b).await;
+    let mut connections = Vec::new();
+    for transport in [Transport::Tls, Transport::Unix] {
+        let mut connection = Connection::open(fixture.server(), transport).await;
+        let token = fixture.present(&mut connection, &alice).await;
+        connections.push((connection, token));
+    }
+    fixture.cluster.admin().remove_user("alice").await.unwrap();
+    tokio::time::sleep(LIFETIME).await;
+    for (mut connection, token) in connections {
+        for probe in Probe::ALL {
+            let expected = probe
+                .needed_access()
+                .map_or(Status::Ok, |_| UNAUTHENTICATED);
+            let status = connection.run(probe, &target).await;
+            assert_eq!(status, Some(expected), "{probe:?}");
+        }
+        assert_eq!(connection.hello(&token).await.0, UNAUTHENTICATED);
+    }
+    admin.assert_unchanged(&target, "removed").await;
+}
+
+#[tokio::test]
+async fn a8_a_block_only_node_enforces_grants_and_records_its_denials() {
+    let fixture = Fixture::start(|config| config.server.role = vec![Role::Metadata]).await;
+    let cluster = &fixture.cluster;
+    let admin = cluster.admin();
+    let join = admin
+        .create_join_token(JoinRoles::Block, HANG_TIMEOUT)
+        .await;
+    let mut node = cluster.block_node(|config| {
+        config.cluster.token = Some(join.unwrap().token.into());
+        config.block.disk.capacity = Some(arustio_types::ByteSize::default());
+    });
+    node.start().await;
+    let root = cluster.add_user("root", true, &[]).await;
+    let reader = fixture.user("reader", &[("/a", Access::Read)]).await;
+    // The node can verify tokens only after its first heartbeat.
+    let connect = async |access_token: &str| {
+        eventually(async || {
+            let mut connection = Connection::open(&node, Transport::Tls).await;
+            let token = fixture.block_token(access_token).await;
+            let (status, message) = connection.hello(&token).await;
+            (status == Status::Ok).then_some(connection).ok_or(message)
+        })
+        .await
+    };
+    let target = connect(&root).await.prepare(fixture.a, fixture.b).await;
+    let mut connection = connect(&reader).await;
+    assert_eq!(connection.run(Probe::Read, &target).await, Some(Status::Ok));
+    assert_eq!(connection.run(Probe::Write, &target).await, Some(DENIED));
+    drop(connection);
+    let mut anonymous = Connection::open(&node, Transport::Tls).await;
+    assert_eq!(anonymous.hello(root.as_bytes()).await.0, UNAUTHENTICATED);
+    drop(anonymous);
+    node.stop().await;
+
+    let log = std::fs::read_to_string(node.data_dir().join("audit.log")).unwrap();
+    let records: Vec<serde_json::Value> = log.lines().map(|line| line.parse().unwrap()).collect();
+    let actions_of = |user: &str| -> Vec<_> {
+        let denials = (records.iter())
+            .filter(|record| record["user"] == user && record["outcome"] == "denied");
+        denials.map(|record| &record["action"]).collect()
+    };
+    assert_eq!(actions_of("reader"), ["frame_write"], "{log}");
+    assert!(!actions_of("anonymous").is_empty(), "{log}");
+    assert!(!log.contains(&root));
+}
+
+/// Returns a socket whose listener the kernel reports as the user `uid`.
+fn listen_as(uid: u32, path: &std::path::Path) -> std::io::Result<UnixListener> {
+    let socket = std::os::unix::net::UnixListener::bind(path)?;
+    socket.set_nonblocking(true)?;
+    // The kernel records the credentials of the thread that has last called `listen`.
+    let listen = || {
+        rustix::thread::set_thread_uid(Uid::from_raw(uid))?;
+        rustix::net::listen(&socket, 16)
+    };
+    std::thread::scope(|scope| scope.spawn(listen).join().unwrap())?;
+    UnixListener::from_std(socket)
+}
+
+#[tokio::test]
+async fn a2_a_block_node_cannot_get_a_local_token_through_a_socket_that_it_registers() {
+    const INSTANCE: u128 = 77;
+    const OTHER_USER: u32 = 54_321;
+    let dir = tempfile::tempdir().unwrap();
+    let Ok(foreign) = listen_as(OTHER_USER, &dir.path().join("foreign")) else {
+        return eprintln!("skipped: only root can listen as another user");
+    };
+    let own = UnixListener::bind(dir.path().join("own")).unwrap();
+    let fixture = Fixture::start(|config| config.server.role = vec![Role::Metadata]).await;
+    let (cluster, address) = (&fixture.cluster, fixture.server().address());
+    let certificate = join_as_block_node(cluster, INSTANCE).await;
+    let node = RawClient::new(&address, &certificate.block_node_credentials());
+    // The socket of the client's own user shows that the attack reaches the check.
+    for (listener, name, gets_token) in [(foreign, "foreign", false), (own, "own", true)] {
+        let register = Command::RegisterNode {
+            instance: INSTANCE,
+            address: "node:7411".to_owned(),
+            weight: 100,
+            data: DataEndpoints {
+                // Clients select the local token by this address, which is the metadata server's.
+                frames: Some(address.clone()),
+                socket: Some(dir.path().join(name).display().to_string()),
+                host: boot_id(),
+                socket_owner: Some(OTHER_USER),
+            },
+        };
+        let id = node.register(&register).await;
+        let read = async {
+            loop {
+                heartbeat(&node, id, INSTANCE).await.unwrap();
+                let builder = Builder::new().config(cluster.client_config());
+                builder.connect().await.unwrap().read(FILE).await.unwrap();
+            }
+        };
+        let receive = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let mut received = Vec::new();
+            loop {
+                let is_closed = socket.read_buf(&mut received).await.unwrap() == 0;
+                let has_token = String::from_utf8_lossy(&received).contains("arustio_local_");
+                if is_closed || has_token {
+                    return has_token;
+                }
+            }
+        };
+        let has_token = with_timeout(Box::pin(async {
+            tokio::select! {
+                has_token = receive => has_token,
+                never = read => never,
+            }
+        }));
+        assert_eq!(has_token.await, gets_token, "{name}");
+    }
 }
 
 #[tokio::test]

@@ -2,13 +2,12 @@
 
 mod recovery;
 
-use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
-use std::process::Stdio;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::fs;
+use std::time::Duration;
 
 use arustio_auth::ca::LeafKey;
+use arustio_auth::join_token::{self, JoinRole};
+use arustio_auth::rotation::StoredKeys;
 use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::net::{self, Channel};
 use arustio_client::internal::tls::Trust;
@@ -24,171 +23,16 @@ use arustio_proto::node::v1::HeartbeatRequest;
 use arustio_proto::node::v1::node_service_client::NodeServiceClient;
 use arustio_server::ServerTls;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, eventually, with_timeout};
-use arustio_types::ErrorKind;
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::meta::{Command as MetaCommand, Outcome, RequestContext};
 use arustio_types::token::{BearerToken, METADATA_NAME};
+use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use serde_json::Value;
-use tempfile::TempDir;
-use tokio::process::{Child, Command};
 use tonic::transport::Endpoint;
 
-const SERVER: &str = env!("CARGO_BIN_EXE_arustio-server-under-test");
-const CLI: &str = env!("CARGO_BIN_EXE_arustio-under-test");
-
-/// A simulated machine, with its own home directory and loopback address.
-struct Machine {
-    server: Option<Child>,
-    host: String,
-    home: TempDir,
-}
+use crate::machine::{CLI, Machine, SERVER};
 
 impl Machine {
-    fn new() -> Self {
-        static NEXT: AtomicU8 = AtomicU8::new(1);
-        let [_, _, high, low] = std::process::id().to_be_bytes();
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let home = tempfile::tempdir().unwrap();
-        fs::set_permissions(home.path(), fs::Permissions::from_mode(0o700)).unwrap();
-        Self {
-            server: None,
-            host: format!("127.{}.{low}.{number}", 192 + high % 60),
-            home,
-        }
-    }
-
-    /// Starts a machine with `--init`, and returns it with the token that it prints.
-    async fn init() -> (Self, String) {
-        let mut machine = Self::new();
-        machine
-            .start(&format!("--init --advertise {}", machine.host))
-            .await;
-        let printed = machine.read("stdout");
-        let line = format!("arustio-server --join {} --token ", machine.address());
-        let (_, rest) = printed.split_once(&line).expect(&printed);
-        (machine, rest.split(' ').next().unwrap().to_owned())
-    }
-
-    fn address(&self) -> String {
-        format!("{}:7411", self.host)
-    }
-
-    fn data(&self, name: &str) -> PathBuf {
-        self.home.path().join(".local/share/arustio").join(name)
-    }
-
-    fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.home.path().join(name)).unwrap()
-    }
-
-    fn command(&self, program: &str, arguments: &str) -> Command {
-        let mut command = Command::new(program);
-        command.args(arguments.split_whitespace()).env_clear();
-        let home = self.home.path();
-        command
-            .current_dir(home)
-            .env("HOME", home)
-            .env("XDG_RUNTIME_DIR", home);
-        command.env("ARUSTIO_SERVER", self.address());
-        command.env("ARUSTIO_BLOCK__MEMORY__CAPACITY", "16MiB");
-        command.env("ARUSTIO_BLOCK__DISK__CAPACITY", "0");
-        command.stdin(Stdio::null()).kill_on_drop(true);
-        command
-    }
-
-    fn join_flags(&self, through: &Self, token: &str) -> String {
-        let (server, host) = (through.address(), &self.host);
-        format!("--join {server} --token {token} --advertise {host}")
-    }
-
-    async fn start(&mut self, flags: &str) {
-        self.spawn(self.command(SERVER, flags)).await;
-    }
-
-    /// Starts a server and waits for its `ready:` line.
-    async fn spawn(&mut self, mut command: Command) {
-        let file = |name| File::create(self.home.path().join(name)).unwrap();
-        let mut server = command
-            .stdout(file("stdout"))
-            .stderr(file("stderr"))
-            .spawn()
-            .unwrap();
-        let ready = eventually(async || {
-            let is_ready = self.read("stdout").starts_with("ready: ");
-            is_ready.then_some(()).ok_or_else(|| self.read("stderr"))
-        });
-        let has_exited = tokio::select! {
-            () = ready => false,
-            _ = server.wait() => true,
-        };
-        assert!(!has_exited, "{}", self.read("stderr"));
-        self.server = Some(server);
-    }
-
-    async fn kill(&mut self) {
-        self.server.take().unwrap().kill().await.unwrap();
-    }
-
-    /// Runs a server that must fail with an error that contains `expected`.
-    async fn assert_rejected(&self, flags: &str, expected: &str) {
-        let output = with_timeout(self.command(SERVER, flags).output())
-            .await
-            .unwrap();
-        let error = String::from_utf8(output.stderr).unwrap();
-        assert!(
-            !output.status.success() && error.contains(expected),
-            "{error}"
-        );
-        let mut tokens = flags.split(' ').filter(|word| word.starts_with("arustio_"));
-        assert!(tokens.all(|token| !error.contains(token)), "{error}");
-    }
-
-    async fn run(&self, program: &str, arguments: &str) -> Result<String, String> {
-        let output = with_timeout(self.command(program, arguments).output())
-            .await
-            .unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap().trim().to_owned();
-        if output.status.success() {
-            Ok(text(output.stdout))
-        } else {
-            Err(text(output.stderr))
-        }
-    }
-
-    async fn cli(&self, arguments: &str) -> String {
-        self.run(CLI, arguments).await.unwrap()
-    }
-
-    /// Waits until the JSON listing of `command` has these rows of ID, machine and `field`. The
-    /// leader counts as a voter.
-    async fn wait_for_rows(&self, command: &str, field: &str, rows: &[(u64, &Self, &str)]) {
-        let row = |(id, machine, value): &(u64, &Self, &str)| {
-            format!("{id} {} {value}", machine.address())
-        };
-        let expected: Vec<_> = rows.iter().map(row).collect();
-        eventually(async || {
-            let listing = self
-                .run(CLI, &format!("--json admin {command} list"))
-                .await?;
-            let row = |line| {
-                let row: Value = serde_json::from_str(line).unwrap();
-                let text = format!("{} {} {}", row["id"], row["address"], row[field]);
-                text.replace('"', "").replace("leader", "voter")
-            };
-            let found: Vec<_> = listing.lines().map(row).collect();
-            (found == expected).then_some(()).ok_or(listing)
-        })
-        .await;
-    }
-
-    async fn wait_for_members(&self, rows: &[(u64, &Self, &str)]) {
-        self.wait_for_rows("raft", "role", rows).await;
-    }
-
-    async fn wait_for_nodes(&self, rows: &[(u64, &Self, &str)]) {
-        self.wait_for_rows("node", "state", rows).await;
-    }
-
     fn channel(&self, credentials: &Credentials) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address())).unwrap();
         net::channel(&endpoint, credentials)
@@ -275,6 +119,8 @@ async fn a3_one_command_per_machine_builds_a_cluster_that_restarts_without_flags
 
 #[tokio::test]
 async fn a3_a_bad_token_is_rejected_with_its_reason_and_changes_nothing() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let before = SystemClock.now();
     let (one, token) = Machine::init().await;
     let (mut foreign, foreign_token) = Machine::init().await;
     let expired = one
@@ -282,6 +128,15 @@ async fn a3_a_bad_token_is_rejected_with_its_reason_and_changes_nothing() {
         .await;
     let block = one.cli("admin join-token --role block").await;
     let metadata = one.cli("admin join-token --role metadata").await;
+    let keys = fs::read_to_string(one.data("cluster.key")).unwrap();
+    let ring = StoredKeys::parse(&keys).unwrap().ring();
+    for token in [&token, &metadata] {
+        let ca = token.parse::<BearerToken>().unwrap().ca;
+        let verify = |now| join_token::verify(&ring, ca, token, JoinRole::Metadata, now);
+        verify(before.plus(HOUR - Duration::from_millis(1))).unwrap();
+        let error = verify(SystemClock.now().plus(HOUR)).unwrap_err();
+        assert!(error.to_string().contains("expired"), "{error}");
+    }
     let mut two = Machine::new();
     for (token, role, reason) in [
         (expired.as_str(), "", "the join token expired"),

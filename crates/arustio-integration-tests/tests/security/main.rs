@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 #![expect(
+    clippy::panic,
     clippy::unwrap_used,
     reason = "test helpers may panic, but clippy only exempts the test functions themselves"
 )]
@@ -9,12 +10,15 @@
 mod access_changes;
 mod audit;
 mod blocks;
+mod capture;
 mod floods;
 mod grants;
 mod join;
+mod machine;
 mod oidc;
 mod readers;
 mod rotation;
+mod rpcs;
 mod tls;
 mod users;
 mod writers;

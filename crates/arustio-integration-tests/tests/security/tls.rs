@@ -27,6 +27,7 @@ use self::fixtures::{
     Impostor, Recorder, assert_rejected, certificate, connect, endpoint, key_ring, local_token,
     local_token_file, pem, start, tls_of, with_token,
 };
+use crate::machine::is_in_network_namespace;
 
 /// Set in a test that runs as the child process of the same test.
 const CHILD_VARIABLE: &str = "TLS_TEST_CHILD";
@@ -65,11 +66,7 @@ async fn a2_an_impostor_receives_nothing_and_the_client_fails_immediately() {
     let other_ca = CertificateAuthority::cluster(&key_ring(2));
     let now = SystemClock.now();
     let genuine = || certificate(&ca, METADATA_NAME, now);
-    let self_signed = || {
-        let generated = rcgen::generate_simple_self_signed([METADATA_NAME.to_owned()]).unwrap();
-        let key = generated.signing_key.serialize_der().try_into().unwrap();
-        (vec![generated.cert.der().clone()], key)
-    };
+    let self_signed = || fixtures::self_signed(METADATA_NAME);
     let with_real_ca = |(mut chain, key): fixtures::Identity| {
         chain.push(ca.certificate().clone());
         (chain, key)
@@ -150,27 +147,8 @@ async fn tls_to_a_port_without_tls_fails_with_the_reason() {
 /// Runs in its own network namespace, where it can use addresses other than loopback.
 #[tokio::test(flavor = "multi_thread")]
 async fn a1_plaintext_from_another_host_is_rejected() {
-    if std::env::var_os(CHILD_VARIABLE).is_none() {
-        let in_namespace = |program: &std::ffi::OsStr| {
-            let script = "ip link set lo up && ip address add 192.0.2.0/24 dev lo && exec \"$@\"";
-            let mut command = Command::new("unshare");
-            command.args(["--map-root-user", "--net", "sh", "-c", script, "sh"]);
-            command.arg(program);
-            command
-        };
-        let probe = in_namespace("true".as_ref()).output().await;
-        if !probe.is_ok_and(|output| output.status.success()) {
-            eprintln!("skipped: cannot create a network namespace");
-            return;
-        }
-        let runtime_dir = tempfile::tempdir().unwrap();
-        let mut command = in_namespace(std::env::current_exe().unwrap().as_os_str());
-        command.env("XDG_RUNTIME_DIR", runtime_dir.path());
-        return run_child(
-            &mut command,
-            "tls::a1_plaintext_from_another_host_is_rejected",
-        )
-        .await;
+    if !is_in_network_namespace("tls::a1_plaintext_from_another_host_is_rejected").await {
+        return;
     }
     let (advertised, remote) = ("192.0.2.1:17411", "192.0.2.2:17411");
     let _server = start(|config| {

@@ -363,3 +363,26 @@ async fn a7_a_stream_ends_when_its_administrator_is_removed() {
     };
     assert_eq!(Failure::from(status).kind, ErrorKind::Unauthenticated);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_has_at_most_32_groups_and_32_tokens() {
+    let cluster = TestCluster::start().await;
+    let admin = cluster.admin();
+    let add = async |groups: usize| {
+        let user = NewUser::new("ann").groups((0..groups).map(|number| format!("g{number}")));
+        admin.add_user(&user).await
+    };
+    let error = add(33).await.unwrap_err();
+    assert!(error.to_string().contains("at most 32 groups"), "{error}");
+    let first = add(32).await.unwrap().unwrap();
+    for _ in 1..32 {
+        admin.rotate_token("ann", None, HOUR).await.unwrap();
+    }
+    let error = admin.rotate_token("ann", None, HOUR).await.unwrap_err();
+    assert!(error.to_string().contains("at most 32 tokens"), "{error}");
+    present(&cluster, first.reveal()).await.unwrap();
+    admin
+        .rotate_token("ann", None, Duration::ZERO)
+        .await
+        .unwrap();
+}

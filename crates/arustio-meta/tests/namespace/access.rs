@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_meta::engine::{EngineKind, Family, KvEngineExt as _, Scan};
+use arustio_meta::engine::{
+    Batch, Durability, EngineKind, Family, KvEngine as _, KvEngineExt as _, Scan, key,
+};
 use arustio_meta::namespace::SyncAccess;
 use arustio_meta::namespace::limits::Limits;
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse, Rejection};
@@ -288,6 +290,52 @@ fn a6_the_session_limit_applies_to_one_user_and_ends_when_sessions_expire() {
     assert!(world.run_unchecked("u3 open").starts_with("session"));
     world.run_unchecked("time +61000");
     assert!(world.run("u2 open").starts_with("session"));
+}
+
+/// Copies a user or grant record to `keys`. Each command that adds one reads all the others, so
+/// reaching a limit with commands would take minutes in a debug build.
+fn copy_access_record(world: &World, original: &[u8], keys: impl Iterator<Item = Vec<u8>>) {
+    let record = world.engine.get(Family::Access, original).unwrap().unwrap();
+    let mut batch = Batch::default();
+    keys.for_each(|key| batch.put(Family::Access, key, record.clone()));
+    world.engine.write(batch, Durability::Synced).unwrap();
+}
+
+#[test]
+fn a_cluster_has_at_most_10000_users_and_50000_grants() {
+    let mut world = World::with(Limits::SERVER);
+    for line in [
+        "c1 mount /a mem://a",
+        "c1 access add-user ann",
+        "c1 access grant ann /a read",
+    ] {
+        world.run(line);
+    }
+    let users = (2..10_000).map(|number| key::user(&format!("u{number}")));
+    copy_access_record(&world, &key::user("ann"), users);
+    let grants_key = |grantee: &str| key::grants(&grantee.parse().unwrap());
+    let grants = (2..50_000).map(|number| grants_key(&format!("group:g{number}")));
+    copy_access_record(&world, &grants_key("ann"), grants);
+    for (change, reached_limit) in [
+        ("add-user last", None),
+        ("add-user excess", Some("10000 users")),
+        ("grant last /a read", None),
+        ("grant group:excess /a read", Some("50000 grants")),
+        ("grant last /a write", None),
+        ("remove-user last", None),
+        ("add-user excess", None),
+        ("grant group:excess /a read", None),
+    ] {
+        let command = world.parse_command(&format!("c1 access {change}"));
+        match (world.send("c1", &command), reached_limit) {
+            (Outcome::Done, None) => {}
+            (Outcome::Rejected(rejection), Some(limit)) => {
+                assert_eq!(rejection.kind, ErrorKind::NoSpace);
+                assert!(rejection.message.contains(limit), "{rejection:?}");
+            }
+            (outcome, _) => panic!("{change}: {outcome:?}"),
+        }
+    }
 }
 
 #[test]

@@ -11,8 +11,9 @@ use arustio_proto::users::v1::user_service_client::UserServiceClient;
 use arustio_server::{Keys, ServerConfig, ServerTls};
 use arustio_testkit::test_cluster::{eventually, with_timeout};
 use arustio_types::SystemClock;
+use serde_json::Value;
 
-use super::{Machine, SERVER};
+use crate::machine::{CLI, Machine, SERVER, finish};
 
 impl Machine {
     fn key_file(&self) -> String {
@@ -89,6 +90,32 @@ async fn a4_a_restore_without_the_key_excludes_a_thief_that_followed_a_rotation(
     for stolen in [first, rotated] {
         assert_eq!(one.accepts(&stolen).await, (false, false));
     }
+}
+
+#[tokio::test]
+async fn after_the_ca_is_replaced_users_need_its_fingerprint_or_a_new_token() {
+    let (mut one, _) = Machine::init().await;
+    let old_token = one.cli("admin user add ann").await;
+    one.cli("admin metadata backup backup").await;
+    one.restore(false).await;
+    one.start(&format!("--init --advertise {}", one.host)).await;
+
+    let identity: Value = one.cli("whoami --json").await.parse().unwrap();
+    let new_ca = identity["ca"].as_str().unwrap();
+    let client = Machine::new();
+    let whoami = async |token: &str, ca: Option<&str>| {
+        let mut command = client.command(CLI, "whoami");
+        command.env("ARUSTIO_SERVER", one.address());
+        command.envs(ca.map(|ca| ("ARUSTIO_CA", ca)));
+        finish(command.env("ARUSTIO_TOKEN", token)).await
+    };
+    let error = whoami(&old_token, None).await.unwrap_err();
+    assert!(error.contains("another cluster"), "{error}");
+    whoami(&old_token, Some(new_ca)).await.unwrap();
+    let new_token = one.cli("admin user rotate-token ann").await;
+    assert!(whoami(&new_token, None).await.unwrap().contains("ann"));
+    let error = whoami(&old_token, Some(new_ca)).await.unwrap_err();
+    assert!(error.contains("Unauthenticated"), "{error}");
 }
 
 #[tokio::test]

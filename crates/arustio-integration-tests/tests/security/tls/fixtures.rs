@@ -80,6 +80,13 @@ pub(super) fn certificate(ca: &CertificateAuthority, name: &str, now: Timestamp)
     (vec![leaf, ca.certificate().clone()], key.private_key())
 }
 
+/// Returns a new key, and a certificate for `name` that the key itself has signed.
+pub(super) fn self_signed(name: &str) -> Identity {
+    let generated = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+    let key = generated.signing_key.serialize_der().try_into().unwrap();
+    (vec![generated.cert.der().clone()], key)
+}
+
 /// Prepares `identity` for a handshake, without checking that the key matches the certificate.
 pub(super) fn unchecked((chain, key): Identity) -> Arc<CertifiedKey> {
     let key = provider().key_provider.load_private_key(key).unwrap();

@@ -15,8 +15,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::fixtures::{
-    Identity, Impostor, certificate, endpoint, key_ring, local_token, start, tls_of, unchecked,
-    with_token,
+    Identity, Impostor, certificate, endpoint, key_ring, local_token, self_signed, start, tls_of,
+    unchecked, with_token,
 };
 
 async fn hello(server: &TestServer, credentials: &Credentials) -> Result<(), Failure> {
@@ -52,6 +52,8 @@ async fn a2_only_a_certificate_from_the_member_ca_is_accepted_as_a_raft_peer() {
         certificate(cluster_ca, METADATA_NAME, now),
         certificate(cluster_ca, MEMBER_NAME, now),
         certificate(&wrong_key, MEMBER_NAME, now),
+        self_signed(MEMBER_NAME),
+        self_signed(BLOCK_NAME),
         // A member's chain, without its private key.
         (genuine().0, genuine().1),
     ] {

@@ -1,0 +1,225 @@
+//! Simulated machines that run the real server and CLI, and network namespaces for them.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use arustio_testkit::test_cluster::{eventually, with_timeout};
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::process::{Child, Command};
+
+pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_arustio-server-under-test");
+pub(crate) const CLI: &str = env!("CARGO_BIN_EXE_arustio-under-test");
+
+/// A simulated machine, with its own home directory and address.
+pub(crate) struct Machine {
+    pub(crate) server: Option<Child>,
+    pub(crate) host: String,
+    pub(crate) home: TempDir,
+}
+
+impl Machine {
+    pub(crate) fn new() -> Self {
+        static NEXT: AtomicU8 = AtomicU8::new(1);
+        let [_, _, high, low] = std::process::id().to_be_bytes();
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        Self::at(format!("127.{}.{low}.{number}", 192 + high % 60))
+    }
+
+    /// Creates a machine with the address `host`.
+    pub(crate) fn at(host: String) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        fs::set_permissions(home.path(), fs::Permissions::from_mode(0o700)).unwrap();
+        Self {
+            server: None,
+            host,
+            home,
+        }
+    }
+
+    /// Starts a machine with `--init`, and returns it with the token that it prints.
+    pub(crate) async fn init() -> (Self, String) {
+        let mut machine = Self::new();
+        machine
+            .start(&format!("--init --advertise {}", machine.host))
+            .await;
+        let token = machine.printed_join_token();
+        (machine, token)
+    }
+
+    /// Returns the join token that `--init` has printed.
+    pub(crate) fn printed_join_token(&self) -> String {
+        let printed = self.read("stdout");
+        let line = format!("arustio-server --join {} --token ", self.address());
+        let (_, rest) = printed.split_once(&line).expect(&printed);
+        rest.split(' ').next().unwrap().to_owned()
+    }
+
+    pub(crate) fn address(&self) -> String {
+        format!("{}:7411", self.host)
+    }
+
+    pub(crate) fn data(&self, name: &str) -> PathBuf {
+        self.home.path().join(".local/share/arustio").join(name)
+    }
+
+    pub(crate) fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.home.path().join(name)).unwrap()
+    }
+
+    pub(crate) fn command(&self, program: &str, arguments: &str) -> Command {
+        let mut command = Command::new(program);
+        command.args(arguments.split_whitespace()).env_clear();
+        let home = self.home.path();
+        command
+            .current_dir(home)
+            .env("HOME", home)
+            .env("XDG_RUNTIME_DIR", home);
+        command.env("ARUSTIO_SERVER", self.address());
+        command.env("ARUSTIO_BLOCK__MEMORY__CAPACITY", "16MiB");
+        command.env("ARUSTIO_BLOCK__DISK__CAPACITY", "0");
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        command
+    }
+
+    pub(crate) fn join_flags(&self, through: &Self, token: &str) -> String {
+        let (server, host) = (through.address(), &self.host);
+        format!("--join {server} --token {token} --advertise {host}")
+    }
+
+    pub(crate) async fn start(&mut self, flags: &str) {
+        self.spawn(self.command(SERVER, flags)).await;
+    }
+
+    /// Starts a server and waits for its `ready:` line.
+    pub(crate) async fn spawn(&mut self, mut command: Command) {
+        let file = |name| File::create(self.home.path().join(name)).unwrap();
+        let mut server = command
+            .stdout(file("stdout"))
+            .stderr(file("stderr"))
+            .spawn()
+            .unwrap();
+        let ready = eventually(async || {
+            let is_ready = self.read("stdout").starts_with("ready: ");
+            is_ready.then_some(()).ok_or_else(|| self.read("stderr"))
+        });
+        let has_exited = tokio::select! {
+            () = ready => false,
+            _ = server.wait() => true,
+        };
+        assert!(!has_exited, "{}", self.read("stderr"));
+        self.server = Some(server);
+    }
+
+    pub(crate) async fn kill(&mut self) {
+        self.server.take().unwrap().kill().await.unwrap();
+    }
+
+    /// Runs a server that must fail with an error that contains `expected`.
+    pub(crate) async fn assert_rejected(&self, flags: &str, expected: &str) {
+        let output = with_timeout(self.command(SERVER, flags).output())
+            .await
+            .unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            !output.status.success() && error.contains(expected),
+            "{error}"
+        );
+        let mut tokens = flags.split(' ').filter(|word| word.starts_with("arustio_"));
+        assert!(tokens.all(|token| !error.contains(token)), "{error}");
+    }
+
+    pub(crate) async fn run(&self, program: &str, arguments: &str) -> Result<String, String> {
+        finish(&mut self.command(program, arguments)).await
+    }
+
+    /// Runs the CLI with an access token.
+    pub(crate) async fn cli_as(&self, token: &str, arguments: &str) -> Result<String, String> {
+        finish(self.command(CLI, arguments).env("ARUSTIO_TOKEN", token)).await
+    }
+
+    pub(crate) async fn cli(&self, arguments: &str) -> String {
+        self.run(CLI, arguments).await.unwrap()
+    }
+
+    /// Waits until the JSON listing of `command` has these rows of ID, machine and `field`. The
+    /// leader counts as a voter.
+    pub(crate) async fn wait_for_rows(
+        &self,
+        command: &str,
+        field: &str,
+        rows: &[(u64, &Self, &str)],
+    ) {
+        let row = |(id, machine, value): &(u64, &Self, &str)| {
+            format!("{id} {} {value}", machine.address())
+        };
+        let expected: Vec<_> = rows.iter().map(row).collect();
+        eventually(async || {
+            let listing = self
+                .run(CLI, &format!("--json admin {command} list"))
+                .await?;
+            let row = |line| {
+                let row: Value = serde_json::from_str(line).unwrap();
+                let text = format!("{} {} {}", row["id"], row["address"], row[field]);
+                text.replace('"', "").replace("leader", "voter")
+            };
+            let found: Vec<_> = listing.lines().map(row).collect();
+            (found == expected).then_some(()).ok_or(listing)
+        })
+        .await;
+    }
+
+    pub(crate) async fn wait_for_members(&self, rows: &[(u64, &Self, &str)]) {
+        self.wait_for_rows("raft", "role", rows).await;
+    }
+
+    pub(crate) async fn wait_for_nodes(&self, rows: &[(u64, &Self, &str)]) {
+        self.wait_for_rows("node", "state", rows).await;
+    }
+}
+
+/// Runs `command`, and returns its stdout if it succeeds and otherwise its stderr.
+pub(crate) async fn finish(command: &mut Command) -> Result<String, String> {
+    let output = with_timeout(command.output()).await.unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap().trim().to_owned();
+    if output.status.success() {
+        Ok(text(output.stdout))
+    } else {
+        Err(text(output.stderr))
+    }
+}
+
+/// Returns whether this process is the one in the network namespace, which has the addresses
+/// 192.0.2.0/24. Otherwise runs the test `name` there and returns `false`. The test is skipped if
+/// this machine cannot create a namespace.
+pub(crate) async fn is_in_network_namespace(name: &str) -> bool {
+    const CHILD_VARIABLE: &str = "IN_NETWORK_NAMESPACE";
+    if std::env::var_os(CHILD_VARIABLE).is_some() {
+        return true;
+    }
+    let in_namespace = |program: &OsStr| {
+        let script = "ip link set lo up && ip address add 192.0.2.0/24 dev lo && exec \"$@\"";
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--net", "sh", "-c", script, "sh"]);
+        command.arg(program).kill_on_drop(true);
+        command
+    };
+    let probe = in_namespace("true".as_ref()).output().await;
+    if !probe.is_ok_and(|output| output.status.success()) {
+        eprintln!("skipped: cannot create a network namespace");
+        return false;
+    }
+    let runtime_dir = tempfile::tempdir().unwrap();
+    let mut command = in_namespace(std::env::current_exe().unwrap().as_os_str());
+    command.args(["--exact", name]).env(CHILD_VARIABLE, "1");
+    command.env("XDG_RUNTIME_DIR", runtime_dir.path());
+    // Every wait in the child process has its own timeout.
+    let output = command.output().await.unwrap();
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|out| String::from_utf8_lossy(out));
+    assert!(stdout.contains("ok. 1 passed"), "{stdout}{stderr}");
+    false
+}
