@@ -15,6 +15,7 @@ pub mod copy;
 mod identity;
 pub mod local;
 pub mod mirror;
+mod mirror_state;
 mod modes;
 mod name_list;
 mod overlap;

@@ -25,8 +25,8 @@ use parking_lot::Mutex;
 use super::copy::{CopySource, CopyStep, EmptyDirectories, file_step};
 use super::identity::{FollowedLinks, SideIdentity, check_unchanged};
 use super::local::LocalRoot;
+use super::mirror_state::ComparisonState;
 use super::modes::DirectoryModes;
-use super::name_list::NameList;
 use super::overlap::OverlapCheck;
 use super::pattern::Filter;
 use super::place::{
@@ -79,90 +79,6 @@ enum Difference {
         /// equal, or `None` if no update is needed.
         touch: Option<String>,
     },
-}
-
-/// What a mirror learns from comparing the source and target trees, and still needs after it has
-/// copied the files.
-#[derive(Debug, Default)]
-struct ComparisonState {
-    /// The entries that exist only in the target and are to be deleted. If directories are deleted
-    /// entry by entry, each directory is listed after its contents.
-    extra: NameList,
-    /// The source directories whose copies have extra entries.
-    dirs_with_extra: NameList,
-    /// The source directories around the walk's position, outermost first, and whether each one is in
-    /// `dirs_with_extra`.
-    open_dirs: Vec<(String, bool)>,
-    /// The number of files in the source.
-    files: u64,
-    /// The number of source files that are already up to date in the target.
-    unchanged: u64,
-    /// The mounts of the source that were entered, in walk order.
-    mounts: Vec<SourceMount>,
-    /// The paths that are a file on one side and a directory on the other. They are copied after
-    /// the conflicting target entries have been deleted.
-    replaced: HashSet<String>,
-}
-
-impl ComparisonState {
-    /// Counts an entry of the source.
-    fn record_source(&mut self, source: &TreeEntry) {
-        if source.kind == TreeKind::Directory {
-            self.mounts.extend(SourceMount::at(source));
-            self.open_dirs
-                .retain(|(dir, _)| is_below(&source.path, dir));
-            self.open_dirs.push((source.path.clone(), false));
-            return;
-        }
-        self.files += 1;
-        if let Some(mount) = self.mount_of(&source.path) {
-            mount.has_files = true;
-        }
-    }
-
-    /// Records which directory and mount of the source lack the target's entry at `path`.
-    fn record_extra(&mut self, path: &str) {
-        if let Some(mount) = self.mount_of(path) {
-            mount.has_extra = true;
-        }
-        let parent = self
-            .open_dirs
-            .iter_mut()
-            .rfind(|(dir, _)| is_below(path, dir));
-        if let Some((dir, is_recorded)) = parent
-            && !std::mem::replace(is_recorded, true)
-        {
-            self.dirs_with_extra.push(dir, TreeKind::Directory);
-        }
-    }
-
-    /// Returns the innermost mount of the source that contains `path`.
-    fn mount_of(&mut self, path: &str) -> Option<&mut SourceMount> {
-        self.mounts
-            .iter_mut()
-            .rfind(|mount| mount.path == path || is_below(path, &mount.path))
-    }
-}
-
-/// The top directory of a mirror's source, or a mount below that directory. The mirror tracks
-/// whether each one contains any files, so that an unexpectedly empty source does not cause
-/// deletions in the target. Files in a nested mount count only for that nested mount.
-#[derive(Debug, Default)]
-struct SourceMount {
-    path: String,
-    has_files: bool,
-    /// Whether the target has entries under this source mount's path that the mirror would delete.
-    has_extra: bool,
-}
-
-impl SourceMount {
-    /// Returns a record for `entry` if it is a mount point.
-    fn at(entry: &TreeEntry) -> Option<Self> {
-        entry.mount_point.then(|| Self {
-            path: entry.path.clone(),
-            ..Self::default()
-        })
-    }
 }
 
 /// The target of a mirror.
@@ -303,19 +219,28 @@ impl<'a> Comparison<'a> {
             return;
         }
         let mut state = self.state.lock();
-        state.record_extra(&target.path);
         if is_dir && !self.delete_trees {
             self.extra_dirs.push(target.path.clone());
         } else if !state.extra.is_in_last_directory(&target.path) {
-            state.extra.push(&target.path, target.kind);
+            state.record_extra(&target.path, target.kind);
         }
     }
 
     /// Schedules the deletion of each target-only directory that the walk has finished, innermost
-    /// first. A directory is finished if it does not contain `next`, the next path of the walk.
+    /// first. A directory is finished if it does not contain `next`, the next path of the walk. With
+    /// include patterns, a directory is deleted only if the mirror empties or replaces it.
     fn close_extra_dirs(&mut self, next: &str) {
         while let Some(dir) = self.extra_dirs.pop_if(|dir| !is_below(next, dir)) {
-            self.state.lock().extra.push(&dir, TreeKind::Directory);
+            let mut state = self.state.lock();
+            let is_replaced = |top: &String| *top == dir || is_below(&dir, top);
+            if self.options.filter.selects_directory(&dir)
+                || state.extra.last_is_below(&dir)
+                || self.replaced_dir.as_ref().is_some_and(is_replaced)
+            {
+                state.record_extra(&dir, TreeKind::Directory);
+            } else {
+                self.extra_dirs.clear();
+            }
         }
     }
 
@@ -399,6 +324,7 @@ impl<'a> Comparison<'a> {
     }
 
     fn compare(&mut self, source: &TreeEntry, target: Option<&TreeEntry>) {
+        self.close_extra_dirs("");
         self.state.lock().record_source(source);
         let is_blocked = self.is_blocked(source, target);
         if is_blocked && source.kind != TreeKind::Directory {
@@ -552,7 +478,7 @@ impl TreeRunner<'_> {
             root,
         };
         let state = Mutex::new(ComparisonState::default());
-        state.lock().mounts.push(SourceMount::default());
+
         let walks = [source, target];
         let differences =
             Comparison::new(from, &side, walks, &state, options, &modes).differences();
@@ -746,7 +672,7 @@ impl TreeRunner<'_> {
         summary: &mut TreeSummary,
     ) {
         let to = side.place;
-        let is_emptied = |mount: &SourceMount| mount.has_extra && !mount.has_files;
+
         let check_error = checked.as_ref().err().map(FsError::kind);
         if let Err(error) = checked {
             summary.record_failure(error);
@@ -762,9 +688,9 @@ impl TreeRunner<'_> {
                 "the source is empty; if that is intended, force the deletion \
                  (library: `force`, CLI: --force)"
             }
-            (0, _) if state.mounts.iter().any(is_emptied) && !options.force => {
-                "a mount in the source is empty; if that is intended, force the deletion \
-                 (library: `force`, CLI: --force)"
+            (0, _) if state.has_emptied_root() && !options.force => {
+                "a mount or a linked directory in the source is empty; if that is intended, force \
+                 the deletion (library: `force`, CLI: --force)"
             }
             (0, _) => "",
             _ => "part of the source could not be read or copied",

@@ -62,6 +62,11 @@ impl NameList {
         self.last.ends_with(b"/") && name.as_bytes().starts_with(&self.last)
     }
 
+    /// Returns whether the most recently added entry is inside the directory `dir`.
+    pub(super) fn last_is_below(&self, dir: &str) -> bool {
+        is_below(&String::from_utf8_lossy(&self.last), dir)
+    }
+
     /// Returns the number of paths that were pushed, including omitted ones.
     pub(super) fn count(&self) -> u64 {
         self.count + self.omitted

@@ -418,3 +418,70 @@ async fn mirror_rejects_an_empty_local_path() {
     env.finish(command).await.fails("NotFound", 3, &["empty"]);
     assert!(!env.path("f").exists());
 }
+
+#[tokio::test]
+async fn t2_an_empty_directory_behind_a_link_prevents_deletion() {
+    let env = TestEnv::mounted().await;
+    // The source consists only of links, so the files behind them must count for its top directory.
+    for name in ["disk/backup", "other/f", "to/old"] {
+        env.file(name, b"x");
+    }
+    fs::create_dir(env.path("src")).unwrap();
+    symlink("../disk", env.path("src/a")).unwrap();
+    symlink("../other", env.path("src/b")).unwrap();
+    let line = "fs mirror --delete local:@/src local:@/to";
+    env.line(line).await.ok();
+    assert!(!env.path("to/old").exists());
+
+    // The link is not the last entry, and then it is.
+    for (file, copy) in [("disk/backup", "to/a/backup"), ("other/f", "to/b/f")] {
+        fs::remove_file(env.path(file)).unwrap();
+        let output = env.line(line).await;
+        assert!(
+            output.code != 0
+                && output
+                    .stderr
+                    .contains("linked directory in the source is empty"),
+            "{output:?}"
+        );
+        assert!(env.path(copy).exists());
+        env.line(&format!("{line} --force")).await.ok();
+        assert!(!env.path(copy).exists());
+        env.file(file, b"x");
+    }
+}
+
+#[tokio::test]
+async fn t2_an_empty_mount_whose_copy_has_only_excluded_files_does_not_prevent_deletion() {
+    let env = TestEnv::mounted().await;
+    env.put("/data/f", b"x").await;
+    fs::create_dir(env.path("disk")).unwrap();
+    env.line("fs mount /data/disk file://@/disk").await.ok();
+    env.file("to/disk/sub/x.log", b"x");
+    env.file("to/old", b"x");
+    env.line("fs mirror --delete --exclude *.log /data local:@/to")
+        .await
+        .ok();
+    assert!(env.path("to/disk/sub/x.log").exists() && !env.path("to/old").exists());
+}
+
+#[tokio::test]
+async fn t6_include_deletes_only_the_directories_that_it_empties_or_replaces() {
+    let env = TestEnv::mounted().await;
+    for name in ["src/was_dir.txt", "to/gone/sub/a.txt", "to/mixed/a.txt"] {
+        env.file(name, b"x");
+    }
+    for name in [
+        "to/spool/incoming",
+        "to/mixed/empty",
+        "to/was_dir.txt/empty",
+    ] {
+        fs::create_dir_all(env.path(name)).unwrap();
+    }
+    env.line("fs mirror --delete --include *.txt local:@/src local:@/to")
+        .await
+        .ok();
+    assert!(env.path("to/spool/incoming").exists() && env.path("to/mixed/empty").exists());
+    assert!(!env.path("to/gone").exists() && !env.path("to/mixed/a.txt").exists());
+    assert!(env.path("to/was_dir.txt").is_file());
+}
