@@ -278,7 +278,7 @@ impl MountTable {
 
     /// Opens the store of a mount. If the store rejects the secrets, they are fetched again from
     /// the metadata service, so that open files survive a credential update.
-    async fn open_entry(
+    fn open_entry(
         &self,
         entry: MountEntry,
         secrets: SecretOptions,
@@ -296,10 +296,10 @@ impl MountTable {
                 request.secrets = Some(refreshable_secrets(&entry, &secrets, &self.metadata));
             }
             StoreAccessMode::Issued => {
-                let started = IssuedSecrets::start(&self.metadata, entry.id, &self.tasks).await?;
-                request.options.secret = started.secrets.current();
-                request.secrets = Some(started.secrets.clone());
-                issued = Some(started);
+                let on_demand = IssuedSecrets::new(&self.metadata, entry.id, &self.tasks);
+                request.secrets = Some(on_demand.secrets.clone());
+                request.mount_credentials_only = true;
+                issued = Some(on_demand);
             }
             StoreAccessMode::Reader
                 if request.uri.scheme() == Scheme::S3 && request.needs_process_credentials() =>
@@ -398,8 +398,7 @@ impl MountTable {
         {
             return Ok(self.cache(mounted));
         }
-        // Boxed because the future is large and rarely needed.
-        let mounted = Box::pin(self.open_entry(entry, secrets, mode)).await?;
+        let mounted = self.open_entry(entry, secrets, mode)?;
         Ok(self.cache(Arc::new(mounted)))
     }
 

@@ -133,11 +133,13 @@ impl OpenRequest {
     /// permissions.
     pub fn needs_process_credentials(&self) -> bool {
         let secret = &self.options.secret;
+        let has_secrets =
+            !secret.is_empty() || self.secrets.as_ref().is_some_and(Secrets::is_on_demand);
         let is_anonymous = self.options.flag("anonymous") == Ok(Some(true));
         match self.uri.scheme() {
             Scheme::File => true,
             Scheme::S3 | Scheme::Gcs | Scheme::Azure => {
-                secret.is_empty() && !is_anonymous && self.read_signer.is_none()
+                !has_secrets && !is_anonymous && self.read_signer.is_none()
             }
             Scheme::Mem => false,
         }

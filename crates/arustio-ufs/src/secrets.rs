@@ -9,9 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arustio_types::meta::Rejection;
 use arustio_types::meta::credential::SecretOptions;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 /// Minimum delay before a mount's secrets are fetched again after a fetch that returned no new
@@ -20,6 +22,10 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A callback that fetches a mount's current secrets. It returns `None` if they are unavailable.
 pub type FetchSecrets = Box<dyn Fn() -> BoxFuture<'static, Option<SecretOptions>> + Send + Sync>;
+
+/// A callback that requests a mount's first secrets, or returns why it cannot.
+pub type LoadSecrets =
+    Box<dyn Fn() -> BoxFuture<'static, Result<SecretOptions, Rejection>> + Send + Sync>;
 
 /// A shared handle to a mount's current secrets. Clones see the same updates, and the `Debug`
 /// output is redacted.
@@ -31,6 +37,8 @@ struct Inner {
     /// The number of times the secrets have changed.
     generation: AtomicU64,
     fetch: Option<FetchSecrets>,
+    /// The source of on-demand secrets, and a cell that is set once they have been loaded.
+    on_demand: Option<(LoadSecrets, OnceCell<()>)>,
     /// The time of the last fetch of the secrets, set only if that fetch returned no new ones. The
     /// mutex is held during a fetch, so that only one fetch runs at a time.
     last_unchanged_fetch: tokio::sync::Mutex<Option<Instant>>,
@@ -46,27 +54,49 @@ impl fmt::Debug for Secrets {
 impl Secrets {
     /// Creates secrets that are never refreshed.
     pub fn fixed(current: SecretOptions) -> Self {
-        Self::new(current, None)
+        Self::new(current, None, None)
     }
 
     /// Creates secrets that start as `current` and are refreshed with `fetch` when the store
     /// rejects them.
     pub fn refreshable(current: SecretOptions, fetch: FetchSecrets) -> Self {
-        Self::new(current, Some(fetch))
+        Self::new(current, Some(fetch), None)
     }
 
-    fn new(current: SecretOptions, fetch: Option<FetchSecrets>) -> Self {
+    /// Creates secrets that are requested with `load` before the first request to the store, and
+    /// are then refreshed with `fetch`. If `load` fails, that request fails with its error, and the
+    /// next request calls it again.
+    pub fn on_demand(load: LoadSecrets, fetch: FetchSecrets) -> Self {
+        Self::new(SecretOptions::default(), Some(fetch), Some(load))
+    }
+
+    fn new(current: SecretOptions, fetch: Option<FetchSecrets>, load: Option<LoadSecrets>) -> Self {
         Self(Arc::new(Inner {
             current: Mutex::new(current),
             generation: AtomicU64::new(0),
             fetch,
+            on_demand: load.map(|load| (load, OnceCell::new())),
             last_unchanged_fetch: tokio::sync::Mutex::default(),
         }))
     }
 
-    /// Returns a copy of the current secrets.
-    pub fn current(&self) -> SecretOptions {
-        self.0.current.lock().clone()
+    /// Returns a copy of the current secrets. On-demand secrets are loaded first, if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the callback that loads on-demand secrets.
+    pub async fn current(&self) -> Result<SecretOptions, Rejection> {
+        if let Some((load, loaded)) = &self.0.on_demand {
+            // The generation stays the same, because the store has not rejected any secrets yet.
+            let load = || async { load().await.map(|first| *self.0.current.lock() = first) };
+            loaded.get_or_try_init(load).await?;
+        }
+        Ok(self.0.current.lock().clone())
+    }
+
+    /// Returns whether the secrets were created with [`on_demand`](Self::on_demand).
+    pub(crate) fn is_on_demand(&self) -> bool {
+        self.0.on_demand.is_some()
     }
 
     /// Replaces the secrets before they expire. Requests that are in flight are not affected.
@@ -90,6 +120,9 @@ impl Secrets {
         let Some(fetch) = &self.0.fetch else {
             return false;
         };
+        if matches!(&self.0.on_demand, Some((_, loaded)) if !loaded.initialized()) {
+            return false;
+        }
         let mut last_fetch = self.0.last_unchanged_fetch.lock().await;
         let fetched_recently = last_fetch.is_some_and(|at| at.elapsed() < MIN_REFRESH_INTERVAL);
         if self.generation() == generation && !fetched_recently {
@@ -130,7 +163,7 @@ mod tests {
         let refreshes = (0..5).map(|_| shared.refresh_since(0));
         assert_eq!(futures::future::join_all(refreshes).await, [true; 5]);
         assert_eq!(fetch_count.load(Ordering::Relaxed), 1);
-        assert_eq!(shared.current(), secrets("new"));
+        assert_eq!(shared.current().await, Ok(secrets("new")));
         for _ in 0..5 {
             assert!(!shared.refresh_since(1).await, "there are no newer secrets");
         }

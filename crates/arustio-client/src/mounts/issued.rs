@@ -1,5 +1,8 @@
 //! Keeps the credential that a server has issued to a writer up to date (A12).
 //!
+//! The credential is first requested when the store is accessed, so cached files are readable while
+//! STS is down.
+//!
 //! The credential is replaced inside the open store, so open files and multipart uploads are not
 //! affected. It is renewed in the background well before it expires, and immediately if the store
 //! rejects it.
@@ -8,12 +11,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_types::MountId;
+use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::IssuedCredential;
+use arustio_types::{ErrorKind, MountId};
 use arustio_ufs::secrets::Secrets;
 use futures::FutureExt as _;
 
-use crate::error::Result;
+use crate::error::{FsError, Result};
 use crate::metadata::MetadataClient;
 use crate::tasks::ClientTasks;
 
@@ -38,31 +42,51 @@ struct CredentialSource {
 }
 
 impl IssuedSecrets {
-    /// Requests a credential for `mount`, and starts the task that renews it.
-    pub(super) async fn start(
+    /// Creates the secrets for `mount`. The first request to the store obtains a credential, and
+    /// starts the task that renews it.
+    pub(super) fn new(
         metadata: &Arc<dyn MetadataClient>,
         mount: MountId,
         tasks: &ClientTasks,
-    ) -> Result<Arc<Self>> {
+    ) -> Arc<Self> {
         let source = Arc::new(CredentialSource {
             metadata: Arc::clone(metadata),
             mount,
             serial: AtomicU64::new(0),
         });
-        let first = source.fetch(None).await?;
         let shared_source = Arc::clone(&source);
         let replace_rejected = move || {
             let source = Arc::clone(&shared_source);
             let rejected = source.serial.load(Ordering::Relaxed);
             async move { Some(source.fetch(Some(rejected)).await.ok()?.secrets) }.boxed()
         };
-        let issued = Arc::new(Self {
-            secrets: Secrets::refreshable(first.secrets, Box::new(replace_rejected)),
-            source,
-        });
-        tasks.background(renew(Arc::downgrade(&issued), first.renew_after));
-        Ok(issued)
+        Arc::new_cyclic(|issued: &Weak<Self>| {
+            let captured = (Arc::clone(&source), Weak::clone(issued), tasks.clone());
+            let load = move || {
+                let (source, issued, tasks) = captured.clone();
+                async move {
+                    let first = source.fetch(None).await.map_err(store_rejection)?;
+                    tasks.background(renew(issued, first.renew_after));
+                    Ok::<_, Rejection>(first.secrets)
+                }
+                .boxed()
+            };
+            let secrets = Secrets::on_demand(Box::new(load), Box::new(replace_rejected));
+            Self { secrets, source }
+        })
     }
+}
+
+/// Converts a failed request for a credential to the error of the store request that needed it.
+/// Kinds such as `Stale` and `Conflict` are not passed on, because they would describe the object.
+fn store_rejection(error: FsError) -> Rejection {
+    let kind = match error.kind() {
+        ErrorKind::PermissionDenied | ErrorKind::Unauthenticated | ErrorKind::Unsupported => {
+            error.kind()
+        }
+        _ => ErrorKind::Unavailable,
+    };
+    Rejection::new(kind, error.message())
 }
 
 impl CredentialSource {

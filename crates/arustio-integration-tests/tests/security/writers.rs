@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::internal::metadata::MetadataClient as _;
-use arustio_client::{Client, ErrorKind, MountControl as _, MountRequest};
+use arustio_client::{
+    CacheControl as _, Client, ErrorKind, LoadOptions, MountControl as _, MountRequest,
+};
 use arustio_fake_s3::{FaultAction, FaultRule, S3Operation, S3Server};
 use arustio_testkit::processes::{self, ACCESS_KEY, S3Choice, SECRET_KEY};
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p};
@@ -145,6 +147,35 @@ async fn a12_a_failure_of_sts_never_yields_the_secret_of_the_mount() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a12_a_writer_reads_cached_files_while_sts_is_down() {
+    let (cluster, admin) = cluster_with_sts(Duration::from_secs(900)).await;
+    let outage = FaultRule::new(FaultAction::InternalError).on(S3Operation::AssumeRole);
+    let outage = cluster.fault(outage);
+    cluster.put("cached", "data");
+    admin.metadata("/data/cached").await.unwrap();
+    let token = user(&cluster, "writer", "/data", Access::Write).await;
+    let fs = cluster.connect_as(&token).await;
+    // The block node may reject the first fills while it starts.
+    eventually(async || {
+        let events = admin.load(vec![p("/data/cached")], LoadOptions::default());
+        events.count().await;
+        let read = fs.read("/data/cached").await;
+        read.map(|bytes| assert_eq!(bytes, b"data"))
+    })
+    .await;
+
+    // The store itself works, so a write with any other credentials would succeed.
+    let error = fs.write("/data/new", "x").await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    assert!(error.to_string().contains("STS"), "{error}");
+    assert_eq!(cluster.object("new"), None);
+
+    cluster.s3.faults().remove(outage);
+    eventually(async || fs.write("/data/new", "y").await).await;
+    assert_eq!(cluster.object("new").as_deref(), Some("y"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a12_a_writer_gets_the_credential_of_the_mount_only_if_the_store_has_no_sts() {
     let (cluster, admin) = TestCluster::mounted().await;
     let token = user(&cluster, "writer", "/data", Access::Write).await;
@@ -278,9 +309,7 @@ async fn a12_minio_confines_readers_to_one_object_and_writers_to_their_prefix() 
     let reader_token = user(&cluster, "reader", "/data", Access::Read).await;
     let reader = cluster.connect_as(&reader_token).await;
     let file = reader.open("/data/moved/a b+c").await.unwrap();
-    arustio_client::CacheControl::free(&admin, &p("/data"))
-        .await
-        .unwrap();
+    admin.free(&p("/data")).await.unwrap();
     assert_eq!(reader.read("/data/direct").await.unwrap(), b"x");
     assert_eq!(file.read_at(1, 4).await.unwrap(), "mall");
     let (id, source) = object_of(&reader, "/data/moved/a b+c").await;

@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::ErrorKind;
 use arustio_types::error::root_cause;
 use object_store::client::{HttpError, HttpErrorKind};
 
@@ -51,6 +52,8 @@ pub(super) enum Fault {
     NoCredentials(String),
     /// The credential provider exists but failed to return credentials, so nothing was sent.
     CredentialsUnavailable(String),
+    /// The mount's on-demand secrets could not be loaded, so nothing was sent.
+    NotAuthorized(ErrorKind, String),
     /// The response is malformed or inconsistent.
     InvalidResponse(String),
 }
@@ -87,6 +90,7 @@ impl Fault {
             | Self::Interrupted(what)
             | Self::NoCredentials(what)
             | Self::CredentialsUnavailable(what)
+            | Self::NotAuthorized(_, what)
             | Self::InvalidResponse(what) => what.clone(),
         }
     }
@@ -206,6 +210,7 @@ impl RequestContext {
                 in_doubt: self.mutates,
             },
             Fault::NoCredentials(detail) => UfsError::Unauthenticated { at, detail },
+            Fault::NotAuthorized(kind, what) => UfsError::NotAuthorized { at, kind, what },
             Fault::CredentialsUnavailable(cause) => UfsError::Unavailable {
                 at,
                 cause: format!("failed to refresh the credentials: {cause}"),

@@ -167,7 +167,9 @@ impl CredentialChain {
     /// Returns the current credentials from the first source that has any. Fails if there are none
     /// or the provider is unavailable.
     pub(super) async fn credentials(&self) -> Result<Arc<AwsCredential>, Fault> {
-        let mount_credentials = StaticCredentials::from_mount(&self.secrets.current());
+        let secrets = self.secrets.current().await;
+        let secrets = secrets.map_err(|error| Fault::NotAuthorized(error.kind, error.message))?;
+        let mount_credentials = StaticCredentials::from_mount(&secrets);
         let mount_credentials =
             mount_credentials.map_err(|error| Fault::NoCredentials(error.to_string()))?;
         if let Some(credentials) = mount_credentials {
