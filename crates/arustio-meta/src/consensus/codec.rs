@@ -341,7 +341,9 @@ fn decode_and_validate(bytes: &[u8], local_id: NodeId) -> Result<Message, &'stat
     if message.to != local_id.get() {
         return Err("the message is addressed to another member");
     }
-    if message.from == 0 || message.from == local_id.get() {
+    // A forwarded `MsgReadIndex` keeps the ID of its first sender, and can return to that member.
+    let is_read_index = message.msg_type == MessageType::MsgReadIndex as i32;
+    if message.from == 0 || (message.from == local_id.get() && !is_read_index) {
         return Err("the sender ID is invalid");
     }
     let Some(kind) = MessageType::from_i32(message.msg_type) else {

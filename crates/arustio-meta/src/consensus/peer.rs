@@ -285,6 +285,10 @@ impl Peer {
     /// affecting this member, and the error is the reason.
     pub(crate) fn step(&mut self, bytes: &[u8]) -> Result<(), &'static str> {
         let message = codec::decode_message(bytes, self.identity.member)?;
+        if message.from == self.identity.member.get() {
+            // A deposed leader has forwarded this member's own ReadIndex request, which is retried.
+            return Ok(());
+        }
         self.validate(&message)?;
         let from = message.from;
         self.activity.observe(&message, self.node.raft.term);
@@ -372,6 +376,11 @@ impl Peer {
 
     /// Rejects a message that would make raft-rs panic, either now or at the next start.
     fn validate(&self, message: &Message) -> Result<(), &'static str> {
+        // A message from an earlier term can legitimately contradict the log. raft-rs ignores its
+        // contents, and only responds with the current term so that a deposed leader steps down.
+        if message.term < self.node.raft.term {
+            return Ok(());
+        }
         let last = self.node.raft.raft_log.last_index();
         if message.term.saturating_sub(self.node.raft.term) > MAX_TERM_JUMP {
             return Err("the message's term is implausibly far ahead");

@@ -3,6 +3,7 @@
 
 mod checkpoints;
 mod crash;
+mod deposed_leader;
 mod group;
 mod invalid_messages;
 mod live;
