@@ -1,6 +1,7 @@
 //! The connection to one Raft peer: its send queue, its message stream and its last error.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_proto::failure::Failure;
@@ -31,6 +32,8 @@ pub(super) struct Link {
     addresses: watch::Sender<Vec<String>>,
     /// The address last tried and the error that it produced. `None` while the peer is reachable.
     last_error: Mutex<Option<(String, String)>>,
+    /// Whether the link has failed since it last had a healthy stream.
+    is_reconnecting: AtomicBool,
 }
 
 /// The reason why a message stream ended.
@@ -39,7 +42,15 @@ enum StreamEnd {
     AddressChanged,
     /// The peer reported that this member was removed from the group.
     Removed,
-    Broken(String),
+    Failed(LinkFailure),
+}
+
+/// A failure of a link, with its error message.
+enum LinkFailure {
+    /// No connection could be established.
+    Connect(String),
+    /// The stream of an established connection was rejected or closed.
+    Stream(String),
 }
 
 impl Link {
@@ -50,6 +61,7 @@ impl Link {
             stop: CancellationToken::new(),
             addresses: watch::Sender::new(addresses),
             last_error: Mutex::default(),
+            is_reconnecting: AtomicBool::new(false),
         }
     }
 
@@ -67,6 +79,29 @@ impl Link {
         let error = self.last_error.lock();
         let (address, reason) = error.as_ref()?;
         Some(format!("member {} at {address} ({reason})", self.to))
+    }
+
+    /// Records a failure at `address`, and returns the error to warn about, if any.
+    ///
+    /// A closed stream is routine, for example after a key rotation, so it counts as an error only
+    /// if the previous attempt failed too. A repeated error is returned once.
+    fn record_failure(&self, address: &str, failure: LinkFailure) -> Option<String> {
+        let was_reconnecting = self.is_reconnecting.swap(true, Ordering::Relaxed);
+        match failure {
+            LinkFailure::Stream(reason) if !was_reconnecting => {
+                tracing::debug!(member = %self.to, address, "reopening a Raft stream: {reason}");
+                None
+            }
+            LinkFailure::Connect(reason) | LinkFailure::Stream(reason) => self
+                .set_error(Some((address.to_owned(), reason.clone())))
+                .then_some(reason),
+        }
+    }
+
+    /// Records that the peer accepts messages. Returns `true` if it was reported as unreachable.
+    fn record_healthy(&self) -> bool {
+        self.is_reconnecting.store(false, Ordering::Relaxed);
+        self.set_error(None)
     }
 
     /// Sets or clears the last error, given as address and message. Returns `true` if it changed.
@@ -99,8 +134,8 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>) {
                     }
                     tokio::time::sleep(REMOVED_RETRY_DELAY).await;
                 }
-                StreamEnd::Broken(reason) => {
-                    handle_stream_error(&inner, &link, address, reason).await;
+                StreamEnd::Failed(failure) => {
+                    handle_failure(&inner, &link, &address, failure).await;
                     tokio::time::sleep(inner.backoff_delay(failures)).await;
                     failures += 1;
                 }
@@ -115,9 +150,9 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>) {
     }
 }
 
-async fn handle_stream_error(inner: &Inner, link: &Link, address: String, reason: String) {
+async fn handle_failure(inner: &Inner, link: &Link, address: &str, failure: LinkFailure) {
     let member = link.to;
-    if link.set_error(Some((address.clone(), reason.clone()))) {
+    if let Some(reason) = link.record_failure(address, failure) {
         tracing::warn!(%member, address, "cannot reach another metadata server: {reason}");
     }
     link.queue.clear();
@@ -141,7 +176,7 @@ async fn run_stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> Stre
     addresses.mark_unchanged();
     let channel = match inner.handshake.connect(address).await {
         Ok(channel) => channel,
-        Err(failure) => return StreamEnd::Broken(failure.message),
+        Err(failure) => return StreamEnd::Failed(LinkFailure::Connect(failure.message)),
     };
     let first = wire::MessagesRequest {
         from: Some(encode_peer(inner.identity)),
@@ -155,12 +190,13 @@ async fn run_stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> Stre
     let healthy_timer = tokio::time::sleep(HEALTHY_STREAM_AGE);
     tokio::pin!(healthy_timer);
     let mut is_new = true;
+    let broken = |reason| StreamEnd::Failed(LinkFailure::Stream(reason));
     loop {
         tokio::select! {
             result = &mut streamed => return match result {
                 Ok(response) if response.get_ref().removed => StreamEnd::Removed,
-                Ok(_) => StreamEnd::Broken("the peer closed the stream".to_owned()),
-                Err(status) => StreamEnd::Broken(Failure::from(status).message),
+                Ok(_) => broken("the peer closed the stream".to_owned()),
+                Err(status) => broken(Failure::from(status).message),
             },
             changed = addresses.changed() => if changed.is_err() || link.address(0) != address {
                 return StreamEnd::AddressChanged;
@@ -168,7 +204,7 @@ async fn run_stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> Stre
             // The stream has not been rejected so far, so the peer is accepting messages.
             () = &mut healthy_timer, if is_new => {
                 is_new = false;
-                if link.set_error(None) {
+                if link.record_healthy() {
                     tracing::info!(member = %link.to, address, "another metadata server is reachable again");
                 }
             }
@@ -201,4 +237,30 @@ fn requests(
             Some((batch, None))
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_closed_stream_is_reported_only_if_reconnecting_fails() {
+        let link = Link::new(NodeId::new(2), Vec::new());
+        let warns = |failure| link.record_failure("host:1", failure).is_some();
+        let closed = || LinkFailure::Stream("the cluster key was rotated".to_owned());
+        let refused = || LinkFailure::Connect("connection refused".to_owned());
+        for _rotation in 0..2 {
+            assert!(!warns(closed()));
+            assert_eq!(link.describe_error(), None);
+            assert!(!link.record_healthy());
+        }
+
+        assert!(!warns(closed()));
+        assert!(warns(closed()), "the new stream was rejected too");
+        assert!(link.record_healthy());
+
+        assert!(warns(refused()));
+        assert!(!warns(refused()), "the same error is reported once");
+        assert!(link.describe_error().is_some());
+    }
 }
