@@ -13,15 +13,18 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::client;
 use crate::faults::Injection;
 use crate::history::{self, History, Record};
 use crate::liveness;
-use crate::schedule::Round;
+use crate::schedule::{self, Round};
 use crate::testbed::Testbed;
 use crate::wait::{RECOVERY_LIMIT, retry_until};
 use crate::workload::{self, Recorder};
 
 const PENDING_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time without a fault after each round that extends a run, about as long as in other rounds.
+const EXTRA_ROUND_DELAY: Duration = Duration::from_secs(2);
 
 /// The measurements of one round, in which one fault is injected and then healed.
 struct Outcome {
@@ -64,12 +67,7 @@ pub(crate) async fn run(bin_dir: &Path, dir: &Path, seed: u64, rounds: &[Round])
     let injected = inject_all(&mut testbed, &recorder, rounds, &mut outcomes).await;
     load.shutdown().await;
     // The final checks add operations, which must not count toward the coverage.
-    let clients: Vec<_> = testbed
-        .clients
-        .iter()
-        .map(|c| (&*c.host.name, c.config.may_write))
-        .collect();
-    let coverage = workload::check_coverage(&recorder.histories.lock(), &clients);
+    let coverage = check_coverage(&testbed.clients, &recorder);
     let healed = outcomes
         .last()
         .map_or_else(Instant::now, |last| last.healed);
@@ -122,7 +120,24 @@ async fn inject_all(
         outcomes.push(outcome.with_context(|| format!("fault {}", round.fault))?);
         sleep_until(recorder.start + round.end).await;
     }
+    // The load drops on a slow machine, which then needs more time to reach the required coverage.
+    let clients = testbed.clients.clone();
+    let is_covered = || {
+        let coverage = check_coverage(&clients, recorder);
+        let coverage = coverage.inspect_err(|error| println!("extending the run: {error}"));
+        coverage.is_ok()
+    };
+    for round in schedule::extra_rounds(rounds, is_covered) {
+        let outcome = inject(testbed, recorder, round).await;
+        outcomes.push(outcome.with_context(|| format!("fault {}", round.fault))?);
+        sleep(EXTRA_ROUND_DELAY).await;
+    }
     Ok(())
+}
+
+fn check_coverage(clients: &[Arc<client::Client>], recorder: &Recorder) -> Result<()> {
+    let clients = clients.iter().map(|c| (&*c.host.name, c.config.may_write));
+    workload::check_coverage(&recorder.histories.lock(), &clients.collect::<Vec<_>>())
 }
 
 async fn inject(testbed: &mut Testbed, recorder: &Recorder, round: &Round) -> Result<Outcome> {

@@ -16,6 +16,8 @@ const ROUND_TIME: Duration = Duration::from_millis(4_800);
 const SHORT_FAULT_MILLIS: std::ops::Range<u64> = 1_500..3_500;
 /// The duration of a long fault, in milliseconds. It exceeds the 60 s lease of a client session.
 const LONG_FAULT_MILLIS: std::ops::Range<u64> = 65_000..85_000;
+/// The maximum number of rounds by which a run is extended. They take more than three minutes.
+const MAX_EXTRA_ROUNDS: usize = 50;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Fault {
@@ -138,9 +140,30 @@ pub(crate) fn generate(seed: u64, minutes: u64, faults: &[Fault]) -> Vec<Round> 
     rounds
 }
 
+/// Returns the rounds that extend a run until `is_covered` returns `true`, up to a limit. They are
+/// the short `rounds` in reverse order, because the first ones leave work pending for a minute.
+pub(crate) fn extra_rounds(
+    rounds: &[Round],
+    mut is_covered: impl FnMut() -> bool,
+) -> impl Iterator<Item = &Round> {
+    let short = rounds.iter().rev().filter(|round| !round.is_long());
+    let extra = short.cycle().take(MAX_EXTRA_ROUNDS);
+    extra.take_while(move |_| !is_covered())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_run_is_extended_until_it_has_coverage_or_reaches_the_limit() {
+        let rounds = generate(1, 4, &[Fault::KillStore]);
+        assert_eq!(extra_rounds(&rounds, || true).count(), 0);
+        let mut checks = [false, false, true].into_iter();
+        assert_eq!(extra_rounds(&rounds, || checks.next().unwrap()).count(), 2);
+        let short = extra_rounds(&rounds, || false).filter(|round| !round.is_long());
+        assert_eq!(short.count(), MAX_EXTRA_ROUNDS);
+    }
 
     #[test]
     fn the_seed_determines_the_schedule() {
