@@ -6,6 +6,7 @@
 //! verifies that the library is usable from outside the workspace.
 
 use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail};
 use cargo_metadata::{Metadata, Package};
@@ -59,9 +60,17 @@ impl Check {
         let env = setup::ensure_build_tools()?;
         let metadata = workspace::members()?;
         let names = published(&metadata).flat_map(|package| ["--package", package.name.as_str()]);
-        let package = Cmd::cargo("package --allow-dirty").args(names);
+        // Cargo caches each extracted package by its version and the path of the build directory.
+        // In a directory that was used before, it would verify against the earlier sources.
+        let run_id = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos();
+        let dir = metadata.target_directory.join(format!("package-{run_id}"));
+        let package = Cmd::cargo("package --allow-dirty")
+            .args(names)
+            .env("CARGO_BUILD_BUILD_DIR", dir.as_str());
         eprintln!("$ {package}");
-        package.quiet_env(&env).run()
+        let result = package.quiet_env(&env).run();
+        let _not_created = std::fs::remove_dir_all(&dir);
+        result
     }
 }
 
