@@ -255,6 +255,10 @@ impl Trust {
     }
 }
 
+#[allow(
+    deprecated,
+    reason = "newer releases of rustls deprecate ring, but it needs only a C compiler"
+)]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     // AES-128 comes first because it needs less CPU time than the default, AES-256.
     let cipher_suites = vec![
