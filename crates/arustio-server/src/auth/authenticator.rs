@@ -316,5 +316,8 @@ fn unknown_token(token_ca: CaFingerprint, own_ca: CaFingerprint) -> Failure {
     if token_ca == own_ca {
         return revoked_token();
     }
-    unauthenticated("the access token belongs to another cluster; check the address and the token")
+    unauthenticated(
+        "the access token belongs to another cluster, or was revoked when this cluster's CA was \
+         replaced; check the address and the token",
+    )
 }
