@@ -689,8 +689,8 @@ impl TreeRunner<'_> {
                  (library: `force`, CLI: --force)"
             }
             (0, _) if state.has_emptied_root() && !options.force => {
-                "a mount or a linked directory in the source is empty; if that is intended, force \
-                 the deletion (library: `force`, CLI: --force)"
+                "a mount or a linked directory in the source is empty or has no selected files; if \
+                 that is intended, force the deletion (library: `force`, CLI: --force)"
             }
             (0, _) => "",
             _ => "part of the source could not be read or copied",
