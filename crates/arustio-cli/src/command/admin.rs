@@ -11,7 +11,7 @@ mod report;
 pub(super) mod users;
 
 use arustio_client::FsError;
-use arustio_client::admin::{Admin, GroupChange, GroupMember, MetadataGroup};
+use arustio_client::admin::{Admin, GroupChange, GroupMember, GroupRole, MetadataGroup};
 use arustio_client::types::{LogIndex, NodeId};
 use serde_json::{Value, json};
 
@@ -79,10 +79,12 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
         }
         RaftCommand::Remove { id } => {
             let id = GroupChange::parse_member_id(id)?;
-            let message = format!(
-                "member {id} was removed; its server can be shut down permanently. {ROTATION_ADVICE}"
-            );
-            change(admin, out, GroupChange::Remove { id }, &message).await
+            let before = admin.group().await?;
+            let after = admin.change(&GroupChange::Remove { id }).await?;
+            if out.is_json() {
+                return print_json(out, &after);
+            }
+            out.line(&printable(&removal_message(id, &before, &after)))
         }
         RaftCommand::Transfer { id } => {
             let to = id.map(GroupChange::parse_member_id).transpose()?;
@@ -108,6 +110,23 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
             }
         }
     }
+}
+
+/// Describes the removal of member `id`, given the group before and after it.
+fn removal_message(id: NodeId, before: &MetadataGroup, after: &MetadataGroup) -> String {
+    let member = before.members.iter().find(|member| member.id == id);
+    let at = member.map_or_else(String::new, |member| format!(" at {}", member.address));
+    let is_voter =
+        |member: &&GroupMember| matches!(member.role, GroupRole::Leader | GroupRole::Voter);
+    let warning = if after.members.iter().filter(is_voter).count() == 2 {
+        ". Until a third server votes, the cluster stops if either remaining voter fails"
+    } else {
+        ""
+    };
+    format!(
+        "member {id}{at} was removed; its server can be shut down permanently. \
+         {ROTATION_ADVICE}{warning}"
+    )
 }
 
 async fn change(
@@ -271,7 +290,7 @@ pub(super) fn columns<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> Vec<S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arustio_client::admin::{GroupProgress, GroupRole};
+    use arustio_client::admin::GroupProgress;
 
     fn member(id: u64, role: GroupRole, progress: Option<(u64, bool, bool)>) -> GroupMember {
         GroupMember {
@@ -319,6 +338,18 @@ mod tests {
                 "12  node12:7411  learner  snapshot        0        -",
             ]
         );
+    }
+
+    #[test]
+    fn removal_names_the_address_and_warns_about_two_voters() {
+        let message = |id: u64| {
+            let mut after = group();
+            after.members.retain(|member| member.id.get() != id);
+            removal_message(NodeId::new(id), &group(), &after)
+        };
+        assert!(message(3).starts_with("member 3 at node3:7411 was removed"));
+        assert!(message(3).contains("third server"));
+        assert!(!message(12).contains("third server"));
     }
 
     #[test]

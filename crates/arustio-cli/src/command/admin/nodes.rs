@@ -63,8 +63,8 @@ fn confirmation(id: NodeId, change: NodeChange) -> String {
         ),
         NodeChange::Weight(weight) => format!("block node {id} has weight {weight}"),
         NodeChange::Remove => format!(
-            "block node {id} was removed, and its ID cannot be reused; its server can be shut \
-             down permanently"
+            "block node {id} was removed, and its ID cannot be reused; unless its server is \
+             also a metadata server, it can be shut down"
         ),
     }
 }
