@@ -107,7 +107,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidUnit> {
         .filter(|value| u64::try_from(value.as_nanos()).is_ok_and(|nanos| nanos % 1_000_000 == 0))
         .ok_or_else(|| InvalidUnit {
             text: text.to_owned(),
-            expected: "a duration such as 10s, 1m, 250ms or 2h",
+            expected: "a duration such as 10s, 1m, 250ms, 2h or 30d",
         })
 }
 

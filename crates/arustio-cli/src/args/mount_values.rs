@@ -33,5 +33,7 @@ fn check(text: &str, expected: &str) -> Result<(), String> {
     if text.starts_with('/') || text.contains("://") {
         return Ok(());
     }
-    Err(format!("expected {expected}; {MOUNT_OPTION_TIP}"))
+    Err(format!(
+        "expected {expected}. Check the order of the arguments, or, if this is a mount option, {MOUNT_OPTION_TIP}"
+    ))
 }

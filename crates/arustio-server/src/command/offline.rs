@@ -143,7 +143,8 @@ fn restore(data: &Path, file: &Path, key_file: Option<&Path>) -> Result<ExitCode
     print_stdout(&format_restore_report(&restored, file, &path))?;
     print_stdout(if has_new_key {
         "generated a new cluster key and CA, so clients need new tokens and block nodes must join \
-         again; to avoid that, copy the previous cluster.key into the directory before you start it\n"
+         again; unless the previous cluster.key was stolen, you can avoid that by copying it into \
+         the directory before you start the server\n"
     } else {
         "kept the existing cluster key, so block nodes that were removed after the backup can \
          register again; check: arustio admin node list\n"

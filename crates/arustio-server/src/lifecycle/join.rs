@@ -228,7 +228,13 @@ async fn request(
             continue;
         }
         if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-            let waiting = format!("waiting to join the cluster: {server}: {failure}");
+            // The advice in these errors is for a client, and this loop already follows it.
+            let reason = if failure.not_leader || failure.undecided {
+                "no leader has confirmed the request; check that a majority of the voters is running"
+            } else {
+                &failure.message
+            };
+            let waiting = format!("waiting to join the cluster: {server}: {reason}");
             // The first failure is normal if all servers are started together.
             if last_logged.is_none() {
                 tracing::info!("{waiting}");

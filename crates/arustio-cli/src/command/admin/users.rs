@@ -59,9 +59,15 @@ pub(super) async fn run(
         } => {
             let is_admin = (is_admin || no_admin).then_some(is_admin);
             let groups = (no_groups || !groups.is_empty()).then_some(groups);
+            let may_reduce_access = no_admin || groups.is_some();
             admin.update_user(&name, is_admin, groups).await?;
-            let text = format!("updated user {name}. If it has lost access to a mount:");
-            print_revocation(out, &json!({"name": name, "updated": true}), &text)
+            let object = json!({"name": name, "updated": true});
+            if may_reduce_access || out.is_json() {
+                let text = format!("updated user {name}. For any access that it has lost:");
+                print_revocation(out, &object, &text)
+            } else {
+                out.line(&printable(&format!("updated user {name}")))
+            }
         }
         UserCommand::RotateToken {
             name,
