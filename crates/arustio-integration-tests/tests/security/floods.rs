@@ -3,6 +3,7 @@
 use std::fs;
 
 use arustio_client::internal::net::Channel;
+use arustio_proto::cluster::v1::{JoinRequest, JoinResponse};
 use arustio_proto::convert::{MAX_REQUESTS_PER_BATCH, encode_command_with_secrets};
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
@@ -15,6 +16,10 @@ use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
 use arustio_types::meta::{Command, RequestContext};
 use arustio_types::{ByteSize, ErrorKind, SystemClock, WallClock as _};
+use futures::future::select_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tonic_prost::ProstCodec;
 
 use crate::readers::user;
 use crate::users::channel_to;
@@ -141,4 +146,47 @@ async fn long_and_nested_lists_are_rejected_before_a_request_is_decoded() {
     let mut store_access = StoreAccessServiceClient::new(channel);
     let signed = store_access.sign_reads(wire::SignReadsRequest { objects });
     assert_exceeds(signed.await.unwrap_err(), "objects");
+}
+
+#[tokio::test]
+async fn the_server_limits_the_streams_of_a_connection() {
+    let cluster = TestCluster::start().await;
+    let server = &cluster.servers[0];
+    let mut socket = TcpStream::connect(server.address()).await.unwrap();
+    // The connection preface of RFC 9113, with an empty SETTINGS frame.
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    socket.write_all(preface).await.unwrap();
+    let mut header = [0; 9];
+    socket.read_exact(&mut header).await.unwrap();
+    let mut settings = vec![0; header[2].into()];
+    socket.read_exact(&mut settings).await.unwrap();
+    let limit = u32::try_from(server.config.grpc.concurrency_per_connection).unwrap();
+    let max_concurrent_streams = [&[0, 3], &limit.to_be_bytes()[..]].concat();
+    assert!(
+        settings
+            .chunks(6)
+            .any(|setting| setting == max_concurrent_streams),
+        "{settings:?}"
+    );
+}
+
+#[tokio::test]
+async fn an_anonymous_peer_cannot_hold_many_requests_open() {
+    let cluster = TestCluster::start().await;
+    let channel = crate::users::anonymous_channel(&cluster);
+    let hold_open = |_| {
+        let mut grpc = tonic::client::Grpc::new(channel.clone());
+        Box::pin(async move {
+            grpc.ready().await.unwrap();
+            grpc.client_streaming(
+                tonic::Request::new(futures::stream::pending()),
+                "/arustio.cluster.v1.Cluster/Join".parse().unwrap(),
+                ProstCodec::<JoinRequest, JoinResponse>::default(),
+            )
+            .await
+        })
+    };
+    let (first, ..) = select_all((0..50).map(hold_open)).await;
+    let failure = Failure::from(&first.unwrap_err());
+    assert!(failure.message.contains("too many anonymous"), "{failure}");
 }

@@ -46,12 +46,17 @@ pub(crate) fn channel_to(address: &str, config: &ClientConfig) -> Channel {
     net::channel(&endpoint(address), &Credentials::new(config).unwrap())
 }
 
-/// Sends `token` over TLS without the checks of the client library, and returns the user's name.
-pub(crate) async fn present(cluster: &TestCluster, token: &str) -> Result<String, Failure> {
+/// Returns a TLS channel to the first server that adds no token to its requests.
+pub(crate) fn anonymous_channel(cluster: &TestCluster) -> Channel {
     let local = Credentials::new(&cluster.client_config()).unwrap();
     let trust = local.trust().unwrap();
     let credentials = Credentials::from_trust(METADATA_NAME, move || trust.clone());
-    let channel = net::channel(&endpoint(&cluster.servers[0].address()), &credentials);
+    net::channel(&endpoint(&cluster.servers[0].address()), &credentials)
+}
+
+/// Sends `token` over TLS without the checks of the client library, and returns the user's name.
+pub(crate) async fn present(cluster: &TestCluster, token: &str) -> Result<String, Failure> {
+    let channel = anonymous_channel(cluster);
     let response = UserServiceClient::new(channel)
         .who_am_i(bearer(token))
         .await?;

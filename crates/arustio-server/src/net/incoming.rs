@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use arustio_auth::ca::block_instance;
 use futures::{Stream, StreamExt as _, stream};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tonic::transport::server::Connected;
 
@@ -17,12 +18,18 @@ use crate::auth::tls::ServerTls;
 use crate::net::accept::{Accepted, accept};
 use crate::net::connection_limit::{BufferedBytes, LimitedStream};
 
+/// Maximum number of partially received requests from anonymous callers on one connection. A joining
+/// server sends one.
+const MAX_ANONYMOUS_REQUESTS: usize = 4;
+
 /// The state of one gRPC connection. It is attached to every request on that connection.
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectionInfo {
     pub(crate) peer: Peer,
     /// Bytes buffered for this connection's partially received messages.
     pub(crate) buffered: BufferedBytes,
+    /// One permit for each partially received request from an anonymous caller.
+    pub(crate) anonymous_requests: Arc<Semaphore>,
 }
 
 /// A gRPC connection after its handshake.
@@ -35,6 +42,7 @@ impl Connected for GrpcConnection {
         ConnectionInfo {
             peer: self.peer,
             buffered: BufferedBytes::default(),
+            anonymous_requests: Arc::new(Semaphore::new(MAX_ANONYMOUS_REQUESTS)),
         }
     }
 }

@@ -125,7 +125,9 @@ pub(crate) async fn serve(
         connection_limit::limit_incoming(incoming(listener, config.keepalive_interval), limiter);
     let incoming = complete_handshakes(incoming, tls.clone());
     let served = Server::builder()
-        .concurrency_limit_per_connection(config.concurrency_per_connection)
+        // HTTP/2 enforces this limit, so waiting requests stay with the client. In a queue on the
+        // server, they would escape the receive limits.
+        .max_concurrent_streams(u32::try_from(config.concurrency_per_connection).unwrap_or(u32::MAX))
         .http2_keepalive_interval(Some(config.keepalive_interval))
         .http2_keepalive_timeout(Some(config.keepalive_timeout))
         .max_frame_size(MAX_HTTP2_FRAME_SIZE)

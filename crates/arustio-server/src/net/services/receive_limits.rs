@@ -7,10 +7,11 @@
 //! minimum rate.
 //!
 //! A server's stream may be idle between messages. Other callers send only unary requests. Tonic
-//! holds those until their body ends, so they count as incomplete until then.
+//! holds those until their body ends, so they count as incomplete from their headers until then.
 
 use std::future::Future as _;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use arustio_types::access::Authority;
 use bytes::Bytes;
 use http::Request;
 use http_body::{Frame, SizeHint};
+use tokio::sync::{OwnedSemaphorePermit, TryAcquireError};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 use tonic::body::Body;
@@ -112,9 +114,16 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for ReceiveLimitService<S
     fn call(&mut self, request: Request<Body>) -> S::Future {
         let info = request.extensions().get::<ConnectionInfo>();
         let connection = info.map(|info| info.buffered.clone()).unwrap_or_default();
-        let total = self.limits.budget(request.extensions().get());
-        let request = request.map(|body| Body::new(LimitedBody::new(body, total, connection)));
-        self.inner.call(request)
+        let caller = request.extensions().get::<Caller>();
+        let total = self.limits.budget(caller);
+        let anonymous_permit = info
+            .filter(|_| caller.is_none_or(Caller::is_anonymous))
+            .map(|info| Arc::clone(&info.anonymous_requests).try_acquire_owned());
+        self.inner.call(request.map(|body| {
+            let mut body = LimitedBody::new(body, total, connection);
+            body.anonymous_permit = anonymous_permit;
+            Body::new(body)
+        }))
     }
 }
 
@@ -130,6 +139,8 @@ struct LimitedBody {
     counted: u64,
     /// When the current wait for data started, and its timeout. `None` while not waiting.
     waiting: Option<(Instant, Pin<Box<Sleep>>)>,
+    /// For an anonymous caller, one of its connection's permits. The request fails if none was left.
+    anonymous_permit: Option<Result<OwnedSemaphorePermit, TryAcquireError>>,
 }
 
 impl LimitedBody {
@@ -141,6 +152,7 @@ impl LimitedBody {
             connection,
             counted: 0,
             waiting: None,
+            anonymous_permit: None,
         }
     }
 
@@ -171,10 +183,17 @@ impl http_body::Body for LimitedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
+        if matches!(this.anonymous_permit, Some(Err(_))) {
+            let message = "too many anonymous requests on this connection; send one at a time";
+            return Poll::Ready(Some(Err(
+                Failure::new(ErrorKind::Unavailable, message).into()
+            )));
+        }
         let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
-            let Some(time_left) = this.message.time_left() else {
+            if this.total.has_streams && this.message.received == 0 {
                 return Poll::Pending;
-            };
+            }
+            let time_left = this.message.time_left();
             // Only time spent waiting for the peer counts, so a slow handler cannot cause a
             // timeout.
             let start_timer = || (Instant::now(), Box::pin(sleep(time_left)));
@@ -272,11 +291,11 @@ impl PartialMessage {
         }
     }
 
-    /// Returns how much longer to wait for the rest of the message, or `None` between messages.
-    fn time_left(&self) -> Option<Duration> {
+    /// Returns how much longer to wait for the rest of the message.
+    fn time_left(&self) -> Duration {
         let extra_time =
             Duration::from_secs(self.length().unwrap_or_default() / MIN_BYTES_PER_SECOND);
-        (self.received > 0).then(|| (BASE_MESSAGE_TIMEOUT + extra_time).saturating_sub(self.waited))
+        (BASE_MESSAGE_TIMEOUT + extra_time).saturating_sub(self.waited)
     }
 }
 

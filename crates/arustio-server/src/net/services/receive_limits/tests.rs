@@ -173,6 +173,16 @@ async fn unary_request_counts_and_times_out_until_its_body_ends() {
     assert_eq!(Failure::from(&status).kind, ErrorKind::Timeout);
 }
 
+#[tokio::test(start_paused = true)]
+async fn unary_request_without_a_body_times_out() {
+    let (limits, [anonymous, user, _]) = (ReceiveLimitLayer::default(), callers());
+    for caller in [anonymous, user] {
+        let (_sender, mut body) = request(limits.budget(Some(&caller)), &BufferedBytes::default());
+        let status = body.frame().await.unwrap().unwrap_err();
+        assert_eq!(Failure::from(&status).kind, ErrorKind::Timeout);
+    }
+}
+
 proptest! {
     #[test]
     fn message_boundaries_are_found_however_the_stream_is_split(
