@@ -23,7 +23,7 @@ use crate::keys::{ClusterKey, KEY_LEN, KeyRing};
 const HEADER: &str = "arustio key ring 1";
 /// How far the generation of a new key may exceed that of a member's newest key. A member lags only
 /// by the number of interrupted rotations. The limit keeps a peer from using up the generations.
-const MAX_GENERATION_JUMP: u64 = 1 << 20;
+pub const MAX_GENERATION_JUMP: u64 = 1 << 20;
 
 /// A cluster key with its position in the order of keys. `Debug` omits the key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use arustio_auth::rotation::StoredKeys;
+use arustio_auth::rotation::{MAX_GENERATION_JUMP, StoredKeys};
 use arustio_client::admin::GroupChange;
 use arustio_proto::cluster::v1::{Step, UpdateKeysRequest, UpdateKeysResponse};
 use arustio_proto::failure::Failure;
@@ -86,6 +86,19 @@ async fn a4_a_rotation_fails_if_a_member_holds_a_key_that_it_cannot_supersede() 
     cluster.start_all().await;
     let error = cluster.admin().rotate_key().await.unwrap_err();
     assert!(error.to_string().contains("stolen"), "{error}");
+}
+
+#[tokio::test]
+async fn a4_a_rotation_names_the_member_whose_key_is_far_ahead() {
+    let (cluster, thief) = cluster_with_thief().await;
+    let member = &cluster.servers[1];
+    let planted = plant(member, 1 + MAX_GENERATION_JUMP);
+    send(member_channel(&thief, member), planted).await.unwrap();
+    let error = cluster.admin().rotate_key().await.unwrap_err().to_string();
+    assert!(
+        error.contains("member 2 holds a key") && !error.contains("raft remove"),
+        "{error}"
+    );
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_auth::rotation::{RotationStep, VersionedKey};
+use arustio_auth::rotation::{MAX_GENERATION_JUMP, RotationStep, VersionedKey};
 use arustio_meta::MetadataStore as _;
 use arustio_meta::consensus::Membership;
 use arustio_proto::cluster::v1 as wire;
@@ -61,15 +61,7 @@ impl ClusterHandler {
         let _exclusive = self.lock().await?;
         let members = membership_on_leader(node).await?;
         let checked = self.broadcast(node, &members, Step::Check, None).await?;
-        let newest = checked.iter().map(|(_, keys)| keys.newest_generation).max();
-        let generation = newest.unwrap_or_default().checked_add(1);
-        let generation = generation.ok_or_else(|| {
-            let message = format!(
-                "a member holds a key with the highest possible generation, which no rotation \
-                 causes. Nothing was changed. {THEFT_ADVICE}"
-            );
-            Failure::new(ErrorKind::Conflict, message)
-        })?;
+        let generation = next_generation(&checked)?;
         let stored = node.key_store.stored();
         if stored.count() >= MAX_UNFINISHED_KEYS {
             self.rotate_to(node, &members, stored.newest()).await?;
@@ -212,6 +204,23 @@ impl ClusterHandler {
         let mut client = ClusterClient::new(self.handshake.connect(address).await?);
         Ok(client.update_keys(request).await?.into_inner())
     }
+}
+
+/// Returns a generation that is higher than those of all members. Fails if a member would reject it.
+fn next_generation(members: &StepResponses) -> Result<u64, Failure> {
+    let generations = members
+        .iter()
+        .map(|(id, keys)| (keys.newest_generation, *id));
+    let (lowest, _) = required(generations.clone().min(), "a member")?;
+    let (highest, id) = required(generations.max(), "a member")?;
+    let next = highest.checked_add(1);
+    next.filter(|next| next - lowest <= MAX_GENERATION_JUMP).ok_or_else(|| {
+        let message = format!(
+            "member {id} holds a key of generation {highest}, which is higher than rotations can \
+             have made it. Nothing was changed. {THEFT_ADVICE}"
+        );
+        Failure::new(ErrorKind::Conflict, message)
+    })
 }
 
 /// Encrypts every mount credential with the current key, and returns their number. All members must
