@@ -38,12 +38,8 @@ pub(crate) async fn login(global: &Global) -> Result<u8, FsError> {
         }
     };
     let addresses = config.addresses.clone();
-    let identity = fetch_identity(global, config.token(token.as_str())).await?;
-    if identity.authority == Authority::System {
-        let message = "this is a server's local token, which changes at every restart; create a \
-                       token with: arustio admin user add NAME --admin";
-        return Err(FsError::new(ErrorKind::InvalidArgument, message));
-    }
+    let fetch = async |config| fetch_identity(global, config).await;
+    let identity = verified_identity(config.token(token.as_str()), fetch).await?;
     let server = addresses.join(",");
     let path = SavedLogin::store(addresses, &identity, &token)?;
     let mut out = Output::new(global.json);
@@ -55,6 +51,32 @@ pub(crate) async fn login(global: &Global) -> Result<u8, FsError> {
         out.line(&printable(&message))?;
     }
     out.flush().map(|()| 0)
+}
+
+/// Returns the identity of the token in `config`, from a server that has proven to belong to the CA
+/// that the identity names.
+///
+/// The CA and the user determine which token file is replaced. A server that could claim the CA of
+/// another cluster could therefore change the token of a running FUSE mount.
+async fn verified_identity(
+    config: ClientConfig,
+    fetch: impl AsyncFn(ClientConfig) -> Result<CallerIdentity, FsError>,
+) -> Result<CallerIdentity, FsError> {
+    let claimed = fetch(config.clone()).await?;
+    if claimed.authority == Authority::System {
+        let message = "this is a server's local token, which changes at every restart; create a \
+                       token with: arustio admin user add NAME --admin";
+        return Err(FsError::new(ErrorKind::InvalidArgument, message));
+    }
+    // The setting also accepts a path, which must not come from the server.
+    if claimed.ca.starts_with("sha256:") {
+        let identity = fetch(config.ca(&claimed.ca)).await?;
+        if identity.ca == claimed.ca {
+            return Ok(identity);
+        }
+    }
+    let message = "the server reports a CA that it does not use; check the address and the token";
+    Err(FsError::new(ErrorKind::Unauthenticated, message))
 }
 
 /// Runs `arustio logout`, which deletes the stored token.

@@ -3,13 +3,21 @@
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_auth::ca::{CertificateAuthority, LeafKey};
+use arustio_auth::keys::ClusterKey;
+use arustio_client::internal::tls::provider;
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::processes::start_daemon;
 use arustio_testkit::test_cluster::{BUCKET, TestServer, eventually};
+use arustio_types::token::METADATA_NAME;
+use arustio_types::{SystemClock, WallClock as _};
 use serde_json::{Value, json};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
+use tokio_rustls::TlsAcceptor;
 
 use crate::env::{CommandOutput, TestEnv, can_mount, server_command};
 
@@ -58,6 +66,53 @@ async fn a_mount_follows_a_new_login_of_its_user_but_not_of_another() {
     assert_eq!(tokens().count(), 1);
     env.run(&["logout"]).await.ok();
     assert_eq!(tokens().count(), 0);
+}
+
+/// Starts a proxy for `server` that terminates TLS with a CA of its own. Returns the proxy's address
+/// and the fingerprint of that CA.
+async fn start_proxy(server: String) -> (String, String) {
+    let ca = CertificateAuthority::member(&ClusterKey::new([7; 32]));
+    let key = LeafKey::generate().unwrap();
+    let leaf = ca.issue(METADATA_NAME, &key.public_key(), SystemClock.now());
+    let chain = vec![leaf.unwrap(), ca.certificate().clone()];
+    let mut config = rustls::ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(chain, key.private_key())
+        .unwrap();
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let (client, server) = (acceptor.accept(client), TcpStream::connect(server.clone()));
+            tokio::spawn(async move {
+                let (mut client, mut server) = tokio::try_join!(client, server)?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    (address, ca.fingerprint().to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_fails_if_the_server_reports_a_ca_that_it_does_not_use() {
+    let env = TestEnv::mounted().await;
+    let token = env.user_with_grant("ann", &["write"]).await;
+    let token_file = env.file("token", token.as_bytes());
+    let (proxy, ca) = start_proxy(env.address.clone()).await;
+    let through_proxy = async |verb| {
+        let mut command = env.command();
+        command.env("ARUSTIO_CA", &ca);
+        command.args([verb, "--server", &proxy, "--token-file", &token_file]);
+        env.finish(command).await
+    };
+    assert!(through_proxy("whoami").await.ok().contains("ann"));
+    let output = through_proxy("login").await;
+    output.fails("Unauthenticated", 5, &["not issued by the cluster's CA"]);
+    assert!(!env.path("config/arustio/login.d").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
