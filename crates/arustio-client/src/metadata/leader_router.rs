@@ -192,6 +192,11 @@ impl FailedAttempt {
         if failure.not_leader {
             return ServerError::NotLeader(failure.leader.clone());
         }
+        if failure.kind == ErrorKind::Timeout || failure.undecided {
+            // The server gave up just before this client did. Its advice to retry has been followed.
+            let reason = failure.message.split("; ").next().unwrap_or_default();
+            return ServerError::NoResponse(reason.to_owned());
+        }
         ServerError::Unavailable(failure.message.clone())
     }
 
