@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use arustio_auth::ca::{CertificateAuthority, LeafKey};
 use arustio_auth::keys::ClusterKey;
-use arustio_client::internal::tls::provider;
+use arustio_client::internal::tls::{Trust, provider};
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::processes::start_daemon;
 use arustio_testkit::test_cluster::{BUCKET, TestServer, eventually};
-use arustio_types::token::METADATA_NAME;
+use arustio_types::token::{BearerToken, METADATA_NAME};
 use arustio_types::{SystemClock, WallClock as _};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
@@ -70,7 +70,7 @@ async fn a_mount_follows_a_new_login_of_its_user_but_not_of_another() {
 
 /// Starts a proxy for `server` that terminates TLS with a CA of its own. Returns the proxy's address
 /// and the fingerprint of that CA.
-async fn start_proxy(server: String) -> (String, String) {
+async fn start_proxy(server: String, trust: Trust) -> (String, String) {
     let ca = CertificateAuthority::member(&ClusterKey::new([7; 32]));
     let key = LeafKey::generate().unwrap();
     let leaf = ca.issue(METADATA_NAME, &key.public_key(), SystemClock.now());
@@ -87,8 +87,9 @@ async fn start_proxy(server: String) -> (String, String) {
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            let (client, server) = (acceptor.accept(client), TcpStream::connect(server.clone()));
+            let (client, server, trust) = (acceptor.accept(client), server.clone(), trust.clone());
             tokio::spawn(async move {
+                let server = trust.connect(TcpStream::connect(server).await?, METADATA_NAME);
                 let (mut client, mut server) = tokio::try_join!(client, server)?;
                 tokio::io::copy_bidirectional(&mut client, &mut server).await
             });
@@ -102,7 +103,8 @@ async fn a_login_fails_if_the_server_reports_a_ca_that_it_does_not_use() {
     let env = TestEnv::mounted().await;
     let token = env.user_with_grant("ann", &["write"]).await;
     let token_file = env.file("token", token.as_bytes());
-    let (proxy, ca) = start_proxy(env.address.clone()).await;
+    let trust = Trust::from_fingerprint(token.trim().parse::<BearerToken>().unwrap().ca);
+    let (proxy, ca) = start_proxy(env.address.clone(), trust).await;
     let through_proxy = async |verb| {
         let mut command = env.command();
         command.env("ARUSTIO_CA", &ca);
