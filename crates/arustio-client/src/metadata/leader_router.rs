@@ -195,7 +195,7 @@ impl FailedAttempt {
         if failure.kind == ErrorKind::Timeout || failure.undecided {
             // The server gave up just before this client did. Its advice to retry has been followed.
             let reason = failure.message.split("; ").next().unwrap_or_default();
-            return ServerError::NoResponse(reason.to_owned());
+            return ServerError::Undecided(reason.to_owned());
         }
         ServerError::Unavailable(failure.message.clone())
     }

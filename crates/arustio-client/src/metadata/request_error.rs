@@ -26,6 +26,8 @@ pub(super) enum ServerError {
     WrongPort(String),
     /// The server is not the leader. Holds the leader's address if the server reported one.
     NotLeader(Option<String>),
+    /// The server responded that it could not complete the request in time.
+    Undecided(String),
     /// The server responded that it is temporarily unable to serve the request.
     Unavailable(String),
 }
@@ -36,6 +38,7 @@ impl ServerError {
             Self::Unreachable(reason)
             | Self::NoResponse(reason)
             | Self::WrongPort(reason)
+            | Self::Undecided(reason)
             | Self::Unavailable(reason) => reason.clone(),
             Self::NotLeader(Some(leader)) => format!("reports that {leader} is the leader"),
             Self::NotLeader(None) => "has no leader".to_owned(),
@@ -67,7 +70,7 @@ impl ServerErrors {
         self.all().any(|error| {
             matches!(
                 error,
-                ServerError::NotLeader(_) | ServerError::Unavailable(_)
+                ServerError::NotLeader(_) | ServerError::Undecided(_) | ServerError::Unavailable(_)
             )
         })
     }
@@ -155,7 +158,12 @@ impl RequestFailure {
         }
         let message = format!("the metadata service did not respond within {waited} ({list})");
         // A server without a quorum accepts a query and holds it until a leader is elected.
-        let is_silent = |error| matches!(error, &ServerError::NoResponse(_));
+        let is_silent = |error| {
+            matches!(
+                error,
+                &ServerError::NoResponse(_) | &ServerError::Undecided(_)
+            )
+        };
         if !server_errors.all().any(is_silent) {
             return message;
         }
@@ -271,6 +279,7 @@ mod tests {
             error.message().contains("arustio admin raft list")
         };
         assert!(suggests_quorum(ServerError::NoResponse("timeout".into())));
+        assert!(suggests_quorum(ServerError::Undecided("timeout".into())));
         assert!(!suggests_quorum(ServerError::WrongPort("not gRPC".into())));
     }
 
