@@ -1,6 +1,7 @@
 //! Listeners, connection limits, and the gRPC and HTTP endpoints.
 
 pub(crate) mod accept;
+mod anonymous_limit;
 pub(crate) mod connection_limit;
 pub(crate) mod http;
 pub mod http_client;

@@ -11,11 +11,13 @@ use arustio_auth::ca::block_instance;
 use futures::{Stream, StreamExt as _, stream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
 use crate::auth::peer::{Peer, PeerRole};
 use crate::auth::tls::ServerTls;
 use crate::net::accept::{Accepted, accept};
+use crate::net::anonymous_limit::AnonymousLimit;
 use crate::net::connection_limit::{BufferedBytes, LimitedStream};
 
 /// Maximum number of partially received requests from anonymous callers on one connection. A joining
@@ -30,17 +32,20 @@ pub(crate) struct ConnectionInfo {
     pub(crate) buffered: BufferedBytes,
     /// One permit for each partially received request from an anonymous caller.
     pub(crate) anonymous_requests: Arc<Semaphore>,
+    /// Cancelled when a request is authenticated, which lifts the connection's [`AnonymousLimit`].
+    pub(crate) authenticated: CancellationToken,
 }
 
 /// A gRPC connection after its handshake.
-pub(crate) type GrpcConnection = LimitedStream<Accepted, Peer>;
+pub(crate) type GrpcConnection = AnonymousLimit<LimitedStream<Accepted, Peer>>;
 
 impl Connected for GrpcConnection {
     type ConnectInfo = ConnectionInfo;
 
     fn connect_info(&self) -> ConnectionInfo {
         ConnectionInfo {
-            peer: self.peer,
+            peer: self.stream.peer,
+            authenticated: self.authenticated.clone(),
             buffered: BufferedBytes::default(),
             anonymous_requests: Arc::new(Semaphore::new(MAX_ANONYMOUS_REQUESTS)),
         }
@@ -102,5 +107,5 @@ async fn handshake(stream: LimitedStream, tls: Option<Arc<ServerTls>>) -> Option
             close.cancel();
         });
     }
-    Some(slot.with_stream(accepted, peer))
+    Some(AnonymousLimit::new(slot.with_stream(accepted, peer)))
 }

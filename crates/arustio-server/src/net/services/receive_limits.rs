@@ -116,8 +116,12 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for ReceiveLimitService<S
         let connection = info.map(|info| info.buffered.clone()).unwrap_or_default();
         let caller = request.extensions().get::<Caller>();
         let total = self.limits.budget(caller);
+        let is_anonymous = caller.is_none_or(Caller::is_anonymous);
+        if let Some(info) = info.filter(|_| !is_anonymous) {
+            info.authenticated.cancel();
+        }
         let anonymous_permit = info
-            .filter(|_| caller.is_none_or(Caller::is_anonymous))
+            .filter(|_| is_anonymous)
             .map(|info| Arc::clone(&info.anonymous_requests).try_acquire_owned());
         self.inner.call(request.map(|body| {
             let mut body = LimitedBody::new(body, total, connection);
