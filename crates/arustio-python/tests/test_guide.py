@@ -1,0 +1,30 @@
+"""Runs the code in docs/python.md."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+GUIDE = Path(__file__).parents[3] / "docs" / "python.md"
+
+
+def test_the_code_in_the_guide_runs(fake_s3, tmp_path):
+    blocks = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text(), re.DOTALL | re.MULTILINE)
+    script = tmp_path / "guide.py"
+    script.write_text("\n".join(blocks))
+    s3 = fake_s3()
+    environment = os.environ | {
+        "AWS_ENDPOINT_URL": s3.endpoint,
+        "AWS_ACCESS_KEY_ID": s3.access_key,
+        "AWS_SECRET_ACCESS_KEY": s3.secret_key,
+        "HF_HOME": str(tmp_path / "huggingface"),
+        "HF_HUB_OFFLINE": "1",
+    }
+    # A file that a library leaves open would be discarded with only a warning.
+    result = subprocess.run(
+        [sys.executable, script], cwd=tmp_path, env=environment, capture_output=True, text=True
+    )
+    assert result.returncode == 0, result.stderr
+    assert "was not closed" not in result.stderr
+    assert s3.requests("PutObject") > 100
