@@ -9,93 +9,54 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use arustio_client::internal::user_settings::SavedLogin;
 use arustio_client::tree::local::local_error;
 use arustio_client::{CallerIdentity, FsError};
 use arustio_types::ErrorKind;
-use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 /// The directory next to the login file that holds its token file.
 const TOKEN_DIR: &str = "login.d";
 
-/// The contents of the login file.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SavedLogin {
-    pub(crate) addresses: Vec<String>,
-    /// The file that holds the token. It is stored relative to the login file.
-    pub(crate) token_file: PathBuf,
-    /// The fingerprint of the cluster's CA, which an OIDC token does not contain.
-    pub(crate) ca: String,
-}
-
-/// Returns the directory of the user's configuration, or `None` if the user has no home.
-pub(crate) fn user_config_dir() -> Option<PathBuf> {
-    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-    let home = || variable("HOME").map(|home| PathBuf::from(home).join(".config"));
-    let base = variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home);
-    base.map(|dir| dir.join("arustio"))
-}
-
-fn path() -> Option<PathBuf> {
-    // A FUSE mount changes its working directory.
-    std::path::absolute(user_config_dir()?.join("login.toml")).ok()
-}
-
-impl SavedLogin {
-    /// Returns the stored login, or `None` if there is none.
-    pub(crate) fn load() -> Result<Option<Self>, FsError> {
-        let Some(path) = path().filter(|path| path.is_file()) else {
-            return Ok(None);
-        };
-        let text = fs::read_to_string(&path).map_err(|error| local_error("read", &path, &error))?;
-        let mut login: Self = toml::from_str(&text).map_err(|_| {
-            let path = path.display();
-            let message = format!("{path} is corrupt; run `arustio logout`, and log in again");
-            FsError::new(ErrorKind::InvalidArgument, message)
-        })?;
-        login.token_file = path.with_file_name(&login.token_file);
-        Ok(Some(login))
-    }
-
-    /// Replaces the stored login atomically with the `token` of `identity`, and returns the path of
-    /// the login file.
-    pub(crate) fn store(
-        addresses: Vec<String>,
-        identity: &CallerIdentity,
-        token: &str,
-    ) -> Result<PathBuf, FsError> {
-        let path = path().ok_or_else(|| {
-            let message = "cannot store the token, because neither XDG_CONFIG_HOME nor HOME is \
+/// Replaces the stored login atomically with the `token` of `identity`, and returns the path of
+/// the login file.
+pub(crate) fn store(
+    addresses: Vec<String>,
+    identity: &CallerIdentity,
+    token: &str,
+) -> Result<PathBuf, FsError> {
+    let path = SavedLogin::path().ok_or_else(|| {
+        let message = "cannot store the token, because neither XDG_CONFIG_HOME nor HOME is \
                            set; use ARUSTIO_TOKEN instead";
-            FsError::new(ErrorKind::InvalidArgument, message)
-        })?;
-        let digest = Sha256::digest(format!("{} {}", identity.ca, identity.user));
-        let name: String = digest[..16]
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        let login = Self {
-            addresses,
-            token_file: Path::new(TOKEN_DIR).join(name),
-            ca: identity.ca.clone(),
-        };
-        let token_file = path.with_file_name(&login.token_file);
-        replace_file(&token_file, token)
-            .map_err(|error| local_error("write", &token_file, &error))?;
-        let text = toml::to_string(&login).map_err(io::Error::other);
-        text.and_then(|text| replace_file(&path, &text))
-            .map_err(|error| local_error("write", &path, &error))?;
-        remove_tokens(&path, Some(&token_file))?;
-        Ok(path)
-    }
+        FsError::new(ErrorKind::InvalidArgument, message)
+    })?;
+    let digest = Sha256::digest(format!("{} {}", identity.ca, identity.user));
+    let name: String = digest[..16]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    let login = SavedLogin {
+        addresses,
+        token_file: Path::new(TOKEN_DIR).join(name),
+        ca: identity.ca.clone(),
+    };
+    let token_file = path.with_file_name(&login.token_file);
+    replace_file(&token_file, token).map_err(|error| local_error("write", &token_file, &error))?;
+    let text = toml::to_string(&login).map_err(io::Error::other);
+    text.and_then(|text| replace_file(&path, &text))
+        .map_err(|error| local_error("write", &path, &error))?;
+    remove_tokens(&path, Some(&token_file))?;
+    Ok(path)
+}
 
-    /// Deletes the stored login. Returns `false` if there was none.
-    pub(crate) fn delete() -> Result<bool, FsError> {
-        let Some(path) = path() else { return Ok(false) };
-        let existed = remove_if_exists(&path)?;
-        remove_tokens(&path, None)?;
-        Ok(existed)
-    }
+/// Deletes the stored login. Returns `false` if there was none.
+pub(crate) fn delete() -> Result<bool, FsError> {
+    let Some(path) = SavedLogin::path() else {
+        return Ok(false);
+    };
+    let existed = remove_if_exists(&path)?;
+    remove_tokens(&path, None)?;
+    Ok(existed)
 }
 
 /// Deletes the token files of the login file `login`, except for `keep`.

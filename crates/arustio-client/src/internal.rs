@@ -38,3 +38,8 @@ pub mod tls {
 pub mod token {
     pub use crate::token::*;
 }
+
+#[cfg(feature = "user-settings")]
+pub mod user_settings {
+    pub use crate::user_settings::*;
+}

@@ -91,6 +91,8 @@ mod token;
 pub mod tree;
 mod ufs_sync;
 mod usage_reporter;
+#[cfg(feature = "user-settings")]
+mod user_settings;
 mod write;
 
 /// The core types that appear in this crate's signatures, such as paths, IDs and file statuses.

@@ -15,7 +15,7 @@ use crate::args::Global;
 use crate::config;
 use crate::connect::Connection;
 use crate::output::{Output, local_time, printable, rfc3339};
-use crate::saved_login::SavedLogin;
+use crate::saved_login;
 
 /// The maximum number of bytes that are read for a token. No valid token is that long.
 const MAX_TOKEN_LINE_BYTES: u64 = 64 << 10;
@@ -41,7 +41,7 @@ pub(crate) async fn login(global: &Global) -> Result<u8, FsError> {
     let fetch = async |config| fetch_identity(global, config).await;
     let identity = verified_identity(config.token(token.as_str()), fetch).await?;
     let server = addresses.join(",");
-    let path = SavedLogin::store(addresses, &identity, &token)?;
+    let path = saved_login::store(addresses, &identity, &token)?;
     let mut out = Output::new(global.json);
     if out.is_json() {
         out.object(&identity_json(&identity, &server))?;
@@ -81,7 +81,7 @@ async fn verified_identity(
 
 /// Runs `arustio logout`, which deletes the stored token.
 pub(crate) fn logout(global: &Global) -> Result<u8, FsError> {
-    let removed = SavedLogin::delete()?;
+    let removed = saved_login::delete()?;
     let mut out = Output::new(global.json);
     if out.is_json() {
         out.object(&json!({"removed": removed}))?;
