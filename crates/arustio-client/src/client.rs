@@ -8,6 +8,7 @@ mod files;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::client_usage::ClientUsage;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::setting::PathConf;
@@ -162,6 +163,12 @@ impl Client {
     /// respond or the leader had to be discovered. Callers notice these retries only as latency.
     pub fn metadata_retries(&self) -> u64 {
         self.services.metadata.retry_count()
+    }
+
+    /// Returns the requests that this client has sent to stores, and the bytes that it has read from
+    /// the cache, since it connected.
+    pub fn traffic(&self) -> ClientUsage {
+        self.services.usage.total()
     }
 
     /// Returns the counters of block node requests and hedged reads, summed over all readers of

@@ -64,9 +64,21 @@ impl UsageCounters {
         let _ = timeout(FINAL_REPORT_TIMEOUT, self.report(metadata)).await;
     }
 
+    /// Returns the usage since the client was created.
+    pub(crate) fn total(&self) -> ClientUsage {
+        self.sum(&mut self.stores.lock())
+    }
+
     /// Returns the usage since the last call, and marks it as reported.
     fn take_unreported(&self) -> ClientUsage {
         let mut stores = self.stores.lock();
+        let total = self.sum(&mut stores);
+        let delta = total.since(&stores.reported);
+        stores.reported = total;
+        delta
+    }
+
+    fn sum(&self, stores: &mut Stores) -> ClientUsage {
         // An open store holds a second reference to its metrics.
         let closed = stores
             .open
@@ -80,9 +92,7 @@ impl UsageCounters {
         for store in &stores.open {
             total = total.plus(&store_usage(store));
         }
-        let delta = total.since(&stores.reported);
-        stores.reported = total;
-        delta
+        total
     }
 }
 

@@ -6,12 +6,13 @@
 
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{ErrorKind, FsPath};
 use bytes::Bytes;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 
 use super::Client;
@@ -60,8 +61,8 @@ impl Client {
     ///
     /// This is much faster than concurrent calls of [`read`](Self::read) for cached files of up to
     /// 256 KiB: every 64 of them take one metadata request and one request to each block node. Other
-    /// files are read individually, up to 64 at a time. Each file has the guarantees of `read`, but
-    /// the files are not a snapshot of one instant.
+    /// files are read individually, up to 256 small and 64 large ones at a time. Each file has the
+    /// guarantees of `read`, but the files are not a snapshot of one instant.
     ///
     /// # Errors
     /// Each result fails like [`read`](Self::read), without affecting the others.
@@ -87,12 +88,28 @@ impl Client {
                 Vec::new()
             }));
         }
-        let contents = self.services.read.read_many(&valid_paths).await;
-        let slots = results.iter_mut().filter(|result| result.is_ok());
-        for ((slot, path), contents) in slots.zip(&valid_paths).zip(contents) {
-            *slot = contents.map_err(|error| error.at(path).during("read"));
+        let mut slots: Vec<_> = results.iter_mut().filter(|result| result.is_ok()).collect();
+        let mut files = self.read_unordered(valid_paths);
+        while let Some((position, contents)) = files.next().await {
+            *slots[position] = contents.map(Vec::from);
         }
         results
+    }
+
+    /// Reads files like [`read_many`](Self::read_many), and returns each one with its position in
+    /// `paths` as soon as its batch is complete. The Python package uses this to avoid a copy.
+    #[doc(hidden)]
+    pub fn read_unordered(&self, paths: Vec<FsPath>) -> BoxStream<'static, (usize, Result<Bytes>)> {
+        let batches = match self.check_open() {
+            Ok(()) => Arc::clone(&self.services.read).read_batches(paths.clone()),
+            Err(error) => stream::iter([(0, vec![Err(error); paths.len()])]).boxed(),
+        };
+        let files = batches.flat_map(|(start, results)| stream::iter((start..).zip(results)));
+        let with_context = move |(position, contents): (usize, Result<Bytes>)| {
+            let contents = contents.map_err(|error| error.at(&paths[position]).during("read"));
+            (position, contents)
+        };
+        files.map(with_context).boxed()
     }
 
     /// Reads a whole file into a string.

@@ -17,6 +17,7 @@ use arustio_types::{BlockKey, FsPath, NodeId};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
+use futures::stream::BoxStream;
 
 use super::reader::read_to_end;
 use crate::block::WholeBlock;
@@ -27,9 +28,9 @@ use crate::read::ReadPath;
 /// The maximum number of batches in flight for one call. With several, the metadata server, the
 /// block nodes and the client work concurrently.
 const MAX_BATCHES_IN_FLIGHT: usize = 4;
-/// The maximum number of files per batch that are read individually at the same time, each of which
-/// may send a request to the store.
-const MAX_SINGLE_READS_PER_BATCH: usize = 16;
+/// The maximum number of large files per batch that are read at the same time. Small files that are
+/// not cached are all read concurrently, because only the store's latency limits their rate.
+const MAX_LARGE_READS_PER_BATCH: usize = 16;
 
 /// The blocks to request from one node, and the position of each block's file in the batch.
 struct NodeBatch<'a> {
@@ -39,20 +40,24 @@ struct NodeBatch<'a> {
 }
 
 impl ReadPath {
-    /// Reads each file in full, and returns one result per path, in order.
-    pub(crate) async fn read_many(self: &Arc<Self>, paths: &[FsPath]) -> Vec<Result<Vec<u8>>> {
-        let metadata_error = &OnceLock::new();
-        let mut reads = Vec::new();
-        for (position, batch) in paths.chunks(MAX_BATCH_BLOCKS).enumerate() {
-            reads.push(async move {
-                (
-                    position,
-                    Box::pin(self.read_batch(batch, metadata_error)).await,
-                )
-            });
-        }
-        let batches = run_concurrently(reads, MAX_BATCHES_IN_FLIGHT).await;
-        in_order(batches).into_iter().flatten().collect()
+    /// Reads each file in full. Each item is a batch that has completed: the position of its first
+    /// path, and one result per path.
+    pub(crate) fn read_batches(
+        self: Arc<Self>,
+        paths: Vec<FsPath>,
+    ) -> BoxStream<'static, (usize, Vec<Result<Bytes>>)> {
+        let starts = (0..paths.len()).step_by(MAX_BATCH_BLOCKS);
+        let shared = Arc::new((self, paths, OnceLock::new()));
+        let reads = futures::stream::iter(starts).map(move |start| {
+            let shared = Arc::clone(&shared);
+            async move {
+                let (read_path, paths, metadata_error) = &*shared;
+                let batch = &paths[start..paths.len().min(start + MAX_BATCH_BLOCKS)];
+                let results = Box::pin(read_path.read_batch(batch, metadata_error)).await;
+                (start, results)
+            }
+        });
+        reads.buffer_unordered(MAX_BATCHES_IN_FLIGHT).boxed()
     }
 
     /// Reads one batch. `metadata_error` holds the first failure to reach the metadata service, so
@@ -61,7 +66,7 @@ impl ReadPath {
         self: &Arc<Self>,
         paths: &[FsPath],
         metadata_error: &OnceLock<FsError>,
-    ) -> Vec<Result<Vec<u8>>> {
+    ) -> Vec<Result<Bytes>> {
         if let Some(error) = metadata_error.get() {
             return vec![Err(error.clone()); paths.len()];
         }
@@ -74,16 +79,25 @@ impl ReadPath {
         let cached = self.read_cached_files(&statuses).await;
         self.prepare_store_reads(&statuses, &cached).await;
         let mut results = Vec::with_capacity(paths.len());
-        let mut single_reads = Vec::new();
+        let (mut small_reads, mut large_reads) = (Vec::new(), Vec::new());
         for (position, (status, cached)) in statuses.into_iter().zip(cached).enumerate() {
             match (status, cached) {
-                (Ok(_), Some(bytes)) => results.push((position, Ok(bytes.to_vec()))),
-                (Ok(status), None) => single_reads
-                    .push(async move { (position, Box::pin(self.read_single(status)).await) }),
+                (Ok(_), Some(bytes)) => results.push((position, Ok(bytes))),
+                (Ok(status), None) => {
+                    let reads = match only_block(&status) {
+                        Some(_) => &mut small_reads,
+                        None => &mut large_reads,
+                    };
+                    reads.push(async move { (position, Box::pin(self.read_single(status)).await) });
+                }
                 (Err(error), _) => results.push((position, Err(error))),
             }
         }
-        results.extend(run_concurrently(single_reads, MAX_SINGLE_READS_PER_BATCH).await);
+        let (small, large) = tokio::join!(
+            run_concurrently(small_reads, MAX_BATCH_BLOCKS),
+            run_concurrently(large_reads, MAX_LARGE_READS_PER_BATCH),
+        );
+        results.extend(small.into_iter().chain(large));
         in_order(results)
     }
 
@@ -213,9 +227,9 @@ impl ReadPath {
         batch.positions.into_iter().zip(contents).collect()
     }
 
-    async fn read_single(self: &Arc<Self>, status: FileStatus) -> Result<Vec<u8>> {
+    async fn read_single(self: &Arc<Self>, status: FileStatus) -> Result<Bytes> {
         let reader = self.open_status(status, false).await?;
-        read_to_end(&reader).await
+        read_to_end(&reader).await.map(Bytes::from)
     }
 }
 
