@@ -13,12 +13,15 @@ Connect to a cluster with `connect`, or start a private server with `Server`::
 """
 
 import atexit
+from typing import TYPE_CHECKING
 
-from arustio._client import Client, close_at_exit, connect
+from arustio._client import Client, _close_at_exit, connect
 from arustio._file import BinaryReader, BinaryWriter, TextWriter, UnclosedFileWarning
 from arustio._native import VERSION
-from arustio._server import Server
 from arustio._types import ClientStats, FileInfo, LoadReport
+
+if TYPE_CHECKING:
+    from arustio._server import Server
 
 __version__ = VERSION
 __all__ = [
@@ -34,6 +37,21 @@ __all__ = [
     "connect",
 ]
 
-# Handlers run in reverse order, so clients close before `Server` stops the servers.
-atexit.register(close_at_exit)
-del atexit, close_at_exit, VERSION
+atexit.register(_close_at_exit)
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """Imports `Server` on first use, which halves the time to import this package."""
+        if name != "Server":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        global Server
+        from arustio._server import Server
+
+        # Handlers run in reverse order, and clients must close before their servers stop.
+        atexit.unregister(_close_at_exit)
+        atexit.register(_close_at_exit)
+        return Server
+
+    def __dir__() -> list[str]:
+        return [*__all__, "__version__"]

@@ -29,8 +29,8 @@ _MAX_SMALL_FILE_BYTES = 8 << 20
 # These limit the copies that `write_many` holds.
 _MAX_BATCH_BYTES = 64 << 20
 _MAX_BATCH_FILES = 1024
-# How long the exit of the process waits for writers to be aborted, and then for clients to close.
-_EXIT_WAIT_SECONDS = 2
+# How long the exit of the process waits for writers to be aborted and clients to close.
+_EXIT_WAIT_SECONDS = 3
 
 # The clients that have connected in this process.
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
@@ -605,25 +605,23 @@ class Client:
     def _disconnect(self, block: bool) -> None:
         with _lock:
             connection, self._connection = self._connection, None
-        try:
-            self._abandon_writers()
-        finally:
-            if connection is not None:
-                connection.close(block)
-
-    def _abandon_writers(self) -> None:
-        with _lock:
             writers = list(self._writers)
-        # Discard all of them, even if warnings are raised as errors.
-        with contextlib.ExitStack() as cleanup:
+        # Callbacks run in reverse order, and even if a warning is raised as an error.
+        with contextlib.ExitStack() as steps:
+            if connection is not None:
+                steps.callback(connection.close, block)
             for writer in writers:
-                cleanup.callback(writer._abandon)
+                steps.callback(writer._abandon)
 
     def _create(self, path: str, kind: str, length: int | None = None) -> BinaryWriter:
-        native, position = self._connect().create(path, kind, length)
+        connection = self._connect()
+        native, position = connection.create(path, kind, length)
         writer = BinaryWriter(self, native, path, kind + "b", position)
         with _lock:
             self._writers.add(writer)
+            if self._connection is not connection:
+                # Another thread has closed the client.
+                writer._discard()
         return writer
 
     def _entries(self, path: StrPath, recursive: bool) -> Iterator[FileInfo]:
@@ -643,28 +641,24 @@ class Client:
         return "/" + rest
 
 
-def close_at_exit() -> None:
+def _close_at_exit() -> None:
     """Discards the unfinished writes and disconnects. A client that is used later reconnects."""
     _native.begin_exit()
     with _lock:
         clients = list(_clients)
     with contextlib.ExitStack() as steps:
-        # Callbacks run in reverse order, and even if an earlier one raises an exception.
         steps.callback(_native.wait_for_cleanup, _EXIT_WAIT_SECONDS)
         for client in clients:
             steps.callback(client._disconnect, block=False)
-        steps.callback(_native.wait_for_cleanup, _EXIT_WAIT_SECONDS)
-        for client in clients:
-            steps.callback(client._abandon_writers)
 
 
 def _close_when_worker_exits() -> None:
-    """Arranges for `close_at_exit` in a child of `multiprocessing`, which skips `atexit`."""
+    """Arranges for `_close_at_exit` in a child of `multiprocessing`, which skips `atexit`."""
 
     def close_unless_in_use() -> None:
         # The process waits for its other threads only after this has run.
         if sum(not thread.daemon for thread in threading.enumerate()) <= 1:
-            close_at_exit()
+            _close_at_exit()
 
     if "multiprocessing.util" in sys.modules:
         import multiprocessing.util

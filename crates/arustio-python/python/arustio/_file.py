@@ -137,6 +137,9 @@ class BinaryWriter(io.BufferedIOBase):
     it is discarded and any previous version remains. After a failed write, `close()` fails too.
     """
 
+    # The finalizer also runs if the constructor was interrupted.
+    _is_open = False
+
     def __init__(
         self, client: object, writer: _native.Writer, path: str, mode: str, position: int
     ) -> None:
@@ -149,11 +152,10 @@ class BinaryWriter(io.BufferedIOBase):
         self._lock = threading.RLock()
         self._pid = os.getpid()
         self._is_discarded = False
+        self._is_committing = False
         self._ignore_next_close = False
         self._is_open = True
         self._writer = writer
-
-    _is_open = False
 
     @property
     def closed(self) -> bool:
@@ -176,10 +178,9 @@ class BinaryWriter(io.BufferedIOBase):
             TypeError: `data` is not bytes-like. The file remains usable.
             OSError: The upload failed, or this is a forked child. The file is discarded.
         """
-        self._check_usable()
-        # Libraries such as numpy write a str to find out whether a file is binary.
-        view = data if type(data) is bytes else byte_view(data)
         try:
+            self._check_usable()
+            view = data if type(data) is bytes else byte_view(data)
             with self._lock:
                 self._check_usable()
                 if len(self._pending) + len(view) > _WRITE_BUFFER_BYTES:
@@ -189,10 +190,13 @@ class BinaryWriter(io.BufferedIOBase):
                 else:
                     self._pending += view
                 self._position += len(view)
+            return len(view)
+        except TypeError:
+            # Libraries such as numpy write a str to find out whether a file is binary.
+            raise
         except BaseException:
             self._discard()
             raise
-        return len(view)
 
     def writelines(self, lines: Iterable[Buffer]) -> None:
         """Writes each item of `lines`. Any exception discards the file."""
@@ -225,6 +229,7 @@ class BinaryWriter(io.BufferedIOBase):
                 with self._lock:
                     if self._is_open:
                         self._send_pending()
+                        self._is_committing = True
                         self._writer.commit()
                         self._is_open = False
             finally:
@@ -282,7 +287,8 @@ class BinaryWriter(io.BufferedIOBase):
 
     def _abandon(self) -> None:
         """Discards a file that was left open, with a warning that is shown by default."""
-        if self._is_open and not self._is_discarded and self._pid == os.getpid():
+        is_unfinished = self._is_open and not (self._is_discarded or self._is_committing)
+        if is_unfinished and self._pid == os.getpid():
             self._discard()
             message = f"{self.name} was not closed, so it was discarded; call close() or use `with`"
             warnings.warn(message, UnclosedFileWarning, stacklevel=1)

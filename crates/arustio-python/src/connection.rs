@@ -1,0 +1,495 @@
+//! [`Connection`], the client of one process, and the settings from which it is created.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_client::internal::credentials::Credentials;
+use arustio_client::internal::user_settings::Overrides;
+use arustio_client::{
+    Builder, Bytes, CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions,
+    ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, ListOptions, LoadEvent, LoadOptions,
+    MkdirOptions, MountControl as _, MountRequest, Principal, UsageOptions,
+};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use pyo3::buffer::PyBuffer;
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedBytes;
+use tokio::task::JoinHandle;
+use tokio_util::task::TaskTracker;
+
+use crate::buffer::Destination;
+use crate::error::os_error;
+use crate::read::{Body, Reader, collect, read_range};
+use crate::runtime::{GilCell, Pipe, Runtime, wait};
+use crate::write::{Unfinished, Writer, append, write_file};
+
+/// The most concurrent reads of `read_ranges`, and writes of `write_files`. It is enough to saturate
+/// a CPU core with small requests to a store with 30 ms of latency.
+const MAX_CONCURRENT_FILES: usize = 128;
+/// The number of entries or events that are converted per acquisition of the GIL.
+const ROWS_PER_BATCH: usize = 1024;
+
+/// How long closing a connection waits for its writers to finish. Python aborts them first, so this
+/// only limits the wait for one that it lost to an exception.
+const MAX_WRITER_WAIT: Duration = Duration::from_secs(30);
+
+/// The fields of Python's `FileInfo`.
+pub(crate) type Info = (String, u64, bool, bool, f64, Option<String>);
+
+pub(crate) fn info(status: &FileStatus) -> Info {
+    (
+        status.path.to_string(),
+        status.size,
+        status.is_dir(),
+        status.is_link(),
+        status.modified.millis() as f64 / 1000.0,
+        status.content_id().map(|id| id.to_string()),
+    )
+}
+
+pub(crate) fn parse(path: &str) -> PyResult<FsPath> {
+    FsPath::new(path).map_err(|error| os_error(&error.into(), Some(path)))
+}
+
+/// Resolves the settings as the CLI does, and returns them as JSON, and the token separately.
+#[pyfunction]
+pub(crate) fn load_settings(
+    addresses: Vec<String>,
+    token: Option<String>,
+    token_file: Option<PathBuf>,
+    ca: Option<String>,
+    config_file: Option<PathBuf>,
+) -> PyResult<(String, Option<String>)> {
+    let token = token.map(Into::into);
+    let overrides = Overrides {
+        config_file,
+        addresses,
+        token,
+        token_file,
+        ca,
+    };
+    let mut config = overrides.load().map_err(value_error)?;
+    let token = config.token.take().map(|token| token.reveal().to_owned());
+    Ok((serde_json::to_string(&config).map_err(value_error)?, token))
+}
+
+fn value_error(error: impl ToString) -> PyErr {
+    PyValueError::new_err(error.to_string())
+}
+
+/// A client that works only in the process that created it.
+#[pyclass(frozen, module = "arustio._native")]
+pub(crate) struct Connection {
+    pub(crate) runtime: &'static Runtime,
+    /// `None` only during `drop`.
+    client: Option<Client>,
+    /// Counts the writers that have not finished their commit or abort.
+    writers: TaskTracker,
+}
+
+impl Connection {
+    pub(crate) fn client(&self) -> PyResult<Client> {
+        self.runtime.check_process()?;
+        Ok(self.client.clone().expect("not dropped"))
+    }
+
+    /// Closes `client` in the background. Its session must outlast the aborts of its writers.
+    fn start_close(&self, client: Client) -> Option<JoinHandle<()>> {
+        let writers = self.writers.clone();
+        self.runtime.clean_up(async move {
+            writers.close();
+            let _ = tokio::time::timeout(MAX_WRITER_WAIT, writers.wait()).await;
+            // A session that cannot be closed expires.
+            let _ = client.close().await;
+        })
+    }
+
+    /// Runs an operation on one path, and waits for its result.
+    fn call<T, F>(
+        &self,
+        py: Python<'_>,
+        path: &str,
+        work: impl FnOnce(Client, FsPath) -> F,
+    ) -> PyResult<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, FsError>> + Send + 'static,
+    {
+        self.runtime
+            .run(py, Some(path), work(self.client()?, parse(path)?))
+    }
+
+    fn start_read(
+        &self,
+        py: Python<'_>,
+        path: &str,
+        offset: i64,
+        length: Option<u64>,
+    ) -> PyResult<Body> {
+        let runtime = self.runtime;
+        self.call(py, path, |fs, path| async move {
+            Body::start(runtime, &*fs.open(path).await?, offset, length).await
+        })
+    }
+
+    /// Returns the rows of a stream that `start` creates on a worker.
+    fn rows<S>(&self, start: impl FnOnce(Client) -> S + Send + 'static) -> PyResult<Rows>
+    where
+        S: futures::Stream<Item = Result<Row, FsError>> + Send + 'static,
+    {
+        let client = self.client()?;
+        let rows = async move { start(client) }.flatten_stream();
+        Ok(Rows {
+            runtime: self.runtime,
+            pipe: GilCell::new(Some(self.runtime.pipe(ROWS_PER_BATCH, rows))),
+        })
+    }
+}
+
+#[pymethods]
+impl Connection {
+    #[new]
+    fn new(py: Python<'_>, settings: &str, token: Option<String>) -> PyResult<Self> {
+        let mut config: ClientConfig = serde_json::from_str(settings).map_err(|error| {
+            let text = error.to_string();
+            let reason = text.split(" at line ").next().unwrap_or_default();
+            value_error(format!("invalid setting: {reason}"))
+        })?;
+        config.token = token.map(Into::into);
+        config.validate().map_err(value_error)?;
+        let mut principal = Principal::default();
+        let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
+        principal.user = user.unwrap_or_default();
+        // Python changes the environment only with the GIL, so read it before releasing that.
+        let builder = Builder::new().principal(principal);
+        let runtime = Runtime::get(py)?;
+        let client = runtime.run(py, None, async move {
+            // The settings are final: a variable that was set since then must not add a token.
+            let credentials = Credentials::new(&config)?;
+            builder
+                .config(config)
+                .credentials(credentials)
+                .connect()
+                .await
+        })?;
+        Ok(Self {
+            runtime,
+            client: Some(client),
+            writers: TaskTracker::new(),
+        })
+    }
+
+    fn close(&self, py: Python<'_>, block: bool) -> PyResult<()> {
+        let client = self.client.clone().expect("not dropped");
+        if let Some(task) = self.start_close(client).filter(|_| block) {
+            drop(wait(py, task)?);
+        }
+        Ok(())
+    }
+
+    fn stats(&self) -> PyResult<(u64, u64, u64, u64)> {
+        let traffic = self.client()?.traffic();
+        let store = traffic.ufs_total();
+        Ok((
+            store.requests,
+            store.bytes_in,
+            traffic.cache_bytes,
+            store.bytes_out,
+        ))
+    }
+
+    fn open(&self, py: Python<'_>, path: &str) -> PyResult<Reader> {
+        Reader::open(py, self.runtime, self.client()?, path, None)
+    }
+
+    fn read<'py>(
+        &self,
+        py: Python<'py>,
+        path: &str,
+        offset: i64,
+        length: Option<u64>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        self.start_read(py, path, offset, length)?
+            .read_all(py, path)
+    }
+
+    fn read_into(
+        &self,
+        py: Python<'_>,
+        path: &str,
+        buffer: PyBuffer<u8>,
+        offset: i64,
+        length: Option<u64>,
+    ) -> PyResult<usize> {
+        let mut to = Destination::of(&buffer)?;
+        let mut body = self.start_read(py, path, offset, length)?;
+        let (needed, capacity) = (body.len(), to.remaining());
+        if needed > capacity {
+            return Err(value_error(format!(
+                "the buffer is too small: it has {capacity} bytes, but reading {path} needs \
+                 {needed}; pass a larger buffer, or `length` to read only a part"
+            )));
+        }
+        body.copy_to(py, path, &mut to)?;
+        Ok(needed)
+    }
+
+    fn read_many<'py>(
+        &self,
+        py: Python<'py>,
+        paths: Vec<String>,
+        return_exceptions: bool,
+    ) -> PyResult<Vec<Option<Bound<'py, PyAny>>>> {
+        let (mut valid, mut positions, mut invalid) = (Vec::new(), Vec::new(), Vec::new());
+        for (position, path) in paths.iter().enumerate() {
+            match FsPath::new(path) {
+                Ok(path) => {
+                    valid.push(path);
+                    positions.push(position);
+                }
+                Err(error) => invalid.push((position, Err(error.into()))),
+            }
+        }
+        let files = self.client()?.read_unordered(valid);
+        let files =
+            files.map(move |(index, file)| (positions[index], file.map(|bytes| vec![bytes])));
+        collect(
+            py,
+            self.runtime,
+            &paths,
+            return_exceptions,
+            stream::iter(invalid).chain(files),
+        )
+    }
+
+    fn read_ranges<'py>(
+        &self,
+        py: Python<'py>,
+        requests: Vec<(String, i64, Option<u64>)>,
+        return_exceptions: bool,
+    ) -> PyResult<Vec<Option<Bound<'py, PyAny>>>> {
+        let client = self.client()?;
+        let paths: Vec<_> = requests.iter().map(|(path, ..)| path.clone()).collect();
+        // The ranges of a file share one lookup, and so come from one version.
+        let mut files = HashMap::new();
+        let reads =
+            requests
+                .into_iter()
+                .enumerate()
+                .map(move |(position, (path, offset, length))| {
+                    let file = files.entry(path).or_insert_with_key(|path: &String| {
+                        let (client, path) = (client.clone(), path.clone());
+                        async move { client.open(path).await.map(Arc::new) }
+                            .boxed()
+                            .shared()
+                    });
+                    let file = file.clone();
+                    async move { read_range(&**file.await?, offset, length).await }
+                        .map(move |chunks| (position, chunks))
+                });
+        let results = stream::iter(reads).buffer_unordered(MAX_CONCURRENT_FILES);
+        collect(py, self.runtime, &paths, return_exceptions, results)
+    }
+
+    fn create(
+        &self,
+        py: Python<'_>,
+        path: &str,
+        mode: char,
+        length: Option<u64>,
+    ) -> PyResult<(Writer, u64)> {
+        let (runtime, writers) = (self.runtime, self.writers.clone());
+        let options = CreateOptions::new()
+            .parents(true)
+            .overwrite(mode == 'w')
+            .length(length);
+        let (file, position) = self.call(py, path, |fs, path| async move {
+            let (file, position) = match mode {
+                'a' => append(&fs, &path).await?,
+                _ => (fs.create_with(&path, options).await?, 0),
+            };
+            Ok((Unfinished::new(runtime, file, writers.token()), position))
+        })?;
+        Ok((Writer::new(path, file), position))
+    }
+
+    fn write_files(
+        &self,
+        py: Python<'_>,
+        files: Vec<(String, PyBackedBytes)>,
+        overwrite: bool,
+    ) -> PyResult<()> {
+        let mut writes = Vec::new();
+        for (path, data) in &files {
+            let (client, path, data) = (self.client()?, parse(path)?, Bytes::copy_from_slice(data));
+            writes.push(
+                async move {
+                    let written = write_file(&client, &path, data, overwrite).await;
+                    written.map_err(|error| (path, error))
+                }
+                .boxed(),
+            );
+        }
+        // Every write finishes before the first failure is reported.
+        let writes = stream::iter(writes).buffer_unordered(MAX_CONCURRENT_FILES);
+        let results = self
+            .runtime
+            .run(py, None, writes.collect::<Vec<_>>().map(Ok))?;
+        let written: Result<(), _> = results.into_iter().collect();
+        written.map_err(|(path, error)| os_error(&error, Some(path.as_str())))
+    }
+
+    fn stat(&self, py: Python<'_>, path: &str) -> PyResult<Info> {
+        self.call(py, path, |fs, path| async move {
+            Ok(info(&fs.metadata(path).await?))
+        })
+    }
+
+    fn exists(&self, py: Python<'_>, path: &str) -> PyResult<bool> {
+        self.call(py, path, |fs, path| async move { fs.exists(path).await })
+    }
+
+    fn entries(&self, path: &str, recursive: bool) -> PyResult<Rows> {
+        let (path, options) = (parse(path)?, ListOptions::new().recursive(recursive));
+        self.rows(move |fs| {
+            fs.list(&path, options)
+                .map_ok(|status| Row::Entry(info(&status)))
+        })
+    }
+
+    fn mkdir(&self, py: Python<'_>, path: &str, parents: bool, exist_ok: bool) -> PyResult<()> {
+        let options = MkdirOptions::new().parents(parents).exist_ok(exist_ok);
+        self.call(py, path, |fs, path| async move {
+            fs.mkdir(&path, options).await.map(drop)
+        })
+    }
+
+    fn rename(&self, py: Python<'_>, source: &str, target: &str) -> PyResult<()> {
+        let (fs, source, target) = (self.client()?, parse(source)?, parse(target)?);
+        self.runtime
+            .run(py, None, async move { fs.rename(source, target).await })
+    }
+
+    fn copy(&self, py: Python<'_>, source: &str, target: &str) -> PyResult<()> {
+        let (fs, source, target) = (self.client()?, parse(source)?, parse(target)?);
+        self.runtime.run(
+            py,
+            None,
+            async move { fs.copy(source, target).await.map(drop) },
+        )
+    }
+
+    fn remove(&self, py: Python<'_>, path: &str, recursive: bool) -> PyResult<()> {
+        let options = DeleteOptions::new().recursive(recursive).keep_parent(true);
+        self.call(py, path, |fs, path| async move {
+            fs.delete(&path, options).await.map(drop)
+        })
+    }
+
+    fn mount(
+        &self,
+        py: Python<'_>,
+        path: &str,
+        uri: String,
+        read_only: bool,
+        options: BTreeMap<String, String>,
+    ) -> PyResult<()> {
+        let mut request = MountRequest::new(parse(path)?, uri).readonly(read_only);
+        request.options = options;
+        self.call(py, path, |fs, _| async move {
+            fs.mount(request).await.map(drop)
+        })
+    }
+
+    fn unmount(&self, py: Python<'_>, path: &str) -> PyResult<()> {
+        self.call(py, path, |fs, path| async move {
+            fs.unmount(&path, false).await.map(drop)
+        })
+    }
+
+    fn total_bytes(&self, py: Python<'_>, path: &str) -> PyResult<u64> {
+        self.call(py, path, |fs, path| async move {
+            Ok(fs.usage(&path, UsageOptions::new()).await?.bytes)
+        })
+    }
+
+    fn load(&self, paths: Vec<String>) -> PyResult<Rows> {
+        let paths = paths
+            .iter()
+            .map(|path| parse(path))
+            .collect::<PyResult<_>>()?;
+        self.rows(|fs| {
+            fs.load(paths, LoadOptions::new())
+                .map_ok(|event| match event {
+                    LoadEvent::Bytes(bytes) => Row::Progress(bytes),
+                    LoadEvent::File(file) => Row::Loaded(
+                        file.size,
+                        file.cache_bytes,
+                        file.ufs_bytes,
+                        file.ufs_requests,
+                        file.error
+                            .map(|error| os_error(&error, Some(file.path.as_str()))),
+                    ),
+                    _ => Row::Progress(0),
+                })
+        })
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        if let Some(client) = self.client.take() {
+            drop(self.start_close(client));
+        }
+    }
+}
+
+/// An item of a listing or a load.
+#[derive(IntoPyObject)]
+enum Row {
+    Entry(Info),
+    Progress(u64),
+    /// A file's size, cached bytes, store bytes, store requests and error. The error is lazy, and so
+    /// holds no Python object.
+    Loaded(u64, u64, u64, u64, Option<PyErr>),
+}
+
+/// An iterator over the batches of a listing or a load.
+#[pyclass(frozen, module = "arustio._native")]
+pub(crate) struct Rows {
+    runtime: &'static Runtime,
+    /// `None` during a call, and after an error.
+    pipe: GilCell<Option<Pipe<Result<Row, FsError>>>>,
+}
+
+#[pymethods]
+impl Rows {
+    fn __iter__(this: Bound<'_, Self>) -> Bound<'_, Self> {
+        this
+    }
+
+    fn __next__(&self, py: Python<'_>) -> PyResult<Option<Vec<Row>>> {
+        self.runtime.check_process()?;
+        let ended = || {
+            os_error(
+                &FsError::new(ErrorKind::Closed, "the iterator has failed"),
+                None,
+            )
+        };
+        let mut pipe = self.pipe.with(py, Option::take).ok_or_else(ended)?;
+        let rows = wait(py, pipe.next(ROWS_PER_BATCH))??;
+        let rows: Result<Vec<_>, _> = rows.into_iter().collect();
+        let rows = rows.map_err(|error| os_error(&error, None))?;
+        self.pipe.with(py, |slot| *slot = Some(pipe));
+        Ok(Some(rows).filter(|rows| !rows.is_empty()))
+    }
+}
+
+impl Drop for Rows {
+    fn drop(&mut self) {
+        self.runtime.release(self.pipe.get_mut().take());
+    }
+}

@@ -1,0 +1,417 @@
+//! Reads into Python objects. Workers fetch the data, and the calling thread copies it once, from
+//! the client's buffers or the cache's shared memory to its destination.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::task::Poll;
+
+use arustio_client::{
+    Bytes, Client, ErrorKind, FileReader, FileStatus, FileSystem as _, FsError, OpenOptions,
+};
+use futures::stream::BoxStream;
+use futures::{Stream, TryStreamExt as _};
+use pyo3::buffer::PyBuffer;
+use pyo3::prelude::*;
+
+use crate::buffer::{Destination, NewBytes};
+use crate::connection::{Connection, Info, info};
+use crate::error::os_error;
+use crate::runtime::{GilCell, Pipe, Runtime, wait};
+
+/// The most bytes that are copied with the GIL held. Taking it back can cost 5 ms, Python's switch
+/// interval, if another thread is busy.
+const MAX_GIL_COPY_BYTES: usize = 256 << 10;
+/// The most bytes that are copied between two checks for signals.
+const MAX_COPY_STEP_BYTES: usize = 32 << 20;
+/// The most chunks that wait for the caller. A chunk is at most one block or one store request.
+const MAX_QUEUED_CHUNKS: usize = 4;
+/// After this many bytes of consecutive reads, an open file prefetches until its end. Before that,
+/// the size of its requests doubles.
+const SEQUENTIAL_BYTES: u64 = 2 << 20;
+/// The number of results that are converted per acquisition of the GIL.
+const RESULTS_PER_BATCH: usize = 64;
+
+/// The bytes of one range of a file, of which the first have arrived.
+#[derive(Default)]
+pub(crate) struct Body {
+    /// The offsets of the bytes that have not been consumed yet.
+    range: Range<u64>,
+    /// The chunks that have arrived, in order.
+    arrived: VecDeque<Bytes>,
+    tail: Option<Pipe<Result<Bytes, FsError>>>,
+}
+
+impl Body {
+    /// Starts to read `length` bytes at `offset`, which counts from the end if it is negative.
+    pub(crate) async fn start(
+        runtime: &Runtime,
+        file: &dyn FileReader,
+        offset: i64,
+        length: Option<u64>,
+    ) -> Result<Self, FsError> {
+        let (range, head, rest) = first_chunk(file, offset, length).await?;
+        let is_complete = head.len() as u64 == range.end - range.start;
+        let tail = (!is_complete).then(|| runtime.pipe(MAX_QUEUED_CHUNKS, rest));
+        Ok(Self {
+            range,
+            arrived: [head].into(),
+            tail,
+        })
+    }
+
+    /// Returns the number of bytes that are left.
+    pub(crate) fn len(&self) -> usize {
+        usize::try_from(self.range.end - self.range.start).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the remaining bytes as a `bytes` object.
+    pub(crate) fn read_all<'py>(
+        &mut self,
+        py: Python<'py>,
+        path: &str,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let mut bytes = NewBytes::new(py, self.len())?;
+        self.copy_to(py, path, bytes.unfilled())?;
+        Ok(bytes.finish())
+    }
+
+    /// Copies until the destination is full or the range ends.
+    pub(crate) fn copy_to(
+        &mut self,
+        py: Python<'_>,
+        path: &str,
+        to: &mut Destination<'_>,
+    ) -> PyResult<()> {
+        let length = to.remaining().min(self.len());
+        if length <= MAX_GIL_COPY_BYTES && self.has_arrived(length) {
+            self.take(length).iter().for_each(|chunk| to.put(chunk));
+            return Ok(());
+        }
+        let threads = Runtime::get(py)?.workers();
+        let copy = async {
+            while to.remaining() > 0 && !self.range.is_empty() {
+                if self.arrived.is_empty() {
+                    self.receive().await?;
+                }
+                to.put_all(&self.take(to.remaining().min(MAX_COPY_STEP_BYTES)), threads);
+                yield_now().await;
+            }
+            Ok(())
+        };
+        wait(py, copy)?.map_err(|error| os_error(&error, Some(path)))
+    }
+
+    fn has_arrived(&self, length: usize) -> bool {
+        length <= self.arrived.iter().map(Bytes::len).sum()
+    }
+
+    /// Consumes up to `limit` of the bytes that have arrived.
+    fn take(&mut self, mut limit: usize) -> Vec<Bytes> {
+        let mut taken = Vec::new();
+        while limit > 0
+            && let Some(mut chunk) = self.arrived.pop_front()
+        {
+            if chunk.len() > limit {
+                self.arrived.push_front(chunk.split_off(limit));
+            }
+            limit -= chunk.len();
+            self.range.start += chunk.len() as u64;
+            taken.push(chunk);
+        }
+        taken
+    }
+
+    /// Waits for at least one more chunk.
+    async fn receive(&mut self) -> Result<(), FsError> {
+        let tail = self.tail.as_mut().ok_or_else(ended_early)?;
+        let chunks = tail
+            .next(MAX_QUEUED_CHUNKS)
+            .await
+            .ok()
+            .filter(|chunks| !chunks.is_empty());
+        self.arrived = chunks
+            .ok_or_else(ended_early)?
+            .into_iter()
+            .collect::<Result<_, _>>()?;
+        Ok(())
+    }
+}
+
+/// Returns the resolved range, its first chunk and a stream of the others.
+async fn first_chunk(
+    file: &dyn FileReader,
+    offset: i64,
+    length: Option<u64>,
+) -> Result<
+    (
+        Range<u64>,
+        Bytes,
+        BoxStream<'static, Result<Bytes, FsError>>,
+    ),
+    FsError,
+> {
+    loop {
+        let size = file.status().size;
+        let start = u64::try_from(offset).unwrap_or_else(|_| size.saturating_add_signed(offset));
+        let end = length.map_or(size, |length| size.min(start.saturating_add(length)));
+        let range = start.min(end)..end;
+        let mut chunks = file.stream(range.clone());
+        let head = chunks.try_next().await?.unwrap_or_default();
+        // The first read can switch to a newer version, once.
+        if file.status().size == size {
+            return Ok((range, head, chunks));
+        }
+    }
+}
+
+/// Reads a range as [`Body::start`] does, and returns all of its chunks.
+pub(crate) async fn read_range(
+    file: &dyn FileReader,
+    offset: i64,
+    length: Option<u64>,
+) -> Result<Vec<Bytes>, FsError> {
+    let (range, head, mut rest) = first_chunk(file, offset, length).await?;
+    let mut received = head.len() as u64;
+    let mut chunks = vec![head];
+    while received < range.end - range.start {
+        let chunk = rest.try_next().await?.ok_or_else(ended_early)?;
+        received += chunk.len() as u64;
+        chunks.push(chunk);
+    }
+    Ok(chunks)
+}
+
+/// Returns one `bytes` object for each of `paths`. `results` has their positions and chunks, in any
+/// order. A failure is raised immediately, or takes its place in the list with `return_exceptions`.
+pub(crate) fn collect<'py>(
+    py: Python<'py>,
+    runtime: &Runtime,
+    paths: &[String],
+    return_exceptions: bool,
+    results: impl Stream<Item = (usize, Result<Vec<Bytes>, FsError>)> + Send + 'static,
+) -> PyResult<Vec<Option<Bound<'py, PyAny>>>> {
+    let mut output = vec![None; paths.len()];
+    let mut results = runtime.pipe(RESULTS_PER_BATCH, results);
+    loop {
+        let batch = wait(py, results.next(RESULTS_PER_BATCH))??;
+        if batch.is_empty() {
+            return Ok(output);
+        }
+        let (mut objects, mut contents) = (Vec::new(), Vec::new());
+        for (position, result) in batch {
+            match result.map_err(|error| os_error(&error, Some(&paths[position]))) {
+                Ok(chunks) => {
+                    let length = chunks.iter().map(Bytes::len).sum();
+                    objects.push((position, NewBytes::new(py, length)?));
+                    contents.push(chunks);
+                }
+                Err(error) if return_exceptions => {
+                    output[position] = Some(error.into_value(py).into_bound(py).into_any());
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let destinations = objects.iter_mut().map(|(_, bytes)| bytes.unfilled());
+        let copies: Vec<_> = destinations.zip(contents).collect();
+        wait(py, async {
+            for (to, chunks) in copies {
+                for step in chunks
+                    .iter()
+                    .flat_map(|chunk| chunk.chunks(MAX_COPY_STEP_BYTES))
+                {
+                    to.put(step);
+                    yield_now().await;
+                }
+            }
+        })?;
+        for (position, bytes) in objects {
+            output[position] = Some(bytes.finish());
+        }
+        // No single wait is long enough to check while results keep arriving.
+        py.check_signals()?;
+    }
+}
+
+/// A file that is open for reading, with read-ahead for consecutive reads.
+#[pyclass(frozen, module = "arustio._native")]
+pub(crate) struct Reader {
+    runtime: &'static Runtime,
+    path: String,
+    /// `None` only during `drop`.
+    file: Option<Arc<dyn FileReader>>,
+    state: GilCell<ReaderState>,
+}
+
+struct ReaderState {
+    /// A copy of the file's status, which a forked child can access.
+    status: Arc<FileStatus>,
+    /// Whether the caller has seen `status`, so that another version must not be returned.
+    is_status_known: bool,
+    read_ahead: Body,
+    /// The offset at which the current run of consecutive reads started.
+    run_start: u64,
+}
+
+impl Reader {
+    pub(crate) fn open(
+        py: Python<'_>,
+        runtime: &'static Runtime,
+        client: Client,
+        path: &str,
+        version: Option<Arc<FileStatus>>,
+    ) -> PyResult<Self> {
+        let parsed = crate::connection::parse(path)?;
+        let (status, file) = runtime.run(py, Some(path), async move {
+            let file = client
+                .open_with(&parsed, OpenOptions::new().version(version))
+                .await?;
+            Ok((file.status(), file))
+        })?;
+        Ok(Self {
+            runtime,
+            path: path.to_owned(),
+            file: Some(file.into()),
+            state: GilCell::new(ReaderState {
+                status,
+                is_status_known: false,
+                read_ahead: Body::default(),
+                run_start: 0,
+            }),
+        })
+    }
+
+    /// Requests at least `length` bytes at `offset`, and more after a `run` of consecutive reads.
+    fn fetch(&self, py: Python<'_>, offset: u64, length: Option<u64>, run: u64) -> PyResult<Body> {
+        let length = length
+            .filter(|_| run < SEQUENTIAL_BYTES)
+            .map(|length| length.max(run));
+        let (runtime, file) = (self.runtime, self.file.clone().expect("not dropped"));
+        let (body, status) = runtime.run(py, Some(&self.path), async move {
+            let body = match length.filter(|length| *length <= SEQUENTIAL_BYTES) {
+                // Unlike a stream, this retains what a cache miss fetched beyond the range.
+                Some(length) => {
+                    let head = file.read_at(offset, length as usize).await?;
+                    let range = offset..offset + head.len() as u64;
+                    Body {
+                        range,
+                        arrived: [head].into(),
+                        tail: None,
+                    }
+                }
+                None => {
+                    Body::start(
+                        runtime,
+                        &*file,
+                        offset.try_into().unwrap_or(i64::MAX),
+                        length,
+                    )
+                    .await?
+                }
+            };
+            Ok((body, file.status()))
+        })?;
+        self.state.with(py, |state| {
+            if state.is_status_known && state.status.content_id() != status.content_id() {
+                let message = "the file was replaced after it was opened; open it again";
+                return Err(os_error(
+                    &FsError::new(ErrorKind::Stale, message),
+                    Some(&self.path),
+                ));
+            }
+            state.status = status;
+            Ok(body)
+        })
+    }
+
+    /// Takes the read-ahead if it continues at `offset`, and returns it with the length of the run.
+    /// A concurrent call finds none, and so needs no lock.
+    fn take_read_ahead(&self, py: Python<'_>, offset: u64) -> PyResult<(Body, u64)> {
+        self.runtime.check_process()?;
+        Ok(self.state.with(py, |state| {
+            let mut body = std::mem::take(&mut state.read_ahead);
+            // Skipping forward within the read-ahead, as `tarfile` does, continues the run.
+            let skipped = offset
+                .checked_sub(body.range.start)
+                .and_then(|n| n.try_into().ok());
+            match skipped.filter(|skipped| body.has_arrived(*skipped)) {
+                Some(skipped) => drop(body.take(skipped)),
+                None => (body, state.run_start) = (Body::default(), offset),
+            }
+            (body, offset.saturating_sub(state.run_start))
+        }))
+    }
+}
+
+#[pymethods]
+impl Reader {
+    fn info(&self, py: Python<'_>) -> Info {
+        self.state.with(py, |state| {
+            state.is_status_known = true;
+            info(&state.status)
+        })
+    }
+
+    fn reopen(&self, py: Python<'_>, connection: &Connection) -> PyResult<Self> {
+        let version = self.state.with(py, |state| Arc::clone(&state.status));
+        Self::open(
+            py,
+            connection.runtime,
+            connection.client()?,
+            &self.path,
+            Some(version),
+        )
+    }
+
+    fn read_into(&self, py: Python<'_>, offset: u64, buffer: PyBuffer<u8>) -> PyResult<usize> {
+        let mut to = Destination::of(&buffer)?;
+        let (mut body, run) = self.take_read_ahead(py, offset)?;
+        body.copy_to(py, &self.path, &mut to)?;
+        let copied = (buffer.len_bytes() - to.remaining()) as u64;
+        let is_at_end = self
+            .state
+            .with(py, |state| offset + copied >= state.status.size);
+        if to.remaining() > 0 && !is_at_end {
+            body = self.fetch(
+                py,
+                offset + copied,
+                Some(to.remaining() as u64),
+                run + copied,
+            )?;
+            body.copy_to(py, &self.path, &mut to)?;
+        }
+        self.state.with(py, |state| state.read_ahead = body);
+        Ok(buffer.len_bytes() - to.remaining())
+    }
+
+    fn read_to_end<'py>(&self, py: Python<'py>, offset: u64) -> PyResult<Bound<'py, PyAny>> {
+        self.fetch(py, offset, None, 0)?.read_all(py, &self.path)
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let read_ahead = std::mem::take(&mut self.state.get_mut().read_ahead);
+        self.runtime.release((self.file.take(), read_ahead));
+    }
+}
+
+fn ended_early() -> FsError {
+    FsError::new(
+        ErrorKind::Internal,
+        "the read stopped before the end of its range; retry it",
+    )
+}
+
+/// Returns control to [`wait`], which checks for signals if they are due.
+async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
