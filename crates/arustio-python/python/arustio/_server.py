@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 # directory, and it fires when the thread that started the server exits.
 _SUPERVISOR = """
 temporary=$1; shift
-trap : TERM HUP
 "$@" </dev/null &
+trap : TERM HUP
 exec >/dev/null
 read -r _
 trap '' TERM HUP
@@ -95,8 +95,6 @@ class Server:
         all_settings = {
             "block.memory.capacity": memory_cache,
             "block.disk.capacity": disk_cache,
-            # The default would allocate 256 MiB of disk for each server.
-            "metadata.raft.reserve": "16MiB",
             **(settings or {}),
         }
         env = _environment_without_settings()
