@@ -1,7 +1,8 @@
 version: 2
 updates:
   - package-ecosystem: cargo
-    directory: /
+    # The two lock files must agree.
+    directories: [/, /crates/arustio-python]
     schedule:
       interval: monthly
     groups:

@@ -6,7 +6,7 @@ on:
   push:
     branches: [main]
   pull_request:
-    paths: ["**/Cargo.toml", Cargo.lock, deny.toml]
+    paths: ["**/Cargo.toml", "**/Cargo.lock", deny.toml]
   schedule:
     - cron: "17 6 * * 1"
   workflow_call:

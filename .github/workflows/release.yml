@@ -32,6 +32,15 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
       - run: cargo xtask dist --verify
+      # This reuses the binaries of the previous step.
+      - run: cargo xtask wheel --rocksdb bundled
+      - name: Test the wheel and add its checksum
+        working-directory: target/dist
+        run: |
+          python3 -m venv "$RUNNER_TEMP/venv"
+          "$RUNNER_TEMP/venv/bin/pip" install --no-index arustio-*.whl
+          "$RUNNER_TEMP/venv/bin/python" -c 'import arustio; arustio.Server().connect().write("/a", b"x")'
+          sha256sum arustio-*.whl >>SHA256SUMS
       - uses: actions/upload-artifact@v4
         with:
           name: dist

@@ -142,7 +142,9 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         Cmd::cargo("clippy --workspace --all-targets --all-features --").args(["-D", "warnings"]);
     let compiled = standalone_checks(metadata)
         .into_iter()
-        .chain(package::docs(metadata));
+        .chain(package::docs(metadata))
+        .map(|command| command.arg("--quiet"))
+        .chain([test_python(metadata).arg("--no-run")]);
     Ok(vec![
         Step::commands("format", vec![Cmd::cargo("fmt --all --check")]),
         Step::xtask_command("tidy", "cargo xtask tidy", tidy::run),
@@ -150,12 +152,13 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         workflows()?,
         Step::xtask_command("layers", "cargo xtask layers", layers::run),
         Step::xtask_command("package", "cargo xtask package", package::run),
-        deny(),
+        deny()?,
         Step::commands("clippy", vec![clippy]),
         Step::tests("tests", compiled.collect()),
         Step::phase("doc tests", suite::doc_tests()),
         Step::xtask_command("busy", "cargo xtask busy", busy::run),
         examples(metadata),
+        Step::commands("python", vec![test_python(metadata)]),
         benches(metadata),
         Step::xtask_command("sim, chaos", "cargo xtask chaos", sim_and_chaos),
         demo()?,
@@ -177,7 +180,7 @@ fn tests(concurrent: &[Cmd], env: &BuildEnv) -> Result<()> {
         let compiled = scope.spawn(|| {
             concurrent.iter().try_for_each(|command| {
                 println!("$ {command}");
-                command.clone().arg("--quiet").quiet_env(env).run()
+                command.clone().quiet_env(env).run()
             })
         });
         let tested = phases.iter().try_for_each(|phase| phase.test(None, env));
@@ -196,19 +199,17 @@ fn workflows() -> Result<Step> {
 
 /// Returns the cargo-deny step, which is skipped if the tool is not installed. It adds license and
 /// source checks to the bans that `cargo xtask layers` already enforces.
-fn deny() -> Step {
-    match find_program("cargo-deny") {
+fn deny() -> Result<Step> {
+    Ok(match find_program("cargo-deny") {
         Some(_) => Step::commands(
             "deny",
-            vec![Cmd::cargo(
-                "deny --all-features check bans licenses sources",
-            )],
+            tools::deny_commands(&Cmd::cargo("deny"), "bans licenses sources")?,
         ),
         None => Step::skip(
             "deny",
             "cargo-deny is not installed; the bans were checked by `cargo xtask layers`",
         ),
-    }
+    })
 }
 
 /// Returns the commands that compile each library separately, so that it cannot rely on features
@@ -274,6 +275,13 @@ fn examples(metadata: &Metadata) -> Step {
         let build = [suite::programs()].into_iter();
         Step::commands("examples", build.chain(programs).collect())
     }
+}
+
+/// Returns the command that tests the Python package with the binaries of the test build. It names
+/// their directory, so that it does not relink them while the tests run.
+fn test_python(metadata: &Metadata) -> Cmd {
+    Cmd::cargo("xtask test-python --profile dev --bin-dir")
+        .arg(programs::output_dir(metadata, Profile::Dev))
 }
 
 /// Returns the step that runs each benchmark once as a smoke test. It uses one command for all of

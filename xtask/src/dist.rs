@@ -6,8 +6,8 @@
 //! commit and binaries always give the same artifacts.
 
 mod debian;
-mod files;
-mod licenses;
+pub(crate) mod files;
+pub(crate) mod licenses;
 mod man;
 mod verify;
 
@@ -123,7 +123,7 @@ fn stage(bin_dir: &Path, tree: &Path, time: u64) -> Result<()> {
 }
 
 /// Copies a binary without its symbols, and checks that it has this workspace's version.
-fn stage_binary(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn stage_binary(from: &Path, to: &Path) -> Result<()> {
     files::copy(from, to)?;
     Cmd::new("strip")
         .arg("--remove-section=.comment")

@@ -22,6 +22,7 @@ mod layers;
 mod package;
 mod programs;
 mod progress;
+mod python;
 mod rocksdb;
 mod setup;
 mod shell;
@@ -65,6 +66,8 @@ enum Command {
     Containers(programs::Containers),
     /// Build and run all tests, or those of one crate
     Test(suite::Test),
+    /// Lint the Python package, and test its wheel in a fresh virtual environment
+    TestPython(python::TestPython),
     /// Regenerate the pages in docs/reference from the code
     Docs,
     /// Install `arustio` and `arustio-server`
@@ -73,6 +76,8 @@ enum Command {
     Uninstall(install::Uninstall),
     /// Build the release artifacts: a tarball and a Debian package
     Dist(dist::Dist),
+    /// Build the Python wheel, which includes `arustio` and `arustio-server`
+    Wheel(python::Wheel),
     /// Run the benchmarks of docs/performance.md and compare them with their baselines
     Bench(programs::Bench),
     /// Generate docs/charts/ and the tables of docs/performance.md from docs/results.toml
@@ -121,10 +126,12 @@ fn run(command: Command) -> Result<()> {
         Command::Cluster(cluster) => cluster.run(),
         Command::Containers(containers) => containers.run(),
         Command::Test(test) => test.run(),
+        Command::TestPython(test) => test.run(),
         Command::Docs => suite::regenerate_reference(),
         Command::Install(install) => install.run(),
         Command::Uninstall(uninstall) => uninstall.run(),
         Command::Dist(dist) => dist.run(),
+        Command::Wheel(wheel) => wheel.run(),
         Command::Bench(bench) => bench.run(),
         Command::Charts => charts::run(),
         Command::Sim(sim) => sim.run(),

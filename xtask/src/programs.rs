@@ -20,7 +20,7 @@ use crate::{install, setup, suite, workspace};
 pub(crate) const PROGRAMS: [&str; 2] = ["arustio", "arustio-server"];
 /// The S3 server binary, which the demo, test and benchmark programs start in addition to
 /// [`PROGRAMS`].
-const S3_SERVER: &str = "fake-s3";
+pub(crate) const S3_SERVER: &str = "fake-s3";
 
 const DEMO: (&str, &str) = ("arustio-devtools", "arustio-demo");
 const CLUSTER: (&str, &str) = ("arustio-integration-tests", "arustio-cluster");
@@ -383,16 +383,19 @@ pub(crate) fn build_and_exec(
         bail!("the package {} has no binary {} yet", program.0, program.1);
     }
     let dir = match profile {
-        Profile::Dev => {
-            let env = setup::ensure_build_tools()?;
-            let build = suite::programs();
-            eprintln!("$ {build}");
-            progress::build(build, &env)?;
-            output_dir(&metadata, profile)
-        }
+        Profile::Dev => build_dev()?,
         Profile::Release => build_optimized(&[PROGRAMS, [S3_SERVER, program.1]].concat())?,
     };
     exec_program(program, &dir, flags)
+}
+
+/// Builds all binaries as the tests do, and returns the directory that contains them.
+pub(crate) fn build_dev() -> Result<PathBuf> {
+    let env = setup::ensure_build_tools()?;
+    let build = suite::programs();
+    eprintln!("$ {build}");
+    progress::build(build, &env)?;
+    Ok(output_dir(&workspace::members()?, Profile::Dev))
 }
 
 /// Builds optimized binaries quickly and returns the directory that contains them.

@@ -47,6 +47,14 @@ const LIBRARIES: [&str; 6] = [
     "libbz2.a",
     "libstdc++.a",
 ];
+/// The packages that provide [`LIBRARIES`], except for libstdc++, which requires no notice.
+const LIBRARY_PACKAGES: [&str; 5] = [
+    PACKAGE,
+    "libsnappy-dev",
+    "liblz4-dev",
+    "zlib1g-dev",
+    "libbz2-dev",
+];
 const SOURCE_BUILD_NOTICE: &str =
     "RocksDB will be compiled from source once, which takes about 17 minutes on two cores";
 
@@ -102,6 +110,22 @@ pub(crate) fn describe() -> Result<String> {
         Some(dir) => dir.trim_matches('"').to_owned(),
         None => "compiled from source".to_owned(),
     })
+}
+
+/// Returns whether builds in this checkout link the distribution's library.
+pub(crate) fn is_system_selected() -> bool {
+    let chosen = config_path().and_then(|path| Ok(fs::read_to_string(path)?));
+    chosen.is_ok_and(|text| text.contains("ROCKSDB_LIB_DIR"))
+}
+
+/// Returns the license notices of the distribution's libraries, where they are installed.
+pub(crate) fn system_notices() -> String {
+    let rule = "=".repeat(80);
+    let notice = |package| {
+        let text = fs::read_to_string(format!("/usr/share/doc/{package}/copyright")).ok()?;
+        Some(format!("\n{rule}\n{package}: copyright\n{rule}\n\n{text}"))
+    };
+    LIBRARY_PACKAGES.into_iter().filter_map(notice).collect()
 }
 
 /// Returns the path of the file that stores the RocksDB choice.

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::Args;
 
+use crate::python;
 use crate::rocksdb::{self, RocksDb};
 use crate::shell::{Cmd, Exit, find_program};
 
@@ -46,6 +47,8 @@ enum Need {
     Dist,
     /// The tool is needed and installed by `cargo xtask dist --verify`.
     DistVerify,
+    /// The tool is needed and installed by `cargo xtask wheel` and `cargo xtask test-python`.
+    Python,
     /// The tool is optional. `cargo xtask setup` lists it, but never installs it.
     Optional,
 }
@@ -129,6 +132,13 @@ const TOOLS: &[Tool] = &[
         need: Need::DistVerify,
     },
     Tool {
+        name: "python3",
+        purpose: "3.11 or later with venv, for `cargo xtask wheel` and `test-python`",
+        find: python::find_interpreter,
+        apt_packages: &["python3-venv"],
+        need: Need::Python,
+    },
+    Tool {
         name: "mold",
         purpose: "optional: a faster linker, used only if your cargo configuration selects it",
         find: || find_program("mold"),
@@ -166,6 +176,12 @@ pub(crate) fn install_dist_tools() -> Result<()> {
 /// Installs the additional system tools that `cargo xtask dist --verify` needs.
 pub(crate) fn install_dist_verify_tools() -> Result<()> {
     install_missing(Need::DistVerify)
+}
+
+/// Returns the Python interpreter, and installs one if none is suitable.
+pub(crate) fn ensure_python() -> Result<PathBuf> {
+    install_missing(Need::Python)?;
+    python::find_interpreter().context("Python 3.11 or later was not found")
 }
 
 fn install_missing(need: Need) -> Result<()> {
@@ -207,6 +223,12 @@ fn print_tools() -> Result<()> {
         "{:<15} {}  (the store of `cargo xtask chaos`)",
         "MinIO",
         describe_minio()
+    );
+    let micromamba = find_program("micromamba").map(|path| path.display().to_string());
+    println!(
+        "{:<15} {}  (installs PyTorch for `cargo xtask test-python --all`)",
+        "micromamba",
+        micromamba.as_deref().unwrap_or("not found")
     );
     println!("{:<15} {}", "RocksDB", rocksdb::describe()?);
     println!("setup: all required build tools are installed");
@@ -549,7 +571,7 @@ mod tests {
         assert!(
             line.ends_with(
                 "g++ clang libclang-dev protobuf-compiler ccache stress-ng iproute2 nftables \
-                 dpkg-dev lintian mmdebstrap systemd-container mold"
+                 dpkg-dev lintian mmdebstrap systemd-container python3-venv mold"
             ),
             "{line}"
         );

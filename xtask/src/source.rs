@@ -14,7 +14,9 @@ use crate::workspace;
 const SOURCE_DIRS: [&str; 10] = [
     "crates", "proto", "benches", "examples", "xtask", "docs", "deploy", ".ci", ".cargo", ".github",
 ];
-const EXTENSIONS: [&str; 8] = ["rs", "toml", "proto", "md", "sh", "yml", "yaml", "txt"];
+const EXTENSIONS: [&str; 11] = [
+    "rs", "py", "pyi", "toml", "lock", "proto", "md", "sh", "yml", "yaml", "txt",
+];
 
 /// A text file. Its path is relative to the workspace root and uses forward slashes.
 #[derive(Debug, Clone)]
@@ -68,9 +70,9 @@ impl Source {
     }
 }
 
-/// The names of git-ignored entries to skip: build output, benchmark results and machine-specific
-/// configuration.
-const IGNORED: [&str; 3] = ["target", "results", "rocksdb.toml"];
+/// The names of git-ignored entries to skip: build output, virtual environments, benchmark results
+/// and machine-specific configuration.
+const IGNORED: [&str; 4] = ["target", ".venv", "results", "rocksdb.toml"];
 
 /// Reads all of the project's text files, sorted by path.
 pub(crate) fn read_all() -> Result<Vec<Source>> {

@@ -47,7 +47,7 @@ impl fmt::Display for Finding {
 
 type Rule = fn(&[Source]) -> Vec<Finding>;
 
-const RULES: [Rule; 15] = [
+const RULES: [Rule; 16] = [
     files::headers,
     files::file_lengths,
     files::untracked_todos,
@@ -58,6 +58,7 @@ const RULES: [Rule; 15] = [
     files::types_crate_size,
     manifests::workspace_tables,
     manifests::all_are_optimized,
+    manifests::python_versions,
     modules::no_cycles,
     modules::unique_public_type_names,
     guarantees::tested_and_cited,

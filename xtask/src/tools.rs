@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 
 use crate::shell::{Cmd, Exit, find_program};
-use crate::{setup, workspace};
+use crate::{python, setup, workspace};
 
 const ACTIONLINT_VERSION: &str = "1.7.12";
 const CARGO_DENY_VERSION: &str = "0.19.0";
@@ -50,9 +50,23 @@ pub(crate) fn audit() -> Result<()> {
         let cargo = Cmd::cargo("install --locked cargo-deny --version");
         cargo.args([CARGO_DENY_VERSION, "--root"]).arg(prefix)
     })?;
-    let check = Cmd::new(cargo_deny).arg("check");
-    eprintln!("$ {check}");
-    check.current_dir(&workspace::root()?).run()
+    for check in deny_commands(&Cmd::new(cargo_deny), "")? {
+        eprintln!("$ {check}");
+        check.run()?;
+    }
+    Ok(())
+}
+
+/// Returns the commands that run the `checks` of `cargo_deny` on the workspace and on the Python
+/// crate. Without `checks`, they run all of them.
+pub(crate) fn deny_commands(cargo_deny: &Cmd, checks: &str) -> Result<Vec<Cmd>> {
+    let root = workspace::root()?;
+    let commands = [root.join("Cargo.toml"), python::manifest()?].map(|manifest| {
+        let check = cargo_deny.clone().arg("--manifest-path").arg(manifest);
+        let check = check.words("check --config").arg(root.join("deny.toml"));
+        check.words(checks)
+    });
+    Ok(commands.into())
 }
 
 /// Checks that the workspace compiles with the `rust-version` of its manifest.

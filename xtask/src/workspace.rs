@@ -30,6 +30,17 @@ pub(crate) fn resolved() -> Result<Metadata> {
     command.exec().context("cargo cannot resolve the workspace")
 }
 
+/// Returns the resolved metadata of the Python crate, which is a workspace of its own.
+pub(crate) fn resolved_python() -> Result<Metadata> {
+    let mut command = MetadataCommand::new();
+    command.manifest_path(crate::python::manifest()?);
+    command.other_options(["--locked".to_owned()]);
+    command.exec().context(
+        "cargo cannot resolve the Python crate; if its lock file is outdated, run `cargo update \
+         --workspace` in crates/arustio-python",
+    )
+}
+
 /// Returns the package called `name`, or `None` if it does not exist.
 pub(crate) fn find<'a>(metadata: &'a Metadata, name: &str) -> Option<&'a Package> {
     metadata

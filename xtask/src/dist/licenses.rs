@@ -8,13 +8,13 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use cargo_metadata::Package;
+use cargo_metadata::{Metadata, Package};
 
 use super::files;
 use crate::shell::Cmd;
-use crate::workspace;
+use crate::{python, workspace};
 
-pub(super) const FILE_NAME: &str = "THIRD-PARTY-LICENSES";
+pub(crate) const FILE_NAME: &str = "THIRD-PARTY-LICENSES";
 const NOTICE_PREFIXES: [&str; 5] = ["LICENSE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
 const INTRODUCTION: &str = "\
 The Arustio binaries contain the Rust standard library (MIT OR Apache-2.0) and
@@ -22,19 +22,31 @@ the crates below. Where a crate or a library that it bundles offers a choice of
 licenses, all of them are reproduced, and Arustio uses the permissive one.
 ";
 
-/// Returns the text of [`FILE_NAME`]: a list of the crates, followed by their notices.
+/// Returns the text of [`FILE_NAME`] for the binaries.
 pub(super) fn collect() -> Result<String> {
-    let linked = linked_crates()?;
-    let metadata = workspace::resolved()?;
+    render(linked_crates(binaries_tree())?, &[workspace::resolved()?])
+}
+
+/// Returns the text of [`FILE_NAME`] for the binaries and the Python module.
+pub(crate) fn collect_for_wheel() -> Result<String> {
+    let module_tree = Cmd::cargo("tree --manifest-path").arg(python::manifest()?);
+    let mut linked = linked_crates(binaries_tree())?;
+    linked.extend(linked_crates(module_tree)?);
+    let workspaces = [workspace::resolved()?, workspace::resolved_python()?];
+    render(linked, &workspaces)
+}
+
+/// Returns a list of the `linked` crates, followed by their notices.
+fn render(mut linked: BTreeSet<String>, workspaces: &[Metadata]) -> Result<String> {
     let mut text = format!("{INTRODUCTION}\n");
     let mut users_by_notice: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for package in metadata
-        .packages
+    for package in workspaces
         .iter()
+        .flat_map(|metadata| &metadata.packages)
         .filter(|package| package.source.is_some())
     {
         let name = format!("{} v{}", package.name, package.version);
-        if !linked.contains(&name) {
+        if !linked.remove(&name) {
             continue;
         }
         let license = package.license.as_deref();
@@ -63,11 +75,15 @@ pub(super) fn collect() -> Result<String> {
     Ok(text)
 }
 
-/// Returns `NAME vVERSION` for each crate in the binaries. This uses `cargo tree`, because `cargo
-/// metadata` also counts the features that only tests enable.
-fn linked_crates() -> Result<BTreeSet<String>> {
-    let tree = Cmd::cargo("tree -p arustio-cli -p arustio-server --prefix none")
-        .words("--edges normal,no-proc-macro")
+fn binaries_tree() -> Cmd {
+    Cmd::cargo("tree -p arustio-cli -p arustio-server")
+}
+
+/// Returns `NAME vVERSION` for each crate that the `cargo tree` command `tree` selects. `cargo
+/// metadata` would also count the features that only tests enable.
+fn linked_crates(tree: Cmd) -> Result<BTreeSet<String>> {
+    let tree = tree
+        .words("--prefix none --edges normal,no-proc-macro")
         .read()?;
     let names = tree.lines().map(|line| line.trim_end_matches(" (*)"));
     Ok(names.map(str::to_owned).collect())

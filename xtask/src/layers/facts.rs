@@ -50,14 +50,24 @@ pub(super) struct Mention {
 pub(super) fn gather(table: &Table) -> Result<Facts> {
     let resolved = workspace::resolved()?;
     let members = resolved.workspace_packages();
-    let packages = members
+    let python = workspace::resolved_python()?;
+    let packages: Vec<_> = members
         .iter()
+        .chain(&python.workspace_packages())
         .map(|package| member(package, &members))
         .collect::<Result<_>>()?;
+    let mut built = Names::new();
+    for metadata in [&resolved, &python] {
+        let manifest = metadata.workspace_root.join("Cargo.toml");
+        built.extend(tree(
+            manifest.as_str(),
+            "--workspace --edges normal,build,dev",
+        )?);
+    }
     let sources = source::read_all()?;
     Ok(Facts {
         packages,
-        built: tree("--workspace --edges normal,build,dev")?,
+        built,
         dependents: table
             .only_through
             .keys()
@@ -79,10 +89,10 @@ pub(super) fn gather(table: &Table) -> Result<Facts> {
 }
 
 fn member(package: &Package, members: &[&Package]) -> Result<Member> {
-    let mut tree = tree(&format!(
-        "--package {} --edges normal,no-proc-macro",
-        package.name
-    ))?;
+    let mut tree = tree(
+        package.manifest_path.as_str(),
+        &format!("--package {} --edges normal,no-proc-macro", package.name),
+    )?;
     tree.remove(package.name.as_str());
     let dependencies = package.dependencies.iter().map(|dependency| Dependency {
         name: dependency.name.clone(),
@@ -99,11 +109,12 @@ fn member(package: &Package, members: &[&Package]) -> Result<Member> {
     })
 }
 
-/// Runs `cargo tree` with `args` and all features enabled, and returns the package names for the
-/// host platform.
-fn tree(args: &str) -> Result<Names> {
+/// Runs `cargo tree` on `manifest` with `args` and all features enabled, and returns the package
+/// names for the host platform.
+fn tree(manifest: &str, args: &str) -> Result<Names> {
     let command = Cmd::cargo("tree --quiet --all-features --prefix none --format {p}").words(args);
     let lines = command
+        .args(["--manifest-path", manifest])
         .read()
         .context("cannot get the dependency tree from cargo")?;
     Ok(lines

@@ -24,11 +24,12 @@ const LIBRARIES: [&str; 9] = [
 ];
 
 /// The packages that use `deny(unsafe_code)` instead of `forbid(unsafe_code)`. Each has one module
-/// that needs `unsafe` to map memory or take ownership of a raw descriptor.
-const MAY_BE_UNSAFE: [&str; 3] = [
+/// that needs `unsafe` to map memory, take ownership of a raw descriptor or access a Python buffer.
+const MAY_BE_UNSAFE: [&str; 4] = [
     "crates/arustio-block/",
     "crates/arustio-client/",
     "crates/arustio-fuse/",
+    "crates/arustio-python/",
 ];
 
 fn rust_sources(sources: &[Source]) -> impl Iterator<Item = &Source> {

@@ -23,6 +23,7 @@ pub(super) fn tested_and_cited(sources: &[Source]) -> Vec<Finding> {
         .iter()
         .filter(|source| source.is_rust())
         .flat_map(test_names)
+        .chain(sources.iter().flat_map(python_test_names))
         .collect();
 
     let untested = guarantees.iter().filter(|(number, _)| {
@@ -108,6 +109,12 @@ fn test_names(source: &Source) -> Vec<&str> {
         expected = false;
     }
     tests
+}
+
+/// Returns the names of the pytest functions in `source`, without their prefix.
+fn python_test_names(source: &Source) -> impl Iterator<Item = &str> {
+    let lines = source.text.lines().filter(|_| source.path.ends_with(".py"));
+    lines.filter_map(|line| line.trim().strip_prefix("def test_")?.split('(').next())
 }
 
 fn is_test_attribute(text: &str) -> bool {

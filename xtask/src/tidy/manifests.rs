@@ -1,5 +1,7 @@
 //! Lint rules for manifests: members inherit their version and lints from the workspace.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use toml::Table;
 
 use super::Finding;
@@ -22,8 +24,14 @@ const OWN_LINTS: [&str; 8] = [
 ];
 
 /// The manifests of packages that are not workspace members. The fuzz targets need a nightly
-/// compiler, and DataFusion takes too long to build.
-const NON_MEMBERS: [&str; 2] = ["examples/datafusion/Cargo.toml", "proto/fuzz/Cargo.toml"];
+/// compiler, DataFusion takes too long to build, and the Python module needs Python.
+const NON_MEMBERS: [&str; 3] = [
+    "crates/arustio-python/Cargo.toml",
+    "examples/datafusion/Cargo.toml",
+    "proto/fuzz/Cargo.toml",
+];
+
+const PYTHON_LOCK_FILE: &str = "crates/arustio-python/Cargo.lock";
 
 /// The cargo configuration that optimizes the workspace packages in the development profile.
 const OPTIMIZED_CONFIG: &str = "xtask/optimized.toml";
@@ -44,7 +52,10 @@ pub(super) fn all_are_optimized(sources: &[Source]) -> Vec<Finding> {
     else {
         return Vec::new();
     };
-    let packages = sources.iter().filter_map(|source| {
+    let members = sources
+        .iter()
+        .filter(|source| !NON_MEMBERS.contains(&source.path.as_str()));
+    let packages = members.filter_map(|source| {
         let relative = source.path.strip_prefix("crates/")?;
         relative.strip_suffix("/Cargo.toml")
     });
@@ -58,6 +69,47 @@ pub(super) fn all_are_optimized(sources: &[Source]) -> Vec<Finding> {
             )
         })
         .collect()
+}
+
+/// Checks that the Python crate has the workspace's version, and locks the dependencies that they
+/// share to the versions that the workspace is tested with.
+pub(super) fn python_versions(sources: &[Source]) -> Vec<Finding> {
+    let find = |path| sources.iter().find(|source| source.path == path);
+    let (Some(root), Some(python)) = (find("Cargo.lock"), find(PYTHON_LOCK_FILE)) else {
+        return Vec::new();
+    };
+    let mut expected = locked_versions(root);
+    if let Some(version) = expected.get("arustio-client").cloned() {
+        expected.insert("arustio-python".to_owned(), version);
+    }
+    let mut findings = Vec::new();
+    for (name, versions) in locked_versions(python) {
+        let Some(expected) = expected.get(&name) else {
+            continue;
+        };
+        findings.extend(versions.difference(expected).map(|version| {
+            let message = format!(
+                "{name} has version {version}, but the workspace has {expected:?}; copy the \
+                 workspace's Cargo.lock here and run `cargo update --workspace`"
+            );
+            Finding::new(python, 1, message)
+        }));
+    }
+    findings
+}
+
+/// Returns the versions of each package in a `Cargo.lock`.
+fn locked_versions(lock_file: &Source) -> BTreeMap<String, BTreeSet<String>> {
+    let table = lock_file.text.parse::<Table>().unwrap_or_default();
+    let packages = table.get("package").and_then(toml::Value::as_array);
+    let mut versions: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for package in packages.into_iter().flatten() {
+        let field = |key| Some(package.get(key)?.as_str()?.to_owned());
+        if let (Some(name), Some(version)) = (field("name"), field("version")) {
+            versions.entry(name).or_default().insert(version);
+        }
+    }
+    versions
 }
 
 fn manifest(source: &Source) -> Vec<Finding> {

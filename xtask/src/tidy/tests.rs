@@ -194,6 +194,39 @@ fn untested_guarantees_and_unknown_citations_are_reported() {
 }
 
 #[test]
+fn a_python_test_covers_a_guarantee() {
+    let tests = "def test_y1_is_kept(client):\n\ndef y2_is_no_test():\n";
+    let files = [
+        ("docs/semantics.md", "- Y1. Tested.\n- Y2. Untested.\n"),
+        ("crates/arustio-python/tests/test_a.py", tests),
+    ];
+    let expected = [("docs/semantics.md", 2)];
+    check(guarantees::tested_and_cited, &files, &expected);
+}
+
+#[test]
+fn the_python_lock_file_must_agree_with_the_workspace() {
+    let lock = |packages: &[(&str, &str)]| -> String {
+        let entry = |(name, version): &(&str, &str)| {
+            format!("[[package]]\nname = {name:?}\nversion = {version:?}\n")
+        };
+        packages.iter().map(entry).collect()
+    };
+    let root = lock(&[("arustio-client", "0.2.0"), ("a", "1.0.0"), ("a", "2.0.0")]);
+    let path = "crates/arustio-python/Cargo.lock";
+    for (package, findings) in [
+        (("a", "2.0.0"), 0),
+        (("pyo3", "0.30.1"), 0),
+        (("arustio-python", "0.2.0"), 0),
+        (("a", "2.0.1"), 1),
+        (("arustio-python", "0.1.0"), 1),
+    ] {
+        let files = [("Cargo.lock", &*root), (path, &*lock(&[package]))];
+        check(manifests::python_versions, &files, &[(path, 1)][..findings]);
+    }
+}
+
+#[test]
 fn citations_are_not_checked_without_the_semantics_document() {
     let comment = "//! Not promised yet (N1).\n";
     check(

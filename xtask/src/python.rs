@@ -1,0 +1,59 @@
+//! Builds and tests the Python package: `cargo xtask wheel` and `cargo xtask test-python`.
+//!
+//! Its crate is not a workspace member, so that no other command needs Python or compiles PyO3. It
+//! has its own lock file and its own subdirectory of the target and build directories.
+
+mod environment;
+mod suite;
+mod wheel;
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+
+pub(crate) use self::environment::find_interpreter;
+pub(crate) use self::suite::TestPython;
+pub(crate) use self::wheel::Wheel;
+use crate::shell::Cmd;
+use crate::workspace;
+
+/// The package's directory, relative to the workspace root.
+pub(crate) const PACKAGE_DIR: &str = "crates/arustio-python";
+
+/// Returns the path of the crate's manifest.
+pub(crate) fn manifest() -> Result<PathBuf> {
+    Ok(workspace::root()?.join(PACKAGE_DIR).join("Cargo.toml"))
+}
+
+/// The directories in which the package is built.
+struct Dirs {
+    package: PathBuf,
+    /// For the results of this checkout.
+    target: PathBuf,
+    /// For compiled dependencies and installed tools, which CI retains between clones.
+    build: PathBuf,
+}
+
+impl Dirs {
+    fn new() -> Result<Self> {
+        let metadata = workspace::members()?;
+        Ok(Self {
+            package: workspace::root()?.join(PACKAGE_DIR),
+            target: metadata.target_directory.join("python").into(),
+            build: workspace::build_dir(&metadata).join("python"),
+        })
+    }
+
+    /// Makes `command`, which runs cargo on the crate, use these directories.
+    fn apply(&self, command: Cmd) -> Cmd {
+        command.quiet_env(&[
+            ("CARGO_TARGET_DIR".into(), self.target.clone().into()),
+            ("CARGO_BUILD_BUILD_DIR".into(), self.build.clone().into()),
+        ])
+    }
+}
+
+fn print_and_run(command: &Cmd) -> Result<()> {
+    eprintln!("$ {command}");
+    command.run()
+}

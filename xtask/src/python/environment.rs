@@ -1,0 +1,125 @@
+//! Creates the Python environments that hold maturin and the test dependencies.
+//!
+//! Every version is pinned, so an environment is reused until its specification changes.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+
+use super::{Dirs, print_and_run};
+use crate::dist::files;
+use crate::setup;
+use crate::shell::{Cmd, Exit, find_program};
+
+/// PyTorch comes from conda-forge, because PyPI has only the CUDA build of several gigabytes.
+const CONDA_PACKAGES: &str = "python=3.11 pytorch-cpu=2.13.0 pip";
+/// Prints the interpreter's real path if it is suitable. Debian packages `ensurepip` separately.
+const INTERPRETER_PROBE: &str = "import importlib.util, os, sys
+if sys.version_info >= (3, 11) and importlib.util.find_spec('ensurepip'):
+    print(os.path.realpath(sys.executable))";
+
+/// Returns a Python 3.11 or later that can create virtual environments.
+pub(crate) fn find_interpreter() -> Option<PathBuf> {
+    let versioned = (11..20).map(|minor| format!("python3.{minor}"));
+    let mut names = ["python3".to_owned()].into_iter().chain(versioned);
+    names.find_map(|name| {
+        let probe = Cmd::new(find_program(&name)?).args(["-c", INTERPRETER_PROBE]);
+        let path = PathBuf::from(probe.read().ok()?.trim());
+        path.is_file().then_some(path)
+    })
+}
+
+/// A virtual environment or a conda environment.
+pub(super) struct Environment {
+    dir: PathBuf,
+}
+
+impl Environment {
+    /// Replaces `dir` with an empty virtual environment of the interpreter `python`.
+    pub(super) fn fresh(python: &Path, dir: PathBuf) -> Result<Self> {
+        let create = Cmd::new(python).words("-I -m venv --clear").arg(&dir);
+        print_and_run(&create)?;
+        Ok(Self { dir })
+    }
+
+    /// Returns a virtual environment with the packages of `requirements/NAME.txt`.
+    pub(super) fn with_requirements(dirs: &Dirs, name: &str) -> Result<Self> {
+        let python = setup::ensure_python()?;
+        Self::cached(dirs, name, &Cmd::new(python).words("-I -m venv"))
+    }
+
+    /// Returns a conda environment with PyTorch and the packages of `requirements/NAME.txt`.
+    pub(super) fn with_pytorch(dirs: &Dirs, name: &str) -> Result<Self> {
+        let micromamba = find_program("micromamba").ok_or_else(|| {
+            Exit::needs_user(
+                "`--all` installs the CPU build of PyTorch from conda-forge; install micromamba \
+                 and retry",
+            )
+        })?;
+        let create = Cmd::new(micromamba)
+            .words("create --yes --quiet --override-channels --channel conda-forge")
+            .words(CONDA_PACKAGES);
+        Self::cached(dirs, name, &create.arg("--prefix"))
+    }
+
+    /// Returns the environment `name`, and creates it if it is missing or outdated. `create` takes
+    /// the directory as its next argument.
+    fn cached(dirs: &Dirs, name: &str, create: &Cmd) -> Result<Self> {
+        let requirements = dirs.package.join(format!("requirements/{name}.txt"));
+        let dir = dirs.build.join(format!("env-{name}"));
+        let create = create.clone().arg(&dir);
+        let specification = format!("{create}\n{}", files::read(&requirements)?);
+        let environment = Self { dir };
+
+        // Several clones can share the build directory.
+        files::create_dir(&dirs.build)?;
+        let lock = File::create(environment.dir.with_extension("lock"))?;
+        lock.lock().context("cannot lock the Python environment")?;
+        let stamp = environment.dir.join("specification.txt");
+        if fs::read_to_string(&stamp).is_ok_and(|installed| installed == specification) {
+            return Ok(environment);
+        }
+        if environment.dir.exists() {
+            fs::remove_dir_all(&environment.dir)
+                .with_context(|| format!("cannot remove {}", environment.dir.display()))?;
+        }
+        print_and_run(&create)?;
+        // Compiling all modules to bytecode would double the time, and the tests import few of them.
+        let install = environment.pip_install().words("--no-compile -r");
+        print_and_run(&install.arg(requirements))?;
+        files::write(&stamp, &specification)?;
+        Ok(environment)
+    }
+
+    /// Returns a `pip install` command that installs only the packages that are added to it.
+    pub(super) fn pip_install(&self) -> Cmd {
+        self.python()
+            .words("-I -m pip install --quiet --disable-pip-version-check --no-deps")
+            .words("--root-user-action=ignore")
+    }
+
+    /// Makes the packages of `other` importable here, after this environment's own.
+    pub(super) fn add_packages_of(&self, other: &Self) -> Result<()> {
+        let line = format!("{}\n", other.site_packages()?.display());
+        files::write(&self.site_packages()?.join("dependencies.pth"), &line)
+    }
+
+    pub(super) fn bin_dir(&self) -> PathBuf {
+        self.dir.join("bin")
+    }
+
+    pub(super) fn interpreter(&self) -> PathBuf {
+        self.bin_dir().join("python")
+    }
+
+    pub(super) fn python(&self) -> Cmd {
+        Cmd::new(self.interpreter())
+    }
+
+    fn site_packages(&self) -> Result<PathBuf> {
+        let script = "import sysconfig; print(sysconfig.get_path('purelib'))";
+        let path = self.python().args(["-I", "-c", script]).read()?;
+        Ok(path.trim().into())
+    }
+}

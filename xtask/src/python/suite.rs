@@ -1,0 +1,131 @@
+//! `cargo xtask test-python`: lints the Python package, and tests its wheel in a fresh virtual
+//! environment.
+//!
+//! That environment contains only the wheel. It imports the test dependencies from a cached one,
+//! because installing them takes longer than running the tests.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::Result;
+use clap::Args;
+
+use super::environment::Environment;
+use super::{Dirs, PACKAGE_DIR, Wheel, manifest, print_and_run};
+use crate::programs::S3_SERVER;
+use crate::shell::{Cmd, human_time};
+use crate::workspace;
+
+/// The directories that ruff checks, relative to the workspace root.
+const LINTED_DIRS: [&str; 3] = [PACKAGE_DIR, "examples/python", "benches/python"];
+/// The pytest arguments that exclude the tests that need PyTorch or Ray.
+const WITHOUT_TORCH_AND_RAY: [&str; 4] = [
+    "--ignore-glob=*/tests/test_torch*",
+    "--ignore-glob=*/tests/test_ray*",
+    "-m",
+    "not torch and not ray",
+];
+
+/// Lint the Python package, and test its wheel in a fresh virtual environment.
+#[derive(Debug, Args)]
+pub(crate) struct TestPython {
+    /// Also run the tests with PyTorch and Ray (needs micromamba and 3 GiB of disk)
+    #[arg(long)]
+    all: bool,
+    /// Only compile and install what the checks need
+    #[arg(long)]
+    no_run: bool,
+    #[command(flatten)]
+    wheel: Wheel,
+    /// Arguments for pytest, such as `-- -k fsspec`
+    #[arg(last = true)]
+    pytest_args: Vec<OsString>,
+}
+
+impl TestPython {
+    pub(crate) fn run(&self) -> Result<()> {
+        let start = Instant::now();
+        let dirs = Dirs::new()?;
+        let dependencies = if self.all {
+            Environment::with_pytorch(&dirs, "all")?
+        } else {
+            Environment::with_requirements(&dirs, "test")?
+        };
+        if !self.no_run {
+            check_style(&dirs, &dependencies)?;
+        }
+        let bin_dir = self.wheel.binaries(&[S3_SERVER])?;
+        let wheel = self.wheel.build(&dirs, &bin_dir)?;
+        print_and_run(&clippy(&dirs, &dependencies)?)?;
+        if self.no_run {
+            return Ok(());
+        }
+
+        let venv = Environment::fresh(&dependencies.interpreter(), dirs.target.join("venv"))?;
+        print_and_run(&venv.pip_install().arg("--no-index").arg(wheel))?;
+        venv.add_packages_of(&dependencies)?;
+        // With `-I`, Python ignores PYTHONPATH and the working directory, so it can import only the
+        // installed package.
+        let python = venv.python().arg("-I").current_dir(&dirs.package);
+        let mypy = python
+            .clone()
+            .words("-m mypy --package arustio --cache-dir");
+        print_and_run(&mypy.arg(dirs.build.join("mypy-cache")))?;
+
+        let mut pytest = python.words("-m pytest -p no:cacheprovider");
+        if !self.all {
+            pytest = pytest.args(WITHOUT_TORCH_AND_RAY);
+        }
+        let env = test_env(&venv, &dependencies, &bin_dir)?;
+        print_and_run(&pytest.args(&self.pytest_args).quiet_env(&env))?;
+        let time = human_time(start.elapsed());
+        println!("test-python: all checks passed in {time}");
+        Ok(())
+    }
+}
+
+/// Runs rustfmt and ruff.
+fn check_style(dirs: &Dirs, tools: &Environment) -> Result<()> {
+    print_and_run(&Cmd::cargo("fmt --check --manifest-path").arg(manifest()?))?;
+    let root = workspace::root()?;
+    let linted = LINTED_DIRS.map(|dir| root.join(dir));
+    for verb in ["format --check", "check"] {
+        // The paths in the configuration file are relative to the working directory.
+        let ruff = Cmd::new(tools.bin_dir().join("ruff"))
+            .words(verb)
+            .words("--no-cache --config pyproject.toml")
+            .args(linted.iter().filter(|dir| dir.exists()))
+            .current_dir(&dirs.package);
+        print_and_run(&ruff)?;
+    }
+    Ok(())
+}
+
+fn clippy(dirs: &Dirs, tools: &Environment) -> Result<Cmd> {
+    // PyO3's build scripts rerun when their environment changes, and maturin's differs from this
+    // one. Another optimization level gives them separate outputs, so neither build is invalidated.
+    let separate = |name| format!("--config=profile.dev.package.{name}.opt-level=0");
+    let clippy = Cmd::cargo("clippy --locked --manifest-path")
+        .arg(manifest()?)
+        .args(["pyo3", "pyo3-ffi"].map(separate))
+        .words("-- -D warnings")
+        .quiet_env(&[("PYO3_PYTHON".into(), tools.interpreter().into())]);
+    Ok(dirs.apply(clippy))
+}
+
+/// Returns the variables of an activated `venv`, and the location of the S3 server.
+fn test_env(
+    venv: &Environment,
+    dependencies: &Environment,
+    bin_dir: &Path,
+) -> Result<[(String, OsString); 3]> {
+    let inherited = std::env::var_os("PATH").unwrap_or_default();
+    let first = [venv.bin_dir(), dependencies.bin_dir()].into_iter();
+    let path = std::env::join_paths(first.chain(std::env::split_paths(&inherited)))?;
+    Ok([
+        ("PATH".into(), path),
+        ("PYTHONPATH".into(), OsString::new()),
+        ("ARUSTIO_FAKE_S3".into(), bin_dir.join(S3_SERVER).into()),
+    ])
+}

@@ -1,0 +1,233 @@
+//! `cargo xtask wheel`: builds one abi3 wheel with the module and both binaries.
+//!
+//! maturin runs on a staged copy of the Python project, so that the binaries and the generated
+//! license notices are never written to the source tree.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+
+use super::environment::Environment;
+use super::{Dirs, manifest};
+use crate::dist::{self, files, licenses};
+use crate::programs::{self, PROGRAMS, Profile};
+use crate::rocksdb::{self, RocksDb};
+use crate::shell::{Cmd, human_size};
+use crate::{progress, setup, workspace};
+
+/// The start of the name of each shared library that a manylinux wheel may depend on and that Rust
+/// or RocksDB uses.
+const SYSTEM_LIBRARIES: [&str; 10] = [
+    "ld-linux",
+    "libc.",
+    "libdl.",
+    "libgcc_s.",
+    "libm.",
+    "libmvec.",
+    "libpthread.",
+    "librt.",
+    "libstdc++.",
+    "libutil.",
+];
+
+/// Build the Python wheel in target/dist.
+#[derive(Debug, Args)]
+pub(crate) struct Wheel {
+    /// Package the `arustio` and `arustio-server` in this directory instead of building them
+    #[arg(long, value_name = "DIR")]
+    bin_dir: Option<PathBuf>,
+    /// The build profile; `dev` reuses the test build, and is too slow for real use
+    #[arg(long, value_enum, default_value_t = Profile::Release)]
+    profile: Profile,
+    /// Which RocksDB to link. `system` reuses the build of the demo. `bundled` is the build of
+    /// `cargo xtask dist`, for releases and for a server with data that matters
+    #[arg(long, value_enum, default_value_t = RocksDb::System)]
+    rocksdb: RocksDb,
+}
+
+impl Wheel {
+    pub(crate) fn run(&self) -> Result<()> {
+        let dirs = Dirs::new()?;
+        // Report a missing Python before the long builds.
+        setup::ensure_python()?;
+        let wheel = self.build(&dirs, &self.binaries(&[])?)?;
+
+        let output = workspace::members()?.target_directory.join("dist");
+        let output = output.as_std_path();
+        files::create_dir(output)?;
+        for outdated in wheels_in(output)? {
+            fs::remove_file(&outdated)
+                .with_context(|| format!("cannot remove {}", outdated.display()))?;
+        }
+        let path = output.join(wheel.file_name().unwrap_or_default());
+        files::copy(&wheel, &path)?;
+        let size = human_size(path.metadata()?.len());
+        println!("wheel: wrote {} ({size})", path.display());
+        if self.bin_dir.is_none() && self.may_link_system_rocksdb() {
+            println!(
+                "wheel: its server links the distribution's RocksDB, which is suitable for a \
+                 trial; for data that matters, use `--rocksdb bundled`"
+            );
+        }
+        Ok(())
+    }
+
+    /// Builds the binaries and `helpers` unless `--bin-dir` is set, and returns their directory.
+    pub(super) fn binaries(&self, helpers: &[&str]) -> Result<PathBuf> {
+        match (&self.bin_dir, self.profile, self.rocksdb) {
+            (_, Profile::Dev, RocksDb::Bundled) => {
+                bail!("`--rocksdb bundled` selects a release build; omit `--profile dev`")
+            }
+            (Some(dir), ..) => Ok(std::path::absolute(dir)?),
+            (None, Profile::Dev, _) => programs::build_dev(),
+            (None, _, RocksDb::System) => programs::build_optimized(&[&PROGRAMS, helpers].concat()),
+            (None, _, RocksDb::Bundled) => programs::build_release(helpers, RocksDb::Bundled),
+        }
+    }
+
+    /// Builds the wheel with the binaries in `bin_dir`, and returns its path in the staging
+    /// directory.
+    pub(super) fn build(&self, dirs: &Dirs, bin_dir: &Path) -> Result<PathBuf> {
+        let maturin = Environment::with_requirements(dirs, "build")?;
+        let staging = files::empty_dir(dirs.target.join("staging"))?;
+        self.stage(dirs, bin_dir, &staging)?;
+
+        let output = staging.join("dist");
+        let build = Cmd::new(maturin.bin_dir().join("maturin"))
+            .words("build --locked --strip --auditwheel skip --compatibility")
+            .arg(platform_tag())
+            .args(self.cargo_flags()?)
+            .arg("--interpreter")
+            .arg(maturin.interpreter())
+            .arg("--out")
+            .arg(&output)
+            .current_dir(&staging);
+        eprintln!("$ {build}");
+        progress::build(dirs.apply(build), &Vec::new())?;
+        let wheel = wheels_in(&output)?.pop();
+        wheel.with_context(|| format!("maturin wrote no wheel to {}", output.display()))
+    }
+
+    /// Returns the flags that select how the module is optimized.
+    fn cargo_flags(&self) -> Result<Vec<String>> {
+        if self.rocksdb == RocksDb::Bundled {
+            return Ok(vec!["--release".to_owned()]);
+        }
+        // The crate's development profile optimizes everything, but without LTO.
+        let mut settings = vec!["incremental=false".to_owned()];
+        if self.profile == Profile::Dev {
+            let metadata = workspace::resolved_python()?;
+            let local = metadata.packages.iter().filter(|p| p.source.is_none());
+            settings.extend(local.map(|package| format!("package.{}.opt-level=0", package.name)));
+        }
+        let flag = |setting| format!("--config=profile.dev.{setting}");
+        Ok(settings.into_iter().map(flag).collect())
+    }
+
+    /// Copies the Python project to `staging`, and adds the binaries and the licenses.
+    fn stage(&self, dirs: &Dirs, bin_dir: &Path, staging: &Path) -> Result<()> {
+        for file in files::list(&dirs.package.join("python"))? {
+            // A developer's checkout can also contain bytecode and a compiled module.
+            let extension = file.extension().unwrap_or_default();
+            if ["py", "pyi", "typed"].iter().any(|kept| extension == *kept) {
+                let file = Path::new("python").join(file);
+                files::copy(&dirs.package.join(&file), &staging.join(file))?;
+            }
+        }
+        for program in PROGRAMS {
+            let staged = staging.join("data/scripts").join(program);
+            dist::stage_binary(&bin_dir.join(program), &staged)?;
+            check_shared_libraries(&staged)?;
+        }
+
+        let mut notices = licenses::collect_for_wheel()?;
+        if self.may_link_system_rocksdb() {
+            notices += &rocksdb::system_notices();
+        }
+        files::write(&staging.join(licenses::FILE_NAME), &notices)?;
+        let license = workspace::root()?.join("LICENSE");
+        files::copy(&license, &staging.join("LICENSE"))?;
+
+        let project = files::read(&dirs.package.join("pyproject.toml"))?;
+        let license_files = format!("license-files = [\"LICENSE\", {:?}]", licenses::FILE_NAME);
+        let project = add_to_table(&project, "project", &license_files)?;
+        let paths = format!("data = \"data\"\nmanifest-path = {:?}", manifest()?);
+        let project = add_to_table(&project, "tool.maturin", &paths)?;
+        files::write(&staging.join("pyproject.toml"), &project)
+    }
+
+    fn may_link_system_rocksdb(&self) -> bool {
+        self.rocksdb == RocksDb::System && rocksdb::is_system_selected()
+    }
+}
+
+/// Returns the platform tag for this machine's glibc, which is sufficient for everything that runs
+/// here. maturin would derive an older one, because it inspects the module but not the binaries.
+fn platform_tag() -> String {
+    let version = Cmd::new("getconf").arg("GNU_LIBC_VERSION").read();
+    manylinux_tag(&version.unwrap_or_default()).unwrap_or_else(|| "linux".to_owned())
+}
+
+fn manylinux_tag(glibc_version: &str) -> Option<String> {
+    let mut numbers = glibc_version.trim().strip_prefix("glibc ")?.split('.');
+    Some(format!("manylinux_{}_{}", numbers.next()?, numbers.next()?))
+}
+
+/// Fails if `binary` needs a shared library that the platform tag does not cover.
+fn check_shared_libraries(binary: &Path) -> Result<()> {
+    let headers = Cmd::new("objdump").arg("--private-headers").arg(binary);
+    if let Some(library) = foreign_library(&headers.read()?) {
+        bail!(
+            "{} needs the shared library {library}, which other machines may not have; link it \
+             statically, for example with `--rocksdb bundled`",
+            binary.display()
+        );
+    }
+    Ok(())
+}
+
+/// Returns the first library in the output of objdump that is not in [`SYSTEM_LIBRARIES`].
+fn foreign_library(headers: &str) -> Option<&str> {
+    let lines = headers.lines();
+    let needed = lines.filter_map(|line| line.trim().strip_prefix("NEEDED"));
+    needed
+        .map(str::trim)
+        .find(|library| !SYSTEM_LIBRARIES.iter().any(|ok| library.starts_with(ok)))
+}
+
+/// Returns the TOML document `text` with `lines` added at the start of `table`.
+fn add_to_table(text: &str, table: &str, lines: &str) -> Result<String> {
+    let header = format!("\n[{table}]\n");
+    ensure!(text.contains(&header), "pyproject.toml has no [{table}]");
+    Ok(text.replacen(&header, &format!("{header}{lines}\n"), 1))
+}
+
+fn wheels_in(dir: &Path) -> Result<Vec<PathBuf>> {
+    let files = files::list(dir)?.into_iter();
+    let wheels = files.filter(|file| file.extension().is_some_and(|suffix| suffix == "whl"));
+    Ok(wheels.map(|file| dir.join(file)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_glibc_has_a_manylinux_tag() {
+        assert_eq!(manylinux_tag("glibc 2.36\n").unwrap(), "manylinux_2_36");
+        assert_eq!(manylinux_tag("glibc 2.41.9000").unwrap(), "manylinux_2_41");
+        assert_eq!(manylinux_tag(""), None);
+    }
+
+    #[test]
+    fn a_shared_rocksdb_is_detected() {
+        let portable = "Dynamic Section:\n  NEEDED     libm.so.6\n  NEEDED     libc.so.6\n";
+        assert_eq!(foreign_library(portable), None);
+        for library in ["librocksdb.so.7.8", "libcrypto.so.3"] {
+            let headers = format!("{portable}  NEEDED     {library}\n");
+            assert_eq!(foreign_library(&headers), Some(library));
+        }
+    }
+}
