@@ -4,7 +4,8 @@ files   Lists a directory and reads all of its files into memory, from an S3 ser
         latency. s3fs and obstore each use the concurrency that was fastest in a trial. Arustio
         has its default settings. "Cold" is a new mount, with no cached data or metadata, and
         "warm" is the next pass, in a new process.
-stream  Reads one cached file into a numpy array that is already allocated.
+stream  Reads one cached file. `stream` makes a numpy array of each chunk. Like `arustio bench
+        read`, it does not access the data. `read_into` copies it into an allocated array.
 import  Imports the package in a new interpreter.
 
 Each result is the median of the rounds, which alternate between the clients. s3fs is the slowest
@@ -111,7 +112,8 @@ def compare_stream(args):
         store_requests(s3, reset=True)
 
         for title, local in ("shared memory", True), ("TCP", False):
-            rates = {"arustio bench read": [], "read_into": [], "numpy copy, for reference": []}
+            names = "arustio bench read", "stream", "read_into", "numpy copy, for reference"
+            rates = {name: [] for name in names}
             for _ in range(args.rounds):
                 command = ["arustio", "bench", "read", path, "--json", "--no-limit"]
                 command += ["--local" if local else "--no-local"]
@@ -119,13 +121,14 @@ def compare_stream(args):
                 read, copy, actual = in_new_process(read_array, server.address, path, local)
                 if actual != checksum:
                     sys.exit("read_into returned the wrong data")
-                measured = json.loads(output)["rate"], size / read, size / copy
+                stream = in_new_process(stream_arrays, server.address, path, local)
+                measured = json.loads(output)["rate"], size / stream, size / read, size / copy
                 for values, rate in zip(rates.values(), measured, strict=True):
                     values.append(rate / 1e6)
             print(f"\nOne warm stream of {args.stream_mib} MiB through {title}")
             baseline = statistics.median(rates["arustio bench read"])
             for name, values in rates.items():
-                report(name, values, "MB/s", baseline, 0.8 if name == "read_into" else None)
+                report(name, values, "MB/s", baseline, 0.8 if name == "stream" else None)
         print(f"  {store_requests(s3)} store requests")
 
 
@@ -194,6 +197,18 @@ def read_array(address, path, local):
         read_seconds, checksum = timed(lambda: [array[: client.read_into(path, array)]])
     copy_seconds, _ = timed(lambda: np.copyto(copy, array) or [])
     return read_seconds, copy_seconds, checksum
+
+
+def stream_arrays(address, path, local):
+    """Returns the seconds for streaming a file as numpy arrays."""
+    import numpy as np
+
+    with arustio.connect(address, local={"enabled": local}) as client:
+        client.stat(path)
+        start = time.perf_counter()
+        for chunk in client.stream(path):
+            np.frombuffer(chunk, np.uint8)
+        return time.perf_counter() - start
 
 
 def timed(read):

@@ -4,6 +4,7 @@
 //! a buffer after a call has returned or raised an exception.
 #![expect(unsafe_code, reason = "the buffer protocol exposes raw memory")]
 
+use std::ffi::c_int;
 use std::marker::PhantomData;
 use std::ops::Range;
 use std::{ptr, thread};
@@ -13,6 +14,8 @@ use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::{PyMemoryError, PyTypeError};
 use pyo3::ffi;
 use pyo3::prelude::*;
+
+use crate::runtime::Runtime;
 
 /// The fewest bytes for which another thread is worth starting. Copying them takes about 0.4 ms.
 const MIN_BYTES_PER_THREAD: usize = 4 << 20;
@@ -157,6 +160,37 @@ impl<'py> NewBytes<'py> {
     pub(crate) fn finish(self) -> Bound<'py, PyAny> {
         assert_eq!(self.unfilled.remaining, 0, "uninitialized bytes");
         self.object
+    }
+}
+
+/// Exports the client's memory, such as a mapped cache block, as a read-only buffer.
+#[pyclass(frozen, module = "arustio._native")]
+pub(crate) struct Chunk {
+    pub(crate) runtime: &'static Runtime,
+    pub(crate) bytes: Bytes,
+}
+
+#[pymethods]
+impl Chunk {
+    unsafe fn __getbuffer__(
+        this: Bound<'_, Self>,
+        view: *mut ffi::Py_buffer,
+        flags: c_int,
+    ) -> PyResult<()> {
+        let bytes = &this.get().bytes;
+        let (start, length) = (bytes.as_ptr().cast_mut().cast(), bytes.len().cast_signed());
+        // SAFETY: CPython passes a valid `view`. The view holds a reference to this object, whose
+        // bytes never change or move. A request for a writable view fails.
+        match unsafe { ffi::PyBuffer_FillInfo(view, this.as_ptr(), start, length, 1, flags) } {
+            0 => Ok(()),
+            _ => Err(PyErr::fetch(this.py())),
+        }
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        self.runtime.release(std::mem::take(&mut self.bytes));
     }
 }
 

@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::buffer::Destination;
 use crate::error::os_error;
-use crate::read::{Body, Reader, collect, read_range};
+use crate::read::{Body, Chunks, Reader, collect, read_range};
 use crate::runtime::{GilCell, Pipe, Runtime, wait};
 use crate::write::{Unfinished, Writer, append, write_file};
 
@@ -214,6 +214,17 @@ impl Connection {
     ) -> PyResult<Bound<'py, PyAny>> {
         self.start_read(py, path, offset, length)?
             .read_all(py, path)
+    }
+
+    fn stream(
+        &self,
+        py: Python<'_>,
+        path: &str,
+        offset: i64,
+        length: Option<u64>,
+    ) -> PyResult<Chunks> {
+        let body = self.start_read(py, path, offset, length)?;
+        Ok(Chunks::new(self.runtime, path, body))
     }
 
     fn read_into(

@@ -1,5 +1,6 @@
 //! Reads into Python objects. Workers fetch the data, and the calling thread copies it once, from
-//! the client's buffers or the cache's shared memory to its destination.
+//! the client's buffers or the cache's shared memory to its destination. [`Chunks`] returns those
+//! buffers themselves.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,7 +15,7 @@ use futures::{Stream, TryStreamExt as _};
 use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
 
-use crate::buffer::{Destination, NewBytes};
+use crate::buffer::{Chunk, Destination, NewBytes};
 use crate::connection::{Connection, Info, info};
 use crate::error::os_error;
 use crate::runtime::{GilCell, Pipe, Runtime, wait};
@@ -135,6 +136,53 @@ impl Body {
             .into_iter()
             .collect::<Result<_, _>>()?;
         Ok(())
+    }
+}
+
+/// An iterator over the chunks of a range, which does not copy them.
+#[pyclass(frozen, module = "arustio._native")]
+pub(crate) struct Chunks {
+    runtime: &'static Runtime,
+    path: String,
+    /// `None` during a call, and permanently if that call fails or is interrupted.
+    body: GilCell<Option<Body>>,
+}
+
+impl Chunks {
+    pub(crate) fn new(runtime: &'static Runtime, path: &str, body: Body) -> Self {
+        Self {
+            runtime,
+            path: path.to_owned(),
+            body: GilCell::new(Some(body)),
+        }
+    }
+}
+
+#[pymethods]
+impl Chunks {
+    fn __iter__(this: PyRef<'_, Self>) -> PyRef<'_, Self> {
+        this
+    }
+
+    fn __next__(&self, py: Python<'_>) -> PyResult<Option<Chunk>> {
+        let runtime = self.runtime;
+        runtime.check_process()?;
+        let failed = |error| os_error(&error, Some(&self.path));
+        let body = self.body.with(py, Option::take);
+        let mut body = body.ok_or_else(|| failed(ended_early()))?;
+        if body.arrived.is_empty() && !body.range.is_empty() {
+            wait(py, body.receive())?.map_err(failed)?;
+        }
+        let bytes = body.arrived.pop_front().filter(|_| !body.range.is_empty());
+        body.range.start += bytes.as_ref().map_or(0, Bytes::len) as u64;
+        self.body.with(py, |slot| *slot = Some(body));
+        Ok(bytes.map(|bytes| Chunk { runtime, bytes }))
+    }
+}
+
+impl Drop for Chunks {
+    fn drop(&mut self) {
+        self.runtime.release(self.body.get_mut().take());
     }
 }
 

@@ -182,3 +182,24 @@ def test_y1_multiprocessing_child_aborts_its_unfinished_write(server, client, ro
     assert "was not closed" in run_script(server, root, code).stderr
     assert client.ls(root) == []
     assert root + "/" not in cli(server, "fs", "pending")
+
+
+def test_y2_child_keeps_the_views_of_a_stream_but_cannot_continue_it(server, root):
+    code = """
+        data = os.urandom(20 << 20)
+        client.write(f"{root}/f", data)
+        views = client.stream(f"{root}/f")
+        first = next(views)
+
+        def child():
+            assert first == data[: len(first)]
+            try:
+                next(views)
+            except OSError:
+                return
+            raise AssertionError("the stream continued")
+
+        in_child(child, sys.exit)
+        assert b"".join([first, *views]) == data
+    """
+    run_forking(server, root, code)

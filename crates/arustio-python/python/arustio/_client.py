@@ -242,6 +242,26 @@ class Client:
         """
         return self._connect().read(self._path(path), offset, _length(length))
 
+    def stream(
+        self, path: StrPath, offset: int = 0, length: int | None = None
+    ) -> Iterator[memoryview]:
+        """Reads like `read`, but yields consecutive read-only views without copying the data.
+
+        On the host of a block node, a view maps the cache's shared memory. A view stays valid for
+        as long as it exists, and can retain a whole block, so copy the parts that you need later.
+        The views have arbitrary lengths and alignment.
+
+        Raises:
+            FileNotFoundError: The file does not exist.
+            OSError: With ESTALE, the file was replaced or deleted during the iteration.
+        """
+        chunks = self._connect().stream(self._path(path), offset, _length(length))
+        return self._views(chunks)
+
+    def _views(self, chunks: Iterator[Any]) -> Iterator[memoryview]:
+        """Is a method so that the generator keeps this client, and so its connection, open."""
+        yield from map(memoryview, chunks)
+
     def read_into(
         self, path: StrPath, buffer: Buffer, offset: int = 0, length: int | None = None
     ) -> int:
