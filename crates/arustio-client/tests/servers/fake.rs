@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::ClientConfig;
+use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::entropy::Entropy;
 use arustio_client::internal::metadata::RemoteMetadata;
 use arustio_proto::convert;
@@ -380,8 +381,16 @@ pub(crate) fn client_within(
     let config = ClientConfig::new()
         .addresses(addresses)
         .request_timeout(request_timeout);
-    let entropy = Arc::new(Entropy::from_seed(1));
-    RemoteMetadata::new(&config, Principal::default(), entropy).unwrap()
+    client_with(&config, 1)
+}
+
+/// Creates a client without credentials. By default, a client uses this host's token file for the
+/// address, and a killed server of another test may have left one for the same port. Such a client
+/// does not follow leader hints.
+pub(crate) fn client_with(config: &ClientConfig, seed: u64) -> Arc<RemoteMetadata> {
+    let entropy = Arc::new(Entropy::from_seed(seed));
+    RemoteMetadata::with_credentials(config, Credentials::none(), Principal::default(), entropy)
+        .unwrap()
 }
 
 /// Returns `count` loopback addresses that were free a moment ago and have no listener.

@@ -9,16 +9,15 @@ mod fake;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::entropy::Entropy;
 use arustio_client::internal::metadata::{CommandReply, MetadataClient, RemoteMetadata};
 use arustio_client::{ClientConfig, ErrorKind, Result};
-use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Command, Consistency, Query, RequestContext};
 use arustio_types::{RequestId, SessionId};
 use tokio::time::timeout;
 
 use fake::{
-    Behavior, FakeCluster, LONG_TIMEOUT, RunningServer, client, client_within, unused_addresses,
+    Behavior, FakeCluster, LONG_TIMEOUT, RunningServer, client, client_with, client_within,
+    unused_addresses,
 };
 
 /// A request timeout that is short, but leaves time for several attempts and for the response to
@@ -325,8 +324,7 @@ async fn unresponsive_server_does_not_delay_leader_discovery() {
     let config = ClientConfig::new()
         .addresses(cluster.addresses())
         .connect_timeout(10 * LONG_TIMEOUT);
-    let entropy = Arc::new(Entropy::from_seed(1));
-    let remote = RemoteMetadata::new(&config, Principal::default(), entropy).unwrap();
+    let remote = client_with(&config, 1);
     let result = timeout(LONG_TIMEOUT, propose_within(&remote, 1, 10 * LONG_TIMEOUT));
     result.await.unwrap().unwrap();
 }
@@ -375,8 +373,7 @@ async fn stale_reads_stick_to_one_server_that_varies_by_client() {
     for _ in 0..10 {
         let addresses = cluster.addresses();
         let config = ClientConfig::new().addresses(addresses);
-        let entropy = Arc::new(Entropy::from_seed(seen.len() as u64));
-        let other = RemoteMetadata::new(&config, Default::default(), entropy).unwrap();
+        let other = client_with(&config, seen.len() as u64);
         read(&other, Consistency::Stale).await;
         seen.extend(cluster.log.lock().query_servers.last().cloned());
     }
