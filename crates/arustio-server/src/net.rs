@@ -1,10 +1,10 @@
 //! Listeners, connection limits, and the gRPC and HTTP endpoints.
 
 pub(crate) mod accept;
-mod anonymous_limit;
 pub(crate) mod connection_limit;
 pub(crate) mod http;
 pub mod http_client;
 pub(crate) mod incoming;
+mod limited_stream;
 pub(crate) mod listen;
 pub(crate) mod services;

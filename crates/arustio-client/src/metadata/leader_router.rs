@@ -212,7 +212,8 @@ impl FailedAttempt {
             }
             ServerError::NoResponse(reason) if !timed_out => ServerError::WrongPort(format!(
                 "{reason}; the peer does not look like a metadata server; check that this is \
-                     the gRPC port (`ready: grpc ...`, 7411 by default) and not the frame port"
+                     the gRPC port (`ready: grpc ...`, 7411 by default) and not the frame port \
+                     or the HTTP port"
             )),
             error => error,
         }

@@ -1,15 +1,15 @@
-//! Tests with 10,000 concurrent connections: the server keeps serving existing peers, rejects the
-//! excess connections, and leaks no resources.
+//! Tests with 10,000 concurrent connections: the server keeps serving existing and new peers,
+//! closes the excess connections, and leaks no resources.
 
 use std::time::Duration;
 
 use arustio_client::internal::net;
-use arustio_proto::frame::{HEADER_LEN, Header, Status};
+use arustio_proto::frame::Status;
 use arustio_proto::meta::v1::HelloRequest;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use futures::stream::{self, StreamExt as _};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -63,11 +63,11 @@ async fn open_connections(address: &str, peers: usize) -> Vec<TcpStream> {
             .map(connect)
             .buffer_unordered(CONNECT_BATCH);
         connected.extend(batch.map(Result::unwrap).collect::<Vec<_>>().await);
-        // The server accepts connections in order, so once this one is rejected, all earlier ones
+        // The server accepts connections in order, so once it has closed this one, all earlier ones
         // have been accepted.
-        if connected.len() > MAX_CONNECTIONS {
-            read_until_closed(connect(0).await.unwrap()).await;
-        }
+        let mut marker = connect(0).await.unwrap();
+        marker.shutdown().await.unwrap();
+        read_until_closed(marker).await;
     }
     connected
 }
@@ -95,7 +95,7 @@ async fn connect_metadata(daemon: &Daemon) -> Result<MetadataServiceClient<net::
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn flood_of_the_frames_port_gets_busy_responses_and_leaks_nothing() {
+async fn flood_of_the_frames_port_locks_out_no_client_and_leaks_nothing() {
     let _guard = FLOOD_LOCK.lock().await;
     let max_connections = MAX_CONNECTIONS.to_string();
     let daemon = Daemon::start(&[("ARUSTIO_FRAMES__CONNECTIONS", &max_connections)]);
@@ -105,7 +105,6 @@ async fn flood_of_the_frames_port_gets_busy_responses_and_leaks_nothing() {
     let (descriptors, memory) = (daemon.open_descriptors(), daemon.resident_memory());
 
     let peers = open_connections(daemon.address("frames"), flood_size()).await;
-    let count = peers.len();
     let open_descriptors = daemon.open_descriptors();
     assert!(
         open_descriptors <= descriptors + MAX_CONNECTIONS + DESCRIPTOR_SLACK,
@@ -113,20 +112,11 @@ async fn flood_of_the_frames_port_gets_busy_responses_and_leaks_nothing() {
     );
     let (response, payload) = good.request(read(&key(1, 0), 0, 1 << 20)).await.unwrap();
     assert_eq!((response.status, payload.len()), (Status::Ok, LENGTH));
+    assert!(daemon.peer().await.responds_to_ping().await);
     let received = stream::iter(peers)
         .map(read_until_closed)
         .buffer_unordered(FLOOD_CONNECTIONS);
-    let received: Vec<Vec<u8>> = received.collect().await;
-    let busy = received.iter().filter(|bytes| {
-        let header = bytes.first_chunk::<HEADER_LEN>().map(Header::decode);
-        matches!(header, Some(Ok(header)) if header.status == Status::Busy && header.millis > 0)
-    });
-    let busy = busy.count();
-    assert!(
-        busy >= count / 2,
-        "only {busy} of {count} connections got a Busy response"
-    );
-    assert!(received.iter().filter(|bytes| bytes.is_empty()).count() == count - busy);
+    received.collect::<Vec<_>>().await;
     let memory_growth = daemon.resident_memory().saturating_sub(memory);
     assert!(memory_growth < MAX_MEMORY_GROWTH, "{memory_growth} bytes");
 
@@ -142,7 +132,7 @@ async fn flood_of_the_frames_port_gets_busy_responses_and_leaks_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn flood_of_the_grpc_port_is_closed_and_leaks_nothing() {
+async fn flood_of_the_grpc_port_locks_out_no_client_and_leaks_nothing() {
     let _guard = FLOOD_LOCK.lock().await;
     let max_connections = MAX_CONNECTIONS.to_string();
     let daemon = Daemon::start(&[("ARUSTIO_GRPC__CONNECTIONS", &max_connections)]);
@@ -156,14 +146,7 @@ async fn flood_of_the_grpc_port_is_closed_and_leaks_nothing() {
         "{open_descriptors}"
     );
     good.hello(HelloRequest::default()).await.unwrap();
-    // A client over the connection limit gets an error immediately, so it can retry.
-    let rejected = timeout(TEST_TIMEOUT, connect_metadata(&daemon))
-        .await
-        .unwrap();
-    assert!(
-        rejected.is_err(),
-        "the connection limit should have been reached"
-    );
+    connect_metadata(&daemon).await.unwrap();
     // The accepted connections send nothing, so the server closes them.
     let received = stream::iter(peers)
         .map(read_until_closed)
@@ -180,6 +163,32 @@ async fn flood_of_the_grpc_port_is_closed_and_leaks_nothing() {
     let log = daemon.log();
     let full = log.matches("connection limit reached").count();
     assert!((1..10).contains(&full), "{log}");
+    daemon.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_that_stall_in_the_http2_preface_lock_out_no_client() {
+    let daemon = Daemon::start(&[("ARUSTIO_GRPC__CONNECTIONS", "20")]);
+    let mut stalled = Vec::new();
+    for _ in 0..20 {
+        let mut stream = TcpStream::connect(daemon.address("grpc")).await.unwrap();
+        stream.write_all(b"PRI * HTTP/2.0\r\n\r\n").await.unwrap();
+        stalled.push(stream);
+    }
+    connect_metadata(&daemon).await.unwrap();
+    read_until_closed(stalled.remove(0)).await;
+    drop(stalled);
+    daemon.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_http_port_rejects_http2() {
+    let daemon = Daemon::start(&[]);
+    let mut stream = TcpStream::connect(daemon.address("http")).await.unwrap();
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    stream.write_all(preface).await.unwrap();
+    // An HTTP/2 server would respond with its settings.
+    assert!(stream.read_u8().await.is_err());
     daemon.stop();
 }
 

@@ -197,6 +197,19 @@ async fn a3_servers_that_die_while_joining_do_no_harm_and_can_retry() {
 }
 
 #[tokio::test]
+async fn a_server_that_waits_to_join_is_healthy_but_not_ready() {
+    let (mut one, token) = Machine::init().await;
+    one.kill().await;
+    let two = Machine::new();
+    let http = format!("--http-listen {}:7413", two.host);
+    let flags = format!("{} {http}", two.join_flags(&one, &token));
+    let _waiting = two.command(SERVER, &flags).spawn().unwrap();
+    eventually(async || two.run(SERVER, &format!("{http} health")).await).await;
+    let ready = two.run(SERVER, &format!("{http} health --ready")).await;
+    assert!(ready.unwrap_err().contains("not ready"));
+}
+
+#[tokio::test]
 async fn a3_a_block_node_joins_with_an_offline_token_and_renews_its_certificate() {
     let [mut one, mut cache] = [(); 2].map(|()| Machine::new());
     one.run(SERVER, "--make-key shared.key").await.unwrap();

@@ -288,7 +288,7 @@ async fn the_library_takes_the_server_and_the_token_from_the_environment() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stalled_handshakes_count_against_the_limit_block_no_client_and_time_out() {
+async fn stalled_handshakes_block_no_client_and_time_out() {
     const LIMIT: usize = 8;
     let server = start(|config| {
         config.server.role = vec![arustio_server::Role::Metadata];
@@ -301,21 +301,14 @@ async fn stalled_handshakes_count_against_the_limit_block_no_client_and_time_out
         let _ = stream.write_all(&[22, 3, 1, 2, 0]).await;
         stream
     };
-    let is_open = |stream: &TcpStream| {
-        let read = stream.try_read(&mut [0]);
-        read.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
-    };
     let mut stalled = Vec::new();
-    for _ in 1..LIMIT {
+    for _ in 0..2 * LIMIT {
         stalled.push(stall().await);
     }
     let config = with_token(&server.address(), &local_token(&server));
     let admin = Admin::new(&config).unwrap();
     admin.nodes().await.unwrap();
-    let mut excess = stall().await;
-    let _ = with_timeout(excess.read_to_end(&mut Vec::new())).await;
-    // The client was served and the excess connection was closed before any handshake timed out.
-    assert!(stalled.iter().all(is_open));
+    // The client has evicted a stalled connection. The newest ones time out.
     for mut stream in stalled {
         let _ = with_timeout(stream.read_to_end(&mut Vec::new())).await;
     }

@@ -48,7 +48,7 @@ use crate::block::resources::{BlockNodeIdentity, ByteBudget, SharedBytes};
 use crate::config::FramesConfig;
 use crate::metrics::{FrameTransport, Metrics, TrafficMetrics};
 use crate::net::accept::{Accepted, accept};
-use crate::net::connection_limit::{self, ConnectionLimiter};
+use crate::net::connection_limit::{Authentication, ConnectionLimiter};
 use access::Link;
 use fd_sharing::{SharedBlocks, may_receive_descriptors};
 use socket::Socket;
@@ -127,10 +127,7 @@ pub(crate) async fn serve(listeners: Listeners, endpoint: Arc<Endpoint>, stop: C
             Ok(stream) => {
                 accept_connection(stream, &mut limiter, &connections, &endpoint, &stop).await
             }
-            Err(error) => {
-                tracing::warn!("failed to accept a frame connection: {error}");
-                tokio::time::sleep(connection_limit::ACCEPT_RETRY_DELAY).await;
-            }
+            Err(error) => limiter.back_off(&error).await,
         }
     }
     drop(listeners);
@@ -151,24 +148,29 @@ async fn accept_connection(
         Stream::Tcp(_, peer) => Some(peer.ip()),
         Stream::Unix(_) => None,
     };
-    let Some(permit) = limiter.acquire_slot(host).await else {
-        tracing::debug!("rejected a frame connection: connection limit reached");
+    let Some(slot) = limiter.admit(host).await else {
         send_busy(&stream);
         return;
     };
     let (endpoint, stop) = (Arc::clone(endpoint), stop.clone());
-    connections.spawn(async move {
+    let authentication = Arc::clone(&slot.authentication);
+    let serve = async move {
         match stream {
-            Stream::Tcp(stream, peer) => Box::pin(serve_tcp(endpoint, stream, peer, stop)).await,
+            Stream::Tcp(stream, peer) => {
+                Box::pin(serve_tcp(endpoint, stream, peer, authentication, stop)).await
+            }
             Stream::Unix(stream) => {
-                let peer = Peer::from_unix_stream(&stream, &endpoint);
+                let peer = Peer::from_unix_stream(&stream, &endpoint, authentication);
                 let (read, write) = stream.into_split();
                 let read = FdReader::new(read, peer.descriptors.clone());
                 let write = WriteHalf::Unix(write);
                 connection::serve(endpoint, read, write, peer, stop).await;
             }
         }
-        drop(permit);
+    };
+    connections.spawn(async move {
+        slot.close.run_until_cancelled(serve).await;
+        drop(slot);
     });
 }
 
@@ -177,6 +179,7 @@ async fn serve_tcp(
     endpoint: Arc<Endpoint>,
     stream: TcpStream,
     address: SocketAddr,
+    authentication: Arc<Authentication>,
     stop: CancellationToken,
 ) {
     // Disable Nagle's algorithm. If this fails, small responses are delayed but still arrive.
@@ -186,6 +189,7 @@ async fn serve_tcp(
     let peer = |link| Peer {
         name: address.to_string(),
         link,
+        authentication,
         shared_blocks: None,
         descriptors: ReceivedFds::default(),
         traffic,
@@ -212,6 +216,7 @@ async fn serve_tcp(
 struct Peer {
     name: String,
     link: Link,
+    authentication: Arc<Authentication>,
     /// The cached blocks that are protected from eviction because the peer holds their file
     /// descriptors. `None` if the peer may not receive descriptors.
     shared_blocks: Option<Arc<SharedBlocks>>,
@@ -223,7 +228,11 @@ struct Peer {
 
 impl Peer {
     /// Creates the peer for a UNIX socket connection, using the UID reported by the kernel.
-    fn from_unix_stream(stream: &UnixStream, endpoint: &Endpoint) -> Self {
+    fn from_unix_stream(
+        stream: &UnixStream,
+        endpoint: &Endpoint,
+        authentication: Arc<Authentication>,
+    ) -> Self {
         let config = &endpoint.config;
         let uid = stream.peer_cred().ok().map(|peer| peer.uid());
         let server_uid = rustix::process::geteuid().as_raw();
@@ -232,6 +241,7 @@ impl Peer {
         Self {
             name: format!("localhost, user {user}"),
             link: Link::Unix,
+            authentication,
             shared_blocks: can_receive_fds
                 .then(|| Arc::new(SharedBlocks::new(config.passes_per_connection))),
             descriptors: ReceivedFds::default(),

@@ -105,8 +105,19 @@ impl Server {
         };
         let endpoints = block_node::data_endpoints(&checked, addresses, frames.as_ref());
         let advertised = checked.advertised(addresses.grpc);
+        // Health checks must succeed while the server waits to join or scans its cache.
+        let (metrics, readiness) = (Metrics::new(), Arc::<Readiness>::default());
+        let http_state = HttpState {
+            metrics: metrics.clone(),
+            readiness: Arc::clone(&readiness),
+        };
+        let http_task = Tasks::default();
+        http_task.spawn(
+            "http",
+            http::serve(http, http_state, http_task.stop_token()),
+        );
+        let stop_http_on_failure = http_task.stop_token().drop_guard();
         let certificate = Box::pin(join::join_cluster(&mut checked, &data, &advertised)).await?;
-        let metrics = Metrics::new();
         let settings = checked.settings.clone();
         let clock = Arc::new(SystemClock);
         let audit = Audit::open(&settings.audit, data.path(), clock, metrics.audit_dropped())?;
@@ -150,10 +161,11 @@ impl Server {
             introduction: Arc::clone(&starter.introduction),
             failure: starter.failure.subscribe(),
         });
-        let readiness = Readiness {
-            metadata: metadata.as_ref().map(|part| Arc::clone(&part.deferred)),
-            ..Readiness::default()
-        };
+        if let Some(part) = &metadata {
+            readiness
+                .metadata
+                .get_or_init(|| Arc::clone(&part.deferred));
+        }
         let server = Self {
             ready_line: ready_line(
                 addresses,
@@ -166,7 +178,7 @@ impl Server {
             advertised,
             servers,
             learned_servers: watch::Sender::new(known_servers.unwrap_or_default()),
-            readiness: Arc::new(readiness),
+            readiness,
             metrics,
             token,
             tls,
@@ -176,7 +188,7 @@ impl Server {
             jobs: Tasks::default(),
             registration: Tasks::default(),
             serving: Tasks::default(),
-            http: Tasks::default(),
+            http: http_task,
             metadata,
             blocks,
             data,
@@ -189,7 +201,7 @@ impl Server {
             credentials: server.own_credentials()?,
             allowed: server.settings.recovery.parsed_stores()?,
         };
-        server.serve(grpc, http, frames, own_stores);
+        server.serve(grpc, frames, own_stores);
         if let Some((certificate, tls)) = certificate.zip(server.tls.clone()) {
             let renewer = Renewer {
                 certificate,
@@ -206,6 +218,7 @@ impl Server {
             let stop = server.startup.stop_token();
             server.startup.spawn("metadata", starter.run(stop));
         }
+        stop_http_on_failure.disarm();
         Ok(server)
     }
 
@@ -230,13 +243,7 @@ impl Server {
         Ok(())
     }
 
-    fn serve(
-        &self,
-        grpc: TcpListener,
-        http: TcpListener,
-        frames: Option<Listeners>,
-        own_stores: OwnStoreAccess,
-    ) {
+    fn serve(&self, grpc: TcpListener, frames: Option<Listeners>, own_stores: OwnStoreAccess) {
         let services = self.services(own_stores);
         let stop = self.serving.stop_token();
         let config = self.settings.grpc.clone();
@@ -265,14 +272,6 @@ impl Server {
             let task = Arc::clone(token).maintain_files(self.serving.stop_token());
             self.serving.spawn("token", task);
         }
-        let http_state = HttpState {
-            metrics: self.metrics.clone(),
-            readiness: Arc::clone(&self.readiness),
-        };
-        self.http.spawn(
-            "http",
-            http::serve(http, http_state, self.http.stop_token()),
-        );
     }
 
     fn services(&self, own_stores: OwnStoreAccess) -> Option<Services> {

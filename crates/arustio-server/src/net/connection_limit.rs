@@ -1,48 +1,37 @@
 //! Limits the number of open connections, so that peers cannot exhaust the process's file
-//! descriptors.
+//! descriptors or lock out other peers.
 //!
-//! A connection over the limit is accepted and closed immediately. Leaving it in the kernel's
-//! accept queue would make the peer hang without an error. If `accept` fails because the system is
-//! out of descriptors, it is retried after a delay, since a tight loop would occupy a CPU core.
+//! A connection is *anonymous* until its peer has been authenticated. When a port is full, or has
+//! [`MAX_ANONYMOUS_CONNECTIONS`] of those, a new connection evicts the oldest anonymous one. A
+//! legitimate peer authenticates within a few round trips, so holding connections open does not keep
+//! it out. Connections to the HTTP port are always anonymous.
 //!
-//! A peer that never sends anything would hold its slot indefinitely, because the protocols on top
-//! only start their keepalives after the handshake. The first bytes therefore have a timeout.
-//!
-//! A remote host may use at most half of the slots. When the health and metrics port is full, its
-//! oldest connection is evicted, because an orchestrator kills a healthy server that does not
-//! respond to probes.
-//!
-//! The frame endpoint ([`crate::block::frames`]) applies the limit itself, because its protocol has a
-//! `Busy` response.
+//! If there is nothing to evict, the new connection is closed immediately. Leaving it in the kernel's
+//! accept queue would make the peer hang without an error. A remote host may use at most half of the
+//! slots.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::pin::Pin;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _, stream};
+use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, Sleep, sleep};
-use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+/// Maximum number of anonymous connections on one port. It bounds their total memory.
+const MAX_ANONYMOUS_CONNECTIONS: usize = 1024;
 
 /// Delay before retrying a failed `accept`, for example when the system is out of descriptors.
-pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Minimum time between warnings about rejected connections, which can occur by the thousand.
+/// Minimum time between warnings about the limit, which can be reached thousands of times a second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Time that a new connection has to send its first `MIN_FIRST_BYTES` bytes.
-const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of bytes that a new connection must send within `FIRST_BYTES_TIMEOUT`. Both the HTTP/2
-/// preface and the shortest HTTP/1 request are at least this long.
-const MIN_FIRST_BYTES: usize = 16;
 
 /// Counts open connections per host and enforces the per-host limit.
 #[derive(Debug, Clone)]
@@ -53,7 +42,7 @@ struct HostLimiter {
 
 /// One connection counted against a host's limit. Released on drop.
 #[derive(Debug)]
-pub(crate) struct HostPermit {
+struct HostPermit {
     hosts: HostLimiter,
     host: IpAddr,
 }
@@ -98,301 +87,145 @@ impl Drop for HostPermit {
     }
 }
 
+/// The tokens that close a port's anonymous connections, by connection ID and so oldest first.
+type AnonymousConnections = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
+
 /// Limits the number of open connections on one port.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
     port: &'static str,
-    capacity: usize,
     slots: Arc<Semaphore>,
     hosts: HostLimiter,
-    /// Tokens that close the open connections, oldest first. `None` if eviction is disabled.
-    eviction_queue: Option<VecDeque<CancellationToken>>,
-    /// When the warning about rejected connections was last logged.
+    anonymous: AnonymousConnections,
+    last_id: u64,
     last_warning: Option<Instant>,
 }
 
-/// A connection that releases its slot in the [`ConnectionLimiter`] when dropped.
-#[derive(Debug)]
-pub(crate) struct LimitedStream<S = TcpStream, P = ()> {
-    stream: S,
-    /// What the handshake has established about the peer.
-    pub(crate) peer: P,
-    slot: Slot,
-}
-
-/// A connection's share of the limit, and the conditions under which it is closed.
+/// A connection's share of the limit. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Slot {
-    /// How many more bytes a new connection must send to stay open, and the deadline for them.
-    /// `None` once they have arrived.
-    handshake: Option<(usize, Pin<Box<Sleep>>)>,
-    /// Completes when this connection is evicted in favor of a new one, or is no longer trusted.
-    evicted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    /// Canceled when the connection is evicted, and on drop. The owner must then drop the connection
+    /// and this slot promptly, because the accept loop may be waiting for it.
+    pub(crate) close: CancellationToken,
+    pub(crate) authentication: Arc<Authentication>,
     _permits: (OwnedSemaphorePermit, Option<HostPermit>),
-    /// Cancels this connection's eviction token on drop, so that the limiter does not pick a closed
-    /// connection for eviction.
-    _close_guard: Option<DropGuard>,
+}
+
+/// Records whether the peer of one connection has been authenticated.
+#[derive(Debug)]
+pub(crate) struct Authentication {
+    id: u64,
+    anonymous: AnonymousConnections,
+    is_complete: AtomicBool,
+    waiter: AtomicWaker,
 }
 
 impl ConnectionLimiter {
-    /// Creates a limiter that rejects connections beyond `capacity`. `port` is the name used in
-    /// logs.
+    /// Creates a limiter for `capacity` connections. `port` is the name used in logs.
     pub(crate) fn new(port: &'static str, capacity: usize) -> Self {
         Self {
             port,
-            capacity,
             slots: Arc::new(Semaphore::new(capacity.min(Semaphore::MAX_PERMITS))),
             hosts: HostLimiter::new(capacity),
-            eviction_queue: None,
+            anonymous: Arc::default(),
+            last_id: 0,
             last_warning: None,
         }
     }
 
-    /// Creates a limiter that evicts the oldest connection when a new one would exceed `capacity`.
-    pub(crate) fn with_eviction(port: &'static str, capacity: usize) -> Self {
-        Self {
-            eviction_queue: Some(VecDeque::new()),
-            ..Self::new(port, capacity)
+    /// Returns a slot for a new connection from `peer`, or `None` if it must be rejected. `peer` is
+    /// `None` for a UNIX socket.
+    pub(crate) async fn admit(&mut self, peer: Option<IpAddr>) -> Option<Slot> {
+        // This check comes first, so that no connection is evicted for a peer that is then rejected.
+        let host = peer.map(|peer| self.hosts.try_acquire(peer));
+        if matches!(host, Some(None)) {
+            self.warn();
+            return None;
         }
+        let mut permit = Arc::clone(&self.slots).try_acquire_owned().ok();
+        if permit.is_none() || self.anonymous.lock().len() >= MAX_ANONYMOUS_CONNECTIONS {
+            self.warn();
+            let oldest = self.anonymous.lock().pop_first();
+            if let Some((_, close)) = oldest {
+                close.cancel();
+                if permit.is_none() {
+                    permit = Arc::clone(&self.slots).acquire_owned().await.ok();
+                }
+            }
+        }
+        let permits = (permit?, host.flatten());
+        let close = CancellationToken::new();
+        self.last_id += 1;
+        self.anonymous.lock().insert(self.last_id, close.clone());
+        let authentication = Arc::new(Authentication {
+            id: self.last_id,
+            anonymous: Arc::clone(&self.anonymous),
+            is_complete: AtomicBool::new(false),
+            waiter: AtomicWaker::new(),
+        });
+        Some(Slot {
+            close,
+            authentication,
+            _permits: permits,
+        })
     }
 
-    /// Assigns a slot to a new connection. If no slot is available, closes the connection and
-    /// returns `None`.
-    async fn admit(&mut self, stream: TcpStream) -> Option<LimitedStream> {
-        let peer = stream.peer_addr().ok().map(|peer| peer.ip());
-        let permit = self.acquire_slot(peer).await;
-        let port = self.port;
-        if permit.is_none()
-            && self
-                .last_warning
-                .is_none_or(|last_warning| last_warning.elapsed() >= WARNING_INTERVAL)
-        {
-            tracing::warn!(port, "connection limit reached; rejecting new connections");
+    fn warn(&mut self) {
+        let is_due = |last_warning: Instant| last_warning.elapsed() >= WARNING_INTERVAL;
+        if self.last_warning.is_none_or(is_due) {
+            tracing::warn!(
+                port = self.port,
+                "connection limit reached; closing anonymous connections or rejecting new ones"
+            );
             self.last_warning = Some(Instant::now());
         }
-        let permit = permit?;
-        let eviction = self.eviction_queue.as_mut().map(|eviction_queue| {
-            // Periodically prune the tokens of connections that have already closed.
-            if eviction_queue.len() >= self.capacity * 2 {
-                eviction_queue.retain(|other| !other.is_cancelled());
-            }
-            let token = CancellationToken::new();
-            eviction_queue.push_back(token.clone());
-            token
-        });
-        let slot = Slot {
-            handshake: Some((MIN_FIRST_BYTES, Box::pin(sleep(FIRST_BYTES_TIMEOUT)))),
-            evicted: eviction
-                .clone()
-                .map(|token| Box::pin(token.cancelled_owned())),
-            _permits: permit,
-            _close_guard: eviction.map(CancellationToken::drop_guard),
-        };
-        Some(slot.with_stream(stream, ()))
     }
 
-    /// Acquires a connection slot for `peer`, or returns `None` if a limit is reached.
-    ///
-    /// The per-host limit is checked first, so that no connection is evicted for a peer that is
-    /// then rejected.
-    pub(crate) async fn acquire_slot(
-        &mut self,
-        peer: Option<IpAddr>,
-    ) -> Option<(OwnedSemaphorePermit, Option<HostPermit>)> {
-        let host = match peer {
-            Some(peer) => Some(self.hosts.try_acquire(peer)?),
-            None => None,
-        };
-        let permit = match Arc::clone(&self.slots).try_acquire_owned() {
-            Ok(permit) => permit,
-            Err(_) => self.evict_oldest().await?,
-        };
-        Some((permit, host))
-    }
-
-    /// Evicts the oldest connection and returns its slot, or `None` if eviction is disabled.
-    async fn evict_oldest(&mut self) -> Option<OwnedSemaphorePermit> {
-        let eviction_queue = self.eviction_queue.as_mut()?;
-        while let Some(token) = eviction_queue.pop_front() {
-            if !token.is_cancelled() {
-                token.cancel();
-                break;
-            }
-        }
-        // The evicted connection releases its slot as soon as its task runs.
-        Arc::clone(&self.slots).acquire_owned().await.ok()
-    }
-
-    async fn back_off(&self, error: &io::Error) {
-        let port = self.port;
-        tracing::warn!(port, "failed to accept a connection: {error}");
+    /// Logs a failed `accept` and waits, because retrying in a tight loop would occupy a CPU core.
+    pub(crate) async fn back_off(&self, error: &io::Error) {
+        tracing::warn!(port = self.port, "failed to accept a connection: {error}");
         sleep(ACCEPT_RETRY_DELAY).await;
     }
 }
 
-/// Applies `limiter` to incoming gRPC connections. Accept errors are logged and retried.
-pub(crate) fn limit_incoming(
-    incoming: impl Stream<Item = io::Result<TcpStream>> + Send,
-    limiter: ConnectionLimiter,
-) -> impl Stream<Item = LimitedStream> {
-    let incoming = Box::pin(incoming);
-    stream::unfold((incoming, limiter), |(mut incoming, mut limiter)| async {
-        loop {
-            match incoming.next().await? {
-                Ok(stream) => {
-                    if let Some(admitted) = limiter.admit(stream).await {
-                        return Some((admitted, (incoming, limiter)));
-                    }
-                }
-                Err(error) => limiter.back_off(&error).await,
-            }
-        }
-    })
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.authentication.unregister();
+        self.close.cancel();
+    }
 }
 
-/// An HTTP listener with a connection limit.
-#[derive(Debug)]
-pub(crate) struct LimitedListener {
-    pub(crate) listener: TcpListener,
-    pub(crate) limiter: ConnectionLimiter,
-}
-
-impl axum::serve::Listener for LimitedListener {
-    type Io = LimitedStream;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (LimitedStream, SocketAddr) {
-        loop {
-            match self.listener.accept().await {
-                Ok((stream, peer)) => {
-                    if let Some(admitted) = self.limiter.admit(stream).await {
-                        return (admitted, peer);
-                    }
-                }
-                Err(error) => self.limiter.back_off(&error).await,
-            }
+impl Authentication {
+    /// Records that the peer has been authenticated, which protects its connection from eviction.
+    pub(crate) fn complete(&self) {
+        if !self.is_complete() {
+            self.unregister();
+            self.is_complete.store(true, Ordering::Release);
+            self.waiter.wake();
         }
     }
 
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
-    }
-}
-
-impl LimitedStream {
-    /// Separates the socket from its slot, so that a handshake can replace the socket.
-    pub(crate) fn into_parts(self) -> (TcpStream, Slot) {
-        (self.stream, self.slot)
-    }
-}
-
-impl Slot {
-    /// Closes the connection when the returned token is canceled. The token is also canceled when the
-    /// connection closes. The limiter must not use eviction.
-    pub(crate) fn close_token(&mut self) -> CancellationToken {
-        let token = CancellationToken::new();
-        self.evicted = Some(Box::pin(token.clone().cancelled_owned()));
-        self._close_guard = Some(token.clone().drop_guard());
-        token
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete.load(Ordering::Acquire)
     }
 
-    /// Returns `stream` as the connection that holds this slot.
-    pub(crate) fn with_stream<S, P>(self, stream: S, peer: P) -> LimitedStream<S, P> {
-        let slot = self;
-        LimitedStream { stream, peer, slot }
-    }
-
-    /// Fails with `ConnectionAborted` if this connection was evicted. Otherwise registers the task
-    /// to be woken on eviction.
-    fn check_evicted(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        match self
-            .evicted
-            .as_mut()
-            .map(|evicted| evicted.as_mut().poll(cx))
-        {
-            Some(Poll::Ready(())) => Err(io::ErrorKind::ConnectionAborted.into()),
-            Some(Poll::Pending) | None => Ok(()),
+    /// Waits until the peer has been authenticated. Only one task may wait.
+    pub(crate) fn poll_complete(&self, cx: &Context<'_>) -> Poll<()> {
+        self.waiter.register(cx.waker());
+        if self.is_complete() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     }
-}
 
-/// A shared counter of the bytes that are buffered for partially received messages.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct BufferedBytes(pub(crate) Arc<AtomicU64>);
-
-impl BufferedBytes {
-    /// Changes one request's share of the counter from `before` to `after` bytes. Returns `true` if
-    /// the total now exceeds `limit`.
-    pub(crate) fn update(&self, before: u64, after: u64, limit: u64) -> bool {
-        let delta = after.wrapping_sub(before);
-        self.0
-            .fetch_add(delta, Ordering::Relaxed)
-            .wrapping_add(delta)
-            > limit
-    }
-}
-
-impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for LimitedStream<S, P> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.slot.check_evicted(cx)?;
-        let before = buf.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        let Some((remaining, deadline)) = &mut self.slot.handshake else {
-            return read;
-        };
-        *remaining = remaining.saturating_sub(buf.filled().len() - before);
-        if *remaining == 0 {
-            self.slot.handshake = None;
-            return read;
-        }
-        // Check the deadline even after a successful read, in case the peer trickles bytes.
-        match deadline.as_mut().poll(cx) {
-            Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
-            Poll::Pending => read,
-        }
-    }
-}
-
-impl<S: AsyncWrite + Unpin, P: Unpin> AsyncWrite for LimitedStream<S, P> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.slot.check_evicted(cx)?;
-        Pin::new(&mut self.stream).poll_write(cx, buf)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.slot.check_evicted(cx)?;
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    fn unregister(&self) {
+        self.anonymous.lock().remove(&self.id);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt as _;
-
     use super::*;
 
     #[test]
@@ -418,41 +251,41 @@ mod tests {
 
     #[tokio::test]
     async fn no_connection_is_evicted_for_a_host_at_its_limit() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let peer = TcpStream::connect(listener.local_addr().unwrap()).await;
-        let _peer = peer.unwrap();
-        let mut limiter = ConnectionLimiter::with_eviction("http", 2);
-        let admitted = limiter.admit(listener.accept().await.unwrap().0).await;
+        let mut limiter = ConnectionLimiter::new("test", 2);
+        let other = limiter.admit(None).await.unwrap();
         let greedy = Some(IpAddr::from([10, 0, 0, 1]));
-        let first = limiter.acquire_slot(greedy).await;
-        assert!(first.is_some());
-        assert!(limiter.acquire_slot(greedy).await.is_none());
-        let eviction_queue = limiter.eviction_queue.unwrap();
-        assert!(eviction_queue.len() == 1 && !eviction_queue[0].is_cancelled());
-        drop(admitted);
+        let first = limiter.admit(greedy).await.unwrap();
+        assert!(limiter.admit(greedy).await.is_none());
+        assert!(!other.close.is_cancelled() && !first.close.is_cancelled());
     }
 
     #[tokio::test]
-    async fn oldest_connection_is_evicted_when_all_slots_are_taken() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let mut limiter = ConnectionLimiter::with_eviction("http", 2);
-        let mut peers = Vec::new();
-        let mut waiting = tokio::task::JoinSet::new();
-        for number in 0..5 {
-            peers.push(TcpStream::connect(address).await.unwrap());
-            let (stream, _) = listener.accept().await.unwrap();
-            let mut admitted = limiter.admit(stream).await.unwrap();
-            waiting.spawn(async move { (number, admitted.read_u8().await) });
+    async fn a_full_port_evicts_its_oldest_anonymous_connection_and_no_authenticated_one() {
+        let mut limiter = ConnectionLimiter::new("test", 3);
+        drop(limiter.admit(None).await);
+        let user = limiter.admit(None).await.unwrap();
+        user.authentication.complete();
+        let older = limiter.admit(None).await.unwrap();
+        let newer = limiter.admit(None).await.unwrap();
+        let (newest, ()) = tokio::join!(limiter.admit(None), async move {
+            older.close.cancelled().await;
+            drop(older);
+        });
+        let slots = [user, newer, newest.unwrap()];
+        slots.iter().for_each(|slot| slot.authentication.complete());
+        assert!(limiter.admit(None).await.is_none());
+        assert!(slots.iter().all(|slot| !slot.close.is_cancelled()));
+    }
+
+    #[tokio::test]
+    async fn anonymous_connections_are_limited_on_a_port_that_is_not_full() {
+        let mut limiter = ConnectionLimiter::new("test", usize::MAX);
+        let mut slots = Vec::new();
+        for _ in 0..MAX_ANONYMOUS_CONNECTIONS + 5 {
+            slots.push(limiter.admit(None).await.unwrap());
         }
-        for _ in 0..3 {
-            let (number, evicted) = waiting.join_next().await.unwrap().unwrap();
-            assert!(number < 3);
-            assert_eq!(
-                evicted.unwrap_err().kind(),
-                io::ErrorKind::ConnectionAborted
-            );
-        }
-        assert_eq!(waiting.len(), 2);
+        let (evicted, open) = slots.split_at(5);
+        assert!(evicted.iter().all(|slot| slot.close.is_cancelled()));
+        assert!(open.iter().all(|slot| !slot.close.is_cancelled()));
     }
 }

@@ -3,8 +3,9 @@
 //! `/healthz` succeeds while the process is running, and `/readyz` while it accepts requests.
 //! `/metrics` uses the OpenMetrics text format, and `/version` returns one JSON object.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use arustio_meta::store::MetadataStore as _;
 use axum::Router;
@@ -13,18 +14,26 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use tokio::net::TcpListener;
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::node::{MetadataNode, describe_missing_leader};
 use crate::metrics::Metrics;
-use crate::net::connection_limit::{ConnectionLimiter, LimitedListener};
+use crate::net::connection_limit::{ConnectionLimiter, Slot};
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Maximum number of open HTTP connections. This is more than monitoring systems need.
 const MAX_CONNECTIONS: usize = 256;
+/// Time that a new or idle connection has to send the headers of a request.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a connection's read buffer, and so of a request's headers.
+const MAX_BUFFER_BYTES: usize = 16 << 10;
 
 /// The state that the HTTP handlers report on.
 #[derive(Debug, Clone)]
@@ -38,13 +47,13 @@ pub(crate) struct HttpState {
 pub(crate) struct Readiness {
     /// Set when startup has completed, and cleared when shutdown begins.
     pub(crate) serving: AtomicBool,
-    /// The metadata node, or `None` on a block-only server.
-    pub(crate) metadata: Option<Arc<Deferred<MetadataNode>>>,
+    /// The metadata node, which is unset on a block-only server and until the server has joined.
+    pub(crate) metadata: OnceLock<Arc<Deferred<MetadataNode>>>,
 }
 
 impl Readiness {
     fn not_ready_reason(&self) -> Option<String> {
-        if let Some(deferred) = &self.metadata {
+        if let Some(deferred) = self.metadata.get() {
             let Some(node) = deferred.get() else {
                 return Some(deferred.waiting_for());
             };
@@ -65,14 +74,32 @@ pub(crate) async fn serve(listener: TcpListener, state: HttpState, stop: Cancell
         .route("/metrics", get(metrics))
         .route("/version", get(version))
         .with_state(state);
-    let limited_listener = LimitedListener {
-        listener,
-        limiter: ConnectionLimiter::with_eviction("http", MAX_CONNECTIONS),
-    };
-    let served =
-        axum::serve(limited_listener, routes).with_graceful_shutdown(stop.cancelled_owned());
-    if let Err(error) = served.await {
-        tracing::warn!("the HTTP server for health and metrics failed: {error}");
+    let mut limiter = ConnectionLimiter::new("http", MAX_CONNECTIONS);
+    let mut connections = JoinSet::new();
+    while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
+        while connections.try_join_next().is_some() {}
+        match accepted {
+            Ok((stream, peer)) => {
+                if let Some(slot) = limiter.admit(Some(peer.ip())).await {
+                    connections.spawn(serve_connection(stream, slot, routes.clone()));
+                }
+            }
+            Err(error) => limiter.back_off(&error).await,
+        }
+    }
+    connections.shutdown().await;
+}
+
+/// Serves HTTP/1 only. With HTTP/2, a peer could make the server buffer hundreds of responses on
+/// each connection.
+async fn serve_connection(stream: TcpStream, slot: Slot, routes: Router) {
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(MAX_BUFFER_BYTES)
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes));
+    if let Some(Err(error)) = slot.close.run_until_cancelled(connection).await {
+        tracing::debug!("an HTTP connection failed: {error}");
     }
 }
 

@@ -6,19 +6,20 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_auth::ca::block_instance;
 use futures::{Stream, StreamExt as _, stream};
+use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
 use crate::auth::peer::{Peer, PeerRole};
 use crate::auth::tls::ServerTls;
 use crate::net::accept::{Accepted, accept};
-use crate::net::anonymous_limit::AnonymousLimit;
-use crate::net::connection_limit::{BufferedBytes, LimitedStream};
+use crate::net::connection_limit::{Authentication, ConnectionLimiter, Slot};
+use crate::net::limited_stream::LimitedStream;
 
 /// Maximum number of partially received requests from anonymous callers on one connection. A joining
 /// server sends one.
@@ -32,33 +33,49 @@ pub(crate) struct ConnectionInfo {
     pub(crate) buffered: BufferedBytes,
     /// One permit for each partially received request from an anonymous caller.
     pub(crate) anonymous_requests: Arc<Semaphore>,
-    /// Cancelled when a request is authenticated, which lifts the connection's [`AnonymousLimit`].
-    pub(crate) authenticated: CancellationToken,
+    pub(crate) authentication: Arc<Authentication>,
+}
+
+/// A shared counter of the bytes that are buffered for partially received messages.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct BufferedBytes(pub(crate) Arc<AtomicU64>);
+
+impl BufferedBytes {
+    /// Changes one request's share of the counter from `before` to `after` bytes. Returns `true` if
+    /// the total now exceeds `limit`.
+    pub(crate) fn update(&self, before: u64, after: u64, limit: u64) -> bool {
+        let delta = after.wrapping_sub(before);
+        self.0
+            .fetch_add(delta, Ordering::Relaxed)
+            .wrapping_add(delta)
+            > limit
+    }
 }
 
 /// A gRPC connection after its handshake.
-pub(crate) type GrpcConnection = AnonymousLimit<LimitedStream<Accepted, Peer>>;
+pub(crate) type GrpcConnection = LimitedStream<Accepted>;
 
 impl Connected for GrpcConnection {
     type ConnectInfo = ConnectionInfo;
 
     fn connect_info(&self) -> ConnectionInfo {
         ConnectionInfo {
-            peer: self.stream.peer,
-            authenticated: self.authenticated.clone(),
+            peer: self.peer,
+            authentication: Arc::clone(&self.slot.authentication),
             buffered: BufferedBytes::default(),
             anonymous_requests: Arc::new(Semaphore::new(MAX_ANONYMOUS_REQUESTS)),
         }
     }
 }
 
-/// Returns the connections of `admitted` whose handshake succeeds. Dropping the stream aborts the
-/// handshakes that are in progress.
+/// Returns the connections of `incoming` that `limiter` admits and whose handshake succeeds. Accept
+/// errors are logged and retried. Dropping the stream aborts the handshakes that are in progress.
 pub(crate) fn complete_handshakes(
-    admitted: impl Stream<Item = LimitedStream> + Send,
+    incoming: impl Stream<Item = io::Result<TcpStream>> + Send,
+    limiter: ConnectionLimiter,
     tls: Option<Arc<ServerTls>>,
 ) -> impl Stream<Item = io::Result<GrpcConnection>> {
-    let state = (Box::pin(admitted), JoinSet::new(), tls);
+    let state = (Box::pin(admit(incoming, limiter)), JoinSet::new(), tls);
     stream::unfold(state, |(mut admitted, mut handshakes, tls)| async {
         loop {
             tokio::select! {
@@ -68,18 +85,44 @@ pub(crate) fn complete_handshakes(
                         return Some((Ok(connection), (admitted, handshakes, tls)));
                     }
                 }
-                stream = admitted.next() => {
-                    handshakes.spawn(handshake(stream?, tls.clone()));
+                next = admitted.next() => {
+                    let (stream, slot) = next?;
+                    handshakes.spawn(handshake(stream, slot, tls.clone()));
                 }
             }
         }
     })
 }
 
-async fn handshake(stream: LimitedStream, tls: Option<Arc<ServerTls>>) -> Option<GrpcConnection> {
-    let (stream, mut slot) = stream.into_parts();
+fn admit(
+    incoming: impl Stream<Item = io::Result<TcpStream>> + Send,
+    limiter: ConnectionLimiter,
+) -> impl Stream<Item = (TcpStream, Slot)> {
+    let incoming = Box::pin(incoming);
+    stream::unfold((incoming, limiter), |(mut incoming, mut limiter)| async {
+        loop {
+            match incoming.next().await? {
+                Ok(stream) => {
+                    if let Ok(peer) = stream.peer_addr()
+                        && let Some(slot) = limiter.admit(Some(peer.ip())).await
+                    {
+                        return Some(((stream, slot), (incoming, limiter)));
+                    }
+                }
+                Err(error) => limiter.back_off(&error).await,
+            }
+        }
+    })
+}
+
+async fn handshake(
+    stream: TcpStream,
+    slot: Slot,
+    tls: Option<Arc<ServerTls>>,
+) -> Option<GrpcConnection> {
     let address = stream.peer_addr().ok()?;
-    let accepted = accept(stream, tls.as_ref().map(|tls| tls.grpc_config())).await;
+    let accepted = accept(stream, tls.as_ref().map(|tls| tls.grpc_config()));
+    let accepted = slot.close.run_until_cancelled(accepted).await?;
     // Any host can cause this error, so a higher level would let it flood the log.
     let log = |error: &io::Error| tracing::debug!(%address, "a gRPC handshake failed: {error}");
     let accepted = accepted.inspect_err(log).ok()?;
@@ -99,13 +142,14 @@ async fn handshake(stream: LimitedStream, tls: Option<Arc<ServerTls>>) -> Option
         member_ca: in_role(PeerRole::Member).and_then(|(chain, tls)| tls.member_ca(chain)),
     };
     if peer.role == Some(PeerRole::Member) {
+        slot.authentication.complete();
         let retired = tls?.wait_until_retired(chain?.to_vec());
-        let close = slot.close_token();
+        let close = slot.close.clone();
         // The connection owns this task, because closing it cancels the token.
         tokio::spawn(async move {
             close.run_until_cancelled(retired).await;
             close.cancel();
         });
     }
-    Some(AnonymousLimit::new(slot.with_stream(accepted, peer)))
+    Some(LimitedStream::new(accepted, peer, slot))
 }

@@ -57,7 +57,7 @@ use crate::auth::tls::ServerTls;
 use crate::config::GrpcConfig;
 use crate::error::failure;
 use crate::metrics::Metrics;
-use crate::net::connection_limit::{self, ConnectionLimiter};
+use crate::net::connection_limit::ConnectionLimiter;
 use crate::net::incoming::{ConnectionInfo, complete_handshakes};
 
 /// Largest HTTP/2 frame that a peer may send, in bytes. Large frames make snapshot transfers
@@ -121,9 +121,8 @@ pub(crate) async fn serve(
     let routes = services.map(Services::routes);
     let window = u32::try_from(config.window.get()).unwrap_or(u32::MAX);
     let limiter = ConnectionLimiter::new("grpc", config.connections);
-    let incoming =
-        connection_limit::limit_incoming(incoming(listener, config.keepalive_interval), limiter);
-    let incoming = complete_handshakes(incoming, tls.clone());
+    let incoming = incoming(listener, config.keepalive_interval);
+    let incoming = complete_handshakes(incoming, limiter, tls.clone());
     let served = Server::builder()
         // HTTP/2 enforces this limit, so waiting requests stay with the client. In a queue on the
         // server, they would escape the receive limits.

@@ -38,6 +38,7 @@ use super::running::{ReadGuard, RunningReads};
 use super::{Endpoint, Peer};
 use crate::block::resources::ByteBudget;
 use crate::metrics::{OpenConnection, TrafficMetrics};
+use crate::net::connection_limit::Authentication;
 
 /// Time that a new connection has to complete the `Hello` handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,6 +98,7 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
         descriptors: peer.descriptors,
         shared_blocks: peer.shared_blocks,
         link: peer.link,
+        authentication: peer.authentication,
         authorization: Arc::new(Authorization::anonymous(peer.link)),
         fill_waiter_permits: Arc::new(Semaphore::new(MAX_FILL_WAITERS)),
         closed: CancellationToken::new(),
@@ -110,6 +112,10 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
         Ok(()) => tracing::debug!(peer, "frame connection closed"),
         Err(ProtocolError::Disconnected(error)) => {
             tracing::debug!(peer, "frame peer disconnected: {error}")
+        }
+        // Any host can cause this error, so a higher level would let it flood the log.
+        Err(error) if !connection.authentication.is_complete() => {
+            tracing::debug!(peer, "a frame handshake failed: {error}")
         }
         Err(error) => tracing::warn!(
             peer,
@@ -138,6 +144,7 @@ struct Connection<R> {
     /// descriptors. `None` if the peer may not receive descriptors.
     shared_blocks: Option<Arc<SharedBlocks>>,
     link: Link,
+    authentication: Arc<Authentication>,
     /// What the peer may do. Each `Hello` with a valid token replaces it.
     authorization: Arc<Authorization>,
     /// Limits the number of reads that wait for another client to fetch their data from the store
@@ -303,6 +310,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             return Ok(false);
         }
         self.authorization = Arc::new(authorization);
+        self.authentication.complete();
         // A peer with no protocol version in common detects that from this response and
         // disconnects.
         let server_hello = Hello {

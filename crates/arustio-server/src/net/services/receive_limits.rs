@@ -28,8 +28,7 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use crate::auth::caller::Caller;
-use crate::net::connection_limit::BufferedBytes;
-use crate::net::incoming::ConnectionInfo;
+use crate::net::incoming::{BufferedBytes, ConnectionInfo};
 
 /// Maximum total size of partially received messages from users, and from servers, in bytes.
 const MAX_BUFFERED_BYTES: u64 = 256 << 20;
@@ -118,7 +117,7 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for ReceiveLimitService<S
         let total = self.limits.budget(caller);
         let is_anonymous = caller.is_none_or(Caller::is_anonymous);
         if let Some(info) = info.filter(|_| !is_anonymous) {
-            info.authenticated.cancel();
+            info.authentication.complete();
         }
         let anonymous_permit = info
             .filter(|_| is_anonymous)
