@@ -134,11 +134,15 @@ async fn a8_failed_requests_of_an_anonymous_peer_do_not_displace_other_records()
     };
     let mut cluster = TestCluster::start_with(Profile::Aws, configure).await;
     cluster.add_user("ann", false, &[]).await;
-    let peer = RawClient::new(&cluster.servers[0].address(), &anonymous(&cluster));
     // A request without a role fails before its token is checked. These records would fill the file.
-    for _ in 0..2_000 {
-        let response = peer.send::<JoinResponse>("cluster.v1.Cluster/Join", JoinRequest::default());
-        assert_eq!(response.await.unwrap_err().kind, ErrorKind::InvalidArgument);
+    for _ in 0..20 {
+        // One anonymous connection cannot send that many requests.
+        let peer = RawClient::new(&cluster.servers[0].address(), &anonymous(&cluster));
+        for _ in 0..100 {
+            let response =
+                peer.send::<JoinResponse>("cluster.v1.Cluster/Join", JoinRequest::default());
+            assert_eq!(response.await.unwrap_err().kind, ErrorKind::InvalidArgument);
+        }
     }
     cluster.stop_all().await;
     let summaries: Vec<_> = (read_log(&cluster.servers[0]).1.iter())
