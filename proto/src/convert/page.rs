@@ -1,7 +1,8 @@
 //! Protobuf conversions for the pages of a directory listing.
 //!
-//! Each side converts all entries of a page through one `PageEntry` message, so that its strings
-//! are allocated once per page instead of once per entry (ADR 0046).
+//! The server writes each `PageEntry` field by field, because a listing is limited by the server's
+//! CPU. The client decodes all entries through one message, so that its strings are allocated once
+//! per page instead of once per entry (ADR 0046).
 
 use arustio_types::content::{MAX_IDENTITY, MAX_KEY};
 use arustio_types::meta::entries::{Entries, Entry, EntrySource, SharedEntryFields};
@@ -28,11 +29,12 @@ impl From<&Page> for wire::Page {
     fn from(page: &Page) -> Self {
         let shared = page.entries.shared();
         let mut bytes = Vec::with_capacity(page.entries.len() * TYPICAL_ENTRY_BYTES);
-        let (mut encoded, mut previous) = (wire::PageEntry::default(), Previous::default());
+        let (mut fields, mut previous) = (Fields::default(), Previous::default());
         for entry in page.entries.iter() {
-            encode_entry(&mut encoded, &entry, &page.entries, &mut previous);
-            let written = encoded.encode_length_delimited(&mut bytes);
-            written.expect("encoding into a Vec cannot fail");
+            fields.0.clear();
+            encode_entry(&mut fields, &entry, &page.entries, &mut previous);
+            put_varint(&mut bytes, fields.0.len() as u64);
+            bytes.extend_from_slice(&fields.0);
         }
         Self {
             dir: Some((&page.dir).into()),
@@ -106,57 +108,113 @@ fn from_delta(previous: &mut i64, delta: i64) -> i64 {
     *previous
 }
 
-/// Overwrites `to` with `entry`, which is one of `entries`.
-fn encode_entry(
-    to: &mut wire::PageEntry,
-    entry: &Entry<'_>,
-    entries: &Entries,
-    previous: &mut Previous,
-) {
-    let shared = entries.shared();
-    to.clear();
-    to.name.push_str(entry.name);
-    to.inode_delta = to_delta(&mut previous.inode, entry.inode.get() as i64);
-    to.changed_at_delta = to_delta(&mut previous.changed_at, entry.changed_at.get() as i64);
-    to.modified_delta = to_delta(&mut previous.modified, entry.modified.millis());
-    to.checked_at_delta = entry
-        .checked_at
-        .map(|at| to_delta(&mut previous.checked_at, at.millis()));
-    to.changed_offset = entry.changed.millis().wrapping_sub(entry.modified.millis());
-    to.size = entry.size;
-    to.no_source = entry.source.is_none();
-    if let Some(source) = entry.source {
-        to.identity.push_str(source.identity);
-        to.key = source.key.map(str::to_owned);
-        to.version_id = source.version_id.map(str::to_owned);
-    }
-    match entry.content {
-        Content::None => {}
-        Content::Explicit(content) => to.content = bits(content.get()),
-        Content::Derived(from) if Some(from) == shared.derivation() => to.derived = true,
-        Content::Derived(_) => {
-            let content = entries.status(entry).content_id();
-            to.content = content.and_then(|content| bits(content.get()));
+/// Encoded protobuf fields (<https://protobuf.dev/programming-guides/encoding/>). A value of `None`
+/// writes nothing.
+#[derive(Debug, Default)]
+struct Fields(Vec<u8>);
+
+impl Fields {
+    #[inline]
+    fn unsigned(&mut self, tag: u64, value: Option<u64>) {
+        if let Some(value) = value {
+            put_varint(&mut self.0, tag << 3);
+            put_varint(&mut self.0, value);
         }
     }
-    to.mode = (entry.mode != DEFAULT_MODE).then_some(entry.mode);
-    to.owner.push_str(entry.owner);
-    to.group.push_str(entry.group);
-    to.is_dir = entry.kind == FileKind::Directory;
-    to.maybe_link = entry.maybe_link;
-    to.loaded = entry.loaded;
+
+    #[inline]
+    fn signed(&mut self, tag: u64, value: Option<i64>) {
+        self.unsigned(tag, value.map(|value| (value << 1 ^ value >> 63) as u64));
+    }
+
+    #[inline]
+    fn flag(&mut self, tag: u64, is_set: bool) {
+        self.unsigned(tag, is_set.then_some(1));
+    }
+
+    #[inline]
+    fn bytes(&mut self, tag: u64, value: Option<impl AsRef<[u8]>>) {
+        if let Some(value) = value.as_ref().map(AsRef::as_ref) {
+            put_varint(&mut self.0, tag << 3 | 2);
+            put_varint(&mut self.0, value.len() as u64);
+            self.0.extend_from_slice(value);
+        }
+    }
+}
+
+#[inline]
+fn put_varint(to: &mut Vec<u8>, mut value: u64) {
+    while value >= 0x80 {
+        to.push(value.to_le_bytes()[0] | 0x80);
+        value >>= 7;
+    }
+    to.push(value.to_le_bytes()[0]);
+}
+
+/// Returns `value`, or `None` if it is the default, which protobuf omits.
+fn non_default<T: Default + PartialEq>(value: T) -> Option<T> {
+    (value != T::default()).then_some(value)
+}
+
+/// Writes `entry`, which is one of `entries`, with the tags of `PageEntry` in `query.proto`.
+fn encode_entry(to: &mut Fields, entry: &Entry<'_>, entries: &Entries, previous: &mut Previous) {
+    let (shared, source) = (entries.shared(), entry.source);
+    let (inode, changed_at) = (entry.inode.get() as i64, entry.changed_at.get() as i64);
+    let modified = entry.modified.millis();
+    to.bytes(1, Some(entry.name));
+    to.signed(2, non_default(to_delta(&mut previous.inode, inode)));
+    to.signed(
+        3,
+        non_default(to_delta(&mut previous.changed_at, changed_at)),
+    );
+    to.signed(4, non_default(to_delta(&mut previous.modified, modified)));
+    to.unsigned(5, non_default(entry.size));
+    to.bytes(6, source.map(|source| source.identity));
+    let content = match entry.content {
+        Content::None => None,
+        Content::Explicit(content) => Some(content),
+        Content::Derived(from) if Some(from) == shared.derivation() => {
+            to.flag(7, true);
+            None
+        }
+        Content::Derived(_) => entries.status(entry).content_id(),
+    };
+    let content = content.and_then(|content| bits(content.get()));
+    to.bytes(8, content.map(|content| content.encode_to_vec()));
+    to.unsigned(9, (entry.mode != DEFAULT_MODE).then_some(entry.mode.into()));
+    to.bytes(10, non_default(entry.owner));
+    to.bytes(11, non_default(entry.group));
+    let checked_at = entry.checked_at.map(Timestamp::millis);
+    to.signed(
+        12,
+        checked_at.map(|at| to_delta(&mut previous.checked_at, at)),
+    );
+    to.flag(13, entry.kind == FileKind::Directory);
+    to.flag(14, source.is_none());
+    to.flag(15, entry.maybe_link);
+    to.flag(16, entry.loaded);
+    to.bytes(17, source.and_then(|source| source.key));
+    to.bytes(18, source.and_then(|source| source.version_id));
     if entry.block_size != shared.block_size() {
-        to.block_size_log2 = Some(entry.block_size.log2().into());
+        to.unsigned(19, Some(entry.block_size.log2().into()));
     }
     if entry.persistence != Persistence::Persisted {
-        to.persistence = persistence_code(entry.persistence);
+        to.unsigned(20, persistence_code(entry.persistence).try_into().ok());
     }
     if entry.mount != shared.mount() {
-        (to.other_mount, to.mount) = (true, entry.mount.map(MountId::get));
+        to.flag(21, true);
+        to.unsigned(22, entry.mount.map(MountId::get));
     }
-    to.mount_point = entry.mount_point;
-    to.target = entry.target.map(str::to_owned);
-    to.id = (entry.id != entry.inode.into()).then_some(entry.id.get());
+    to.flag(23, entry.mount_point);
+    to.bytes(24, entry.target);
+    to.unsigned(
+        25,
+        (entry.id != entry.inode.into()).then_some(entry.id.get()),
+    );
+    to.signed(
+        26,
+        non_default(entry.changed.millis().wrapping_sub(modified)),
+    );
 }
 
 fn decode_entry<'a>(

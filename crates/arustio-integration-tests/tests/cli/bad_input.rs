@@ -308,7 +308,11 @@ async fn connecting_to_the_http_port_reports_that_it_is_not_grpc() {
     let config = env.file("timeout.toml", b"request_timeout = \"10s\"\n");
     env.run(&["--config", &config, "--server", &env.http, "fs", "ls", "/"])
         .await
-        .fails("Unavailable", 7, &[&env.http, "check that this is the gRPC port"]);
+        .fails(
+            "Unavailable",
+            7,
+            &[&env.http, "check that this is the gRPC port"],
+        );
 }
 
 #[tokio::test]

@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arustio_types::ByteSize;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
+use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
 use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor,
@@ -273,6 +274,8 @@ impl KvEngine for RocksEngine {
         if scan.is_empty() {
             return Ok(());
         }
+        // RocksDB updates per-thread counters for every key by default, and nothing reads them.
+        set_perf_stats(PerfStatsLevel::Disable);
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(scan.start);
         if let Some(end) = scan.end {

@@ -23,6 +23,9 @@ use crate::engine::record::inode::StoredInode;
 use crate::engine::record::{self, DentryRecord, InodeRecord, Record as _};
 use crate::error::StateMachineError;
 
+/// Estimated size of an inode record in bytes, used to preallocate the buffer of a page.
+const TYPICAL_RECORD_BYTES: usize = 96;
+
 /// Returns one page of the listing of `resolved`: up to `limit` entries that the caller sees and
 /// whose names sort after `after`.
 pub(super) fn page(
@@ -126,7 +129,7 @@ impl PageRecords {
     fn read(view: &QueryView<'_>, names: &PageNames) -> Read<Self> {
         let ids: Vec<InodeId> = names.rows.iter().map(|row| row.entry.child).collect();
         let mut records = Self {
-            bytes: Vec::new(),
+            bytes: Vec::with_capacity(ids.len() * TYPICAL_RECORD_BYTES),
             ranges: vec![0..0; ids.len()],
         };
         view.txn.each_inode(&ids, &mut |index, value| {
