@@ -2,14 +2,15 @@
 //! descriptors or lock out other peers.
 //!
 //! A connection is *anonymous* until its peer has been authenticated. When a port is full, or has
-//! [`MAX_ANONYMOUS_CONNECTIONS`] of those, a new connection evicts the oldest anonymous one. A
-//! legitimate peer authenticates within a few round trips, so holding connections open does not keep
-//! it out. Connections to the HTTP port are always anonymous.
+//! [`MAX_ANONYMOUS_CONNECTIONS`] of those, a new connection evicts the oldest anonymous one of the
+//! host that has the most. A host that holds connections open, or opens them quickly, therefore
+//! displaces only its own. Connections to the HTTP port are always anonymous.
 //!
 //! If there is nothing to evict, the new connection is closed immediately. Leaving it in the kernel's
 //! accept queue would make the peer hang without an error. A remote host may use at most half of the
 //! slots.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -87,8 +88,52 @@ impl Drop for HostPermit {
     }
 }
 
-/// The tokens that close a port's anonymous connections, by connection ID and so oldest first.
-type AnonymousConnections = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
+/// A connection's host, which is `None` for a UNIX socket, and its ID. IDs increase over time.
+type ConnectionKey = (Option<IpAddr>, u64);
+/// The tokens that close the connections of one host, by ID.
+type HostConnections = BTreeMap<u64, CancellationToken>;
+
+/// The anonymous connections of one port.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AnonymousConnections(Arc<Mutex<HashMap<Option<IpAddr>, HostConnections>>>);
+
+impl AnonymousConnections {
+    /// Closes all of them, so that they do not delay a shutdown.
+    pub(crate) fn close_all(&self) {
+        while self.evict() {}
+    }
+
+    fn len(&self) -> usize {
+        self.0.lock().values().map(BTreeMap::len).sum()
+    }
+
+    fn insert(&self, (host, id): ConnectionKey, close: CancellationToken) {
+        self.0.lock().entry(host).or_default().insert(id, close);
+    }
+
+    fn remove(&self, (host, id): ConnectionKey) {
+        let mut by_host = self.0.lock();
+        if let Some(connections) = by_host.get_mut(&host) {
+            connections.remove(&id);
+            if connections.is_empty() {
+                by_host.remove(&host);
+            }
+        }
+    }
+
+    /// Closes the oldest connection of the host that has the most. Returns `false` if there is none.
+    fn evict(&self) -> bool {
+        let mut by_host = self.0.lock();
+        let priority = |connections: &&mut HostConnections| {
+            let oldest = connections.keys().next().copied();
+            (connections.len(), Reverse(oldest))
+        };
+        let connections = by_host.values_mut().max_by_key(priority);
+        // If this leaves the host's map empty, `remove` deletes it when the slot is dropped.
+        let evicted = connections.and_then(BTreeMap::pop_first);
+        evicted.map(|(_, close)| close.cancel()).is_some()
+    }
+}
 
 /// Limits the number of open connections on one port.
 #[derive(Debug)]
@@ -96,7 +141,7 @@ pub(crate) struct ConnectionLimiter {
     port: &'static str,
     slots: Arc<Semaphore>,
     hosts: HostLimiter,
-    anonymous: AnonymousConnections,
+    pub(crate) anonymous: AnonymousConnections,
     last_id: u64,
     last_warning: Option<Instant>,
 }
@@ -114,7 +159,7 @@ pub(crate) struct Slot {
 /// Records whether the peer of one connection has been authenticated.
 #[derive(Debug)]
 pub(crate) struct Authentication {
-    id: u64,
+    key: ConnectionKey,
     anonymous: AnonymousConnections,
     is_complete: AtomicBool,
     waiter: AtomicWaker,
@@ -127,7 +172,7 @@ impl ConnectionLimiter {
             port,
             slots: Arc::new(Semaphore::new(capacity.min(Semaphore::MAX_PERMITS))),
             hosts: HostLimiter::new(capacity),
-            anonymous: Arc::default(),
+            anonymous: AnonymousConnections::default(),
             last_id: 0,
             last_warning: None,
         }
@@ -143,23 +188,20 @@ impl ConnectionLimiter {
             return None;
         }
         let mut permit = Arc::clone(&self.slots).try_acquire_owned().ok();
-        if permit.is_none() || self.anonymous.lock().len() >= MAX_ANONYMOUS_CONNECTIONS {
+        if permit.is_none() || self.anonymous.len() >= MAX_ANONYMOUS_CONNECTIONS {
             self.warn();
-            let oldest = self.anonymous.lock().pop_first();
-            if let Some((_, close)) = oldest {
-                close.cancel();
-                if permit.is_none() {
-                    permit = Arc::clone(&self.slots).acquire_owned().await.ok();
-                }
+            if self.anonymous.evict() && permit.is_none() {
+                permit = Arc::clone(&self.slots).acquire_owned().await.ok();
             }
         }
         let permits = (permit?, host.flatten());
         let close = CancellationToken::new();
         self.last_id += 1;
-        self.anonymous.lock().insert(self.last_id, close.clone());
+        let key = (permits.1.as_ref().map(|permit| permit.host), self.last_id);
+        self.anonymous.insert(key, close.clone());
         let authentication = Arc::new(Authentication {
-            id: self.last_id,
-            anonymous: Arc::clone(&self.anonymous),
+            key,
+            anonymous: self.anonymous.clone(),
             is_complete: AtomicBool::new(false),
             waiter: AtomicWaker::new(),
         });
@@ -220,7 +262,7 @@ impl Authentication {
     }
 
     fn unregister(&self) {
-        self.anonymous.lock().remove(&self.id);
+        self.anonymous.remove(self.key);
     }
 }
 
@@ -275,6 +317,23 @@ mod tests {
         slots.iter().for_each(|slot| slot.authentication.complete());
         assert!(limiter.admit(None).await.is_none());
         assert!(slots.iter().all(|slot| !slot.close.is_cancelled()));
+    }
+
+    #[tokio::test]
+    async fn a_host_that_opens_connections_quickly_evicts_only_its_own() {
+        let mut limiter = ConnectionLimiter::new("test", usize::MAX);
+        let user = limiter.admit(Some([10, 0, 0, 1].into())).await.unwrap();
+        let mut flood = Vec::new();
+        for _ in 0..2 * MAX_ANONYMOUS_CONNECTIONS {
+            flood.push(limiter.admit(Some([10, 0, 0, 2].into())).await.unwrap());
+        }
+        assert!(flood[0].close.is_cancelled() && !user.close.is_cancelled());
+        user.authentication.complete();
+        limiter.anonymous.close_all();
+        assert!(flood.iter().all(|slot| slot.close.is_cancelled()));
+        assert!(!user.close.is_cancelled());
+        drop(flood);
+        assert!(limiter.anonymous.0.lock().is_empty());
     }
 
     #[tokio::test]

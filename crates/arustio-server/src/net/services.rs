@@ -121,6 +121,11 @@ pub(crate) async fn serve(
     let routes = services.map(Services::routes);
     let window = u32::try_from(config.window.get()).unwrap_or(u32::MAX);
     let limiter = ConnectionLimiter::new("grpc", config.connections);
+    let anonymous = limiter.anonymous.clone();
+    let shutdown = async move {
+        stop.cancelled().await;
+        anonymous.close_all();
+    };
     let incoming = incoming(listener, config.keepalive_interval);
     let incoming = complete_handshakes(incoming, limiter, tls.clone());
     let served = Server::builder()
@@ -138,7 +143,7 @@ pub(crate) async fn serve(
         .layer(AdmissionLayer(admission))
         .layer(ReceiveLimitLayer::default())
         .add_routes(routes.unwrap_or_default())
-        .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
+        .serve_with_incoming_shutdown(incoming, shutdown);
     if let Err(error) = served.await {
         tracing::error!("the gRPC server failed: {error}");
     }
