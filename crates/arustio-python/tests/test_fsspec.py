@@ -361,6 +361,7 @@ def test_compressed_files_are_published_on_close(fs, root, compression):
     assert fs.read_text(f"{root}/file", compression=compression) == "hello"
 
 
+@pytest.mark.filterwarnings("ignore:.*was discarded, because")
 @pytest.mark.parametrize("compression", [None, "gzip"])
 @pytest.mark.parametrize(("mode", "data"), [("wb", b"partial"), ("w", "partial"), ("a", "partial")])
 @pytest.mark.parametrize("through_open_file", [False, True])

@@ -70,7 +70,7 @@ def test_a_failed_pandas_write_publishes_nothing(url, stored):
             raise ZeroDivisionError
 
     frame = pd.DataFrame({"value": ["a", "b", Unprintable()]})
-    with pytest.raises(ZeroDivisionError):
+    with pytest.warns(RuntimeWarning, match="was discarded"), pytest.raises(ZeroDivisionError):
         frame.to_csv(f"{url}/a.csv", chunksize=1)
     assert os.listdir(stored) == []
 
@@ -102,6 +102,7 @@ def test_a_failed_pyarrow_write_publishes_nothing(url, stored):
     fs, path = fsspec.url_to_fs(f"{url}/a.parquet")
     table = pa.table(ROWS)
     with (
+        pytest.warns(RuntimeWarning, match="was discarded"),
         pytest.raises(ValueError, match="schema"),
         pq.ParquetWriter(path, table.schema, filesystem=fs) as writer,
     ):

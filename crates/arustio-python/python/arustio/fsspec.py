@@ -21,9 +21,10 @@ import shutil
 import sys
 import threading
 import traceback
+import warnings
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from glob import has_magic
 from typing import Any
@@ -31,9 +32,11 @@ from typing import Any
 from fsspec.caching import BaseCache
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.compression import compr
-from fsspec.core import get_compression
+from fsspec.core import OpenFile, get_compression
+from fsspec.implementations.local import LocalFileSystem
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
-from fsspec.utils import stringify_path
+from fsspec.transaction import Transaction
+from fsspec.utils import other_paths, stringify_path
 
 import arustio
 
@@ -41,7 +44,8 @@ __all__ = ["ArustioFileSystem"]
 
 # The first component of a path is a server only if it has a port. Otherwise it is a directory, so
 # that s3://bucket/key can become arustio://bucket/key.
-_SERVER_PREFIX = re.compile(r"[^/]+:\d+(?=/|$)")
+_SERVER_PREFIX = re.compile(r"[^/*?]+:\d+(?=/|$)")
+_PROTOCOL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
 # Options that libraries and code written for s3fs pass, and that have no meaning here.
 _IGNORED_OPTIONS = frozenset(
@@ -58,6 +62,13 @@ _MAX_CONCURRENT_FILES = 32
 # In an object store, a path below a file is simply missing.
 _MISSING = (FileNotFoundError, NotADirectoryError)
 
+# These exceptions end an iteration or a generator, and do not mean that a write has failed.
+_NORMAL_ENDS = (StopIteration, StopAsyncIteration, GeneratorExit)
+
+# In a thread of `_run_concurrently`, `interrupted` is set after Ctrl-C, and `files` is the set of
+# the files that are then aborted.
+_worker = threading.local()
+
 # fsspec creates an instance for each thread. Those with equal settings share a connection.
 _shared_clients: weakref.WeakValueDictionary[str, arustio.Client] = weakref.WeakValueDictionary()
 
@@ -68,6 +79,23 @@ class _Environment:
     def __get__(self, instance: object, owner: object) -> dict[str, str]:
         names = sorted(name for name in os.environ if name.startswith(("ARUSTIO_", "AWS_")))
         return {name: os.environ[name] for name in names}
+
+
+class _Transaction(Transaction):
+    """A transaction that publishes nothing if one of its files is incomplete or was lost."""
+
+    def complete(self, commit: bool = True) -> None:
+        self.files: deque[_Writer] = deque(file for file in self.files if not file._is_discarded)
+        problems = [f"{file.path} was not closed" for file in self.files if not file.closed]
+        problems += [f"a second write of {path} failed" for _, path in self.fs._superseded]
+        self.fs._superseded.clear()
+        super().complete(commit and not problems)
+        if commit and problems:
+            raise ValueError(f"the transaction was discarded, because {problems[0]}")
+
+    def start(self) -> None:
+        super().start()
+        self.fs._superseded.clear()
 
 
 class ArustioFileSystem(AbstractFileSystem):
@@ -85,6 +113,7 @@ class ArustioFileSystem(AbstractFileSystem):
     """
 
     protocol = "arustio"
+    transaction_type = _Transaction
     _environment = _Environment()
     # Makes the environment part of the key of fsspec's instance cache.
     _extra_tokenize_attributes = ("_environment",)
@@ -105,7 +134,8 @@ class ArustioFileSystem(AbstractFileSystem):
         if options.get("key"):
             # Next to an AWS access key, `token` is an AWS session token.
             self._options.pop("token", None)
-        if not (self._options.get("token") or self._options.get("token_file")):
+        self._has_credentials = bool(self._options.get("token") or self._options.get("token_file"))
+        if not self._has_credentials:
             self._options["token"] = token = variables.get("ARUSTIO_TOKEN") or None
             if not token:
                 self._options["token_file"] = variables.get("ARUSTIO_TOKEN_FILE") or None
@@ -113,6 +143,8 @@ class ArustioFileSystem(AbstractFileSystem):
         self._clients: dict[str | None, arustio.Client] = {}
         # The files that are neither published nor discarded. Other changes of their paths wait.
         self._writers: weakref.WeakValueDictionary[object, _Writer] = weakref.WeakValueDictionary()
+        # The paths whose uncommitted file was discarded for a later write that is not complete.
+        self._superseded: set[tuple[arustio.Client, str]] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The receiving process may have another ARUSTIO_SERVER.
@@ -151,6 +183,7 @@ class ArustioFileSystem(AbstractFileSystem):
 
     def info(self, path: str, **kwargs: Any) -> dict[str, Any]:
         """Returns `name`, `type`, `size` (bytes), `mtime` (seconds), `etag` and `islink`."""
+        _reject_s3_options(kwargs)
         client, absolute = self._resolve(path)
         with _as_missing():
             return _details(self._strip_protocol(path), client.stat(absolute))
@@ -193,11 +226,14 @@ class ArustioFileSystem(AbstractFileSystem):
         maxdepth: int | None = None,
         withdirs: bool = False,
         detail: bool = False,
+        prefix: str = "",
         **kwargs: Any,
     ) -> Any:
-        """Returns the sorted paths under `path`, or with `detail` a dictionary of their `info`."""
-        if maxdepth is not None and maxdepth < 1:
-            raise ValueError("maxdepth must be at least 1")
+        """Returns the sorted paths under `path`, or with `detail` a dictionary of their `info`.
+
+        With `prefix`, it returns only the paths that start with it, relative to `path`.
+        """
+        _check_depth(maxdepth)
         try:
             entries = [self.info(path)]
         except FileNotFoundError:
@@ -206,10 +242,34 @@ class ArustioFileSystem(AbstractFileSystem):
             entries += self._list(path, recursive=True) if maxdepth is None else []
             entries += self._list_levels(path, maxdepth) if maxdepth else []
         found = {e["name"]: e for e in entries if e["name"] and (withdirs or e["type"] == "file")}
+        if prefix:
+            start = f"{self._strip_protocol(path)}/{prefix}".lstrip("/")
+            found = {name: e for name, e in found.items() if name.lstrip("/").startswith(start)}
         return dict(sorted(found.items())) if detail else sorted(found)
+
+    def glob(self, path: str, maxdepth: int | None = None, **kwargs: Any) -> Any:
+        """Returns the paths that match a pattern, as `AbstractFileSystem.glob` does."""
+        pattern = stringify_path(path).removeprefix("arustio://")
+        if _SERVER_PREFIX.match(pattern) or not has_magic(pattern.partition("/")[0]):
+            return super().glob(pattern, maxdepth, **kwargs)
+        # Some entries of the root are listed with a leading slash, which the pattern lacks.
+        matches = super().glob(f"/{pattern}", maxdepth, **kwargs | {"detail": True})
+        found = {_relative(p): e | {"name": _relative(p)} for p, e in matches.items() if p != "/"}
+        return found if kwargs.get("detail") else list(found)
+
+    def expand_path(
+        self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any
+    ) -> list[str]:
+        """Returns the paths that a path, pattern or list specifies. No existing path is a pattern.
+
+        Raises:
+            FileNotFoundError: The result would be empty.
+        """
+        return _expand(self, path, recursive, maxdepth)
 
     def mkdir(self, path: str, create_parents: bool = True, **kwargs: Any) -> None:
         """Creates a directory. Raises `FileExistsError` if the path exists."""
+        _reject_s3_options(kwargs)
         client, absolute = self._resolve(path)
         client.mkdir(absolute, parents=create_parents)
 
@@ -237,7 +297,8 @@ class ArustioFileSystem(AbstractFileSystem):
 
         Raises:
             FileNotFoundError: A path is missing. The others are still removed.
-            IsADirectoryError: A path is a directory, and `recursive` is false.
+            IsADirectoryError: A path is a directory, and `recursive` is false. The directories
+                that a pattern matches are skipped instead.
         """
         if recursive and maxdepth is not None:
             paths = self.expand_path(path, recursive=True, maxdepth=maxdepth)
@@ -245,9 +306,9 @@ class ArustioFileSystem(AbstractFileSystem):
             _run_concurrently(self.rm_file, [(p,) for p in paths if p not in directories])
             self._remove_empty(directories)
             return
-        paths = set(self.expand_path(path))
-        if recursive:
-            paths = {p for p in paths if paths.isdisjoint(_ancestors(p))}
+        matches = set(self.expand_path(path))
+        paths = [p for p in matches if not recursive or matches.isdisjoint(_ancestors(p))]
+        named = set(self._strip_protocol(_as_list(path)))
         missing: list[OSError] = []
 
         def remove(path: str) -> None:
@@ -255,6 +316,9 @@ class ArustioFileSystem(AbstractFileSystem):
                 self._remove(path, recursive=True) if recursive else self.rm_file(path)
             except FileNotFoundError as error:
                 missing.append(error)
+            except IsADirectoryError:
+                if path in named:
+                    raise
 
         _run_concurrently(remove, [(p,) for p in paths])
         if missing:
@@ -276,8 +340,9 @@ class ArustioFileSystem(AbstractFileSystem):
         Raises:
             OSError: With `EXDEV` if the paths name different servers.
         """
+        _reject_s3_options(kwargs)
         path1, path2 = stringify_path(path1), stringify_path(path2)
-        if isinstance(path1, str) and isinstance(path2, str) and not has_magic(path1):
+        if isinstance(path1, str) and isinstance(path2, str) and not _is_pattern(self, path1):
             if self._resolve(path1) == self._resolve(path2):
                 return
             target = self._strip_protocol(path2)
@@ -286,7 +351,7 @@ class ArustioFileSystem(AbstractFileSystem):
             if maxdepth is None and not self.isdir(target) and self._rename(path1, target):
                 return
             recursive = True
-        pairs = _Plan(self).pairs("copy", path1, path2, recursive=recursive, maxdepth=maxdepth)
+        pairs = _plan(self, path1, self, path2, recursive, maxdepth)
         pairs = [pair for pair in pairs if self._resolve(pair[0]) != self._resolve(pair[1])]
         directories = {source for source, _ in pairs if self.isdir(source)}
         sources = {self._resolve(source) for source, _ in pairs if source not in directories}
@@ -305,6 +370,7 @@ class ArustioFileSystem(AbstractFileSystem):
 
     def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
         """Copies a file, or creates a directory. The data passes through this process."""
+        _reject_s3_options(kwargs)
         if self.isdir(path1):
             self.makedirs(path2, exist_ok=True)
         else:
@@ -320,12 +386,13 @@ class ArustioFileSystem(AbstractFileSystem):
         **kwargs: Any,
     ) -> None:
         """Copies files concurrently. With `on_error="ignore"`, missing sources are skipped."""
+        _reject_s3_options(kwargs)
 
         def copy_file(source: str, target: str) -> None:
             with contextlib.suppress(*([FileNotFoundError] if on_error == "ignore" else [])):
                 self.cp_file(source, target)
 
-        pairs = _Plan(self).pairs("copy", path1, path2, recursive=recursive, maxdepth=maxdepth)
+        pairs = _plan(self, path1, self, path2, recursive, maxdepth)
         _run_concurrently(copy_file, pairs)
 
     def get(self, rpath: Any, lpath: Any, recursive: bool = False, *args: Any, **kw: Any) -> None:
@@ -345,6 +412,7 @@ class ArustioFileSystem(AbstractFileSystem):
         **kwargs: Any,
     ) -> None:
         """Uploads a file. With `mode="create"`, it raises `FileExistsError` if `rpath` exists."""
+        _reject_s3_options(kwargs)
         if os.path.isdir(lpath):
             self.makedirs(rpath, exist_ok=True)
             return
@@ -357,6 +425,7 @@ class ArustioFileSystem(AbstractFileSystem):
         self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any
     ) -> bytes:
         """Returns the bytes `[start:end]` of a file, with the rules of a Python slice."""
+        _reject_s3_options(kwargs)
         if (span := _offset_and_length(start, end)) is None:
             with _Reader(self, path) as file:
                 return bytes(file._fetch_range(*slice(start, end).indices(file.size)[:2]))
@@ -369,6 +438,7 @@ class ArustioFileSystem(AbstractFileSystem):
 
         `on_error` is "raise", "omit", or "return" to get the exception in place of the contents.
         """
+        _reject_s3_options(kw)
         start, end = kw.pop("start", None), kw.pop("end", None)
         paths = self.expand_path(path, recursive=recursive, **kw) if path != [] else []
         if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
@@ -398,6 +468,7 @@ class ArustioFileSystem(AbstractFileSystem):
 
         `starts` and `ends` are lists, or one value for all paths. `max_gap` is ignored.
         """
+        _reject_s3_options(kwargs)
         if not isinstance(paths, list):
             raise TypeError(f"paths must be a list, not {type(paths).__name__}")
         bounds = [b if hasattr(b, "__iter__") else [b] * len(paths) for b in (starts, ends)]
@@ -427,7 +498,8 @@ class ArustioFileSystem(AbstractFileSystem):
 
     def pipe_file(self, path: str, value: Any, mode: str = "overwrite", **kwargs: Any) -> None:
         """Writes a file. With `mode="create"`, it raises `FileExistsError` if the path exists."""
-        if self._intrans:
+        _reject_s3_options(kwargs)
+        if self._intrans or self._must_stream(lambda: memoryview(value).nbytes):
             with self.open(path, _open_mode(mode)) as file:
                 file.write(value)
         else:
@@ -452,11 +524,15 @@ class ArustioFileSystem(AbstractFileSystem):
 
         A written file is published by `close`, or by `commit` with `autocommit=False`. It is
         discarded if an exception leaves the `with` block that closes it, or if it is never closed.
+        S3 request options, such as `ServerSideEncryption`, raise `ValueError`.
         """
         if "r" not in mode and compression:
             # Most compressors do not close the file below them, which would then be discarded.
             kwargs["codec"], compression = get_compression(stringify_path(path), compression), None
-        return super().open(path, mode, block_size, cache_options, compression, **kwargs)
+        if "r" in mode or "b" in mode:
+            return super().open(path, mode, block_size, cache_options, compression, **kwargs)
+        text = {key: kwargs.pop(key) for key in ("encoding", "errors", "newline") if key in kwargs}
+        return _TextWriter(super().open(path, mode.replace("t", "") + "b", **kwargs), **text)
 
     def _open(
         self,
@@ -467,6 +543,7 @@ class ArustioFileSystem(AbstractFileSystem):
         cache_options: Any = None,
         **kwargs: Any,
     ) -> _Reader | _Writer:
+        _reject_s3_options(kwargs)
         if mode == "rb":
             return _Reader(self, path, block_size, kwargs.get("cache_type"), cache_options)
         if mode not in ("wb", "xb", "ab"):
@@ -474,13 +551,17 @@ class ArustioFileSystem(AbstractFileSystem):
         key = self._resolve(path)
         earlier = self._writers.get(key)
         if earlier is not None and earlier.closed and mode == "wb":
-            earlier.discard()  # A transaction writes the path again.
+            # A transaction writes the path again, and a path can have only one writer.
+            earlier.discard()
+            self._superseded.add(key)
         self._writers[key] = writer = _Writer(self, path, mode, autocommit, kwargs.get("codec"))
         return writer
 
     def _resolve(self, path: str) -> tuple[arustio.Client, str]:
         """Returns the client of the server that `path` is on, and its path in that namespace."""
         path, server = self._strip_protocol(path), self._server
+        if _PROTOCOL.match(path):
+            raise ValueError(f"{path} has another protocol; use arustio:// and a mount's path")
         if match := _SERVER_PREFIX.match(path):
             path, server = path[match.end() :], match[0]
         client = self._clients.get(server)
@@ -489,14 +570,24 @@ class ArustioFileSystem(AbstractFileSystem):
             if environment != self._initial_environment:
                 # This client can differ from one that the key in the instance cache describes.
                 self._cache.pop(self._fs_token, None)
-            key = repr((server, sorted(self._options.items()), environment))
+            key = repr((server, sorted(self._options.items()), self._has_credentials, environment))
             client = _shared_clients.get(key)
             if client is None:
-                client = _shared_clients.setdefault(key, arustio.connect(server, **self._options))
+                client = _shared_clients.setdefault(key, self._connect(server))
             elif client.closed:
-                client = _shared_clients[key] = arustio.connect(server, **self._options)
+                client = _shared_clients[key] = self._connect(server)
             self._clients[server] = client
         return client, "/" + "/".join(filter(None, path.split("/")))
+
+    def _connect(self, server: str | None) -> arustio.Client:
+        client = arustio.connect(server, **self._options)
+        if self._options.get("token") and not self._has_credentials:
+            client._is_token_from_environment = True  # Keeps the token out of pickles.
+        return client
+
+    def _must_stream(self, size: Callable[[], int]) -> bool:
+        """Returns whether to use a `_Writer`, as Ctrl-C cannot stop a worker's `Client` call."""
+        return hasattr(_worker, "files") and size() > self.blocksize
 
     def _type(self, path: str) -> str | None:
         client, absolute = self._resolve(path)
@@ -511,7 +602,8 @@ class ArustioFileSystem(AbstractFileSystem):
         prefix += "" if prefix in ("", "/") else "/"
         skipped = len(absolute.rstrip("/")) + 1
         for entry in client.find(absolute) if recursive else client.ls(absolute):
-            yield _details(prefix + entry.path[skipped:], entry)
+            name = prefix + entry.path[skipped:] if prefix else _relative(entry.path)
+            yield _details(name, entry)
 
     def _list_levels(self, path: str, levels: int) -> Iterator[dict[str, Any]]:
         # A directory can be deleted after its parent was listed.
@@ -523,6 +615,7 @@ class ArustioFileSystem(AbstractFileSystem):
 
     def _remove(self, path: str, *, recursive: bool = False) -> None:
         client, absolute = self._resolve(path)
+        self._superseded.discard((client, absolute))
         # After an error, libraries remove their output before they close it.
         if (writer := self._writers.get((client, absolute))) is not None:
             writer.discard()
@@ -556,7 +649,11 @@ class ArustioFileSystem(AbstractFileSystem):
 
     def _copy_file(self, path1: str, path2: str, *, autocommit: bool) -> None:
         (client, source), (target_client, target) = self._resolve(path1), self._resolve(path2)
-        if client is target_client and autocommit:
+        if (
+            client is target_client
+            and autocommit
+            and not self._must_stream(lambda: self.size(path1))
+        ):
             client.copy(source, target)
             return
         with self.open(path1) as reader, self.open(path2, "wb", autocommit=autocommit) as writer:
@@ -572,7 +669,10 @@ class ArustioFileSystem(AbstractFileSystem):
         maxdepth: int | None = None,
         **kwargs: Any,
     ) -> None:
-        pairs = _Plan(self).pairs(method, sources, targets, recursive=recursive, maxdepth=maxdepth)
+        _reject_s3_options(kwargs)
+        local = LocalFileSystem()
+        source_fs, target_fs = (self, local) if method == "get" else (local, self)
+        pairs = _plan(source_fs, sources, target_fs, targets, recursive, maxdepth)
         callback.set_size(len(pairs))
         callback_lock = threading.Lock()
 
@@ -583,24 +683,6 @@ class ArustioFileSystem(AbstractFileSystem):
                 callback.relative_update(1)
 
         _run_concurrently(transfer, pairs)
-
-
-class _Plan:
-    """Records the files that fsspec's `get`, `put` or `copy` would transfer one at a time."""
-
-    def __init__(self, fs: ArustioFileSystem) -> None:
-        self._fs = fs
-        self._pairs: list[tuple[str, str]] = []
-
-    def __getattr__(self, name: str) -> Any:
-        if name in ("get_file", "put_file", "cp_file"):
-            return lambda source, target, **kwargs: self._pairs.append((source, target))
-        return getattr(self._fs, name)
-
-    def pairs(self, method: str, sources: Any, targets: Any, **kw: Any) -> list[tuple[str, str]]:
-        sources, targets = stringify_path(sources), stringify_path(targets)
-        getattr(AbstractFileSystem, method)(self, sources, targets, **kw)
-        return self._pairs
 
 
 class _Reader(AbstractBufferedFile):
@@ -617,12 +699,17 @@ class _Reader(AbstractBufferedFile):
         client, absolute = fs._resolve(path)
         with _as_missing():
             self._file = client.open(absolute, "rb")
-        # Some of fsspec's caches fetch in a background thread.
-        self._position_lock = threading.Lock()
+        self._locks_by_pid: dict[int, threading.Lock] = {}
         self.details = _details(path, self._file.info)
         super().__init__(fs, path, "rb", block_size, True, cache_type or "none", cache_options)
 
+    @property
+    def _position_lock(self) -> threading.Lock:
+        # Some of fsspec's caches fetch in a background thread, which can hold the lock at a fork.
+        return self._locks_by_pid.setdefault(os.getpid(), threading.Lock())
+
     def _fetch_range(self, start: int, end: int) -> bytes:
+        _check_interrupt()
         with self._position_lock:
             self._file.seek(start)
             return self._file.read(max(0, min(end, self.size) - start))
@@ -654,7 +741,9 @@ class _Writer(io.BufferedIOBase):
     """A file that is published only if it is complete, as far as that can be determined."""
 
     _file: Any = None
-    _abandoned = False
+    _is_discarded = False
+    _is_published = False
+    _ignore_next_close = False
 
     def __init__(
         self, fs: ArustioFileSystem, path: str, mode: str, autocommit: bool, codec: str | None
@@ -665,6 +754,8 @@ class _Writer(io.BufferedIOBase):
         file = client.open(absolute, mode)
         self._stream = compr[codec](file, mode="w") if codec else file
         self._file = file
+        if hasattr(_worker, "files"):
+            _worker.files.add(file)
 
     def writable(self) -> bool:
         return True
@@ -672,36 +763,50 @@ class _Writer(io.BufferedIOBase):
     def write(self, data: Any) -> int:
         if self.closed:
             raise ValueError("write to closed file")
+        _check_interrupt()
         return int(self._stream.write(data))
 
     def tell(self) -> int:
         return int(self._stream.tell())
 
     def close(self) -> None:
-        """Publishes the file, unless `autocommit` is false or the write has failed."""
-        if self.closed:
+        """Publishes the file, unless `autocommit` is false.
+
+        If an exception is leaving a `with` block, this discards the file, warns, and raises that
+        exception again. The exception may be unrelated to the file, so returning could hide a loss.
+        """
+        if self._ignore_next_close or self.closed:
+            self._ignore_next_close = False
             return
-        exception = sys.exception()
-        if self._abandoned:
-            self._file._abandon()
-            self.discard()
-        elif exception is not self._exception_at_open and _is_leaving_with_block(exception):
-            # Unlike `abort`, this does not wait for the store after Ctrl-C.
-            self._file.__exit__(type(exception), exception, None)
-            self.discard()
-        elif self.autocommit:
-            self.commit()
+        if (error := _exception_in_exit(self._exception_at_open)) is not None:
+            self._fail(error)
+            message = f"{self.path} was discarded, because it was closed during {error!r:.100}"
+            error.add_note(message)
+            with contextlib.suppress(RuntimeWarning):
+                warnings.warn(message, RuntimeWarning, stacklevel=2)
+            raise error
         super().close()
+        self.fs._superseded.discard(self._key)
+        if self.autocommit:
+            self.commit()
 
     def commit(self) -> None:
-        """Publishes the file, unless it was discarded."""
+        """Publishes a closed file. Raises `ValueError` if it is open or was discarded."""
+        if self._is_discarded or not self.closed:
+            state = "discarded" if self._is_discarded else "not closed"
+            raise ValueError(f"cannot commit {self.path}, because it was {state}")
         self._finish()
-        if not self._file.closed:
+        if not self._is_published:
+            self._is_discarded = True  # Remains set if the commit fails.
             with self._file:
+                self._file.flush()  # Fails if Ctrl-C has aborted the file.
+                _check_interrupt()
                 self._stream.close()
+            self._is_discarded, self._is_published = False, True
 
     def discard(self) -> None:
         """Closes the file without publishing it."""
+        self._is_discarded = not self._is_published
         self._finish()
         if not self._file.closed:
             self._file.abort()
@@ -710,6 +815,18 @@ class _Writer(io.BufferedIOBase):
 
     abort = discard
 
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is None or isinstance(error, _NORMAL_ENDS):
+            self._ignore_next_close = False
+            self.close()
+        elif not self.closed:
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        # Unlike `abort`, this does not wait for the store after Ctrl-C.
+        self._file.__exit__(type(error), error, None)
+        self.discard()
+
     def _finish(self) -> None:
         super().close()
         if self.fs._writers.get(self._key) is self:
@@ -717,42 +834,181 @@ class _Writer(io.BufferedIOBase):
 
     def _dealloc_warn(self, source: object) -> None:
         # io.TextIOWrapper calls this before `close` if it is closed by the garbage collector.
-        self._abandoned = True
+        self._ignore_next_close = True
 
     def __del__(self) -> None:
-        self._abandoned = True
-        if self._file is not None:
+        if self._file is not None and not self.closed:
+            self._file._abandon()
+            self.discard()
+
+
+class _TextWriter(io.TextIOWrapper):
+    """A text file that passes the exception of a `with` block to its `_Writer`."""
+
+    def __exit__(self, kind: Any, error: BaseException | None, traceback: Any) -> None:
+        if error is None or isinstance(error, _NORMAL_ENDS):
             self.close()
+        else:
+            self.buffer.__exit__(kind, error, traceback)  # type: ignore[attr-defined]
 
 
-def _is_leaving_with_block(exception: BaseException | None) -> bool:
-    """Returns whether the caller runs within an `__exit__` that has received `exception`.
+def _exception_in_exit(unrelated: BaseException | None) -> BaseException | None:
+    """Returns the failure that an `__exit__` among the callers has received, if there is one.
 
     `fsspec.open`, `io.TextIOWrapper`, pandas and pyarrow call a plain `close` from their
     `__exit__`, so only the interpreter's state shows that the write has failed. An exception that
-    is merely being handled does not count: `except StopIteration: file.close()` is a success.
+    is merely being handled does not count: `except KeyError: file.close()` is a success.
     """
-    return exception is not None and any(
+    error = sys.exception()
+    if error is unrelated or not any(
         dis.opname[frame.f_code.co_code[frame.f_lasti]] == "WITH_EXCEPT_START"
-        for frame, _ in traceback.walk_tb(exception.__traceback__)
-    )
+        for frame, _ in traceback.walk_tb(error.__traceback__ if error else None)
+    ):
+        error = None
+    # The bytecode does not show a failure in an exit stack, or one before `simplecache::` uploads.
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_code is OpenFile.__exit__.__code__:
+            arguments = frame.f_locals.get("args", ())
+            error = next((a for a in arguments if isinstance(a, BaseException)), error)
+    return None if isinstance(error, _NORMAL_ENDS) else error
 
 
 def _run_concurrently(function: Callable[..., None], calls: Sequence[tuple[Any, ...]]) -> None:
-    """Calls `function` with each tuple of arguments. An error cancels the calls that are queued."""
+    """Calls `function` with each tuple of arguments. An error cancels the calls that are queued.
+
+    Ctrl-C also stops the transfers in progress. A `ThreadPoolExecutor` would complete them before
+    the interpreter exits, and cannot be used after the main thread has ended.
+    """
     if len(calls) == 1:
         function(*calls[0])
         return
-    pool = ThreadPoolExecutor(_MAX_CONCURRENT_FILES)
+    queue, errors, interrupted = deque(calls), list[BaseException](), threading.Event()
+    files: list[set[Any]] = [set() for _ in calls[:_MAX_CONCURRENT_FILES]]
+
+    def work(own_files: set[Any]) -> None:
+        _worker.interrupted, _worker.files = interrupted, own_files
+        while not (errors or interrupted.is_set()):
+            try:
+                arguments = queue.popleft()
+            except IndexError:
+                return
+            try:
+                function(*arguments)
+            except BaseException as error:
+                errors.append(error)
+            own_files.clear()
+
+    threads = [threading.Thread(target=work, args=(own,), daemon=True) for own in files]
     try:
-        list(pool.map(lambda arguments: function(*arguments), calls))
-    except KeyboardInterrupt:
-        pool.shutdown(wait=False, cancel_futures=True)
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+    except BaseException as error:
+        interrupted.set()
+        for file in set().union(*files):
+            file.__exit__(type(error), error, None)
         raise
-    except BaseException:
-        pool.shutdown(cancel_futures=True)
-        raise
-    pool.shutdown()
+    if errors:
+        raise errors[0]
+
+
+def _check_interrupt() -> None:
+    if hasattr(_worker, "interrupted") and _worker.interrupted.is_set():
+        raise KeyboardInterrupt
+
+
+def _is_pattern(fs: AbstractFileSystem, path: str) -> bool:
+    return has_magic(path) and not fs.exists(path)
+
+
+def _expand(fs: AbstractFileSystem, paths: Any, recursive: bool, maxdepth: int | None) -> list[str]:
+    """Implements `ArustioFileSystem.expand_path`, also for the local file system."""
+    _check_depth(maxdepth)
+    found: set[str] = set()
+    for path in _as_list(paths):
+        if _is_pattern(fs, path):
+            # The pattern accounts for one level.
+            names, depth = fs.glob(path, maxdepth=maxdepth), maxdepth and maxdepth - 1
+        else:
+            names = [fs._strip_protocol(path)] if not recursive or fs.exists(path) else []
+            depth = maxdepth
+        found.update(names)
+        for name in names if recursive and depth != 0 else []:
+            found.update(fs.find(name, maxdepth=depth, withdirs=True))
+    if not found:
+        raise _error(errno.ENOENT, paths)
+    return sorted(found)
+
+
+def _plan(
+    source_fs: AbstractFileSystem,
+    source: Any,
+    target_fs: AbstractFileSystem,
+    target: Any,
+    recursive: bool,
+    maxdepth: int | None,
+) -> list[tuple[str, str]]:
+    """Returns the source and target of each file and directory, by the rules of fsspec's `copy`."""
+    source, target = stringify_path(source), stringify_path(target)
+    if isinstance(source, list) and isinstance(target, list):
+        sources, targets = _as_list(source), _as_list(target)
+    else:
+        is_single = isinstance(source, str)
+        sources = names = _expand(source_fs, source, recursive, maxdepth)
+        if is_single and (not recursive or maxdepth is not None):
+            sources = names = [path for path in sources if not source_fs.isdir(path)]
+        if not sources:
+            return []
+        if is_single and any(name.startswith("/") for name in names):
+            names = ["/" + name.lstrip("/") for name in names]  # See `_relative`.
+        if isinstance(target, str):
+            into = target.endswith("/") or target_fs.isdir(target)
+            if is_single and _is_pattern(source_fs, source):
+                into = len(sources) == 1
+            elif is_single and source.endswith("/"):
+                into = False
+            target = target_fs._strip_protocol(target)
+            targets = other_paths(names, target, exists=into, flatten=not is_single)
+            if any(".." in path.removeprefix(target).split("/") for path in targets):
+                raise ValueError(f"a path in {source} leads out of {target}")
+        else:
+            targets = _as_list(target)
+
+    def identity(fs: AbstractFileSystem, path: str) -> object:
+        return fs._resolve(path) if isinstance(fs, ArustioFileSystem) else os.path.abspath(path)
+
+    pairs: dict[object, tuple[str, str]] = {}
+    directories = []
+    for pair in zip(sources, targets, strict=True):
+        first, second = pairs.setdefault(identity(target_fs, pair[1]), pair)[0], pair[0]
+        if identity(source_fs, first) != identity(source_fs, second):
+            if not (source_fs.isdir(first) and source_fs.isdir(second)):
+                raise ValueError(f"{first} and {second} have the same target, {pair[1]}")
+            directories.append(pair)
+    return [*pairs.values(), *directories]
+
+
+def _as_list(paths: Any) -> list[str]:
+    paths = [paths] if isinstance(paths, str | os.PathLike) else paths
+    return [stringify_path(path) for path in paths]
+
+
+def _relative(absolute: str) -> str:
+    """Removes the leading slash, unless the first component would then name a server."""
+    return absolute if _SERVER_PREFIX.match(absolute[1:]) else absolute[1:]
+
+
+def _check_depth(maxdepth: int | None) -> None:
+    if maxdepth is not None and maxdepth < 1:
+        raise ValueError("maxdepth must be at least 1")
+
+
+def _reject_s3_options(options: dict[str, Any]) -> None:
+    """Rejects the options that s3fs adds to a request. Those of the S3 API are capitalized."""
+    for name, value in options.items():
+        if value and (name[:1].isupper() or name in ("acl", "version_id", "s3_additional_kwargs")):
+            raise ValueError(f"the S3 option {name} is not supported; remove it, or use s3fs")
 
 
 def _details(name: str, entry: arustio.FileInfo) -> dict[str, Any]:
