@@ -35,7 +35,7 @@ def test_array_maps_the_cache_and_outlives_the_file_and_the_client(server, clien
     client.remove(path)
     gc.collect()
     assert any("memfd:" in mapping_at(array.ctypes.data) for array in arrays)
-    assert not any(array.flags.writeable for array in arrays)
+    assert all(memoryview(array).readonly for array in arrays)
     assert b"".join(arrays) == data
 
 
