@@ -106,7 +106,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--server", help="HOST:PORT (default: start a temporary server)")
     parser.add_argument("--data", help="a directory of images on that server, one for each class")
-    parser.add_argument("--pattern", default="*.jpg", help="selects the images by their name")
+    parser.add_argument("--pattern", default="*.jpg", help="a glob that selects the images")
     parser.add_argument("--checkpoint", help="the file in which to save the model")
     parser.add_argument("--epochs", type=int, default=3)
     parser.add_argument("--workers", type=int, default=2)

@@ -224,8 +224,10 @@ def test_listings_and_changes_of_the_namespace(client, root):
 
 def test_paths_can_be_urls_and_path_objects(client, root, url):
     client.write(PurePosixPath(root, "f"), b"x")
-    assert client.read_many([f"{url}/f", f"arustio://{root}/f"]) == [b"x", b"x"]
-    with pytest.raises(ValueError, match="three slashes"):
+    urls = [f"{url}/f", f"arustio://{root}/f", f"arustio://{root[1:]}/f"]
+    assert client.read_many(urls) == [b"x"] * 3
+    assert client.stat("arustio://data").path == "/data"
+    with pytest.raises(ValueError, match="names the server other:7411"):
         client.read(f"arustio://other:7411{root}/f")
 
 

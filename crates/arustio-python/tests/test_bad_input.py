@@ -47,6 +47,26 @@ def test_invalid_settings_are_named(server):
         arustio.connect("localhost")
 
 
+def test_errors_recommend_python_arguments(client, root, tmp_path):
+    client.write(f"{root}/f", b"")
+    client.mount(f"{root}/rw", f"file://{tmp_path}")
+    client.mount(f"{root}/ro", f"file://{tmp_path}", read_only=True)
+    client.write(f"{root}/d/f", b"")
+    for call, advice in [
+        (lambda: client.mkdir(f"{root}/a/b"), "parents=True"),
+        (lambda: client.mkdir(f"{root}/d"), "exist_ok=True"),
+        (lambda: client.remove(f"{root}/d"), "recursive=True"),
+        (lambda: client.write(f"{root}/f", b"", overwrite=False), "overwrite=True"),
+        (lambda: client.open(f"{root}/f", "xb"), 'mode "w"'),
+        (lambda: client.mount(f"{root}/again", f"file://{tmp_path}"), "read_only=True"),
+        (lambda: client.write(f"{root}/ro/f", b""), "(CLI: "),
+    ]:
+        with pytest.raises(OSError) as caught:
+            call()
+        for text in [str(caught.value), repr(caught.value)]:
+            assert advice in text and "library:" not in text
+
+
 def test_errors_are_built_in_and_name_the_path(client, root, tmp_path):
     file, missing = f"{root}/f", f"{root}/no/such"
     client.write(file, b"old")

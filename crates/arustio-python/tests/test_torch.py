@@ -14,12 +14,14 @@ import traceback
 import tracemalloc
 from pathlib import Path
 
+import fsspec
 import pytest
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+import arustio
 from arustio.torch import Dataset, IterableDataset, Sample, TarDataset
 
 pytestmark = [
@@ -137,6 +139,67 @@ def test_list_keeps_its_order_and_set_is_sorted(client, files):
     paths = list(Dataset(files, client=client).paths)
     assert list(Dataset(paths[::-1], number, client=client)) == ALL[::-1]
     assert list(Dataset(set(paths), number, client=client)) == ALL
+
+
+def test_source_can_be_a_url_or_a_listing(default_server, client, files):
+    expected = list(Dataset(f"{files}/0", client=client))
+    fs = fsspec.filesystem("arustio")
+    for prefix in ["/", "", f"{default_server.address}/"]:
+        directory = f"arustio://{prefix}{files[1:]}/0"
+        assert list(Dataset(directory)) == list(Dataset(directory, client=client)) == expected
+        assert list(Dataset(fs.glob(f"{directory}/*"))) == expected
+    assert list(Dataset(client.ls(f"{files}/0"))) == expected
+    assert list(Dataset(client.stat(f"{files}/0"))) == expected
+    assert list(Dataset(client.find(files), number)) == ALL
+    with pytest.raises(ValueError, match="not an Arustio path"):
+        Dataset(["s3://bucket/key"])
+
+
+def test_files_are_read_only_from_the_server_that_they_name(default_server, client, root):
+    path = f"{root}/f"
+    client.write(path, b"default")
+    with arustio.Server() as other:
+        other.connect().write(path, b"other")
+        named = other.address + path
+        for source in [named, [named], [f"arustio://{named}"]]:
+            assert list(Dataset(source)) == [Sample(path, b"other")]
+            with pytest.raises(ValueError, match="names the server"):
+                Dataset(source, client=client)
+        for source in [[named, path], [path, named], [named, default_server.address + path]]:
+            with pytest.raises(ValueError, match="names the server"):
+                Dataset(source)
+
+
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_url_without_a_server_in_new_interpreters(default_server, files, shards, method):
+    for dataset in [
+        Dataset(f"arustio://{files[1:]}", number),
+        IterableDataset(f"arustio://{files[1:]}", number)
+        + TarDataset(f"arustio://{shards[1:]}", number),
+    ]:
+        loader = DataLoader(dataset, 8, num_workers=1, multiprocessing_context=method)
+        assert flatten(loader) == (ALL if isinstance(dataset, Dataset) else ALL + ALL)
+
+
+def test_pattern_matches_names_or_relative_paths(client, root):
+    names = ["0/0/c.jpg", "0/b.jpg", "0/b.txt", "1/0/d.jpg", "a.jpg"]
+    client.write_many((f"{root}/{name}", b"") for name in names)
+
+    def select(source, pattern):
+        paths = Dataset(source, pattern=pattern, client=client).paths
+        return [path.rpartition("/")[2] for path in paths]
+
+    for pattern, expected in {
+        "*.jpg": ["c.jpg", "b.jpg", "d.jpg", "a.jpg"],
+        "**/*.jpg": ["c.jpg", "b.jpg", "d.jpg", "a.jpg"],
+        "./*.jpg": ["a.jpg"],
+        "0/*.jpg": ["b.jpg"],
+        "*/*.jpg": ["b.jpg"],
+        "0/**": ["c.jpg", "b.jpg", "b.txt"],
+        "[!0]/**/?.jpg": ["d.jpg"],
+    }.items():
+        assert select(root, pattern) == select(f"{root}/", pattern) == expected
+    assert select([f"{root}/{name}" for name in names], "0/*.jpg") == ["c.jpg", "b.jpg", "d.jpg"]
 
 
 def test_missing_or_empty_source_is_an_error(client, root):
@@ -393,6 +456,19 @@ def test_resume_after_every_sample(client, shards, samples_per_rank):
         seen.append(next(iter(dataset)))
         state = dataset.state_dict()
     assert seen == expected
+
+
+@pytest.mark.parametrize("previous_epoch", [0, 6])
+def test_resumed_epoch_remains_selected(new_dataset, previous_epoch):
+    dataset, resumed = new_dataset(), new_dataset()
+    dataset.set_epoch(5)
+    expected = list(dataset)
+    next(iter(dataset))
+    resumed.set_epoch(previous_epoch)
+    resumed.load_state_dict(dataset.state_dict())
+    assert list(resumed) == expected[1:]
+    assert resumed.epoch == 5
+    assert list(resumed) == expected
 
 
 def test_set_epoch_discards_the_state_of_another_epoch(new_dataset):

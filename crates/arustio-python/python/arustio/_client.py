@@ -8,6 +8,7 @@ import io
 import json
 import operator
 import os
+import re
 import sys
 import threading
 import weakref
@@ -22,6 +23,18 @@ from arustio._types import Buffer, ClientStats, FileInfo, LoadReport, byte_view
 StrPath: TypeAlias = str | os.PathLike[str]
 
 _SCHEME = "arustio://"
+# The first component of a URL is a server only if it has a port. Otherwise it is a directory, so
+# that s3://bucket/key can become arustio://bucket/key.
+_SERVER_PREFIX = re.compile(r"[^/]+:\d+(?=/|$)")
+# Errors recommend an option of the Rust library and of the CLI.
+_ADVICE = re.compile(r"\(library: `(\w+)`, CLI: ([^)]*)\)")
+_PYTHON_ADVICE = {
+    ("create_dir_all", "mkdir --parents"): "pass parents=True",
+    ("create_dir_all", "--parents"): "pass exist_ok=True",
+    ("remove_dir_all", "--recursive"): "pass recursive=True",
+    ("readonly", "--read-only"): "pass read_only=True",
+    ("overwrite", "--force"): 'pass overwrite=True, or open it with the mode "w"',
+}
 # The names of the settings that are durations end with one of these.
 _DURATION_SUFFIXES = ("_timeout", "_ttl", "_wait", "_linger", "late_request", "distant")
 # A larger file is copied and uploaded in parts.
@@ -86,12 +99,39 @@ def connect(
     return client
 
 
+def split_url(url: str) -> tuple[str | None, str]:
+    """Returns the server, if any, and the absolute path of a URL. `arustio://` is optional."""
+    path, server = url.removeprefix(_SCHEME), None
+    if match := _SERVER_PREFIX.match(path):
+        path, server = path[match.end() :], match[0]
+    return server, "/" + path.removeprefix("/")
+
+
+@contextlib.contextmanager
+def _python_advice() -> Iterator[None]:
+    """Replaces the advice for Rust callers in an error with Python's, or else with the CLI's."""
+
+    def translate(match: re.Match[str]) -> str:
+        return f"({_PYTHON_ADVICE.get((match[1], match[2]), f'CLI: {match[2]}')})"
+
+    try:
+        yield
+    except OSError as error:
+        if error.strerror:
+            error.strerror = _ADVICE.sub(translate, error.strerror)
+            error.args = (error.errno, error.strerror)
+        raise
+
+
 class Client:
     """A client of an Arustio cluster. Create one with `arustio.connect`.
 
-    A path is an absolute `str` or `os.PathLike`, or an `arustio://` URL of this cluster. Symbolic
-    links are never followed. Every method releases the GIL while it waits, and Ctrl-C interrupts
-    it. An interrupted change may or may not take effect, but never leaves a partial file.
+    A path is an absolute `str` or `os.PathLike`, or a URL. `arustio://bucket/key` is
+    `/bucket/key`, and so is `arustio://host:port/bucket/key` if that is one of `addresses`.
+    Symbolic links are never followed.
+
+    Every method releases the GIL while it waits, and Ctrl-C interrupts it. An interrupted change
+    may or may not take effect, but never leaves a partial file.
 
     A client can be shared by threads, inherited by a forked child, and pickled. It connects again
     in the new process when it is first used. **A pickle contains a token** that was passed as
@@ -176,11 +216,14 @@ class Client:
         errors: str | None = None,
         newline: str | None = None,
     ) -> Any:
-        """Opens a file, like the built-in `open`.
+        """Opens a file, like the built-in `open`, except that the default mode is "rb".
 
         A written file appears atomically when it is closed, and missing parents are created. An
         exception in a `with` block, `abort()`, garbage collection and the exit of the interpreter
         all discard it. A wrapper that calls `close()` after an exception still publishes it.
+
+        If a process is killed while it writes a file, the next change of that path waits for about
+        80 s. A unique name for each attempt avoids that, and so does a SIGTERM handler that raises.
 
         Args:
             path: The file.
@@ -260,7 +303,7 @@ class Client:
 
     def _views(self, chunks: Iterator[Any]) -> Iterator[memoryview]:
         """Is a method so that the generator keeps this client, and so its connection, open."""
-        yield from map(memoryview, chunks)
+        yield from (memoryview(chunk) for chunk in chunks)
 
     def read_into(
         self, path: StrPath, buffer: Buffer, offset: int = 0, length: int | None = None
@@ -339,6 +382,7 @@ class Client:
         ranges = [(self._path(path), offset, _length(length)) for path, offset, length in requests]
         return self._connect().read_ranges(ranges, return_exceptions)
 
+    @_python_advice()
     def write(self, path: StrPath, data: Buffer, *, overwrite: bool = True) -> None:
         """Writes a whole file atomically, and creates missing parents.
 
@@ -361,6 +405,7 @@ class Client:
             with self._create(name, "w" if overwrite else "x", len(view)) as file:
                 file.write(view)
 
+    @_python_advice()
     def write_many(self, items: Iterable[tuple[StrPath, Buffer]] | Mapping[Any, Buffer]) -> None:
         """Writes many files like `write`, the small ones concurrently.
 
@@ -445,6 +490,7 @@ class Client:
             yield directory, subdirectories, [entry.name for entry in entries if not entry.is_dir]
             stack += [f"{directory.rstrip('/')}/{name}" for name in reversed(subdirectories)]
 
+    @_python_advice()
     def mkdir(self, path: StrPath, *, parents: bool = False, exist_ok: bool = False) -> None:
         """Creates a directory, like `pathlib.Path.mkdir`.
 
@@ -454,6 +500,7 @@ class Client:
         """
         self._connect().mkdir(self._path(path), parents, exist_ok)
 
+    @_python_advice()
     def rename(self, src: StrPath, dst: StrPath) -> None:
         """Renames a file or directory atomically within one mount, replacing a file at `dst`.
 
@@ -472,6 +519,7 @@ class Client:
                 raise OSError(errno.EXDEV, error.strerror, error.filename) from None
             raise
 
+    @_python_advice()
     def copy(self, src: StrPath, dst: StrPath) -> None:
         """Copies one file through this process, replacing a file at `dst` atomically.
 
@@ -490,6 +538,7 @@ class Client:
             self.mkdir(os.path.dirname(target), parents=True, exist_ok=True)
             self._connect().copy(source, target)
 
+    @_python_advice()
     def remove(self, path: StrPath, *, recursive: bool = False) -> None:
         """Deletes a file or an empty directory, or a whole tree if `recursive` is true.
 
@@ -501,6 +550,7 @@ class Client:
         """
         self._connect().remove(self._path(path), recursive)
 
+    @_python_advice()
     def mount(
         self,
         path: StrPath,
@@ -527,6 +577,7 @@ class Client:
         }
         self._connect().mount(self._path(path), uri, read_only, texts)
 
+    @_python_advice()
     def unmount(self, path: StrPath) -> None:
         """Removes a mount and its cached data. The objects in the store are not changed.
 
@@ -633,6 +684,7 @@ class Client:
             for writer in writers:
                 steps.callback(writer._abandon)
 
+    @_python_advice()
     def _create(self, path: str, kind: str, length: int | None = None) -> BinaryWriter:
         connection = self._connect()
         native, position = connection.create(path, kind, length)
@@ -652,13 +704,13 @@ class Client:
         text = os.fsdecode(path)
         if not text.startswith(_SCHEME):
             return text
-        authority, _, rest = text.removeprefix(_SCHEME).partition("/")
-        if authority and set(authority.split(",")).isdisjoint(self.addresses):
+        server, absolute = split_url(text)
+        if server and set(server.split(",")).isdisjoint(self.addresses):
             raise ValueError(
-                f"{text} is not a URL of {','.join(self.addresses)}; "
-                "use arustio:///path, with three slashes, or connect to that server"
+                f"{text} names the server {server}, but the client is connected to "
+                f"{','.join(self.addresses)}; use a client of that server, or omit the server"
             )
-        return "/" + rest
+        return absolute
 
 
 def _close_at_exit() -> None:

@@ -57,6 +57,10 @@ class Server:
             client.write("/hello.txt", b"hello")
             client.mount("/data", "s3://bucket")
 
+    **Files outside your own mounts are deleted when the server stops.** Until `s3://bucket` is
+    mounted on `/bucket`, a write to `arustio://bucket/key` succeeds in the temporary directory and
+    never reaches S3. Pass `mount_root=False` to make such writes fail, or `data_dir` to keep them.
+
     To make it the default for `arustio:///path` URLs, `arustio.connect()` and the CLI in child
     processes, call `os.environ.update(server.env)`.
 

@@ -11,6 +11,7 @@ import contextlib
 import copy
 import dataclasses
 import fnmatch
+import functools
 import gzip
 import hashlib
 import itertools
@@ -22,17 +23,17 @@ import zlib
 from array import array
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import IO, Any, NamedTuple, Self, cast
-from urllib.parse import urlsplit
 
 import torch
 import torch.distributed
 import torch.utils.data
 
-from arustio import Client, connect
+from arustio import Client, FileInfo, connect
+from arustio._client import split_url
 
 __all__ = ["Dataset", "IterableDataset", "Sample", "TarDataset"]
 
-_Path = str | os.PathLike[str]
+_Path = str | os.PathLike[str] | FileInfo
 _Source = _Path | Iterable[_Path]
 # A tar sample's index in the worker's sequence of shards, its byte offset, and its key.
 _Location = tuple[int, int, str]
@@ -41,6 +42,7 @@ _Location = tuple[int, int, str]
 _STATE_VERSION = 1
 # A tar member's key extends to the first dot of its file name. Hidden files do not match.
 _MEMBER_NAME = re.compile(r"((?:.*/)?[^./]+)\.([^/]+)", re.DOTALL)
+_OTHER_SCHEME = re.compile(r"(?!arustio:)\w+://")
 _MAX_READ_BYTES = 16 << 20
 
 
@@ -59,11 +61,15 @@ class Dataset(torch.utils.data.Dataset[Any]):
 
     Args:
         source: A directory, which is listed recursively and sorted by path, or a list of files,
-            which keeps its order. Paths can be `arustio://` URLs.
+            which keeps its order. Each can be a path, an `arustio://` URL, a path from fsspec or a
+            `FileInfo`. A `FileInfo` of a directory in a list is skipped.
         transform: Converts a `Sample` to the item that the dataset returns. It runs in the
             workers, and must be picklable unless they are forked.
-        pattern: Selects files by their name, such as "*.jpg".
-        client: The default connects to the server in the URL, or as `arustio.connect()` does.
+        pattern: A case-sensitive glob. Without a slash, as in "*.jpg", it matches file names at any
+            depth. With one, as in "cats/*.jpg" or "**/left/*.jpg", it matches the path relative to
+            the directory, or the last components of each path in a list.
+        client: The default connects to the `host:port` that the paths name, and otherwise as
+            `arustio.connect()` does.
 
     Attributes:
         paths: The paths of the files, in the order of their indexes.
@@ -71,7 +77,7 @@ class Dataset(torch.utils.data.Dataset[Any]):
     Raises:
         FileNotFoundError: The directory does not exist. Reading a sample whose file has been
             deleted raises this too.
-        ValueError: No file was selected.
+        ValueError: No file was selected, or a path names another server than the client's.
     """
 
     def __init__(
@@ -156,7 +162,7 @@ class _ShardedDataset(torch.utils.data.IterableDataset[Any]):
 
     @property
     def epoch(self) -> int:
-        """The epoch of the next iteration: that of a loaded state, or else from `set_epoch`."""
+        """The epoch of the next iteration, from `set_epoch` or `load_state_dict`."""
         return self._resume.epoch if self._resume else self._epoch
 
     def set_epoch(self, epoch: int) -> None:
@@ -208,6 +214,10 @@ class _ShardedDataset(torch.utils.data.IterableDataset[Any]):
             self._reset(_Position(position.epoch))
             self.set_epoch(position.epoch)
         else:
+            # StatefulDataLoader loads the state of a finished epoch after `set_epoch` has selected
+            # the next one. So a later epoch stays selected unless the resumed iterator is used.
+            if not _in_worker():
+                self.set_epoch(max(self._epoch, position.epoch))
             self._reset(position, resume=True)
 
     def __iter__(self) -> Iterator[Any]:
@@ -217,8 +227,9 @@ class _ShardedDataset(torch.utils.data.IterableDataset[Any]):
                 self._epoch = int(self._shared[_EPOCH])
             self._iterated_in_worker = True
             self._shared[_WORKERS_STARTED] = 1
+        selects_epoch = self._resume is not None and not _in_worker()
         self._reset(self._resume or _Position(self._epoch))
-        return _Iterator(self, self._position)
+        return _Iterator(self, self._position, selects_epoch)
 
     def __getstate__(self) -> dict[str, Any]:
         # A spawned worker has no process group, so it needs the rank of this process.
@@ -292,8 +303,8 @@ class IterableDataset(_ShardedDataset):
     Args:
         source: A directory or a list of files, as for `Dataset`. It must be the same on all ranks.
         transform: Converts a `Sample` to the item that the dataset returns.
-        pattern: Selects files by their name, such as "*.jpg".
-        client: The default connects to the server in the URL, or as `arustio.connect()` does.
+        pattern: A glob such as "*.jpg", as for `Dataset`.
+        client: As for `Dataset`.
         shuffle: Whether to shuffle all files by `seed` and the epoch from `set_epoch`.
         seed: It must be the same on all ranks.
         drop_last: Whether to omit up to `world_size - 1` files from each epoch, so that all ranks
@@ -329,7 +340,11 @@ class IterableDataset(_ShardedDataset):
         super().__init__(source, transform, pattern, client, rank, world_size, **options)
 
     def __len__(self) -> int:
-        """Returns the number of samples of this rank in a complete epoch."""
+        """Returns the number of samples of this rank in a complete epoch.
+
+        `len(DataLoader(...))` is only an estimate with several workers, because each worker has its
+        own incomplete last batch. It can be wrong by up to `num_workers - 1` batches.
+        """
         rank, world_size = self._rank()
         return len(range(rank, self._files_per_epoch(), world_size))
 
@@ -365,8 +380,8 @@ class TarDataset(_ShardedDataset):
     Args:
         source: A directory or a list of shards, as for `Dataset`. It must be the same on all ranks.
         transform: Converts a sample's dictionary to the item that the dataset returns.
-        pattern: Selects shards by their name, such as "train-*.tar".
-        client: The default connects to the server in the URL, or as `arustio.connect()` does.
+        pattern: A glob such as "train-*.tar", as for `Dataset`.
+        client: As for `Dataset`.
         shuffle: Whether to shuffle the shards, and the samples within a buffer, by `seed` and the
             epoch from `set_epoch`.
         seed: It must be the same on all ranks.
@@ -469,7 +484,8 @@ class TarDataset(_ShardedDataset):
 class _Iterator:
     """Retries the failed sample after an error, where a generator would end the epoch early."""
 
-    def __init__(self, dataset: _ShardedDataset, position: _Position) -> None:
+    def __init__(self, dataset: _ShardedDataset, position: _Position, selects_epoch: bool) -> None:
+        self._selects_epoch = selects_epoch
         self._dataset = dataset
         self._position = position
         self._samples: Iterator[Any] | None = None
@@ -491,6 +507,9 @@ class _Iterator:
                 "a state that was loaded in the main process cannot be resumed by DataLoader "
                 "workers; use torchdata's StatefulDataLoader and its state, or num_workers=0"
             )
+        if self._selects_epoch and self._dataset._position is self._position:
+            self._dataset.set_epoch(self._position.epoch)
+        self._selects_epoch = False
         return self._dataset._samples(self._position)
 
 
@@ -525,24 +544,62 @@ class _Paths(Sequence[str]):
 
 def _list_files(source: _Source, pattern: str, client: Client | None) -> tuple[Client, _Paths]:
     """Returns the client for `source`, and the paths that match `pattern`."""
-    single = isinstance(source, str | os.PathLike)
-    paths = [os.fspath(path) for path in cast(Iterable[_Path], [source] if single else source)]
+    single = isinstance(source, str | os.PathLike | FileInfo)
+    paths, servers = [], set()
+    for item in cast(Iterable[_Path], [source] if single else source):
+        if isinstance(item, FileInfo) and item.is_dir and not single:
+            continue
+        text = item.path if isinstance(item, FileInfo) else os.fspath(item)
+        if _OTHER_SCHEME.match(text):
+            raise ValueError(f"{text} is not an Arustio path; mount it, and pass the mount's path")
+        server, path = split_url(text)
+        servers.add(server)
+        paths.append(path)
     if isinstance(source, set | frozenset):
         # The order of a set differs between ranks.
         paths.sort()
+    named = sorted(filter(None, servers))
     if client is None:
-        is_url = bool(paths) and paths[0].startswith("arustio://")
-        client = connect((urlsplit(paths[0]).netloc if is_url else "") or None)
-    description = paths[0] if single else "the list"
+        # A path that names no server is on the default one.
+        client = connect(named[0] if named and None not in servers else None)
+    for server in named:
+        # This raises an error if the client is connected to another server.
+        client._path(f"arustio://{server}")
+    description, base = paths[0] if single else "the list", None
     if single:
         info = client.stat(paths[0])
-        found = client.find(paths[0]) if info.is_dir else [info]
+        found, base = (client.find(info.path), info.path) if info.is_dir else ([info], None)
         paths = sorted(info.path for info in found if not info.is_dir)
-    matches = re.compile(fnmatch.translate(pattern)).match
-    paths = [path for path in paths if matches(path.rpartition("/")[2])]
+    paths = _select(paths, pattern, base)
     if not paths:
         raise ValueError(f"{description} has no files that match the pattern {pattern!r}")
     return client, _Paths(paths)
+
+
+def _select(paths: list[str], pattern: str, base: str | None) -> list[str]:
+    """Returns the paths that match `pattern`, which starts at `base` if it contains a slash."""
+    globs = [glob for glob in pattern.split("/") if glob not in ("", ".")]
+    if base is None or "/" not in pattern:
+        globs.insert(0, "**")
+    name_glob = globs.pop() if globs and globs[-1] != "**" else "*"
+    name_matches = re.compile(fnmatch.translate(name_glob)).match
+    depth = (base or "").rstrip("/").count("/") + 1
+
+    @functools.cache
+    def directory_matches(directory: str) -> bool:
+        return _components_match(directory.split("/")[depth:], globs)
+
+    parts = ((path, *path.rpartition("/")) for path in paths)
+    return [path for path, head, _, name in parts if name_matches(name) and directory_matches(head)]
+
+
+def _components_match(names: list[str], globs: list[str]) -> bool:
+    """Returns whether each name matches its glob. "**" matches any number of names."""
+    if globs[:1] == ["**"]:
+        return any(_components_match(names[n:], globs[1:]) for n in range(len(names) + 1))
+    if not (names and globs):
+        return not (names or globs)
+    return fnmatch.fnmatchcase(names[0], globs[0]) and _components_match(names[1:], globs[1:])
 
 
 class _ExactReader:
