@@ -3,6 +3,7 @@
 import contextlib
 import os
 import random
+import re
 import socket
 import subprocess
 import sys
@@ -18,6 +19,12 @@ MIB = 1 << 20
 
 def random_bytes(size, seed=0):
     return random.Random(seed).randbytes(size)
+
+
+def guide_blocks(name):
+    """Returns the Python code blocks of a page in docs/."""
+    text = (Path(__file__).parents[3] / "docs" / name).read_text()
+    return re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
 
 
 def cli(server, *arguments, stdin=None):

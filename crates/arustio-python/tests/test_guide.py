@@ -1,18 +1,15 @@
 """Runs the code in docs/python.md."""
 
 import os
-import re
 import subprocess
 import sys
-from pathlib import Path
 
-GUIDE = Path(__file__).parents[3] / "docs" / "python.md"
+from support import guide_blocks
 
 
 def test_the_code_in_the_guide_runs(fake_s3, tmp_path):
-    blocks = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text(), re.DOTALL | re.MULTILINE)
     script = tmp_path / "guide.py"
-    script.write_text("\n".join(blocks))
+    script.write_text("\n".join(guide_blocks("python.md")))
     s3 = fake_s3()
     environment = os.environ | {
         "AWS_ENDPOINT_URL": s3.endpoint,

@@ -12,6 +12,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import ray
+from support import guide_blocks
 
 import arustio
 
@@ -74,6 +75,15 @@ def test_ray_data_reads_from_the_cache_that_ray_tasks_warmed(
     assert rows == 300_000
     assert size >= 8 * rows
     assert s3.requests("GetObject") == 0
+
+
+def test_the_code_in_the_guide_runs(example, server, client, root):
+    with client.open(f"{root}/0.parquet", "wb") as file:
+        pq.write_table(pa.table({"id": range(5)}), file)
+    (block,) = [block for block in guide_blocks("pytorch.md") if "import ray" in block]
+    names = {"__name__": "__main__"}
+    exec(block.replace("meta-1:7411", server.address).replace("/data/events", root), names)
+    assert [row["id"] for row in names["events"].take_all()] == list(range(5))
 
 
 def test_example_starts_its_own_server_and_cluster():
