@@ -25,7 +25,7 @@ StrPath: TypeAlias = str | os.PathLike[str]
 _SCHEME = "arustio://"
 # The first component of a URL is a server only if it has a port. Otherwise it is a directory, so
 # that s3://bucket/key can become arustio://bucket/key.
-_SERVER_PREFIX = re.compile(r"[^/]+:\d+(?=/|$)")
+_SERVER_PREFIX = re.compile(r"[^/*?]+:\d+(?=/|$)")
 # Errors recommend an option of the Rust library and of the CLI.
 _ADVICE = re.compile(r"\(library: `(\w+)`, CLI: ([^)]*)\)")
 _PYTHON_ADVICE = {
