@@ -39,12 +39,10 @@ from fsspec.transaction import Transaction
 from fsspec.utils import other_paths, stringify_path
 
 import arustio
+from arustio._client import _SERVER_PREFIX
 
 __all__ = ["ArustioFileSystem"]
 
-# The first component of a path is a server only if it has a port. Otherwise it is a directory, so
-# that s3://bucket/key can become arustio://bucket/key.
-_SERVER_PREFIX = re.compile(r"[^/*?]+:\d+(?=/|$)")
 _PROTOCOL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
 # Options that libraries and code written for s3fs pass, and that have no meaning here.
