@@ -47,6 +47,16 @@ def test_a_listed_directory_is_never_taken_for_a_server(fs, tmp_path):
     assert fs.glob("/run*") == []
 
 
+def test_a_top_level_source_keeps_its_name(fs, root, tmp_path):
+    fs.pipe({"top-dir/x": b"new", "top-file": b"file", f"{root}/x": b"old"})
+    fs.get("top-file", f"{tmp_path}/out/")
+    assert os.listdir(tmp_path / "out") == ["top-file"]
+    for name in "top-dir", "top-file":
+        fs.copy(name, f"{root}/", recursive=True)
+        fs.mv(name, f"{root}/", recursive=True)
+    assert contents(fs, root) == {"x": b"old", "top-dir/x": b"new", "top-file": b"file"}
+
+
 def test_rm_of_a_pattern_distinguishes_files_from_directories(fs, root):
     files = {f"{root}/top": b"", f"{root}/dir/file": b""}
     fs.pipe(files)
@@ -98,9 +108,25 @@ def test_two_files_cannot_have_one_target(fs, root, tmp_path):
     assert not (tmp_path / "out").exists()
 
 
+def test_sources_and_targets_are_paired_in_order(fs, root):
+    fs.pipe({f"{root}/a": b"a", f"{root}/b": b"b"})
+    moves = {f"{root}/b": f"{root}/b2", f"{root}/a": f"{root}/a2"}
+    fs.copy(tuple(moves), tuple(moves.values()))
+    assert fs.cat(f"{root}/a2") == b"a"
+    fs.mv(moves.keys(), moves.values())
+    assert contents(fs, root) == {"a2": b"a", "b2": b"b"}
+
+
 def test_find_filters_by_prefix(fs, root):
     fs.pipe({f"{root}/{name}": b"" for name in ["train-1", "train/a", "test/train"]})
     assert fs.find(root, prefix="train") == [f"{root}/train-1", f"{root}/train/a"]
+
+
+def test_put_of_the_current_directory_uploads_its_contents(fs, root, tmp_path, monkeypatch):
+    (tmp_path / "file").write_bytes(b"data")
+    monkeypatch.chdir(tmp_path)
+    fs.put(".", root, recursive=True)
+    assert contents(fs, root) == {"file": b"data"}
 
 
 def test_another_protocol_is_rejected(fs):
@@ -132,6 +158,19 @@ def test_s3_request_options_are_rejected(fs, root, tmp_path, option):
         with pytest.raises(ValueError, match=option):
             method(*arguments, **{option: "value"})
     assert fs.ls(root) == [old]
+
+
+def test_mv_of_a_list_does_not_skip_the_files_of_a_directory(fs, root):
+    fs.pipe(f"{root}/old/file", b"data")
+    with pytest.raises(ValueError, match="omits files"):
+        fs.mv([f"{root}/old"], [f"{root}/new"], recursive=True)
+    assert fs.ls(root) == [f"{root}/old"]
+
+
+def test_mv_keeps_an_empty_directory_that_replaces_its_parent(fs, root):
+    fs.mkdir(f"{root}/dir/dir")
+    fs.mv(f"{root}/dir/", root, recursive=True)
+    assert fs.find(root, withdirs=True) == [root, f"{root}/dir"]
 
 
 def test_a_pickle_omits_the_token_of_the_environment(server, monkeypatch):

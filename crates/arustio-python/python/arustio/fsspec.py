@@ -355,6 +355,10 @@ class ArustioFileSystem(AbstractFileSystem):
         sources = {self._resolve(source) for source, _ in pairs if source not in directories}
         if any(self._resolve(target) in sources for _, target in pairs):
             raise ValueError("cannot move a file onto another one that is moved; use two calls")
+        if not isinstance(path1, str) and not (recursive and isinstance(path2, str)):
+            for directory in directories:
+                if not sources.issuperset(map(self._resolve, self.find(directory))):
+                    raise ValueError(f"the list omits files in {directory}; move it separately")
 
         def move(source: str, target: str) -> None:
             if source in directories:
@@ -364,7 +368,8 @@ class ArustioFileSystem(AbstractFileSystem):
                 self._remove(source)
 
         _run_concurrently(move, pairs)
-        self._remove_empty(directories)
+        targets = {self._resolve(target) for _, target in pairs}
+        self._remove_empty({path for path in directories if self._resolve(path) not in targets})
 
     def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
         """Copies a file, or creates a directory. The data passes through this process."""
@@ -949,7 +954,7 @@ def _plan(
 ) -> list[tuple[str, str]]:
     """Returns the source and target of each file and directory, by the rules of fsspec's `copy`."""
     source, target = stringify_path(source), stringify_path(target)
-    if isinstance(source, list) and isinstance(target, list):
+    if not isinstance(source, str) and not isinstance(target, str):
         sources, targets = _as_list(source), _as_list(target)
     else:
         is_single = isinstance(source, str)
@@ -958,13 +963,14 @@ def _plan(
             sources = names = [path for path in sources if not source_fs.isdir(path)]
         if not sources:
             return []
-        if is_single and any(name.startswith("/") for name in names):
-            names = ["/" + name.lstrip("/") for name in names]  # See `_relative`.
+        if is_single and isinstance(source_fs, ArustioFileSystem):
+            # `other_paths` drops the name of a top-level source that has no leading slash.
+            names = [source_fs._resolve(name)[1] for name in names]
         if isinstance(target, str):
             into = target.endswith("/") or target_fs.isdir(target)
             if is_single and _is_pattern(source_fs, source):
                 into = len(sources) == 1
-            elif is_single and source.endswith("/"):
+            elif is_single and source.rpartition("/")[2] in ("", "."):
                 into = False
             target = target_fs._strip_protocol(target)
             targets = other_paths(names, target, exists=into, flatten=not is_single)
