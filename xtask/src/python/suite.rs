@@ -21,8 +21,8 @@ use crate::workspace;
 const LINTED_DIRS: [&str; 3] = [PACKAGE_DIR, "examples/python", "benches/python"];
 /// The pytest arguments that exclude the tests that need PyTorch or Ray.
 const WITHOUT_TORCH_AND_RAY: [&str; 4] = [
-    "--ignore-glob=*/tests/test_torch*",
-    "--ignore-glob=*/tests/test_ray*",
+    "--ignore-glob=tests/test_torch*",
+    "--ignore-glob=tests/test_ray*",
     "-m",
     "not torch and not ray",
 ];
