@@ -58,14 +58,23 @@ pub(crate) async fn wait_for_cache(
     let reads = (0..CACHE_PROBE_FILES).map(async |_| {
         let token = recorder.token() % STATIC_FILES;
         let path = static_file(token);
-        for client in &clients {
-            let read = || attempt(client, Operation::ReadCached { path: path.clone() });
-            let reply = retry_until(deadline, read).await;
-            let reply =
-                reply.with_context(|| format!("{} cannot use the cache", client.host.name))?;
-            ensure!(reply == Reply::Content(token), "{path} read as {reply:?}");
+        // A retry starts again with the writers. While they avoid a node that has failed, they fill
+        // another node than the one that the reader queries.
+        let read_with_all = || async {
+            for client in &clients {
+                let reply = attempt(client, Operation::ReadCached { path: path.clone() }).await;
+                let reply =
+                    reply.with_context(|| format!("{} cannot use the cache", client.host.name))?;
+                if reply != Reply::Content(token) {
+                    return Ok(Some(reply));
+                }
+            }
+            Ok(None)
+        };
+        match retry_until(deadline, read_with_all).await? {
+            Some(wrong) => bail!("{path} read as {wrong:?}"),
+            None => Ok(()),
         }
-        Ok(())
     });
     try_join_all(reads).await.map(drop)
 }
