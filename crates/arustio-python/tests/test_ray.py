@@ -21,16 +21,19 @@ pytestmark = pytest.mark.ray
 EXAMPLE = Path(__file__).parents[3] / "examples" / "python" / "ray_data.py"
 
 
-@pytest.fixture(autouse=True)
-def _ray_environment(monkeypatch):
-    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
-    # Ray would kill its tasks when other processes fill the machine's memory.
-    monkeypatch.setenv("RAY_memory_monitor_refresh_ms", "0")
-    # The path of pytest's directory is too long for Ray's Unix sockets.
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
-        monkeypatch.setenv("RAY_TMPDIR", directory)
-        # Ray saves an authentication token in the home directory.
-        monkeypatch.setenv("HOME", directory)
+@pytest.fixture(autouse=True, scope="module")
+def _ray_environment():
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory,
+    ):
+        patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+        # Ray would kill its tasks when other processes fill the machine's memory.
+        patch.setenv("RAY_memory_monitor_refresh_ms", "0")
+        # The path of pytest's directory is too long for Ray's Unix sockets.
+        patch.setenv("RAY_TMPDIR", directory)
+        # Ray saves an authentication token in the home directory, once per process.
+        patch.setenv("HOME", directory)
         yield
 
 
