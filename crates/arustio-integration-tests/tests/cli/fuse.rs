@@ -83,7 +83,9 @@ impl TestEnv {
 impl FuseMount {
     fn script(&self, script: &str) -> Command {
         let mut command = Command::new("bash");
-        command.args(["-euc", script]).current_dir(&self.dir);
+        // The shell changes the directory, so that a failure to do so is a result of the script.
+        let script = format!("LC_ALL=C cd \"$0\"; {script}");
+        command.args(["-euc", &script]).arg(&self.dir);
         command.stdin(Stdio::null()).kill_on_drop(true);
         command
     }

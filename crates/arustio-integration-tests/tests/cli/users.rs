@@ -222,6 +222,7 @@ async fn a6_a_fuse_mount_uses_the_stored_login_and_has_only_its_grants() {
     assert_ne!(mount.run("cp f new").await.code, 0);
     assert_eq!(mount.stdout_of("cat f").await, "own");
     admin("admin user remove ann").await;
+    // Entering the mount point fails too once its attributes have expired.
     fails("cat f", "Permission denied").await;
     let keys = ["own/f", "own/g", "secret/f", "shared/f"];
     assert_eq!(bucket.list(BUCKET, ""), keys);
