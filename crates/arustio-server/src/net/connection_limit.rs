@@ -6,14 +6,17 @@
 //! host that has the most. A host that holds connections open, or opens them quickly, therefore
 //! displaces only its own. Connections to the HTTP port are always anonymous.
 //!
+//! A remote host may use at most half of the slots. Beyond that, a new connection evicts an anonymous
+//! one of the same host. An IPv6 /64 network counts as one host but may be shared by many machines,
+//! so within a host, the address that has the most connections loses one.
+//!
 //! If there is nothing to evict, the new connection is closed immediately. Leaving it in the kernel's
-//! accept queue would make the peer hang without an error. A remote host may use at most half of the
-//! slots.
+//! accept queue would make the peer hang without an error.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
@@ -34,7 +37,30 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum time between warnings about the limit, which can be reached thousands of times a second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Counts open connections per host and enforces the per-host limit.
+/// Where a connection comes from.
+#[derive(Debug, Clone, Copy)]
+struct Origin {
+    /// The address, or the /64 network of an IPv6 address, since a host usually controls all of it.
+    host: IpAddr,
+    address: IpAddr,
+}
+
+impl Origin {
+    /// `peer` is `None` for a UNIX socket. All local peers have the same origin, because any local
+    /// process can use any loopback address.
+    fn new(peer: Option<IpAddr>) -> Self {
+        let remote = peer.map(|peer| peer.to_canonical());
+        let remote = remote.filter(|address| !address.is_loopback());
+        let address = remote.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let host = match address {
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            IpAddr::V4(_) => address,
+        };
+        Self { host, address }
+    }
+}
+
+/// Counts open connections per host.
 #[derive(Debug, Clone)]
 struct HostLimiter {
     max_per_host: usize,
@@ -57,22 +83,16 @@ impl HostLimiter {
         }
     }
 
-    /// Counts a connection from `peer`, or returns `None` if the host is at its limit. Loopback
-    /// addresses are exempt.
-    fn try_acquire(&self, peer: IpAddr) -> Option<HostPermit> {
-        let host = match peer.to_canonical() {
-            // Treat a /64 network as one host, since a host usually controls all of its addresses.
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-            address => address,
-        };
-        let mut connections_by_host = self.connections_by_host.lock();
-        let count = connections_by_host.entry(host).or_default();
-        if *count >= self.max_per_host && !peer.to_canonical().is_loopback() {
-            return None;
-        }
-        *count += 1;
+    /// Returns whether `host` is at its limit. The local host has none.
+    fn is_full(&self, host: IpAddr) -> bool {
+        let count = self.connections_by_host.lock().get(&host).copied();
+        !host.is_loopback() && count.unwrap_or(0) >= self.max_per_host
+    }
+
+    fn acquire(&self, host: IpAddr) -> HostPermit {
+        *self.connections_by_host.lock().entry(host).or_default() += 1;
         let hosts = self.clone();
-        Some(HostPermit { hosts, host })
+        HostPermit { hosts, host }
     }
 }
 
@@ -88,51 +108,83 @@ impl Drop for HostPermit {
     }
 }
 
-/// A connection's host, which is `None` for a UNIX socket, and its ID. IDs increase over time.
-type ConnectionKey = (Option<IpAddr>, u64);
-/// The tokens that close the connections of one host, by ID.
-type HostConnections = BTreeMap<u64, CancellationToken>;
+/// A connection's origin and its ID. IDs increase over time.
+type ConnectionKey = (Origin, u64);
+/// The addresses of one host's connections and the tokens that close them, by ID.
+type HostConnections = BTreeMap<u64, (IpAddr, CancellationToken)>;
 
-/// The anonymous connections of one port.
+/// The anonymous connections of one port, by host. No host's entry is empty.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AnonymousConnections(Arc<Mutex<HashMap<Option<IpAddr>, HostConnections>>>);
+pub(crate) struct AnonymousConnections(Arc<Mutex<HashMap<IpAddr, HostConnections>>>);
 
 impl AnonymousConnections {
     /// Closes all of them, so that they do not delay a shutdown.
     pub(crate) fn close_all(&self) {
-        while self.evict() {}
+        let by_host = std::mem::take(&mut *self.0.lock());
+        let connections = by_host.values().flat_map(BTreeMap::values);
+        connections.for_each(|(_, close)| close.cancel());
     }
 
     fn len(&self) -> usize {
         self.0.lock().values().map(BTreeMap::len).sum()
     }
 
-    fn insert(&self, (host, id): ConnectionKey, close: CancellationToken) {
-        self.0.lock().entry(host).or_default().insert(id, close);
+    fn insert(&self, (origin, id): ConnectionKey, close: CancellationToken) {
+        let mut by_host = self.0.lock();
+        let connections = by_host.entry(origin.host).or_default();
+        connections.insert(id, (origin.address, close));
     }
 
-    fn remove(&self, (host, id): ConnectionKey) {
+    fn remove(&self, (origin, id): ConnectionKey) {
+        take(&mut self.0.lock(), origin.host, id);
+    }
+
+    /// Closes a connection to make room for one from `newcomer`: one of its own host if
+    /// `host_is_full`, and otherwise one of the busiest host. Returns `None` if there is none.
+    fn evict(&self, newcomer: Origin, host_is_full: bool) -> Option<()> {
         let mut by_host = self.0.lock();
-        if let Some(connections) = by_host.get_mut(&host) {
-            connections.remove(&id);
-            if connections.is_empty() {
-                by_host.remove(&host);
-            }
+        let hosts = by_host.iter().filter_map(|(&host, connections)| {
+            let oldest = *connections.keys().next()?;
+            let is_candidate = !host_is_full || host == newcomer.host;
+            is_candidate.then_some((host, (connections.len(), oldest)))
+        });
+        let (host, _) = busiest(hosts, newcomer.host)?;
+        let mut addresses = HashMap::new();
+        for (&id, (address, _)) in by_host.get(&host)? {
+            addresses.entry(*address).or_insert((0, id)).0 += 1;
         }
+        let (_, id) = busiest(addresses, newcomer.address)?;
+        take(&mut by_host, host, id).map(|close| close.cancel())
     }
+}
 
-    /// Closes the oldest connection of the host that has the most. Returns `false` if there is none.
-    fn evict(&self) -> bool {
-        let mut by_host = self.0.lock();
-        let priority = |connections: &&mut HostConnections| {
-            let oldest = connections.keys().next().copied();
-            (connections.len(), Reverse(oldest))
-        };
-        let connections = by_host.values_mut().max_by_key(priority);
-        // If this leaves the host's map empty, `remove` deletes it when the slot is dropped.
-        let evicted = connections.and_then(BTreeMap::pop_first);
-        evicted.map(|(_, close)| close.cancel()).is_some()
+/// Removes a connection and returns the token that closes it.
+fn take(
+    by_host: &mut HashMap<IpAddr, HostConnections>,
+    host: IpAddr,
+    id: u64,
+) -> Option<CancellationToken> {
+    let connections = by_host.get_mut(&host)?;
+    let (_, close) = connections.remove(&id)?;
+    if connections.is_empty() {
+        by_host.remove(&host);
     }
+    Some(close)
+}
+
+/// Selects the group of connections that has to give one up, and returns its name and its oldest ID.
+/// Each group is given as `(name, (connections, oldest ID))`. The group `newcomer` is charged for
+/// its new connection and loses a tie.
+fn busiest(
+    groups: impl IntoIterator<Item = (IpAddr, (usize, u64))>,
+    newcomer: IpAddr,
+) -> Option<(IpAddr, u64)> {
+    let busiest = groups.into_iter().max_by_key(|&(name, (count, oldest))| {
+        let is_newcomer = name == newcomer;
+        let count = count + usize::from(is_newcomer);
+        (count, is_newcomer, Reverse(oldest))
+    });
+    busiest.map(|(name, (_, oldest))| (name, oldest))
 }
 
 /// Limits the number of open connections on one port.
@@ -153,7 +205,7 @@ pub(crate) struct Slot {
     /// and this slot promptly, because the accept loop may be waiting for it.
     pub(crate) close: CancellationToken,
     pub(crate) authentication: Arc<Authentication>,
-    _permits: (OwnedSemaphorePermit, Option<HostPermit>),
+    _permits: (OwnedSemaphorePermit, HostPermit),
 }
 
 /// Records whether the peer of one connection has been authenticated.
@@ -181,23 +233,20 @@ impl ConnectionLimiter {
     /// Returns a slot for a new connection from `peer`, or `None` if it must be rejected. `peer` is
     /// `None` for a UNIX socket.
     pub(crate) async fn admit(&mut self, peer: Option<IpAddr>) -> Option<Slot> {
-        // This check comes first, so that no connection is evicted for a peer that is then rejected.
-        let host = peer.map(|peer| self.hosts.try_acquire(peer));
-        if matches!(host, Some(None)) {
-            self.warn();
-            return None;
-        }
+        let origin = Origin::new(peer);
         let mut permit = Arc::clone(&self.slots).try_acquire_owned().ok();
-        if permit.is_none() || self.anonymous.len() >= MAX_ANONYMOUS_CONNECTIONS {
+        let host_is_full = self.hosts.is_full(origin.host);
+        if host_is_full || permit.is_none() || self.anonymous.len() >= MAX_ANONYMOUS_CONNECTIONS {
             self.warn();
-            if self.anonymous.evict() && permit.is_none() {
+            self.anonymous.evict(origin, host_is_full)?;
+            if permit.is_none() {
                 permit = Arc::clone(&self.slots).acquire_owned().await.ok();
             }
         }
-        let permits = (permit?, host.flatten());
+        let permits = (permit?, self.hosts.acquire(origin.host));
         let close = CancellationToken::new();
         self.last_id += 1;
-        let key = (permits.1.as_ref().map(|permit| permit.host), self.last_id);
+        let key = (origin, self.last_id);
         self.anonymous.insert(key, close.clone());
         let authentication = Arc::new(Authentication {
             key,
@@ -270,35 +319,82 @@ impl Authentication {
 mod tests {
     use super::*;
 
-    #[test]
-    fn remote_host_is_limited_to_half_the_slots_and_loopback_is_exempt() {
-        let hosts = HostLimiter::new(4);
-        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        let first = hosts.try_acquire(ip("10.0.0.1"));
-        let second = hosts.try_acquire(ip("::ffff:10.0.0.1"));
-        assert!(first.is_some() && second.is_some());
-        assert!(hosts.try_acquire(ip("10.0.0.1")).is_none());
-        assert!(hosts.try_acquire(ip("10.0.0.2")).is_some());
-        drop(first);
-        assert!(hosts.try_acquire(ip("10.0.0.1")).is_some());
-        let network: Vec<_> = (1..=3)
-            .map(|at| hosts.try_acquire(ip(&format!("2001:db8::{at}"))))
-            .collect();
-        assert!(network[1].is_some() && network[2].is_none());
-        let local: Vec<_> = (0..9).map(|_| hosts.try_acquire(ip("127.0.0.1"))).collect();
-        assert!(local.iter().all(Option::is_some));
-        drop((second, network, local));
-        assert!(hosts.connections_by_host.lock().is_empty());
+    async fn admit(limiter: &mut ConnectionLimiter, peer: &str) -> Option<Slot> {
+        limiter.admit(Some(peer.parse().unwrap())).await
+    }
+
+    async fn authenticate(limiter: &mut ConnectionLimiter, peer: &str) -> Option<Slot> {
+        let slot = admit(limiter, peer).await?;
+        slot.authentication.complete();
+        Some(slot)
     }
 
     #[tokio::test]
-    async fn no_connection_is_evicted_for_a_host_at_its_limit() {
-        let mut limiter = ConnectionLimiter::new("test", 2);
+    async fn a_remote_host_is_limited_to_half_the_slots_and_loopback_is_exempt() {
+        let limiter = &mut ConnectionLimiter::new("test", 4);
+        for (peers, admitted) in [
+            (["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.1"], 2),
+            (["2001:db8::1", "2001:db8::2", "2001:db8::3"], 2),
+            (["10.0.0.1", "10.0.0.1", "10.0.0.2"], 3),
+            (["127.0.0.1"; 3], 3),
+        ] {
+            let mut slots = Vec::new();
+            for peer in peers {
+                slots.extend(authenticate(limiter, peer).await);
+            }
+            assert_eq!(slots.len(), admitted, "{peers:?}");
+        }
+        assert!(limiter.hosts.connections_by_host.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_host_at_its_limit_evicts_no_connection_of_another_host() {
+        let limiter = &mut ConnectionLimiter::new("test", 2);
         let other = limiter.admit(None).await.unwrap();
-        let greedy = Some(IpAddr::from([10, 0, 0, 1]));
-        let first = limiter.admit(greedy).await.unwrap();
-        assert!(limiter.admit(greedy).await.is_none());
+        let first = authenticate(limiter, "10.0.0.1").await.unwrap();
+        assert!(admit(limiter, "10.0.0.1").await.is_none());
         assert!(!other.close.is_cancelled() && !first.close.is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn anonymous_connections_do_not_lock_out_other_machines_of_an_ipv6_network() {
+        let limiter = &mut ConnectionLimiter::new("test", 16);
+        let mut flood = Vec::new();
+        for _ in 0..8 {
+            flood.push(admit(limiter, "2001:db8::bad").await.unwrap());
+        }
+        let user = admit(limiter, "2001:db8::1").await.unwrap();
+        for _ in 0..32 {
+            flood.retain(|slot| !slot.close.is_cancelled());
+            assert_eq!(flood.len(), 7);
+            flood.push(admit(limiter, "2001:db8::bad").await.unwrap());
+        }
+        assert!(!user.close.is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn all_loopback_addresses_count_as_one_host() {
+        let limiter = &mut ConnectionLimiter::new("test", usize::MAX);
+        let user = admit(limiter, "10.0.0.1").await.unwrap();
+        let mut flood = Vec::new();
+        for index in 0..2 * MAX_ANONYMOUS_CONNECTIONS {
+            let address = format!("127.1.{}.{}", index / 256, index % 256);
+            flood.push(admit(limiter, &address).await.unwrap());
+        }
+        assert!(flood[0].close.is_cancelled() && !user.close.is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn a_tie_evicts_a_connection_of_the_host_that_connects() {
+        let limiter = &mut ConnectionLimiter::new("test", 3);
+        let _authenticated = authenticate(limiter, "10.0.0.3").await.unwrap();
+        let user = admit(limiter, "10.0.0.1").await.unwrap();
+        let first = admit(limiter, "10.0.0.2").await.unwrap();
+        let mut second = std::pin::pin!(admit(limiter, "10.0.0.2"));
+        assert!(futures::poll!(&mut second).is_pending());
+        assert!(first.close.is_cancelled() && !user.close.is_cancelled());
+        drop(first);
+        assert!(second.await.is_some());
     }
 
     #[tokio::test]
