@@ -1,0 +1,1 @@
+//! Serves an Arustio namespace through the S3 API.
