@@ -71,7 +71,8 @@ package!(
     meta
 );
 package!(
-    /// The user service, which issues access tokens and lists users and grants.
+    /// The user service, which issues access tokens and lists users and grants, and the S3 key
+    /// service.
     users
 );
 package!(
@@ -122,6 +123,19 @@ package!(
 impl std::fmt::Debug for users::v1::NewToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("NewToken").finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for users::v1::CreateS3KeyResponse {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CreateS3KeyResponse")
+            .finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for users::v1::S3KeyResolution {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("S3KeyResolution").finish_non_exhaustive()
     }
 }
 

@@ -30,6 +30,7 @@ enum AuthorityName {
     System,
     User,
     Oidc,
+    S3Key,
     BlockNode,
 }
 

@@ -121,6 +121,7 @@ impl BlockClaims {
             Authority::System => 0,
             Authority::User => 1,
             Authority::Oidc => 2,
+            Authority::S3Key => 5,
             Authority::BlockNode => 3,
         });
         out.push((self.permissions == Permissions::Admin).into());
@@ -174,6 +175,7 @@ impl BlockClaims {
                 0 => Authority::System,
                 1 => Authority::User,
                 2 => Authority::Oidc,
+                5 => Authority::S3Key,
                 3 => Authority::BlockNode,
                 _ => return None,
             },

@@ -12,3 +12,4 @@ pub mod join_token;
 pub mod keys;
 pub mod oidc;
 pub mod rotation;
+pub mod s3_key;

@@ -10,6 +10,7 @@ mod fuse;
 pub mod help;
 mod join;
 mod mount_values;
+mod s3;
 mod users;
 
 use std::ffi::OsString;
@@ -25,6 +26,7 @@ pub use self::fuse::{FuseCommand, FuseMountArgs};
 use self::help::examples;
 pub use self::join::{JoinTokenArgs, ServerRole};
 pub(crate) use self::mount_values::MOUNT_OPTION_TIP;
+pub use self::s3::{S3Command, S3CredentialsArgs};
 pub use self::users::{GrantArgs, GrantLevel, UserCommand};
 
 /// Arustio is a distributed file system: one namespace over object stores, with a shared cache.
@@ -80,6 +82,12 @@ pub enum CommandGroup {
         /// The `fuse` subcommand to run.
         #[command(subcommand)]
         verb: FuseCommand,
+    },
+    /// Manage the keys with which S3 clients access the namespace
+    S3 {
+        /// The `s3` subcommand to run.
+        #[command(subcommand)]
+        verb: S3Command,
     },
     /// Verify a token and store it, with the server's address, for later commands and FUSE mounts
     ///

@@ -18,6 +18,7 @@ mod load;
 mod location;
 pub(crate) mod login;
 mod mounts;
+pub(crate) mod s3;
 mod sync;
 mod usage;
 

@@ -122,6 +122,11 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
             let work = command::fs(&connection, &cli.global, verb);
             interruptible(&connection, work).await
         }
+        CommandGroup::S3 { verb } => {
+            let connection = Connection::open(&cli.global, config::load(&cli.global)?).await?;
+            let work = command::s3::run(connection.fs(), &cli.global, verb);
+            interruptible(&connection, work).await
+        }
         CommandGroup::Fuse { verb } => Box::pin(command::fuse::run(&mut cli.global, verb)).await,
         CommandGroup::Admin { verb } => tokio::select! {
             result = Box::pin(command::admin::run(&cli.global, verb)) => result,

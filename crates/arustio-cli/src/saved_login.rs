@@ -84,7 +84,7 @@ fn remove_if_exists(path: &Path) -> Result<bool, FsError> {
 }
 
 /// Replaces the file at `path` atomically with a private file that contains `text`.
-fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+pub(crate) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
     if let Some(dir) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }

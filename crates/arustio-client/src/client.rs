@@ -4,6 +4,7 @@
 //! path to its errors. The one-call methods in `files` are built on the trait methods.
 
 mod files;
+mod s3_keys;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,6 +60,7 @@ const MAX_FILES_PER_BATCH: usize = 256;
 /// | [`MountControl`] | mounts, path settings, and refreshing metadata from stores |
 /// | [`CacheControl`] | loading, evicting and locating cached data |
 /// | [`RecoveryControl`] | unfinished operations |
+/// | [`S3KeyControl`](crate::S3KeyControl) | keys for the S3 endpoint |
 ///
 /// Create one with [`connect`](crate::connect) or a [`Builder`](crate::Builder). It is cheap to
 /// clone, and all clones share the same session and connections.

@@ -338,7 +338,13 @@ fn load_ca(setting: &str) -> Result<Trust> {
 /// Formats a path for an error message. A token that was given in place of a path is omitted.
 fn describe(path: &Path) -> String {
     let text = path.display().to_string();
-    let is_token = ["eyJ", "arustio_user_", "arustio_local_", "arustio_join_"];
+    let is_token = [
+        "eyJ",
+        "arustio_user_",
+        "arustio_local_",
+        "arustio_join_",
+        "arustio_delegation_",
+    ];
     if is_token.iter().any(|prefix| text.starts_with(prefix)) {
         return "(the setting contains a token instead of a path)".to_owned();
     }

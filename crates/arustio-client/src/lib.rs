@@ -82,6 +82,7 @@ mod net;
 #[cfg(feature = "object-store")]
 pub mod object_store;
 mod read;
+mod s3_keys;
 mod setters;
 mod store_retry;
 mod tasks;
@@ -120,6 +121,9 @@ pub use fs::{
 };
 pub use identity::CallerIdentity;
 pub use read::sequential::SequentialReader;
+pub use s3_keys::{
+    IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
+};
 pub use write::sequential::SequentialWriter;
 
 /// Runs the examples of the README as doc tests.

@@ -12,6 +12,7 @@ mod queries;
 pub(crate) mod remote;
 mod request_batcher;
 pub(crate) mod request_error;
+mod s3_keys;
 mod server_directory;
 pub(crate) mod session;
 mod store_access;
@@ -37,6 +38,7 @@ use futures::future::try_join_all;
 
 use crate::error::{FsError, Result};
 use crate::identity::CallerIdentity;
+use crate::s3_keys::S3KeyControl;
 pub use remote::RemoteMetadata;
 
 /// A client of the metadata service.
@@ -64,6 +66,13 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
     /// default implementation fails with `Unsupported`.
     async fn whoami(&self) -> Result<CallerIdentity> {
         let message = "this metadata client has no users";
+        Err(FsError::new(ErrorKind::Unsupported, message))
+    }
+
+    /// Returns the service's interface for S3 keys. The default implementation fails with
+    /// `Unsupported`.
+    fn s3_keys(&self) -> Result<&dyn S3KeyControl> {
+        let message = "this metadata client has no S3 keys";
         Err(FsError::new(ErrorKind::Unsupported, message))
     }
 

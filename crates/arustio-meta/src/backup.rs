@@ -14,9 +14,9 @@
 //! contents are trusted.
 //!
 //! A backup contains all replicated state except what belongs to a running Raft group: its
-//! membership, its sessions with their recorded outcomes, and credentials. For credentials, it
-//! records only which mounts had one. It does contain users, with the hashes of their tokens, and
-//! grants. See `restore` for how the remaining state is adjusted.
+//! membership, its sessions with their recorded outcomes, credentials and S3 keys. For
+//! credentials, it records only which mounts had one. It does contain users, with the hashes of their
+//! tokens, and grants. See `restore` for how the remaining state is adjusted.
 
 pub(crate) mod frame;
 pub mod restore;
@@ -29,6 +29,7 @@ use arustio_proto::convert::ConvertError;
 use arustio_types::{Classify, ClusterId, ErrorKind, Incarnation, MountId, Timestamp};
 use prost::Message as _;
 
+use crate::engine::key::AccessKey;
 use crate::engine::record::session::StoredApplied;
 use crate::engine::record::{IdentityRecord, Record, SessionRecord, required_bits};
 use crate::engine::{EngineError, Family, KvEngine, KvEngineExt as _, Scan, key};
@@ -290,6 +291,18 @@ fn build_header(engine: &dyn KvEngine, created_at: Timestamp) -> Result<BackupHe
     })
 }
 
+/// Returns whether a backup includes this record of one of [`FAMILIES`].
+fn is_backed_up(family: Family, record_key: &[u8]) -> bool {
+    match family {
+        Family::Meta => BACKED_UP_META_KEYS.contains(&record_key),
+        Family::Access => !matches!(
+            key::access_key(record_key),
+            Some(AccessKey::S3Key(_) | AccessKey::S3KeyOfUser { .. })
+        ),
+        _ => true,
+    }
+}
+
 fn write_family(
     engine: &dyn KvEngine,
     family_id: u32,
@@ -299,7 +312,7 @@ fn write_family(
 ) -> Result<(), BackupError> {
     let mut frame = Vec::new();
     engine.try_scan(family, Scan::all(), |record_key, value| {
-        if family != Family::Meta || BACKED_UP_META_KEYS.contains(&record_key) {
+        if is_backed_up(family, record_key) {
             let record = KeyValue {
                 family: family_id,
                 key: record_key.to_vec(),

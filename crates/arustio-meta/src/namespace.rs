@@ -51,6 +51,7 @@ mod query;
 mod removals;
 mod rename;
 mod resolve;
+mod s3_keys;
 mod session;
 mod settings;
 mod state_hash;

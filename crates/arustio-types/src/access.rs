@@ -70,6 +70,9 @@ pub enum Authority {
     User,
     /// A user whose name and groups were asserted by an OIDC issuer.
     Oidc,
+    /// An S3 endpoint that acts for the user of an S3 key, with that key's delegation token. It has
+    /// the user's access to files, may fill the cache wherever it may read, and administers nothing.
+    S3Key,
     /// A block node, which may only register itself and send heartbeats.
     BlockNode,
 }

@@ -13,6 +13,7 @@ pub mod intent;
 pub mod merge;
 pub mod mount;
 pub mod query;
+pub mod s3_keys;
 pub mod setting;
 pub mod status;
 pub mod store_access;

@@ -56,10 +56,12 @@ pub enum TokenKind {
     Local,
     /// A server that joins the cluster.
     Join,
+    /// An S3 endpoint that acts for the user of one S3 key.
+    Delegation,
 }
 
 impl TokenKind {
-    const ALL: [Self; 3] = [Self::User, Self::Local, Self::Join];
+    const ALL: [Self; 4] = [Self::User, Self::Local, Self::Join, Self::Delegation];
 
     /// Returns the kind's name, as it appears in a token.
     pub fn name(self) -> &'static str {
@@ -67,6 +69,7 @@ impl TokenKind {
             Self::User => "user",
             Self::Local => "local",
             Self::Join => "join",
+            Self::Delegation => "delegation",
         }
     }
 }

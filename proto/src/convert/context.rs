@@ -60,6 +60,7 @@ impl From<&Principal> for wire::Principal {
                 Authority::System => wire::Authority::System,
                 Authority::User => wire::Authority::User,
                 Authority::Oidc => wire::Authority::Oidc,
+                Authority::S3Key => wire::Authority::S3Key,
                 Authority::BlockNode => wire::Authority::BlockNode,
             }
             .into(),
@@ -76,6 +77,7 @@ impl TryFrom<wire::Principal> for Principal {
                 wire::Authority::System => Authority::System,
                 wire::Authority::User => Authority::User,
                 wire::Authority::Oidc => Authority::Oidc,
+                wire::Authority::S3Key => Authority::S3Key,
                 wire::Authority::BlockNode => Authority::BlockNode,
             },
             user: text(principal.user, MAX_TEXT_LEN, "principal.user")?,

@@ -1,6 +1,7 @@
-//! Protobuf conversions for users, access tokens and grants.
+//! Protobuf conversions for users, access tokens, S3 keys and grants.
 
 use arustio_types::access::Access;
+use arustio_types::meta::s3_keys::{S3KeyChange, S3KeyRecord};
 use arustio_types::meta::users::{AccessChange, Grantee, TokenRecord, User};
 
 use super::ConvertError;
@@ -48,6 +49,36 @@ impl TryFrom<wire::TokenRecord> for TokenRecord {
             id: token.id,
             hash: required(token.hash[..].try_into().ok(), "a token.hash of 32 bytes")?,
             expires: token.expires.map(timestamp),
+        })
+    }
+}
+
+impl From<&S3KeyRecord> for wire::S3KeyRecord {
+    fn from(key: &S3KeyRecord) -> Self {
+        Self {
+            id: key.id.clone(),
+            user: key.user.clone(),
+            created: key.created.millis(),
+            expires: key.expires.map(|at| at.millis()),
+            is_default: key.is_default,
+            token_hash: key.token_hash.to_vec().into(),
+            sealed: key.sealed.clone().into(),
+        }
+    }
+}
+
+impl TryFrom<wire::S3KeyRecord> for S3KeyRecord {
+    type Error = ConvertError;
+    fn try_from(key: wire::S3KeyRecord) -> Result<Self, ConvertError> {
+        let token_hash = key.token_hash[..].try_into().ok();
+        Ok(Self {
+            id: text(key.id, MAX_TEXT_LEN, "s3_key.id")?,
+            user: name(key.user)?,
+            created: timestamp(key.created),
+            expires: key.expires.map(timestamp),
+            is_default: key.is_default,
+            token_hash: required(token_hash, "an s3_key.token_hash of 32 bytes")?,
+            sealed: key.sealed.into(),
         })
     }
 }
@@ -100,7 +131,7 @@ impl From<&AccessChange> for wire::AccessChange {
     fn from(change: &AccessChange) -> Self {
         use wire::access_change::update_user::Groups;
         use wire::access_change::{
-            AddToken, Grant, Kind, RemoveToken, Revoke, RotateToken, UpdateUser,
+            AddToken, Grant, Kind, RemoveToken, ResealS3Key, Revoke, RotateToken, UpdateUser,
         };
         let kind = match change {
             AccessChange::AddUser(user) => Kind::AddUser(user.into()),
@@ -149,6 +180,14 @@ impl From<&AccessChange> for wire::AccessChange {
                 grantee: Some(grantee.into()),
                 path: path.as_str().to_owned(),
             }),
+            AccessChange::S3Key(S3KeyChange::Add(key)) => Kind::AddS3Key(key.into()),
+            AccessChange::S3Key(S3KeyChange::Remove(id)) => Kind::RemoveS3Key(id.clone()),
+            AccessChange::S3Key(S3KeyChange::Reseal { old, sealed }) => {
+                Kind::ResealS3Key(ResealS3Key {
+                    old: Some(old.into()),
+                    sealed: sealed.clone().into(),
+                })
+            }
         };
         Self { kind: Some(kind) }
     }
@@ -182,6 +221,16 @@ impl TryFrom<wire::AccessChange> for AccessChange {
                 name: name(remove.name)?,
                 id: remove.id,
             },
+            Kind::AddS3Key(key) => Self::S3Key(S3KeyChange::Add(key.try_into()?)),
+            Kind::RemoveS3Key(id) => Self::S3Key(S3KeyChange::Remove(text(
+                id,
+                MAX_TEXT_LEN,
+                "remove_s3_key",
+            )?)),
+            Kind::ResealS3Key(reseal) => Self::S3Key(S3KeyChange::Reseal {
+                old: message(reseal.old, "reseal_s3_key.old")?,
+                sealed: reseal.sealed.into(),
+            }),
             Kind::Grant(grant) => Self::Grant {
                 grantee: message(grant.grantee, "grant.grantee")?,
                 path: path(&grant.path, "grant.path")?,

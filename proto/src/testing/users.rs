@@ -2,6 +2,7 @@
 //! so that successive changes refer to each other.
 
 use arustio_types::access::Access;
+use arustio_types::meta::s3_keys::{S3KeyChange, S3KeyRecord};
 use arustio_types::meta::users::{AccessChange, Grantee, TokenRecord, User};
 use proptest::collection::vec;
 use proptest::option::of;
@@ -50,8 +51,33 @@ pub(super) fn access_change() -> BoxedStrategy<AccessChange> {
             access
         }),
         (grantee(), path()).prop_map(|(grantee, path)| AccessChange::Revoke { grantee, path }),
+        s3_key_change().prop_map(AccessChange::S3Key),
     ]
     .boxed()
+}
+
+fn s3_key_change() -> impl Strategy<Value = S3KeyChange> {
+    const ID: &str = "A{19}[AB]|a?";
+    let key = || {
+        let times = (timestamp(), of(timestamp()));
+        (ID, NAME, times, any::<bool>(), any::<u8>()).prop_map(
+            |(id, user, (created, expires), is_default, byte)| S3KeyRecord {
+                id,
+                user,
+                created,
+                expires,
+                is_default,
+                token_hash: [byte; 32],
+                sealed: vec![byte; 3],
+            },
+        )
+    };
+    prop_oneof![
+        key().prop_map(S3KeyChange::Add),
+        ID.prop_map(S3KeyChange::Remove),
+        (key(), vec(any::<u8>(), 0..3))
+            .prop_map(|(old, sealed)| S3KeyChange::Reseal { old, sealed }),
+    ]
 }
 
 fn grantee() -> impl Strategy<Value = Grantee> {

@@ -63,7 +63,7 @@ pub enum UserCommand {
     #[command(alias = "ls")]
     #[command(after_help = examples(&["arustio admin user list"]))]
     List,
-    /// Remove a user with its tokens and grants
+    /// Remove a user with its tokens, S3 keys and grants
     #[command(alias = "rm")]
     #[command(after_help = examples(&["arustio admin user remove alice"]))]
     Remove {
@@ -71,6 +71,9 @@ pub enum UserCommand {
         name: String,
     },
     /// Print a new access token for a user, and revoke its other tokens
+    ///
+    /// The user's S3 keys stay valid. If the old token was stolen, also run `arustio s3 revoke
+    /// --user NAME`.
     #[command(alias = "rotate")]
     #[command(after_help = examples(&["arustio admin user rotate-token alice --keep-old 1h"]))]
     RotateToken {
@@ -110,7 +113,7 @@ pub enum GrantLevel {
     Write,
 }
 
-fn parse_lifetime(text: &str) -> Result<Duration, InvalidUnit> {
+pub(super) fn parse_lifetime(text: &str) -> Result<Duration, InvalidUnit> {
     match text {
         "never" => Ok(Duration::MAX),
         text => parse_duration(text),

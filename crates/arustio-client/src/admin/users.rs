@@ -202,7 +202,7 @@ impl Admin {
         updated.map_err(|error| error.during("update the user"))
     }
 
-    /// Removes a user with its tokens and grants. Its requests fail from then on.
+    /// Removes a user with its tokens, S3 keys and grants. Its requests fail from then on.
     ///
     /// # Errors
     /// Returns `NotFound` if there is no such user, and `Unknown` if the response was lost.

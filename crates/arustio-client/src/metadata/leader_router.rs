@@ -110,10 +110,6 @@ pub(crate) struct RoutedResponse<T> {
     /// The number of attempts that may have reached a server, including the successful one.
     pub(crate) attempts: u32,
     /// The address of the server that responded.
-    #[cfg_attr(
-        not(feature = "admin"),
-        expect(dead_code, reason = "only `admin` reports it")
-    )]
     pub(crate) server: String,
 }
 

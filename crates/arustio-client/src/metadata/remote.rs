@@ -36,6 +36,7 @@ use tokio::time::{Instant, timeout_at};
 use super::leader_router::{CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request};
 use super::request_batcher::{BatchFuture, RequestBatcher};
 use super::request_error::RequestFailure;
+use super::s3_keys::S3KeyClient;
 use super::store_access::StoreAccessClient;
 use super::{
     ClusterIdentity, CommandReply, IssuedBlockToken, MetadataClient, PageResponse, UndecodedPage,
@@ -47,6 +48,7 @@ use crate::error::{FsError, Result};
 use crate::identity::{CallerIdentity, decode_identity};
 use crate::metadata::epoch::ViewEpochHint;
 use crate::net::Channel;
+use crate::s3_keys::S3KeyControl;
 
 /// How long the cached cluster view (the list of block nodes) is used before it is refreshed.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(5);
@@ -91,6 +93,7 @@ pub struct RemoteMetadata {
     /// Batches the session's commands.
     proposals: RequestBatcher<Proposal, Option<CommandReply>>,
     store_access: StoreAccessClient,
+    s3_keys: S3KeyClient,
     view: Mutex<Option<(Instant, Arc<ClusterView>)>>,
     /// Whether a background refresh of the cluster view is in progress.
     refreshing_view: AtomicBool,
@@ -131,6 +134,10 @@ impl RemoteMetadata {
         Ok(Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             store_access: StoreAccessClient::new(&router, config.request_timeout),
+            s3_keys: S3KeyClient {
+                router: Arc::clone(&router),
+                request_timeout: config.request_timeout,
+            },
             router,
             stats: RequestBatcher::new(
                 MAX_STAT_BATCHES_IN_FLIGHT,
@@ -343,6 +350,10 @@ impl MetadataClient for RemoteMetadata {
     async fn identity(&self) -> Result<ClusterIdentity> {
         let identity = self.router.identity(self.request_timeout).await;
         identity.map_err(RequestFailure::into_query_error)
+    }
+
+    fn s3_keys(&self) -> Result<&dyn S3KeyControl> {
+        Ok(&self.s3_keys)
     }
 
     async fn whoami(&self) -> Result<CallerIdentity> {

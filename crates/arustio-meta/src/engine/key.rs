@@ -28,6 +28,10 @@ const TOKEN: u8 = 1;
 const GRANTS: u8 = 2;
 /// The key prefix of the grants of all users and groups, in the `access` column family.
 pub const ALL_GRANTS: &[u8] = &[GRANTS];
+const S3_KEY: u8 = 3;
+const S3_KEY_OF_USER: u8 = 4;
+/// The key prefix of the records of all S3 keys, in the `access` column family.
+pub const ALL_S3_KEYS: &[u8] = &[S3_KEY];
 
 const NODE_INSTANCE: u8 = 1;
 
@@ -287,6 +291,17 @@ pub fn grants(grantee: &Grantee) -> Vec<u8> {
     tagged(GRANTS, &[&[is_group], grantee.name().as_bytes()])
 }
 
+/// Returns the key of an S3 key's record in the `access` column family.
+pub fn s3_key(id: &str) -> Vec<u8> {
+    tagged(S3_KEY, &[id.as_bytes()])
+}
+
+/// Returns the key, in the `access` column family, of the index entry that lists an S3 key under its
+/// user. With an empty `id`, it is the prefix of all entries of that user, whose name has no NUL.
+pub fn s3_key_of_user(user: &str, id: &str) -> Vec<u8> {
+    tagged(S3_KEY_OF_USER, &[user.as_bytes(), &[0], id.as_bytes()])
+}
+
 /// A parsed key of the `access` column family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccessKey<'k> {
@@ -296,6 +311,15 @@ pub enum AccessKey<'k> {
     Token(u64),
     /// The grants of a user or group.
     Grants(Grantee),
+    /// The record of the S3 key with this ID.
+    S3Key(&'k str),
+    /// The index entry that lists an S3 key under its user.
+    S3KeyOfUser {
+        /// The user's name.
+        user: &'k str,
+        /// The key's ID.
+        id: &'k str,
+    },
 }
 
 /// Parses a key of the `access` column family. Returns `None` if it is malformed.
@@ -306,6 +330,11 @@ pub fn access_key(key: &[u8]) -> Option<AccessKey<'_>> {
         [TOKEN, id @ ..] if id.len() == 8 => AccessKey::Token(number(id)?),
         [GRANTS, 0, name @ ..] => AccessKey::Grants(Grantee::User(text(name)?.to_owned())),
         [GRANTS, 1, name @ ..] => AccessKey::Grants(Grantee::Group(text(name)?.to_owned())),
+        [S3_KEY, id @ ..] => AccessKey::S3Key(text(id)?),
+        [S3_KEY_OF_USER, rest @ ..] => {
+            let (user, id) = text(rest)?.split_once('\0')?;
+            AccessKey::S3KeyOfUser { user, id }
+        }
         _ => return None,
     })
 }

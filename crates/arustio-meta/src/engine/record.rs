@@ -18,6 +18,7 @@ use arustio_proto::convert::ConvertError;
 use arustio_proto::meta::v1 as wire;
 use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
+use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::setting::PathConf;
 use prost::Message;
 
@@ -123,6 +124,7 @@ macro_rules! stored_as_on_the_wire {
     };
 }
 
+stored_as_on_the_wire!(S3KeyRecord, "an S3 key");
 stored_as_on_the_wire!(Intent, "an intent");
 stored_as_on_the_wire!(Effect, "an effect");
 stored_as_on_the_wire!(PathConf, "the settings of a path");

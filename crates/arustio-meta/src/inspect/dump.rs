@@ -10,6 +10,7 @@ use arustio_types::meta::FileKind;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::mount::MountEntry;
+use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::setting::PathConf;
 use arustio_types::{Classify, ErrorKind, FsPath, ObjectVersion};
 use serde_json::{Map, Value, json};
@@ -428,6 +429,17 @@ fn access(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
             AccessKey::Token(id) => {
                 json!({"token": id, "index_of": String::from_utf8_lossy(value)})
             }
+            AccessKey::S3Key(id) => {
+                let record = S3KeyRecord::decode(value)?;
+                json!({
+                    "s3_key": id,
+                    "user": record.user,
+                    "created": record.created.millis(),
+                    "expires": record.expires.map(|at| at.millis()),
+                    "default": record.is_default,
+                })
+            }
+            AccessKey::S3KeyOfUser { user, id } => json!({"s3_key": id, "index_of": user}),
             AccessKey::Grants(grantee) => {
                 let grants = GrantsRecord::decode(value)?.0.into_iter();
                 let grants = grants

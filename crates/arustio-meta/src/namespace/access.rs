@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use arustio_types::access::Permissions;
 use arustio_types::meta::command::Principal;
+use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::users::{Grant, Grantee, TokenRecord, User};
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse, Rejection};
 use arustio_types::{InodeId, MountId};
@@ -13,7 +14,7 @@ use arustio_types::{InodeId, MountId};
 use super::caller::{Caller, needs_write_grant};
 use super::query::{self, QueryView};
 use super::txn::Txn;
-use super::{Namespace, authorize, parents, users};
+use super::{Namespace, authorize, parents, s3_keys, users};
 use crate::error::StateMachineError;
 
 /// Whether a caller may hold the sync lock of a directory.
@@ -43,6 +44,25 @@ impl Namespace {
     /// Returns all users, sorted by name.
     pub fn users(&self) -> Result<Vec<User>, StateMachineError> {
         users::list(&self.txn())
+    }
+
+    /// Returns the S3 key with this ID. The caller checks its expiry.
+    pub fn s3_key(&self, id: &str) -> Result<Option<S3KeyRecord>, StateMachineError> {
+        s3_keys::load(&self.txn(), id)
+    }
+
+    /// Returns the S3 keys of `user`, sorted by ID. Some may have expired.
+    pub fn s3_keys_of(&self, user: &str) -> Result<Vec<S3KeyRecord>, StateMachineError> {
+        s3_keys::of_user(&self.txn(), user)
+    }
+
+    /// Returns up to `limit` S3 keys of all users whose IDs sort after `after`, in order.
+    pub fn s3_keys_after(
+        &self,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<S3KeyRecord>, StateMachineError> {
+        s3_keys::page(&self.txn(), after, limit)
     }
 
     /// Returns all grants, sorted by grantee and mount point.

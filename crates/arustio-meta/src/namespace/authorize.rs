@@ -7,6 +7,7 @@
 
 use arustio_types::meta::command::{BeginWrite, CommitWrite, PendingOp};
 use arustio_types::meta::merge::MergeReport;
+use arustio_types::meta::users::AccessChange;
 use arustio_types::meta::{Command, Outcome, Rejection};
 use arustio_types::{ErrorKind, FsPath, MountId};
 
@@ -22,6 +23,8 @@ enum Requirement<'c> {
     /// An administrator. The text names the action for the error message.
     Admin(&'static str),
     AdminOrBlockNode,
+    /// A metadata server, which has authorized the caller of its own RPC.
+    Server,
     /// Write access to the mount that contains the path.
     Path(&'c FsPath, PathUse),
     /// Write access to the mounts that contain the source and the destination.
@@ -49,7 +52,7 @@ enum PathUse {
 }
 
 fn requirement(command: &Command) -> Requirement<'_> {
-    use Requirement::{Admin, AdminOrBlockNode, AnyUser, Listing, Path, Pending, Rename};
+    use Requirement::{Admin, AdminOrBlockNode, AnyUser, Listing, Path, Pending, Rename, Server};
     match command {
         Command::OpenSession { .. }
         | Command::KeepSession
@@ -61,6 +64,7 @@ fn requirement(command: &Command) -> Requirement<'_> {
         Command::ReserveNodeId { .. } => Admin("add a server"),
         Command::Unmount { .. } => Admin("unmount a store"),
         Command::ChangeNode { .. } => Admin("change a block node"),
+        Command::ChangeAccess(AccessChange::S3Key(_)) => Server,
         Command::ChangeAccess(_) => Admin("change users and grants"),
         Command::RegisterNode { .. } => AdminOrBlockNode,
         Command::Mkdir { path, exist_ok, .. } if *exist_ok => Path(path, PathUse::EnsureDir),
@@ -93,12 +97,19 @@ pub(crate) fn denial_by_role(caller: &Caller, command: &Command) -> Option<Outco
     let requirement = requirement(command);
     let for_block_node = matches!(requirement, Requirement::AdminOrBlockNode);
     let rejection = caller.role_rejection(for_block_node).or_else(|| {
+        let denied = |message| Some(Rejection::new(ErrorKind::PermissionDenied, message));
         let action = match requirement {
+            Requirement::Server if caller.role != Role::System => {
+                return denied("only a metadata server can send this command; use: arustio s3");
+            }
+            Requirement::Path(_, PathUse::Configure) if caller.is_delegated => {
+                return denied("an S3 key cannot change settings; use an access token");
+            }
             Requirement::Admin(action) => action,
             Requirement::AdminOrBlockNode => "register a block node",
             _ => return None,
         };
-        (caller.role == Role::User && !caller.is_admin()).then(|| admins_only(action))
+        (caller.role == Role::User && !caller.can_administer()).then(|| admins_only(action))
     });
     rejection.map(|rejection| Outcome::Rejected(rejection).denied())
 }
@@ -115,7 +126,10 @@ pub(crate) fn check_target(
         return Ok(None);
     }
     match requirement(command) {
-        Requirement::AnyUser | Requirement::Admin(_) | Requirement::AdminOrBlockNode => Ok(None),
+        Requirement::AnyUser
+        | Requirement::Admin(_)
+        | Requirement::AdminOrBlockNode
+        | Requirement::Server => Ok(None),
         Requirement::Path(path, path_use) => check_path(txn, ctx, caller, path, path_use),
         Requirement::Rename(from, to) => {
             let source = check_path(txn, ctx, caller, from, PathUse::Remove)?;

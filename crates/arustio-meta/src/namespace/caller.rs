@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use arustio_types::access::{Access, Authority, Permissions};
 use arustio_types::meta::Rejection;
 use arustio_types::meta::command::Principal;
+use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::meta::users::{Grantee, OIDC_PREFIX};
 use arustio_types::{ErrorKind, FsPath, LogIndex, MountId, Timestamp};
 
@@ -38,6 +39,8 @@ pub(crate) struct Caller {
     /// The value that marks the caller's sessions as its own. It is empty for [`Role::System`].
     pub(crate) session_owner: String,
     pub(crate) permissions: Permissions,
+    /// Whether an S3 endpoint acts for the user, which limits the caller to file operations.
+    pub(crate) is_delegated: bool,
     /// The mount points of the granted mounts. Requests within a granted mount do not need them.
     mount_points: OnceCell<Vec<FsPath>>,
 }
@@ -61,6 +64,7 @@ impl Caller {
             role,
             session_owner,
             permissions,
+            is_delegated: false,
             mount_points: OnceCell::new(),
         }
     }
@@ -73,6 +77,7 @@ impl Caller {
         let (name, mut groups, owner, record) = match principal.authority {
             Authority::System => return Ok(Self::system()),
             Authority::BlockNode => return without_access(Role::BlockNode),
+            Authority::S3Key => return Self::identify_delegated(txn, &principal.user),
             Authority::User => match users::load(txn, &principal.user)? {
                 Some(entry) if !entry.user.is_oidc() => {
                     let owner = format!("{}#{}", entry.user.name, entry.created_at);
@@ -103,8 +108,36 @@ impl Caller {
         Ok(Self::new(Role::User, owner, Permissions::Mounts(mounts)))
     }
 
+    /// Looks up the `user` of an S3 key. The endpoint is trusted to fill the cache for readers (S6).
+    fn identify_delegated(txn: &Txn<'_>, user: &str) -> Read<Self> {
+        let mut caller = if user == SYSTEM_USER {
+            // The sessions of servers have another owner, so that the endpoint cannot use them.
+            Self::new(Role::User, user.to_owned(), Permissions::Admin)
+        } else {
+            let principal = Principal {
+                user: user.to_owned(),
+                groups: Vec::new(),
+                authority: Authority::User,
+            };
+            Self::identify(txn, &principal)?
+        };
+        if let Permissions::Mounts(mounts) = &mut caller.permissions {
+            for access in mounts.values_mut() {
+                *access = Access::ReadFill.max(*access);
+            }
+        }
+        caller.is_delegated = true;
+        Ok(caller)
+    }
+
+    /// Returns whether the caller has full access to every path.
     pub(crate) fn is_admin(&self) -> bool {
         matches!(self.permissions, Permissions::Admin)
+    }
+
+    /// Returns whether the caller may also administer the cluster, which no S3 key may.
+    pub(crate) fn can_administer(&self) -> bool {
+        self.is_admin() && !self.is_delegated
     }
 
     pub(crate) fn can_see(&self, mount: MountId) -> bool {

@@ -78,7 +78,7 @@ pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> 
         Query::Conf { path } => conf(view, path),
         Query::Pending { after, limit } => list_pending(view, *after, *limit),
         Query::Detached { root, after, limit } => list_detached(view, *root, *after, *limit),
-        Query::Nodes if caller.is_admin() => Ok(QueryResponse::Nodes(nodes::entries(txn)?)),
+        Query::Nodes if caller.can_administer() => Ok(QueryResponse::Nodes(nodes::entries(txn)?)),
         Query::Nodes => Ok(QueryResponse::Rejected(admins_only("list block nodes")).denied()),
         Query::ClusterView => Ok(QueryResponse::ClusterView(nodes::view(txn)?)),
         Query::Identity => Ok(QueryResponse::Identity {

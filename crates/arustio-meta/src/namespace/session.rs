@@ -236,7 +236,7 @@ pub(crate) fn open(
         let message = "the session TTL must be between one millisecond and one day";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
-    if ttl > MAX_USER_TTL_MILLIS && !caller.is_admin() {
+    if ttl > MAX_USER_TTL_MILLIS && !caller.can_administer() {
         let message = "a user's session TTL must not exceed 15 minutes; reduce session_ttl";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
@@ -339,7 +339,7 @@ pub(crate) fn revoke(
             .map(SessionId::new)
             && let Some(mut record) = load(txn, id)?
         {
-            if record.owner != caller.session_owner && !caller.is_admin() {
+            if record.owner != caller.session_owner && !caller.can_administer() {
                 has_foreign = true;
                 continue;
             }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use arustio_types::access::Access;
+use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::meta::users::{
     AccessChange, Grant, Grantee, MAX_USER_GROUPS, MAX_USER_TOKENS, OIDC_PREFIX, TokenRecord, User,
     check_name,
@@ -14,6 +15,7 @@ use arustio_types::meta::users::{
 use arustio_types::meta::{Outcome, Rejection};
 use arustio_types::{ErrorKind, FsPath, MountId};
 
+use super::s3_keys;
 use super::txn::{Context, Read, Step, Txn};
 use crate::engine::key::AccessKey;
 use crate::engine::record::{GrantsRecord, Record as _, UserEntry};
@@ -25,7 +27,7 @@ const MAX_USERS: usize = 10_000;
 /// The maximum number of grants. Adding a grant and unmounting read all of them.
 const MAX_GRANTS: usize = 50_000;
 /// The names of the callers that are not users, in the audit log and in `arustio whoami`.
-const RESERVED_USER_NAMES: [&str; 3] = ["anonymous", "block-node", "system"];
+const RESERVED_USER_NAMES: [&str; 3] = ["anonymous", "block-node", SYSTEM_USER];
 
 /// Applies an administrator's change to users or grants.
 pub(crate) fn change(txn: &mut Txn<'_>, ctx: &Context, change: &AccessChange) -> Step<Outcome> {
@@ -47,6 +49,7 @@ pub(crate) fn change(txn: &mut Txn<'_>, ctx: &Context, change: &AccessChange) ->
         AccessChange::RemoveUser { name } => {
             let entry = existing(txn, name)?;
             unindex_tokens(txn, &entry.user.tokens);
+            s3_keys::delete_of_user(txn, name)?;
             txn.delete(Family::Access, key::user(name));
             txn.delete(Family::Access, key::grants(&Grantee::User(name.clone())));
         }
@@ -95,6 +98,7 @@ pub(crate) fn change(txn: &mut Txn<'_>, ctx: &Context, change: &AccessChange) ->
             access,
         } => grant(txn, grantee, path, *access)?,
         AccessChange::Revoke { grantee, path } => revoke(txn, grantee, path)?,
+        AccessChange::S3Key(change) => s3_keys::change(txn, ctx, change)?,
     }
     Ok(Outcome::Done)
 }

@@ -272,6 +272,7 @@ impl Audit {
         let (user, auth) = match caller.principal.authority {
             Authority::User if caller.is_anonymous() => ("anonymous".to_owned(), "none"),
             Authority::User => (name, "token"),
+            Authority::S3Key => (name, "s3_key"),
             Authority::Oidc => (format!("{OIDC_PREFIX}{name}"), "oidc"),
             Authority::System => ("system".to_owned(), "system"),
             Authority::BlockNode => ("block-node".to_owned(), "certificate"),

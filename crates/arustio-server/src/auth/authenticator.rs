@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use arustio_auth::access_token::TokenDigest;
 use arustio_auth::oidc::OidcIdentity;
+use arustio_auth::s3_key::DelegationDigest;
 use arustio_meta::store::RaftRole;
 use arustio_meta::{MetadataStore as _, ReadOptions};
 use arustio_proto::failure::Failure;
@@ -61,6 +62,7 @@ enum Credential {
     Implicit,
     AccessToken(TokenDigest, Option<Timestamp>),
     Jwt(OidcIdentity),
+    Delegation(DelegationDigest, Option<Timestamp>),
 }
 
 impl Authenticated {
@@ -73,7 +75,7 @@ impl Authenticated {
     pub(crate) fn expires(&self) -> Option<Timestamp> {
         match &self.credential {
             Credential::Implicit => None,
-            Credential::AccessToken(_, expires) => *expires,
+            Credential::AccessToken(_, expires) | Credential::Delegation(_, expires) => *expires,
             Credential::Jwt(identity) => Some(identity.expires),
         }
     }
@@ -153,6 +155,9 @@ impl Authenticator {
         }
         if kind.is_some() {
             let token = text.parse().map_err(failure)?;
+            if let Some(digest) = DelegationDigest::of(&token) {
+                return self.delegation_token(&digest, peer.address, age).await;
+            }
             return self.access_token(&token, peer.address, age).await;
         }
         let identity = self.issuers.verify(text, self.clock.now()).await?;
@@ -187,6 +192,10 @@ impl Authenticator {
                 let found = self.find_user(digest, authenticated.caller.peer)?;
                 found.map(drop).ok_or_else(revoked_token)
             }
+            Credential::Delegation(digest, _) => {
+                let found = self.find_s3_key(digest, authenticated.caller.peer)?;
+                found.map(drop).ok_or_else(revoked_s3_key)
+            }
             Credential::Jwt(identity) => identity.check_expiry(self.clock.now()).map_err(failure),
         }
     }
@@ -195,6 +204,9 @@ impl Authenticator {
     pub(crate) fn is_admin(&self, caller: &Caller) -> Result<bool, Failure> {
         if caller.principal.authority == Authority::System {
             return Ok(true);
+        }
+        if caller.principal.authority == Authority::S3Key {
+            return Ok(false);
         }
         let store = &self.node.get_or_unavailable()?.store;
         let permissions = store.with_state(|state| state.permissions(&caller.principal));
@@ -268,6 +280,50 @@ impl Authenticator {
         }))
     }
 
+    async fn delegation_token(
+        &self,
+        digest: &DelegationDigest,
+        peer: SocketAddr,
+        age: StateAge,
+    ) -> Result<Authenticated, Failure> {
+        self.wait_until_current(age).await?;
+        if let Some(authenticated) = self.find_s3_key(digest, peer)? {
+            return Ok(authenticated);
+        }
+        // As for an access token, a rejection must not rest on a deposed leader's state.
+        self.confirm_state(self.node.get_or_unavailable()?).await?;
+        self.find_s3_key(digest, peer)?.ok_or_else(revoked_s3_key)
+    }
+
+    /// Returns the user of the unexpired S3 key that has this delegation token in the local state.
+    fn find_s3_key(
+        &self,
+        digest: &DelegationDigest,
+        peer: SocketAddr,
+    ) -> Result<Option<Authenticated>, Failure> {
+        let store = &self.node.get_or_unavailable()?.store;
+        let found = store.with_state(|state| {
+            let key = state.s3_key(&digest.key_id)?;
+            let found = key.map(|key| state.user(&key.user).map(|user| (key, user)));
+            found.transpose()
+        });
+        let Some((key, user)) = found.map_err(failure)? else {
+            return Ok(None);
+        };
+        if !digest.matches(&key.token_hash) || key.is_expired(self.clock.now()) {
+            return Ok(None);
+        }
+        let principal = Principal {
+            user: key.user,
+            groups: user.map(|user| user.groups).unwrap_or_default(),
+            authority: Authority::S3Key,
+        };
+        Ok(Some(Authenticated {
+            caller: Caller { principal, peer },
+            credential: Credential::Delegation(digest.clone(), key.expires),
+        }))
+    }
+
     async fn wait_until_current(&self, age: StateAge) -> Result<(), Failure> {
         let node = self.node.get_or_unavailable()?;
         let status = node.store.status();
@@ -309,6 +365,13 @@ fn revoked_token() -> Failure {
     unauthenticated(
         "the access token is not valid: it was revoked, or its user was removed. Get a new token \
          from an administrator",
+    )
+}
+
+fn revoked_s3_key() -> Failure {
+    unauthenticated(
+        "the S3 key has expired or was revoked, or its user was removed; get another key with: \
+         arustio s3 credentials",
     )
 }
 

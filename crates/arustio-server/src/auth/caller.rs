@@ -57,7 +57,9 @@ impl Caller {
                 authority,
                 ..stated
             },
-            Authority::User | Authority::Oidc | Authority::BlockNode => self.principal.clone(),
+            Authority::User | Authority::Oidc | Authority::S3Key | Authority::BlockNode => {
+                self.principal.clone()
+            }
         }
     }
 }

@@ -1,17 +1,20 @@
-//! Encrypts ("seals") mount credentials with AES-256-GCM under the cluster key (C1).
+//! Encrypts ("seals") mount credentials and S3 keys with AES-256-GCM under the cluster key (C1, S6).
 //!
 //! A sealed credential has the layout `format (1) | key fingerprint (4) | nonce (12) | ciphertext
 //! and tag`. The mount's path is authenticated as associated data, so a sealed credential cannot be
-//! used for another mount. Without the key file, the log, the state or a backup reveals only the
-//! credential's length.
+//! used for another mount. So are the ID and the user of an S3 key. Without the key file, the log,
+//! the state or a backup reveals only the credential's length.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use arustio_auth::keys::ClusterKey;
+use arustio_auth::s3_key::S3KeySecrets;
+use arustio_proto::failure::Failure;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::MountSpec;
+use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::{Classify, ErrorKind, FsPath};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
@@ -111,20 +114,8 @@ impl Sealer {
     /// Encrypts `secrets` for the mount at `path`. Returns [`SealError::Failed`] if that fails.
     pub fn seal(&self, path: &FsPath, secrets: &SecretOptions) -> Result<Vec<u8>, SealError> {
         let failed = || SealError::Failed { path: path.clone() };
-        let mut text = serde_json::to_vec(secrets.reveal()).map_err(|_| failed())?;
-        // A random nonce is safe, because there are far too few credentials for a collision.
-        let mut nonce = [0; NONCE_LEN];
-        SystemRandom::new().fill(&mut nonce).map_err(|_| failed())?;
-        let unique_nonce = Nonce::assume_unique_for_key(nonce);
-        let ring = self.keys.ring();
-        cipher(&ring.current)
-            .seal_in_place_append_tag(unique_nonce, aad(path), &mut text)
-            .map_err(|_| failed())?;
-        let mut sealed = vec![FORMAT];
-        sealed.extend_from_slice(&fingerprint(&ring.current));
-        sealed.extend_from_slice(&nonce);
-        sealed.extend_from_slice(&text);
-        Ok(sealed)
+        let text = serde_json::to_vec(secrets.reveal()).map_err(|_| failed())?;
+        self.encrypt(aad(path), text).ok_or_else(failed)
     }
 
     /// Decrypts the sealed secrets of the mount at `path`.
@@ -141,18 +132,57 @@ impl Sealer {
             let path = path.clone();
             return Err(SealError::NewerFormat { path, found });
         }
-        let (header, text) = sealed.split_at_checked(HEADER_LEN).ok_or_else(other_key)?;
-        let nonce: [u8; NONCE_LEN] = *header.last_chunk().ok_or_else(other_key)?;
-        let mut text = text.to_vec();
-        let ring = self.keys.ring();
-        let mut keys = ring.all();
-        let key = keys.find(|key| header[1..].starts_with(&fingerprint(key)));
-        let opened = cipher(key.ok_or_else(other_key)?)
-            .open_in_place(Nonce::assume_unique_for_key(nonce), aad(path), &mut text)
-            .map_err(|_| other_key())?;
+        let opened = self.decrypt(aad(path), sealed).ok_or_else(other_key)?;
         let values: BTreeMap<String, String> =
-            serde_json::from_slice(opened).map_err(|_| other_key())?;
+            serde_json::from_slice(&opened).map_err(|_| other_key())?;
         Ok(SecretOptions::new(values))
+    }
+
+    /// Encrypts `secrets` for the S3 key with the ID and the user of `key`.
+    pub(crate) fn seal_s3_key(
+        &self,
+        key: &S3KeyRecord,
+        secrets: &S3KeySecrets,
+    ) -> Result<Vec<u8>, Failure> {
+        let sealed = self.encrypt(s3_key_aad(key), secrets.0.to_vec());
+        sealed.ok_or_else(|| Failure::new(ErrorKind::Internal, "cannot encrypt the S3 key"))
+    }
+
+    /// Decrypts the secrets of an S3 key. Fails if they were sealed with another cluster key.
+    pub(crate) fn unseal_s3_key(&self, key: &S3KeyRecord) -> Result<S3KeySecrets, Failure> {
+        let opened = self.decrypt(s3_key_aad(key), &key.sealed);
+        let secrets = opened.and_then(|bytes| bytes.try_into().ok());
+        secrets.map(S3KeySecrets).ok_or_else(|| {
+            let message = format!(
+                "the S3 key {0} was encrypted with a different cluster key; copy cluster.key from \
+                 another metadata server, or run: arustio s3 revoke {0}",
+                key.id
+            );
+            Failure::new(ErrorKind::Internal, message)
+        })
+    }
+
+    fn encrypt(&self, aad: Aad<Vec<u8>>, mut text: Vec<u8>) -> Option<Vec<u8>> {
+        // A random nonce is safe, because there are far too few secrets for a collision.
+        let mut nonce = [0; NONCE_LEN];
+        SystemRandom::new().fill(&mut nonce).ok()?;
+        let unique_nonce = Nonce::assume_unique_for_key(nonce);
+        let ring = self.keys.ring();
+        cipher(&ring.current)
+            .seal_in_place_append_tag(unique_nonce, aad, &mut text)
+            .ok()?;
+        Some([&[FORMAT][..], &fingerprint(&ring.current), &nonce, &text].concat())
+    }
+
+    fn decrypt(&self, aad: Aad<Vec<u8>>, sealed: &[u8]) -> Option<Vec<u8>> {
+        let (header, text) = sealed.split_at_checked(HEADER_LEN)?;
+        let nonce = Nonce::assume_unique_for_key(*header.last_chunk()?);
+        let header = header.strip_prefix(&[FORMAT])?;
+        let ring = self.keys.ring();
+        let key = (ring.all()).find(|key| header.starts_with(&fingerprint(key)))?;
+        let mut text = text.to_vec();
+        let opened = cipher(key).open_in_place(nonce, aad, &mut text).ok()?;
+        Some(opened.to_vec())
     }
 }
 
@@ -172,6 +202,10 @@ fn fingerprint(key: &ClusterKey) -> [u8; FINGERPRINT_LEN] {
 
 fn aad(path: &FsPath) -> Aad<Vec<u8>> {
     Aad::from([b"arustio credential 1\0", path.as_str().as_bytes()].concat())
+}
+
+fn s3_key_aad(key: &S3KeyRecord) -> Aad<Vec<u8>> {
+    Aad::from(format!("arustio S3 key 1\0{}\0{}", key.id, key.user).into_bytes())
 }
 
 #[cfg(test)]
@@ -201,6 +235,27 @@ mod tests {
         assert_eq!(sealer.unseal(&path("/data"), &sealed).unwrap(), secrets());
         assert!(sealer.unseal(&path("/other"), &sealed).is_err());
         assert_ne!(sealer.seal(&path("/data"), &secrets()).unwrap(), sealed);
+    }
+
+    #[test]
+    fn an_s3_key_can_only_be_unsealed_with_its_own_id_and_user() {
+        let (sealer, secrets) = (sealer_with(7), S3KeySecrets([9; 52]));
+        let mut key = S3KeyRecord {
+            id: "A".to_owned(),
+            user: "ann".to_owned(),
+            created: arustio_types::Timestamp::default(),
+            expires: None,
+            is_default: false,
+            token_hash: [0; 32],
+            sealed: Vec::new(),
+        };
+        key.sealed = sealer.seal_s3_key(&key, &secrets).unwrap();
+        assert_eq!(sealer.unseal_s3_key(&key).unwrap().0, secrets.0);
+        assert!(sealer_with(8).unseal_s3_key(&key).is_err());
+        for (id, user) in [("B", "ann"), ("A", "bob")] {
+            (key.id, key.user) = (id.to_owned(), user.to_owned());
+            assert!(sealer.unseal_s3_key(&key).is_err());
+        }
     }
 
     /// A format 1 credential, in hexadecimal.

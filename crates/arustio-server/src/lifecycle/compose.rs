@@ -48,7 +48,7 @@ use crate::net::services::admission::Admission;
 use crate::net::services::forward::Forwarder;
 use crate::net::services::store_access::StoreAccessHandler;
 use crate::net::services::{
-    self, Services, admin, block_token, cluster, metadata, node, raft, users,
+    self, Services, admin, block_token, cluster, metadata, node, raft, s3_keys, users,
 };
 
 /// What the server needs to access stores on behalf of users.
@@ -307,6 +307,16 @@ impl Server {
                 forwarder: Arc::clone(&forwarder),
                 tls: Arc::clone(tls),
                 clock: Arc::new(SystemClock),
+                audit: self.audit.clone(),
+                metrics: metrics.clone(),
+            },
+            s3_keys: s3_keys::S3KeyHandler {
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                tls: Arc::clone(tls),
+                clock: Arc::new(SystemClock),
+                public_url: None,
+                listener_port: None,
                 audit: self.audit.clone(),
                 metrics: metrics.clone(),
             },

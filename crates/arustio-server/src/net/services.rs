@@ -16,6 +16,7 @@ pub(crate) mod node;
 pub(crate) mod raft;
 pub(crate) mod receive_limits;
 mod rpc_table;
+pub(crate) mod s3_keys;
 pub(crate) mod store_access;
 pub(crate) mod users;
 
@@ -38,6 +39,7 @@ use arustio_proto::meta::v1::store_access_service_server::StoreAccessServiceServ
 use arustio_proto::node::v1::block_token_service_server::BlockTokenServiceServer;
 use arustio_proto::node::v1::node_service_server::NodeServiceServer;
 use arustio_proto::raft::v1::raft_service_server::RaftServiceServer;
+use arustio_proto::users::v1::s3_key_service_server::S3KeyServiceServer;
 use arustio_proto::users::v1::user_service_server::UserServiceServer;
 use arustio_types::{Classify, ErrorKind, NodeId};
 use futures::{Stream, TryStreamExt as _};
@@ -77,6 +79,7 @@ const MAX_RAFT_MESSAGE_SIZE: usize =
 pub(crate) struct Services {
     pub(crate) admission: Arc<Admission>,
     pub(crate) users: users::UserHandler,
+    pub(crate) s3_keys: s3_keys::S3KeyHandler,
     pub(crate) metadata: metadata::MetadataHandler,
     pub(crate) store_access: store_access::StoreAccessHandler,
     pub(crate) node: node::NodeHandler,
@@ -95,6 +98,9 @@ impl Services {
             .max_decoding_message_size(MAX_RAFT_MESSAGE_SIZE + MESSAGE_OVERHEAD);
         Routes::new(metadata)
             .add_service(UserServiceServer::new(self.users))
+            .add_service(
+                S3KeyServiceServer::new(self.s3_keys).max_decoding_message_size(MESSAGE_OVERHEAD),
+            )
             .add_service(StoreAccessServiceServer::new(self.store_access))
             .add_service(NodeServiceServer::new(self.node))
             .add_service(AdminServer::new(self.admin))

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use crate::access::Access;
 use crate::error::{Classify, ErrorKind};
 use crate::id::MountId;
+use crate::meta::s3_keys::S3KeyChange;
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
@@ -128,7 +129,7 @@ pub enum AccessChange {
         /// The groups that replace the user's current ones.
         groups: Option<Vec<String>>,
     },
-    /// Deletes a user with its tokens and grants.
+    /// Deletes a user with its tokens, S3 keys and grants.
     RemoveUser {
         /// The user's name.
         name: String,
@@ -175,6 +176,8 @@ pub enum AccessChange {
         /// The mount point.
         path: FsPath,
     },
+    /// Changes an S3 key.
+    S3Key(S3KeyChange),
 }
 
 /// The error for a text that cannot be the name of a user or group.

@@ -1,5 +1,6 @@
-//! Verifies the records of users, access tokens and grants.
+//! Verifies the records of users, access tokens, S3 keys and grants.
 
+use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::users::check_name;
 
 use super::{Verifier, each, malformed_key};
@@ -7,10 +8,11 @@ use crate::engine::key::AccessKey;
 use crate::engine::record::{GrantsRecord, Record as _, UserEntry};
 use crate::engine::{Family, key};
 use crate::namespace::txn::Read;
-use crate::namespace::users;
+use crate::namespace::{s3_keys, users};
 
 impl Verifier<'_> {
-    /// Checks that tokens and their index match, and that no grant outlives its user or mount.
+    /// Checks that tokens and S3 keys match their indexes, and that no key or grant outlives its user
+    /// or mount.
     pub(super) fn check_access(&mut self) -> Read<()> {
         let engine = self.engine;
         each(engine, Family::Access, &[], &mut |record_key, value| {
@@ -19,6 +21,14 @@ impl Verifier<'_> {
                 AccessKey::Token(id) => {
                     if users::by_token(&self.txn, id)?.is_none() {
                         let problem = format!("token {id} is indexed, but no user has it");
+                        self.report.add_problem(problem);
+                    }
+                }
+                AccessKey::S3Key(id) => self.check_s3_key(id, &S3KeyRecord::decode(value)?)?,
+                AccessKey::S3KeyOfUser { user, id } => {
+                    if s3_keys::load(&self.txn, id)?.is_none_or(|record| record.user != user) {
+                        let problem =
+                            format!("S3 key {id} is indexed, but {user} does not have it");
                         self.report.add_problem(problem);
                     }
                 }
@@ -39,6 +49,18 @@ impl Verifier<'_> {
             }
             Ok(())
         })
+    }
+
+    fn check_s3_key(&mut self, id: &str, record: &S3KeyRecord) -> Read<()> {
+        let index_key = key::s3_key_of_user(&record.user, id);
+        if record.id != id
+            || self.txn.raw(Family::Access, &index_key)?.is_none()
+            || !s3_keys::user_exists(&self.txn, &record.user)?
+        {
+            let problem = format!("S3 key {id} has another ID, no index entry or no user");
+            self.report.add_problem(problem);
+        }
+        Ok(())
     }
 
     fn check_user(&mut self, name: &str, entry: &UserEntry) -> Read<()> {

@@ -69,7 +69,12 @@ impl Admission {
             Callers::Members => peer.require_member().map(|()| {
                 Authenticated::without_credential(Caller::unnamed(Authority::System, peer.address))
             }),
-            Callers::BlockNodes | Callers::Authenticated | Callers::Users | Callers::Admins => {
+            Callers::BlockNodes
+            | Callers::Authenticated
+            | Callers::Users
+            | Callers::DirectUsers
+            | Callers::S3Endpoints
+            | Callers::Admins => {
                 let authenticator = &self.authenticator;
                 authenticator
                     .authenticate(peer, headers, rpc.state_age)
@@ -96,7 +101,12 @@ impl Admission {
             }
             Callers::Authenticated | Callers::BlockNodes if is_block_node => Ok(()),
             _ if is_block_node => denied("a block node cannot send this request; use a token"),
-            Callers::Authenticated | Callers::Users => Ok(()),
+            Callers::S3Endpoints if caller.principal.authority == Authority::System => Ok(()),
+            Callers::S3Endpoints => denied("only an S3 endpoint can send this request"),
+            Callers::DirectUsers if caller.principal.authority == Authority::S3Key => {
+                denied("an S3 key allows only file operations; use an access token")
+            }
+            Callers::Authenticated | Callers::Users | Callers::DirectUsers => Ok(()),
             Callers::Admins | Callers::BlockNodes if self.authenticator.is_admin(caller)? => Ok(()),
             Callers::BlockNodes => denied("only a block node can send this request"),
             Callers::Admins => denied(

@@ -4,6 +4,7 @@ use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
 use arustio_types::access::Authority;
 use arustio_types::meta::command::PendingOp;
+use arustio_types::meta::s3_keys::S3KeyChange;
 use arustio_types::meta::users::AccessChange;
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 
@@ -152,6 +153,9 @@ fn describe_access_change(change: &AccessChange) -> (&'static str, String) {
             access,
         } => ("grant", format!("{grantee} {path} {access}")),
         AccessChange::Revoke { grantee, path } => ("revoke", format!("{grantee} {path}")),
+        AccessChange::S3Key(S3KeyChange::Add(key)) => ("s3_key.create", key.id.clone()),
+        AccessChange::S3Key(S3KeyChange::Remove(id)) => ("s3_key.revoke", id.clone()),
+        AccessChange::S3Key(S3KeyChange::Reseal { old, .. }) => ("s3_key.reseal", old.id.clone()),
     }
 }
 

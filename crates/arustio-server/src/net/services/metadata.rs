@@ -237,14 +237,16 @@ impl MetadataNode {
     }
 
     /// Returns the highest privilege with which the commands of `principal` are audited.
-    fn privilege(&self, principal: &Principal) -> Result<Privilege, Failure> {
+    pub(super) fn privilege(&self, principal: &Principal) -> Result<Privilege, Failure> {
+        let granted = || {
+            let permissions = self.store.with_state(|state| state.permissions(principal));
+            permissions.map(|all| Privilege::of(&all)).map_err(failure)
+        };
         Ok(match principal.authority {
             Authority::System => Privilege::Admin,
             Authority::BlockNode => Privilege::Write,
-            Authority::User | Authority::Oidc => {
-                let permissions = self.store.with_state(|state| state.permissions(principal));
-                Privilege::of(&permissions.map_err(failure)?)
-            }
+            Authority::User | Authority::Oidc => granted()?,
+            Authority::S3Key => granted()?.min(Privilege::Write),
         })
     }
 

@@ -16,8 +16,13 @@ pub(super) enum Callers {
     BlockNodes,
     /// Block nodes and all users.
     Authenticated,
-    /// All users.
+    /// All users, also through an S3 endpoint.
     Users,
+    /// All users, with their own token.
+    DirectUsers,
+    /// Servers that run an S3 endpoint, and the holder of the local token. No user, not even an
+    /// administrator.
+    S3Endpoints,
     /// Administrators.
     Admins,
 }
@@ -77,6 +82,12 @@ const RPCS: &[Rpc] = &[
     rpc("users.v1.UserService/RotateToken", Callers::Admins),
     rpc("users.v1.UserService/ListUsers", Callers::Admins),
     rpc("users.v1.UserService/ListGrants", Callers::Admins),
+
+    rpc("users.v1.S3KeyService/CreateS3Key", Callers::DirectUsers),
+    rpc("users.v1.S3KeyService/ListS3Keys", Callers::DirectUsers),
+    rpc("users.v1.S3KeyService/RevokeS3Key", Callers::DirectUsers),
+    rpc("users.v1.S3KeyService/ResolveS3Key", Callers::S3Endpoints),
+    rpc("users.v1.S3KeyService/DescribeS3Endpoint", Callers::Users),
 
     rpc("admin.v1.Admin/GetGroup", Callers::Admins).without_leader(),
     rpc("admin.v1.Admin/ChangeGroup", Callers::Admins),

@@ -38,7 +38,7 @@ use crate::block::registration::context;
 use crate::error::failure;
 use crate::lifecycle::tasks::blocking;
 use crate::metadata::node::MetadataNode;
-use crate::net::services::{map_store_result, required, wrong_member_error};
+use crate::net::services::{map_store_result, required, s3_keys, wrong_member_error};
 
 /// Timeout for one step on one member.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -148,6 +148,7 @@ impl ClusterHandler {
         self.broadcast(node, members, Step::Switch, Some(key))
             .await?;
         let credentials = reseal_credentials(node).await?;
+        s3_keys::reseal_all(node).await?;
         let retired = self.broadcast(node, members, Step::Retire, Some(key));
         Ok((credentials, retired.await?))
     }
