@@ -100,7 +100,7 @@ mod write;
 pub use arustio_types as types;
 pub use arustio_types::meta::command::{AttributeChange, Principal};
 pub use arustio_types::meta::{FileKind, FileStatus, Guard};
-pub use arustio_types::{ByteSize, ErrorKind, FsPath, InvalidPath};
+pub use arustio_types::{ByteSize, ErrorKind, FsPath, InvalidHeaders, InvalidPath, ObjectHeaders};
 pub use arustio_ufs::registry::Environment;
 pub use arustio_ufs::uri::UfsUri;
 pub use builder::{Builder, connect};

@@ -19,6 +19,7 @@ pub mod client_usage;
 pub mod cluster;
 pub mod content;
 pub mod error;
+pub mod headers;
 pub mod id;
 pub mod meta;
 pub mod path;
@@ -32,6 +33,7 @@ pub use backoff::Backoff;
 pub use block::{BlockExtent, BlockKey, BlockSelector, BlockSize, BlockSlice, EvictionHint};
 pub use content::{Checksum, ContentId, Identity, ObjectVersion, Source, UfsKey, WriteId};
 pub use error::{Classify, ErrorKind, RetryAdvice};
+pub use headers::{InvalidHeaders, ObjectHeaders};
 pub use id::{
     ClientId, ClusterId, EffectId, FileId, Incarnation, InodeId, IntentId, LogIndex, MountId,
     NodeId, RequestId, SessionId,

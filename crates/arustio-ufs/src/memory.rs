@@ -101,6 +101,7 @@ impl MemoryStore {
             version: self.version(object),
             write_id: Some(object.write_id),
             link: object.link,
+            headers: None,
             recently_modified: false,
         }
     }

@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, Timestamp, UfsKey, WriteId};
+use arustio_types::{ObjectHeaders, ObjectVersion, Timestamp, UfsKey, WriteId};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -192,6 +192,9 @@ pub struct ObjectEntry {
     /// Whether the object's content is the target of a symbolic link. Always `false` in listings
     /// and for stores without object metadata.
     pub link: bool,
+    /// The object's HTTP headers and user metadata. Always `None` in listings and for stores without
+    /// headers.
+    pub headers: Option<Arc<ObjectHeaders>>,
     /// Whether the object changed so recently that another change might not produce a new version.
     /// Such an object may be read but must not be cached (guarantee U8).
     pub recently_modified: bool,
@@ -287,6 +290,9 @@ pub struct UfsWriteOptions {
     /// it replaces ([`WriteMode::ReplaceIf`]). If `false`, it gets a content type based on its file
     /// extension. Stores without headers ignore this.
     pub keep_headers: bool,
+    /// If set, the new object gets exactly these HTTP headers and user metadata, and no tags. This
+    /// overrides `keep_headers`. Stores without headers ignore it.
+    pub headers: Option<Arc<ObjectHeaders>>,
 }
 
 impl UfsWriteOptions {
@@ -300,6 +306,7 @@ impl UfsWriteOptions {
             condition_check: ConditionCheck::WithFallback,
             link: false,
             keep_headers: false,
+            headers: None,
         }
     }
 }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, WriteId};
+use arustio_types::{ObjectHeaders, ObjectVersion, WriteId};
 use async_trait::async_trait;
 
 use crate::error::Result;
@@ -54,6 +54,9 @@ pub struct UploadOptions {
     /// version. If that version no longer exists, starting the upload can fail with
     /// [`Conflict`](crate::UfsError::Conflict). Stores without headers ignore this.
     pub keep_headers_of: Option<ObjectVersion>,
+    /// If set, the new object gets exactly these HTTP headers and user metadata, and no tags. This
+    /// overrides `keep_headers_of`. Stores without headers ignore it.
+    pub headers: Option<Arc<ObjectHeaders>>,
 }
 
 impl UploadOptions {
@@ -64,6 +67,7 @@ impl UploadOptions {
             write_id,
             deadline,
             keep_headers_of: None,
+            headers: None,
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use arustio_types::ObjectVersion;
+use arustio_types::{ObjectHeaders, ObjectVersion};
 use bytes::Bytes;
 
 /// The data of a write, as a sequence of non-contiguous chunks. Cheap to clone.
@@ -92,6 +92,9 @@ pub struct Written {
     /// Whether an earlier attempt got no response and may still take effect until the call's
     /// deadline.
     pub in_doubt: bool,
+    /// The HTTP headers and user metadata that the object was written with. `None` for stores
+    /// without headers, and possibly for a copy or a rename, which keep those of the source.
+    pub headers: Option<Arc<ObjectHeaders>>,
 }
 
 impl Written {
@@ -101,6 +104,7 @@ impl Written {
         Self {
             version,
             in_doubt: false,
+            headers: None,
         }
     }
 }

@@ -412,6 +412,7 @@ mod tests {
             version: ObjectVersion::new("v"),
             write_id: None,
             link: false,
+            headers: None,
             recently_modified: false,
         }
     }

@@ -172,6 +172,7 @@ mod tests {
             version: ObjectVersion::new(version),
             write_id: None,
             link: false,
+            headers: None,
             recently_modified: false,
         };
         ProbeResult::File(object, None)

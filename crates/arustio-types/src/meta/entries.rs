@@ -471,6 +471,7 @@ impl StatusBuilder {
             id: entry.id,
             changed: entry.changed,
             maybe_link: entry.maybe_link,
+            headers: None,
             target: entry.target.map(str::to_owned),
             mode: entry.mode,
             owner: entry.owner.to_owned(),

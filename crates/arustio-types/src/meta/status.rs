@@ -1,10 +1,14 @@
 //! The metadata of files and directories.
 
+use std::sync::Arc;
 use std::time::Duration;
+
+use sha2::{Digest, Sha256};
 
 use super::setting::SyncInterval;
 use crate::block::BlockSize;
 use crate::content::{ContentId, Source};
+use crate::headers::ObjectHeaders;
 use crate::id::{FileId, Incarnation, InodeId, LogIndex, MountId};
 use crate::path::FsPath;
 use crate::time::Timestamp;
@@ -104,6 +108,9 @@ pub struct FileStatus {
     /// 1 to 4095 bytes that has been seen only in a store listing, because listings do not report
     /// links. One HEAD request resolves this permanently.
     pub maybe_link: bool,
+    /// The HTTP headers and user metadata of a file. They are present only if the caller requested
+    /// them, and never in a listing. They are ignored when statuses are compared.
+    pub headers: Option<Arc<ObjectHeaders>>,
     /// The POSIX permission bits.
     pub mode: u32,
     /// The owner's name, or an empty string if it is unknown.
@@ -182,6 +189,7 @@ impl FileStatus {
             changed: Timestamp::default(),
             target: None,
             maybe_link: false,
+            headers: None,
             mode: 0,
             owner: String::new(),
             group: String::new(),
@@ -227,6 +235,21 @@ impl FileStatus {
         ))
     }
 
+    /// Returns the entity tag of a file or of a directory's marker, without quotes, or `None` if
+    /// the entry has no object.
+    ///
+    /// This is the store's ETag. If the store has none, or one that is weak or has unusual
+    /// characters, it is a hash of the object's version followed by `-1`. S3 clients take that for
+    /// the ETag of a multipart upload, and do not compare it with the MD5 digest of the data.
+    pub fn etag(&self) -> Option<String> {
+        let identity = self.source.as_ref()?.version.identity.as_str();
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_+/=".contains(c);
+        if !identity.is_empty() && identity.chars().all(is_plain) {
+            return Some(identity.to_owned());
+        }
+        Some(hex::encode(&Sha256::digest(identity)[..16]) + "-1")
+    }
+
     /// Returns the fields that equality compares, other than the content id.
     fn comparison_key(&self) -> impl PartialEq + '_ {
         let about = (&self.path, self.inode, self.kind, &self.target);
@@ -249,6 +272,22 @@ impl PartialEq for FileStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn s8_an_etag_is_the_stores_or_does_not_look_like_an_md5() {
+        let etag = |identity: &str| {
+            let mut status = FileStatus::new(FsPath::root(), InodeId::new(1), FileKind::File);
+            let (key, version) = (crate::UfsKey::new("k"), crate::ObjectVersion::new(identity));
+            status.source = Some(Source { key, version });
+            status.etag().unwrap()
+        };
+        for stored in ["d41d8cd98f00b204e9800998ecf8427e", "d41d8cd9-12"] {
+            assert_eq!(etag(stored), stored);
+        }
+        assert_eq!(etag(""), "e3b0c44298fc1c149afbf4c8996fb924-1");
+        assert!(etag("W/\"a\"").ends_with("-1"));
+        assert_ne!(etag("W/\"a\""), etag("W/\"b\""));
+    }
 
     #[test]
     fn r3_metadata_that_is_too_old_or_of_unknown_age_is_not_fresh() {

@@ -184,6 +184,7 @@ impl ManagedUfs {
             return match found.filter(|entry| entry.write_id == Some(write_id)) {
                 Some(own_object) => Ok(Written {
                     version: own_object.version,
+                    headers: own_object.headers,
                     in_doubt: retry_state.in_doubt,
                 }),
                 None => Err(retry_state.final_error(error)),

@@ -252,6 +252,7 @@ impl Tree {
             version: version(stat),
             write_id: None,
             link: false,
+            headers: None,
             // A timestamp in the future also counts as recent.
             recently_modified: !directory && self.age(newest) < RECENT_MODIFICATION_WINDOW,
         }

@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::headers::is_link_mode;
 use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -29,12 +30,12 @@ use super::proxy::find_proxy;
 use super::s3_credentials::CredentialChain;
 use super::s3_digests::{self, DigestPolicy, DigestSet};
 use super::s3_features::UnsupportedFeatures;
-use super::s3_headers::{HeaderCache, ObjectHeaders};
+use super::s3_headers::{HeaderCache, WriteHeaders};
 use super::s3_requests::{BucketClient, S3Request, with_timeout};
 use super::s3_settings::S3Settings;
 use super::s3_upload::S3Upload;
 use super::s3_xml::parse_http_date;
-use super::{s3_copy, s3_delete, s3_list, s3_write};
+use super::{s3_copy, s3_delete, s3_list, s3_metadata, s3_write};
 use crate::capability::{Capabilities, IdentityKind, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
@@ -332,7 +333,8 @@ impl Shared {
                 .unwrap_or_default(),
             version: version_from_etag(etag, text("x-amz-version-id")),
             write_id: text(WRITE_ID_HEADER).and_then(|id| id.parse().ok()),
-            link: text(MODE_HEADER).is_some_and(is_link),
+            link: text(MODE_HEADER).is_some_and(is_link_mode),
+            headers: Some(Arc::new(s3_metadata::from_http(headers))),
             recently_modified: false,
         })
     }
@@ -569,9 +571,9 @@ impl UnderFileSystem for S3Ufs {
             _ => None,
         };
         let headers = if options.link {
-            ObjectHeaders::new(HeaderMap::new())
+            WriteHeaders::new(HeaderMap::new())
         } else {
-            ObjectHeaders::for_write(shared, key, keep_from).await?
+            WriteHeaders::for_write(shared, key, options.headers.as_deref(), keep_from).await?
         };
         let options = UfsWriteOptions {
             deadline: deadline_timer.check(shared.location(key))?,
@@ -583,7 +585,8 @@ impl UnderFileSystem for S3Ufs {
     async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
         let (shared, deadline_timer) = (&self.shared, DeadlineTimer::new(options.deadline));
         let keep_from = options.keep_headers_of.as_ref();
-        let headers = ObjectHeaders::for_write(shared, key, keep_from).await?;
+        let headers =
+            WriteHeaders::for_write(shared, key, options.headers.as_deref(), keep_from).await?;
         let deadline = deadline_timer.check(shared.location(key))?;
         let started = S3Upload::begin(shared, key, options.write_id, headers, deadline);
         Ok(Box::new(started.await?))
@@ -662,13 +665,6 @@ pub(super) fn version_from_etag(etag: &str, version_id: Option<&str>) -> ObjectV
         version_id: version_id.map(str::to_owned),
         ..ObjectVersion::new(identity)
     }
-}
-
-/// Returns whether `mode`, a decimal `st_mode` as s3fs stores it, denotes a symbolic link.
-pub(super) fn is_link(mode: &str) -> bool {
-    const TYPE: u32 = 0o170_000;
-    const LINK: u32 = 0o120_000;
-    mode.parse::<u32>().is_ok_and(|mode| mode & TYPE == LINK)
 }
 
 /// Returns the ETag of `version` in the quoted form used in HTTP headers.

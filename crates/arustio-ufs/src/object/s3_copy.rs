@@ -20,7 +20,7 @@ use http::{HeaderMap, Method};
 use super::fault::Fault;
 use super::s3::{Shared, WRITE_ID_HEADER, quoted_etag, version_from_etag};
 use super::s3_features::Feature;
-use super::s3_headers::{ObjectHeaders, add_tags, kept_by_copy, tag_count};
+use super::s3_headers::{WriteHeaders, add_tags, kept_by_copy, tag_count};
 use super::s3_requests::{Header, S3Request, with_timeout};
 use super::s3_upload::S3Upload;
 use super::s3_write::{
@@ -189,12 +189,12 @@ impl CopyJob<'_> {
 
     /// Returns the source object's headers and tags, to be written with the copy. A `CopyObject`
     /// request does not need them, because the store copies the tags itself.
-    async fn headers_with_tags(&self) -> Result<ObjectHeaders> {
+    async fn headers_with_tags(&self) -> Result<WriteHeaders> {
         let mut headers = self.source.headers.clone();
         if self.source.has_tags {
             add_tags(self.shared, self.source.key, &mut headers).await?;
         }
-        Ok(ObjectHeaders::new(headers))
+        Ok(WriteHeaders::new(headers))
     }
 
     /// Fails with `Stale` if the source no longer has the version to be copied.

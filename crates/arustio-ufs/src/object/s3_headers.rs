@@ -8,9 +8,11 @@
 //! access rules depend on tags, so they are never dropped knowingly.
 
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, UfsKey};
+use arustio_types::headers::{CONTENT_METADATA, STANDARD_HEADERS, is_link_mode};
+use arustio_types::{ObjectHeaders, ObjectVersion, UfsKey};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use lru::LruCache;
@@ -19,25 +21,15 @@ use percent_encoding::utf8_percent_encode;
 use tokio::time::Instant;
 
 use super::fault::PreconditionFailure;
-use super::s3::{MODE_HEADER, READ_DEADLINE, Shared, WRITE_ID_HEADER, is_link};
+use super::s3::{MODE_HEADER, READ_DEADLINE, Shared, WRITE_ID_HEADER};
+use super::s3_metadata::{METADATA_PREFIX, from_http, to_http, to_text};
 use super::s3_requests::{QUERY_ENCODE_SET, S3Request, with_timeout};
 use super::s3_xml::{TaggingResponse, parse};
 use crate::error::{Result, UfsError};
+use crate::write::Written;
 
-/// The HTTP headers that are carried over when an object is edited or copied, in addition to its
-/// user metadata.
-const STANDARD_HEADERS: [&str; 7] = [
-    "cache-control",
-    "content-disposition",
-    "content-encoding",
-    "content-language",
-    "content-type",
-    "expires",
-    "x-amz-website-redirect-location",
-];
-/// The user metadata headers in which rclone and s3fs record an object's checksum and mtime. They
-/// would be wrong after an edit, so an edit does not carry them over.
-const CONTENT_METADATA: [&str; 2] = ["x-amz-meta-md5chksum", "x-amz-meta-mtime"];
+/// A header that an edit or a copy carries over, although it is not one of the [`ObjectHeaders`].
+const REDIRECT_HEADER: &str = "x-amz-website-redirect-location";
 const TAGS_HEADER: &str = "x-amz-tagging";
 const TAG_COUNT_HEADER: &str = "x-amz-tagging-count";
 
@@ -53,13 +45,13 @@ const MAX_CACHE_AGE: Duration = Duration::from_secs(60);
 
 /// The HTTP headers, user metadata and tags with which a new version of an object is written.
 #[derive(Debug, Clone)]
-pub(super) struct ObjectHeaders {
+pub(super) struct WriteHeaders {
     pub(super) headers: HeaderMap,
     /// When the headers were read from the store or chosen for a new object.
     known_since: Instant,
 }
 
-impl ObjectHeaders {
+impl WriteHeaders {
     /// Wraps an object's `headers` and records that they are up to date as of now.
     pub(super) fn new(headers: HeaderMap) -> Self {
         Self {
@@ -68,17 +60,28 @@ impl ObjectHeaders {
         }
     }
 
-    /// Returns the headers to write with the object `key`. If `keep_from` is set, they are the
-    /// headers of that version of the object. Otherwise the only header is a content type guessed
-    /// from the file extension.
+    /// Returns the result of a write that stored `version` with these headers.
+    pub(super) fn written(&self, version: ObjectVersion) -> Written {
+        Written {
+            headers: Some(Arc::new(from_http(&self.headers))),
+            ..Written::acknowledged(version)
+        }
+    }
+
+    /// Returns the headers to write with the object `key`: the `explicit` ones, or else those of the
+    /// object's version `keep_from`, or else only a content type guessed from the file extension.
     ///
     /// Fails with `Conflict` if the version `keep_from` no longer exists and its headers are not
     /// cached.
     pub(super) async fn for_write(
         shared: &Shared,
         key: &UfsKey,
+        explicit: Option<&ObjectHeaders>,
         keep_from: Option<&ObjectVersion>,
     ) -> Result<Self> {
+        if let Some(headers) = explicit {
+            return Ok(Self::new(to_http(headers)));
+        }
         let Some(version) = keep_from else {
             let content_type = guess_content_type(key).map(|value| (CONTENT_TYPE, value));
             return Ok(Self::new(content_type.into_iter().collect()));
@@ -114,22 +117,28 @@ fn guess_content_type(key: &UfsKey) -> Option<HeaderValue> {
 pub(super) fn kept_by_copy(response: &HeaderMap) -> HeaderMap {
     let is_kept = |name: &HeaderName| {
         let name = name.as_str();
-        (STANDARD_HEADERS.contains(&name) || name.starts_with("x-amz-meta-"))
+        (STANDARD_HEADERS.contains(&name)
+            || name == REDIRECT_HEADER
+            || name.starts_with(METADATA_PREFIX))
             && name != WRITE_ID_HEADER
     };
     let kept = response.iter().filter(|(name, _)| is_kept(name));
-    kept.map(|(name, value)| (name.clone(), value.clone()))
-        .collect()
+    // A request with a header that is not UTF-8 cannot be signed.
+    let transcode = |(name, value): (&HeaderName, &HeaderValue)| {
+        let value = HeaderValue::try_from(to_text(value.as_bytes())).ok()?;
+        Some((name.clone(), value))
+    };
+    kept.filter_map(transcode).collect()
 }
 
 fn kept_by_edit(response: &HeaderMap) -> HeaderMap {
     let mut headers = kept_by_copy(response);
-    for name in CONTENT_METADATA {
-        headers.remove(name);
+    for key in CONTENT_METADATA {
+        headers.remove(format!("{METADATA_PREFIX}{key}"));
     }
     // The writer decides whether the new version is a symbolic link.
     let mode = headers.get(MODE_HEADER).and_then(|mode| mode.to_str().ok());
-    if mode.is_some_and(is_link) {
+    if mode.is_some_and(is_link_mode) {
         headers.remove(MODE_HEADER);
     }
     headers
@@ -188,13 +197,13 @@ impl Default for HeaderCache {
 #[derive(Debug)]
 struct CacheEntry {
     version: ObjectVersion,
-    headers: ObjectHeaders,
+    headers: WriteHeaders,
 }
 
 impl HeaderCache {
     /// Records the headers that `version` was written with. Evicts the least recently written entry
     /// if the cache is full.
-    pub(super) fn insert(&self, key: &UfsKey, version: &ObjectVersion, headers: &ObjectHeaders) {
+    pub(super) fn insert(&self, key: &UfsKey, version: &ObjectVersion, headers: &WriteHeaders) {
         let mut entries = self.0.lock();
         entries.pop(key);
         let sizes = headers.headers.iter();
@@ -204,8 +213,8 @@ impl HeaderCache {
         }
         let entry = CacheEntry {
             version: version.clone(),
-            headers: ObjectHeaders {
-                headers: detached(&kept_by_edit_with_tags(&headers.headers)),
+            headers: WriteHeaders {
+                headers: kept_by_edit_with_tags(&headers.headers),
                 known_since: headers.known_since,
             },
         };
@@ -233,7 +242,7 @@ impl HeaderCache {
         }
     }
 
-    fn get(&self, key: &UfsKey, version: &ObjectVersion) -> Option<ObjectHeaders> {
+    fn get(&self, key: &UfsKey, version: &ObjectVersion) -> Option<WriteHeaders> {
         let entries = self.0.lock();
         let entry = entries.peek(key)?;
         let is_fresh = entry.headers.known_since.elapsed() < MAX_CACHE_AGE;
@@ -247,18 +256,6 @@ fn kept_by_edit_with_tags(request: &HeaderMap) -> HeaderMap {
         headers.insert(TAGS_HEADER, tags.clone());
     }
     headers
-}
-
-/// Returns a deep copy of `headers`. The original values would keep a connection's whole read
-/// buffer alive.
-fn detached(headers: &HeaderMap) -> HeaderMap {
-    let copy = |(name, value): (&HeaderName, &HeaderValue)| {
-        Some((
-            name.clone(),
-            HeaderValue::from_bytes(value.as_bytes()).ok()?,
-        ))
-    };
-    headers.iter().filter_map(copy).collect()
 }
 
 #[cfg(test)]
@@ -299,7 +296,7 @@ mod tests {
     async fn cached_headers_expire_even_if_the_object_is_rewritten() {
         let (cache, key) = (HeaderCache::default(), UfsKey::new("k"));
         let (old, new) = (ObjectVersion::new("1"), ObjectVersion::new("2"));
-        cache.insert(&key, &old, &ObjectHeaders::new(HeaderMap::new()));
+        cache.insert(&key, &old, &WriteHeaders::new(HeaderMap::new()));
         tokio::time::advance(MAX_CACHE_AGE / 2).await;
         cache.insert(&key, &new, &cache.get(&key, &old).unwrap());
         assert!(cache.get(&key, &old).is_none() && cache.get(&key, &new).is_some());
@@ -310,7 +307,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_full_cache_keeps_the_objects_that_are_still_being_written() {
         let (cache, version) = (HeaderCache::default(), ObjectVersion::new("1"));
-        let (log, none) = (UfsKey::new("log"), ObjectHeaders::new(HeaderMap::new()));
+        let (log, none) = (UfsKey::new("log"), WriteHeaders::new(HeaderMap::new()));
         cache.insert(&log, &version, &none);
         for number in 0..3 * MAX_CACHED_OBJECTS.get() {
             tokio::time::advance(Duration::from_millis(1)).await;

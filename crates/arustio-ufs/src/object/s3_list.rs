@@ -154,6 +154,7 @@ impl Listing {
                 version: version_from_etag(item.e_tag.as_deref().unwrap_or_default(), None),
                 write_id: None,
                 link: false,
+                headers: None,
                 recently_modified: false,
                 key,
             });

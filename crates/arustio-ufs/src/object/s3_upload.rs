@@ -17,7 +17,7 @@ use super::fault::{Fault, PreconditionFailure};
 use super::http::read_body;
 use super::s3::{Shared, WRITE_ID_HEADER, quoted_etag, version_from_etag};
 use super::s3_features::Feature;
-use super::s3_headers::ObjectHeaders;
+use super::s3_headers::WriteHeaders;
 use super::s3_requests::{Header, S3Request, with_timeout};
 use super::s3_write::{map_not_found_to_conflict, precondition_failure, precondition_header};
 use super::s3_xml::{CreateUploadResponse, ETagResponse, complete_document, parse};
@@ -36,7 +36,7 @@ pub(super) struct S3Upload {
     shared: Arc<Shared>,
     key: UfsKey,
     id: UploadId,
-    headers: ObjectHeaders,
+    headers: WriteHeaders,
     /// The ETags of the uploaded parts, by part number.
     part_etags: Mutex<BTreeMap<u32, String>>,
     /// Whether dropping this handle should abort the upload.
@@ -49,7 +49,7 @@ impl S3Upload {
         shared: &Arc<Shared>,
         key: &UfsKey,
         write_id: WriteId,
-        object_headers: ObjectHeaders,
+        object_headers: WriteHeaders,
         deadline: Duration,
     ) -> Result<Self> {
         let request = S3Request {
@@ -267,7 +267,7 @@ impl Upload for S3Upload {
                 Ok(written) => {
                     let cache = &shared.header_cache;
                     cache.insert(&self.key, &written.version, &self.headers);
-                    return Ok(written);
+                    return Ok(self.headers.written(written.version));
                 }
                 Err(fault) => fault,
             };

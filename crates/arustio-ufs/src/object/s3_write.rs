@@ -9,7 +9,7 @@ use http::Method;
 use super::fault::PreconditionFailure;
 use super::s3::{LINK_MODE, MODE_HEADER, Shared, WRITE_ID_HEADER, quoted_etag};
 use super::s3_features::Feature;
-use super::s3_headers::ObjectHeaders;
+use super::s3_headers::WriteHeaders;
 use super::s3_requests::{Header, S3Request, with_timeout};
 use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
@@ -24,7 +24,7 @@ pub(super) async fn write(
     key: &UfsKey,
     payload: Payload,
     options: &UfsWriteOptions,
-    object_headers: &ObjectHeaders,
+    object_headers: &WriteHeaders,
 ) -> Result<Written> {
     let deadline_timer = DeadlineTimer::new(options.deadline);
     let mode = &options.mode;
@@ -50,7 +50,7 @@ pub(super) async fn write(
         {
             Ok(version) => {
                 shared.header_cache.insert(key, &version, object_headers);
-                return Ok(Written::acknowledged(version));
+                return Ok(object_headers.written(version));
             }
             Err(fault) => fault,
         };

@@ -13,6 +13,7 @@ fn status(path: &str, kind: FileKind, key: &str) -> FileStatus {
         id: FileId::new(8),
         changed: Timestamp::from_millis(4),
         maybe_link: true,
+        headers: None,
         target: None,
         mode: 0o600,
         owner: "ada".to_owned(),
