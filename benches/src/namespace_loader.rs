@@ -71,6 +71,7 @@ impl NamespaceLoader {
         let query = Query::Stat {
             path: path.clone(),
             guards: Vec::new(),
+            headers: false,
         };
         Ok(self
             .metadata
@@ -84,6 +85,7 @@ impl NamespaceLoader {
         let query = Query::Stat {
             path,
             guards: Vec::new(),
+            headers: false,
         };
         let request = wire::QueryRequest {
             consistency: Some((&Consistency::Linearizable).into()),
@@ -343,6 +345,7 @@ fn mkdir(path: &FsPath) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
+        ensure_marker: false,
     }
 }
 
@@ -367,6 +370,7 @@ fn file(n: u64) -> MergeEntry {
             write_id: None,
             target: None,
             listed: false,
+            headers: None,
         },
     }
 }

@@ -20,6 +20,7 @@ mod command;
 mod context;
 mod effect;
 mod field;
+mod headers;
 pub(crate) mod list_limits;
 mod merge;
 mod mount;
@@ -127,6 +128,9 @@ pub enum ConvertError {
         /// The invalid value.
         value: i64,
     },
+    /// A file's headers are too large, invalid or reserved.
+    #[error("the object headers are too large, or have an invalid or reserved entry")]
+    Headers,
     /// A command contains a plaintext credential where only an encrypted one is allowed.
     #[error("a plaintext credential must be encrypted before it is stored")]
     PlaintextSecret,
@@ -142,6 +146,7 @@ impl Classify for ConvertError {
             Self::TooLong { .. } => ErrorKind::InvalidArgument,
             Self::TooManyElements { .. } => ErrorKind::InvalidArgument,
             Self::Value { .. } => ErrorKind::InvalidArgument,
+            Self::Headers => ErrorKind::InvalidArgument,
             Self::PlaintextSecret => ErrorKind::Internal,
         }
     }

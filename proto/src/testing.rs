@@ -8,10 +8,12 @@ mod queries;
 mod users;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::cluster::{DataEndpoints, NodeChange, NodeEntry, NodeInfo};
 use arustio_types::content::Identity;
+use arustio_types::headers::ObjectHeaders;
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOn, PendingOp, Principal, Proof,
     Rejection, WriteGrant,
@@ -313,26 +315,30 @@ pub fn intent() -> impl Strategy<Value = Intent> {
             index(),
             any::<u64>(),
         ),
-        (of(file_id()), attribute_change()),
+        (of(file_id()), attribute_change(), headers(), any::<bool>()),
     )
-        .prop_map(|(first, second, third, (file_id, attributes))| Intent {
-            file_id,
-            attributes,
-            id: first.0,
-            mount: first.1,
-            path: first.2,
-            key: first.3,
-            expected: first.4,
-            write_id: second.0,
-            content: second.1,
-            block_size_log2: second.2,
-            upload_ids: second.3,
-            holder: SessionId::new(third.0),
-            in_doubt_until: third.1,
-            published: third.2,
-            recorded_at: third.3,
-            recorded_time: third.4,
-        })
+        .prop_map(
+            |(first, second, third, (file_id, attributes, headers, parents))| Intent {
+                file_id,
+                attributes,
+                id: first.0,
+                mount: first.1,
+                path: first.2,
+                key: first.3,
+                expected: first.4,
+                write_id: second.0,
+                content: second.1,
+                block_size_log2: second.2,
+                upload_ids: second.3,
+                holder: SessionId::new(third.0),
+                in_doubt_until: third.1,
+                published: third.2,
+                recorded_at: third.3,
+                recorded_time: third.4,
+                headers,
+                parents,
+            },
+        )
         .boxed()
 }
 
@@ -405,10 +411,22 @@ fn effects() -> impl Strategy<Value = Vec<Effect>> {
     vec(effect(), 0..3)
 }
 
+fn headers() -> impl Strategy<Value = Option<Arc<ObjectHeaders>>> {
+    let headers = (any::<[Option<u8>; 6]>(), TEXT).prop_map(|(values, text)| {
+        let mut headers = ObjectHeaders::default();
+        for (slot, value) in headers.standard_mut().into_iter().zip(values) {
+            *slot = value.map(|value| value.to_string());
+        }
+        headers.metadata.insert("key".to_owned(), text);
+        Arc::new(headers.sanitized())
+    });
+    of(headers).boxed()
+}
+
 fn merge() -> impl Strategy<Value = Merge> {
     let object = (any::<u64>(), version(), timestamp());
-    let file = (object, of(write_id()), target(), any::<bool>()).prop_map(
-        |(object, write_id, target, listed)| {
+    let file = (object, of(write_id()), target(), any::<bool>(), headers()).prop_map(
+        |(object, write_id, target, listed, headers)| {
             let (size, version, modified) = object;
             MergeKind::File {
                 size,
@@ -417,6 +435,7 @@ fn merge() -> impl Strategy<Value = Merge> {
                 write_id,
                 target,
                 listed,
+                headers,
             }
         },
     );
@@ -599,6 +618,7 @@ fn namespace_command() -> impl Strategy<Value = Command> {
                 attributes: last.1,
                 proofs: last.2,
                 guards: last.3,
+                ensure_marker: false,
             }),
         begin_write().prop_map(Command::BeginWrite),
         (intent_id(), TEXT)
@@ -609,7 +629,7 @@ fn namespace_command() -> impl Strategy<Value = Command> {
             version(),
             timestamp(),
             of(duration()),
-            (target(), attribute_change()),
+            (target(), attribute_change(), headers()),
         )
             .prop_map(|(intent, length, version, modified, in_doubt, last)| {
                 Command::CommitWrite(CommitWrite {
@@ -620,6 +640,7 @@ fn namespace_command() -> impl Strategy<Value = Command> {
                     in_doubt,
                     target: last.0,
                     attributes: last.1,
+                    headers: last.2,
                 })
             }),
         intent_id().prop_map(|intent| Command::AbortWrite { intent }),
@@ -688,10 +709,11 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
             of(file_id()),
             of(content()),
             prop_oneof![Just(AttributeChange::default()), attribute_change()],
+            headers(),
         ),
     )
         .prop_map(
-            |(first, second, (guards, id, replaces, attributes))| BeginWrite {
+            |(first, second, (guards, id, replaces, attributes, headers))| BeginWrite {
                 guards,
                 id,
                 replaces,
@@ -704,6 +726,7 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
                 write_type: second.1,
                 block_size: second.2,
                 proofs: second.3,
+                headers,
             },
         )
         .boxed()

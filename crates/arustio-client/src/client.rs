@@ -221,7 +221,9 @@ impl FileSystem for Client {
             SyncPolicy::IfExpired
         };
         let (namespace, guards) = (&self.services.namespace, &options.guards);
-        let status = if options.resolve_link {
+        let status = if options.resolve_headers {
+            namespace.stat_with_headers(path, freshness, guards).await
+        } else if options.resolve_link {
             namespace.stat_resolved(path, freshness, guards).await
         } else {
             namespace.stat_guarded(path, freshness, guards).await

@@ -178,6 +178,7 @@ fn stat_query(path: &FsPath) -> Query {
     Query::Stat {
         path: path.clone(),
         guards: Vec::new(),
+        headers: false,
     }
 }
 

@@ -27,13 +27,13 @@ use crate::fs::{
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
-use crate::ufs_sync::{SyncOutcome, UfsSync};
+use crate::ufs_sync::{HeaderCheck, SyncOutcome, UfsSync};
 
 /// The number of sync attempts that a stat makes for each component of its path before it gives up.
 const MAX_SYNCS_PER_COMPONENT: usize = 3;
-/// The maximum number of symbolic link checks for one stat. A check is retried if another task's
-/// check failed or the file was moved or replaced.
-const MAX_LINK_CHECKS: usize = 8;
+/// The maximum number of checks for a link target or headers in one stat. A check is retried if
+/// another task's check failed or the file was moved or replaced.
+const MAX_HEAD_CHECKS: usize = 8;
 /// The maximum number of keys that a delete lists among those it left in the store because they are
 /// not valid paths.
 const MAX_REPORTED_UNUSABLE_KEYS: usize = 20;
@@ -118,11 +118,24 @@ impl NamespaceOps {
         sync_policy: SyncPolicy,
         guards: &[Guard],
     ) -> Result<FileStatus> {
+        self.lookup(path, sync_policy, guards, false).await
+    }
+
+    /// Implements [`stat_guarded`](Self::stat_guarded). If `headers` is set, the status of a file
+    /// includes its headers, provided that they are recorded or that the lookup sends a `HEAD`.
+    async fn lookup(
+        &self,
+        path: &FsPath,
+        sync_policy: SyncPolicy,
+        guards: &[Guard],
+        headers: bool,
+    ) -> Result<FileStatus> {
         let unguarded = |error: FsError| error.unguarded(guards);
         if sync_policy == SyncPolicy::StaleOk {
             let query = Query::Stat {
                 path: path.clone(),
                 guards: guards.to_vec(),
+                headers,
             };
             return match self
                 .metadata
@@ -135,13 +148,18 @@ impl NamespaceOps {
             };
         }
         let force = sync_policy == SyncPolicy::Always;
+        let check = if headers {
+            HeaderCheck::Record
+        } else {
+            HeaderCheck::IfRecorded
+        };
         let mut refreshed = false;
         // The missing path that another task or client has synced since the namespace was queried.
         let mut synced_by_peer = None;
         let mut blocker_checked = false;
         for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
             let generation = self.ufs_sync.generation();
-            let response = match self.metadata.query_stat_guarded(path, guards).await {
+            let response = match self.metadata.query_status(path, guards, headers).await {
                 Err(error)
                     if !blocker_checked
                         && self.revalidate_blocker(path, &error, force, guards).await? =>
@@ -156,7 +174,7 @@ impl NamespaceOps {
                     if refreshed {
                         return Ok(status);
                     }
-                    let outcome = self.ufs_sync.refresh(&status, force).await;
+                    let outcome = self.ufs_sync.refresh_with(&status, force, check).await;
                     if outcome.map_err(unguarded)? == SyncOutcome::Unchanged {
                         return Ok(status);
                     }
@@ -180,7 +198,7 @@ impl NamespaceOps {
                             if !guards.is_empty()
                                 && self.ufs_sync.generation() != generation
                                 && let QueryResponse::Status(status) =
-                                    self.metadata.query_stat_guarded(path, guards).await?
+                                    self.metadata.query_status(path, guards, headers).await?
                             {
                                 return Ok(status);
                             }
@@ -206,7 +224,7 @@ impl NamespaceOps {
     ) -> Result<FileStatus> {
         let mut status = self.stat_guarded(path, sync_policy, guards).await?;
         self.ufs_sync.count_link_lookup(path);
-        for _ in 0..MAX_LINK_CHECKS {
+        for _ in 0..MAX_HEAD_CHECKS {
             if !status.maybe_link {
                 break;
             }
@@ -217,6 +235,28 @@ impl NamespaceOps {
                 .await?;
         }
         Ok(status)
+    }
+
+    /// Returns the status of a path, with the headers if it is a file (guarantee S8). The `HEAD`
+    /// that returns the headers also shows whether the file is a symbolic link.
+    pub(crate) async fn stat_with_headers(
+        &self,
+        path: &FsPath,
+        mut sync_policy: SyncPolicy,
+        guards: &[Guard],
+    ) -> Result<FileStatus> {
+        for _ in 0..MAX_HEAD_CHECKS {
+            let status = self.lookup(path, sync_policy, guards, true).await?;
+            if status.is_dir() || status.headers.is_some() {
+                return Ok(status);
+            }
+            let resolved = self.ufs_sync.resolve_headers(path).await;
+            resolved.map_err(|error| error.unguarded(guards))?;
+            sync_policy = SyncPolicy::IfExpired;
+        }
+        let message = "the store no longer has this version of the file, and another change to it \
+                       is in progress; retry later";
+        Err(FsError::on(ErrorKind::Stale, path, message))
     }
 
     /// Returns the current status and path of a directory, revalidated as `sync.interval` requires.
@@ -317,6 +357,7 @@ impl NamespaceOps {
             attributes: options.attributes.clone(),
             guards: options.guards.clone(),
             proofs,
+            ensure_marker: options.ensure_marker,
         };
         let mut executed = self.execute_create(path, |_| false, build_command).await?;
         if let (Outcome::DirectoryCreated { status, effects }, _) = &executed

@@ -15,7 +15,7 @@
 //! - [`order`] converts between key order and name order.
 //! - [`freshness`] caches what was synced recently.
 //! - [`report`] finds keys that are not valid paths (U3).
-//! - [`links`] finds the symbolic links among listed files.
+//! - [`links`] finds the symbolic links among listed files, and fetches their headers.
 //! - [`delegated`] has a server do all this for a client with only a read grant.
 
 mod bulk_lookup;
@@ -42,7 +42,7 @@ use arustio_types::meta::status::Persistence;
 use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Command, Consistency, FileStatus, Outcome, QueryResponse};
-use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId};
+use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId, ObjectHeaders};
 use tokio::time::Instant;
 
 use crate::cache::BlockCache;
@@ -119,6 +119,18 @@ pub(crate) enum SyncOutcome {
     SyncedByPeer,
 }
 
+/// What a sync of one file does with the headers that its `HEAD` returns for an unchanged version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HeaderCheck {
+    /// Ignores them.
+    Skip,
+    /// Updates the recorded headers, if there are any. Recording them otherwise would add a
+    /// metadata write to an ordinary lookup.
+    IfRecorded,
+    /// Records them. The file's status must come from a query that requested the headers.
+    Record,
+}
+
 impl UfsSync {
     /// Creates the sync service of a client, which has not synced anything yet.
     pub(crate) fn new(
@@ -169,6 +181,18 @@ impl UfsSync {
     /// Revalidates an existing entry against the store if its metadata is older than
     /// `sync.interval`, or if `force` is set (guarantee R3).
     pub(crate) async fn refresh(&self, status: &FileStatus, force: bool) -> Result<SyncOutcome> {
+        self.refresh_with(status, force, HeaderCheck::IfRecorded)
+            .await
+    }
+
+    /// Revalidates an entry like [`refresh`](Self::refresh), and treats its headers as `check`
+    /// specifies.
+    pub(crate) async fn refresh_with(
+        &self,
+        status: &FileStatus,
+        force: bool,
+        check: HeaderCheck,
+    ) -> Result<SyncOutcome> {
         let (Some(mount), Some(name), Some(parent)) =
             (status.mount, status.path.name(), status.path.parent())
         else {
@@ -210,14 +234,17 @@ impl UfsSync {
                 return Ok(SyncOutcome::Updated);
             };
             let synced =
-                self.sync_name_or_dir(&mounted, (&parent, dir), name, Some(status), max_age);
+                self.sync_name_or_dir(&mounted, (&parent, dir), name, Some(status), max_age, check);
             match synced.await {
                 Err(error) if self.mounts.became_reader(mount, &error).await => {}
                 result => return result,
             }
         }
-        self.delegate(mount, &status.path, entry_scope(force))
-            .await?;
+        let scope = match check {
+            HeaderCheck::Record if !force => RefreshScope::Headers,
+            _ => entry_scope(force),
+        };
+        self.delegate(mount, &status.path, scope).await?;
         Ok(SyncOutcome::Updated)
     }
 
@@ -229,7 +256,7 @@ impl UfsSync {
     pub(crate) async fn check_version(&self, status: &FileStatus) -> Result<SyncOutcome> {
         let mut status = status.clone();
         status.maybe_link = false;
-        self.refresh(&status, true).await
+        self.refresh_with(&status, true, HeaderCheck::Skip).await
     }
 
     /// Returns the inode of the directory at `parent`, which contains the entry `status`. Returns
@@ -286,7 +313,14 @@ impl UfsSync {
             return Ok(SyncOutcome::Unchanged);
         }
         let dir = (&absent.dir, absent.dir_inode);
-        let synced = self.sync_name_or_dir(&mounted, dir, &absent.name, None, max_age);
+        let synced = self.sync_name_or_dir(
+            &mounted,
+            dir,
+            &absent.name,
+            None,
+            max_age,
+            HeaderCheck::Skip,
+        );
         match synced.await {
             Err(error) if self.mounts.became_reader(mount, &error).await => {}
             result => return result,
@@ -319,6 +353,7 @@ impl UfsSync {
         name: &str,
         known: Option<&FileStatus>,
         max_age: Duration,
+        check: HeaderCheck,
     ) -> Result<SyncOutcome> {
         if let Some(outcome) = self
             .list_dir_if_cheaper(mounted, dir, inode, max_age)
@@ -340,7 +375,8 @@ impl UfsSync {
             seen: lock.seen,
             status: None,
         };
-        let result = self.probe_and_merge(mounted, &target_dir, name, known, lock.requested_at);
+        let result =
+            self.probe_and_merge(mounted, &target_dir, name, known, lock.requested_at, check);
         let result = result.await;
         let is_current = matches!(&result, Ok(synced) if synced.is_current);
         lock.release(is_current).await;
@@ -401,7 +437,14 @@ impl UfsSync {
         };
         let started = Instant::now();
         let mounted = self.mounts.mounted_for_write(target_dir.mount).await?;
-        let synced = self.probe_and_merge(&mounted, &target_dir, name, known.as_ref(), started);
+        let synced = self.probe_and_merge(
+            &mounted,
+            &target_dir,
+            name,
+            known.as_ref(),
+            started,
+            HeaderCheck::Skip,
+        );
         let synced = synced.await?;
         Ok((target_dir, synced))
     }
@@ -532,6 +575,26 @@ impl UfsSync {
         }
     }
 
+    /// Returns the headers that the namespace has recorded for `known`, if `check` needs them.
+    async fn recorded_headers(
+        &self,
+        known: Option<&FileStatus>,
+        check: HeaderCheck,
+    ) -> Result<Option<Arc<ObjectHeaders>>> {
+        let Some(file) = known.filter(|status| !status.is_dir() && check != HeaderCheck::Skip)
+        else {
+            return Ok(None);
+        };
+        if file.headers.is_some() || check == HeaderCheck::Record {
+            return Ok(file.headers.clone());
+        }
+        match self.metadata.query_status(&file.path, &[], true).await {
+            Ok(QueryResponse::Status(status)) => Ok(status.headers),
+            Err(error) if error.kind() != ErrorKind::NotADirectory => Err(error),
+            Ok(_) | Err(_) => Ok(None),
+        }
+    }
+
     /// Probes the store for the entry `name`, and updates the namespace if the result differs from
     /// `known`, the namespace's status of that entry. `started` is when the sync began.
     async fn probe_and_merge(
@@ -541,6 +604,7 @@ impl UfsSync {
         name: &str,
         mut known: Option<&FileStatus>,
         started: Instant,
+        check: HeaderCheck,
     ) -> Result<NameSyncResult> {
         let path = target_dir.path.join(name)?;
         let key = match known {
@@ -550,9 +614,17 @@ impl UfsSync {
         let mut target_dir = target_dir.clone();
         let mut merged = false;
         loop {
-            let found = self.probe(mounted, &path).await?;
+            let recorded = self.recorded_headers(known, check);
+            let (found, recorded) = tokio::join!(self.probe(mounted, &path), recorded);
+            let (found, recorded) = (found?, recorded?);
+            let has_new_headers = match (found.headers(), recorded) {
+                (Some(stored), Some(recorded)) => !recorded.matches_stored(stored),
+                (Some(_), None) => check == HeaderCheck::Record,
+                (None, _) => false,
+            };
+            let unchanged = known.filter(|status| status.is_dir() || !has_new_headers);
             let mut report = MergeReport::default();
-            if let Some((range, entries)) = probe::merge_for_probe(name, known, &found) {
+            if let Some((range, entries)) = probe::merge_for_probe(name, unchanged, &found) {
                 merged = true;
                 report = self.merge(&target_dir, range, entries).await?;
             }

@@ -17,6 +17,7 @@ pub(crate) mod writer;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::headers::ObjectHeaders;
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CreateMode, PendingOn, PendingOp, Proof, WriteGrant,
 };
@@ -65,6 +66,8 @@ pub(crate) struct PendingWrite {
     modified: Option<Timestamp>,
     /// The link target, if the file is a symbolic link.
     target: Option<String>,
+    /// The headers that the caller specified, without reserved entries.
+    headers: Option<Arc<ObjectHeaders>>,
     /// Ownership of the intent, the metadata record of this write. While it is held, other tasks of
     /// this client wait instead of recovering the write as abandoned.
     intent: IntentGuard,
@@ -214,8 +217,9 @@ impl WritePath {
         options: CreateOptions,
     ) -> Result<FileStatus> {
         check_target(target)?;
-        // Permission bits have no meaning for a symbolic link.
+        // Permission bits and headers have no meaning for a symbolic link.
         let options = CreateOptions {
+            headers: None,
             mode: None,
             attributes: AttributeChange {
                 mode: None,
@@ -277,6 +281,10 @@ impl WritePath {
             let message = "it is a directory; specify a file inside it";
             return Err(FsError::on(ErrorKind::IsADirectory, path, message));
         }
+        let headers = options.headers.as_ref();
+        let headers = headers
+            .map(|headers| checked_headers(path, headers))
+            .transpose()?;
         let guards = &options.guards;
         let unguarded = |error: FsError| error.unguarded(guards);
         let mut replaced = None;
@@ -326,6 +334,7 @@ impl WritePath {
                     .or(options.attributes.mode),
                 ..options.attributes.clone()
             },
+            headers,
         };
         let started = Instant::now();
         // An overwrite needs the current version, so it leaves the command to request a full sync.
@@ -377,6 +386,7 @@ impl WritePath {
             is_edit: options.replaces.is_some(),
             modified: options.modified.or(options.attributes.modified),
             target,
+            headers: begin.headers.clone(),
             intent,
         };
         if changed {
@@ -405,4 +415,19 @@ fn replace_conflict(path: &FsPath) -> FsError {
     let message = "another writer has replaced or deleted the file since it was read; nothing \
                    was written, so check the file and retry";
     FsError::on(ErrorKind::Conflict, path, message)
+}
+
+/// Validates a caller's headers for the file at `path`, and returns them without reserved entries.
+pub(crate) fn checked_headers(
+    path: &FsPath,
+    headers: &ObjectHeaders,
+) -> Result<Arc<ObjectHeaders>> {
+    match headers.validate() {
+        Ok(()) => Ok(Arc::new(headers.clone().sanitized())),
+        Err(invalid) => Err(FsError::on(
+            ErrorKind::InvalidArgument,
+            path,
+            invalid.to_string(),
+        )),
+    }
 }

@@ -51,6 +51,7 @@ fn mkdir(text: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
+        ensure_marker: false,
     }
 }
 
@@ -191,6 +192,7 @@ fn bench_queries(c: &mut Criterion, name: &str, fixture: &Fixture) {
     let stat = Query::Stat {
         path: path("/full/entry-004711"),
         guards: Vec::new(),
+        headers: false,
     };
     group.bench_function("stat", |b| b.iter(|| run_query(black_box(stat.clone()))));
     for limit in PAGE_SIZES {

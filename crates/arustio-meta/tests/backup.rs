@@ -96,6 +96,7 @@ fn stat(namespace: &Namespace, path: &str) -> arustio_types::meta::FileStatus {
         .query(Query::Stat {
             path,
             guards: Vec::new(),
+            headers: false,
         })
         .unwrap()
     {
@@ -167,6 +168,7 @@ fn mkdir(path: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
+        ensure_marker: false,
     }
 }
 

@@ -119,6 +119,7 @@ fn mkdir(text: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
+        ensure_marker: false,
     }
 }
 
@@ -158,6 +159,7 @@ async fn mkdir_and_stat_work_over_grpc() {
         .query(&Query::Stat {
             path: path("/a/b"),
             guards: Vec::new(),
+            headers: false,
         })
         .await
     else {
@@ -216,6 +218,7 @@ async fn batched_stat_queries_return_responses_in_order() {
     let stat = |name: &str| Query::Stat {
         path: path(name),
         guards: Vec::new(),
+        headers: false,
     };
     let first = stat("/a");
     let batch = |more: &[Query]| meta::QueryRequest {
@@ -535,6 +538,7 @@ async fn metadata_survives_a_restart_and_no_file_contains_a_secret() {
         .query(&Query::Stat {
             guards: Vec::new(),
             path: path("/kept"),
+            headers: false,
         })
         .await;
     assert!(

@@ -88,6 +88,16 @@ impl ObjectHeaders {
         ]
     }
 
+    /// Returns whether a store that reports `stored` has these headers. Stores report a generic
+    /// content type for an object that was written without one.
+    pub fn matches_stored(&self, stored: &Self) -> bool {
+        let is_generic = |value: &String| value.ends_with("/octet-stream");
+        let same_type = self.content_type == stored.content_type
+            || (self.content_type.is_none() && stored.content_type.iter().all(is_generic));
+        let same_others = self.standard()[1..] == stored.standard()[1..];
+        same_type && same_others && self.metadata == stored.metadata
+    }
+
     /// Fails if the headers are too large, or if a key or value cannot be sent over HTTP. Reserved
     /// metadata entries are not an error.
     pub fn validate(&self) -> Result<(), InvalidHeaders> {

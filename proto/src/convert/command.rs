@@ -15,6 +15,7 @@ use super::field::{
     optional, optional_block_size, optional_text, path, required, required_bits, required_duration,
     target, text, texts, timestamp, version, write_id,
 };
+use super::headers::decode_headers;
 use super::mount::{optional_write_type, write_type_code};
 use super::node::{decode_endpoints, decode_node_change, encode_endpoints, encode_node_change};
 use super::{COMMAND_FORMAT, ConvertError, check_command_format};
@@ -71,6 +72,7 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             path,
             parents,
             exist_ok,
+            ensure_marker,
             write_id,
             attributes,
             proofs,
@@ -80,6 +82,7 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             path: path.as_str().to_owned(),
             parents: *parents,
             exist_ok: *exist_ok,
+            ensure_marker: *ensure_marker,
             write_id: bits(write_id.get()),
             proofs: messages(proofs),
             attributes: encode_attribute_change(attributes),
@@ -236,6 +239,7 @@ impl TryFrom<wire::Command> for Command {
                 path: path(&mkdir.path, "mkdir.path")?,
                 parents: mkdir.parents,
                 exist_ok: mkdir.exist_ok,
+                ensure_marker: mkdir.ensure_marker,
                 write_id: write_id(mkdir.write_id, "mkdir.write_id")?,
                 attributes: decode_attribute_change(mkdir.attributes)?,
                 proofs: list(mkdir.proofs, MAX_PROOFS, "mkdir.proofs")?,
@@ -374,6 +378,7 @@ impl From<&BeginWrite> for wire::BeginWrite {
             id: begin.id.map(FileId::get),
             replaces: begin.replaces.and_then(|content| bits(content.get())),
             attributes: encode_attribute_change(&begin.attributes),
+            headers: begin.headers.as_deref().map(Into::into),
         }
     }
 }
@@ -395,6 +400,7 @@ impl TryFrom<wire::BeginWrite> for BeginWrite {
             id: begin.id.map(FileId::new),
             replaces: begin.replaces.map(|content| ContentId::new(content.into())),
             attributes: decode_attribute_change(begin.attributes)?,
+            headers: decode_headers(begin.headers)?,
         })
     }
 }
@@ -409,6 +415,7 @@ impl From<&CommitWrite> for wire::CommitWrite {
             in_doubt: commit.in_doubt.and_then(millis),
             target: commit.target.clone(),
             attributes: encode_attribute_change(&commit.attributes),
+            headers: commit.headers.as_deref().map(Into::into),
         }
     }
 }
@@ -424,6 +431,7 @@ impl TryFrom<wire::CommitWrite> for CommitWrite {
             in_doubt: commit.in_doubt.map(Into::into),
             target: target(commit.target, "commit_write.target")?,
             attributes: decode_attribute_change(commit.attributes)?,
+            headers: decode_headers(commit.headers)?,
         })
     }
 }

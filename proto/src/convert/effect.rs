@@ -14,6 +14,7 @@ use super::command::{decode_attribute_change, encode_attribute_change};
 use super::field::{
     bits, content_id, narrow_to_u8, optional, path, required, texts, version, write_id,
 };
+use super::headers::decode_headers;
 use crate::meta::v1 as wire;
 
 /// Maximum number of multipart upload IDs in one intent (the record of a write in progress).
@@ -79,6 +80,8 @@ impl From<&Intent> for wire::Intent {
             file_id: intent.file_id.map(FileId::get),
             attributes: encode_attribute_change(&intent.attributes),
             started_time: intent.recorded_time,
+            headers: intent.headers.as_deref().map(Into::into),
+            parents: intent.parents,
         }
     }
 }
@@ -103,6 +106,8 @@ impl TryFrom<wire::Intent> for Intent {
             file_id: intent.file_id.map(FileId::new),
             attributes: decode_attribute_change(intent.attributes)?,
             recorded_time: intent.started_time,
+            headers: decode_headers(intent.headers)?,
+            parents: intent.parents,
         })
     }
 }

@@ -200,6 +200,7 @@ fn merge() -> Merge {
                     write_id: Some(WriteId::new(6)),
                     target: None,
                     listed: false,
+                    headers: None,
                 },
             },
             MergeEntry {
@@ -298,6 +299,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 attributes: AttributeChange::default(),
                 proofs: proofs(),
                 guards: Vec::new(),
+                ensure_marker: false,
             },
         ),
         (
@@ -315,6 +317,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 id: None,
                 replaces: None,
                 attributes: AttributeChange::default(),
+                headers: None,
             }),
         ),
         (
@@ -334,6 +337,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 in_doubt: Some(Duration::from_millis(1500)),
                 target: None,
                 attributes: AttributeChange::default(),
+                headers: None,
             }),
         ),
         (
@@ -346,6 +350,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 in_doubt: None,
                 target: None,
                 attributes: sample_attributes(),
+                headers: None,
             }),
         ),
         (
@@ -358,6 +363,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 attributes: sample_attributes(),
                 proofs: Vec::new(),
                 guards: Vec::new(),
+                ensure_marker: false,
             },
         ),
         (
@@ -370,6 +376,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 in_doubt: None,
                 target: Some("../b".to_owned()),
                 attributes: AttributeChange::default(),
+                headers: None,
             }),
         ),
         (
@@ -756,6 +763,8 @@ fn other_outcomes() -> Vec<(&'static str, Outcome)> {
         recorded_time: 80,
         file_id: None,
         attributes: AttributeChange::default(),
+        headers: None,
+        parents: false,
     };
     vec![
         ("intent_claimed", Outcome::IntentClaimed(intent)),

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use arustio_types::headers::MAX_METADATA_ENTRIES;
 use arustio_types::meta::command::MAX_PROOFS;
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::merge::MAX_MERGE_ENTRIES;
@@ -49,6 +50,7 @@ fn max_elements(name: &str) -> usize {
         "more" => MAX_REQUESTS_PER_BATCH - 1,
         "guards" => MAX_REQUESTS_PER_BATCH * MAX_GUARDS,
         "groups" => MAX_GROUPS,
+        "metadata" => MAX_REQUESTS_PER_BATCH * MAX_METADATA_ENTRIES,
         "proofs" => MAX_PROOFS,
         "entries" => MAX_MERGE_ENTRIES,
         "inodes" => MAX_FREED_INODES,

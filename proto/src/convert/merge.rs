@@ -12,6 +12,7 @@ use super::field::{
     MAX_LIST_LEN, MAX_TEXT_LEN, bits, list, messages, optional, optional_text, path, required,
     target, text, texts, timestamp, version,
 };
+use super::headers::decode_headers;
 use crate::meta::v1 as wire;
 
 impl From<&Merge> for wire::Merge {
@@ -56,6 +57,7 @@ impl From<&MergeEntry> for wire::MergeEntry {
                 write_id,
                 target,
                 listed,
+                headers,
             } => Kind::File(wire::MergeFile {
                 size: *size,
                 version: Some(version.into()),
@@ -63,6 +65,7 @@ impl From<&MergeEntry> for wire::MergeEntry {
                 write_id: write_id.and_then(|id| bits(id.get())),
                 target: target.clone(),
                 listed: *listed,
+                headers: headers.as_deref().map(Into::into),
             }),
             MergeKind::Directory { marker } => Kind::Directory(wire::MergeDirectory {
                 marker: marker.as_ref().map(Into::into),
@@ -87,6 +90,7 @@ impl TryFrom<wire::MergeEntry> for MergeEntry {
                 write_id: file.write_id.map(|bits| WriteId::new(bits.into())),
                 target: target(file.target, "merge.entry.target")?,
                 listed: file.listed,
+                headers: decode_headers(file.headers)?,
             },
             Kind::Directory(directory) => MergeKind::Directory {
                 marker: optional(directory.marker)?,

@@ -14,7 +14,12 @@ impl From<&Query> for wire::Query {
     fn from(query: &Query) -> Self {
         use wire::query::Kind;
         let kind = match query {
-            Query::Stat { path, guards } => Kind::Stat(wire::QueryStat {
+            Query::Stat {
+                path,
+                guards,
+                headers,
+            } => Kind::Stat(wire::QueryStat {
+                headers: *headers,
                 guards: messages(guards),
                 path: path.as_str().to_owned(),
             }),
@@ -68,6 +73,7 @@ impl TryFrom<wire::Query> for Query {
             Kind::Stat(stat) => Self::Stat {
                 path: path(&stat.path, "stat.path")?,
                 guards: list(stat.guards, MAX_GUARDS, "stat.guards")?,
+                headers: stat.headers,
             },
             Kind::List(page) => Self::List {
                 path: path(&page.path, "list.path")?,

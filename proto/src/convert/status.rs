@@ -13,6 +13,7 @@ use super::field::{
     MAX_TEXT_LEN, bits, block_size, check_length, enum_from_code, error_kind, key, message,
     optional, optional_path, path, target, text, timestamp, version, whole_millis,
 };
+use super::headers::decode_headers;
 use crate::meta::v1 as wire;
 
 const KINDS: [FileKind; 2] = [FileKind::File, FileKind::Directory];
@@ -89,6 +90,7 @@ impl From<&FileStatus> for wire::FileStatus {
             id: (status.id != status.inode.into()).then_some(status.id.get()),
             changed: (status.changed != status.modified).then_some(status.changed.millis()),
             maybe_link: status.maybe_link,
+            headers: status.headers.as_deref().map(Into::into),
         }
     }
 }
@@ -128,6 +130,7 @@ impl TryFrom<wire::FileStatus> for FileStatus {
         converted.id = FileId::new(status.id.unwrap_or(status.inode));
         converted.changed = timestamp(status.changed.unwrap_or(status.modified));
         converted.maybe_link = status.maybe_link;
+        converted.headers = decode_headers(status.headers)?;
         Ok(converted)
     }
 }

@@ -112,6 +112,7 @@ impl From<&RefreshRequest> for wire::RefreshRequest {
             RefreshScope::ExpiredEntry => Scope::ForceEntry(false),
             RefreshScope::Entry => Scope::ForceEntry(true),
             RefreshScope::Link(following) => Scope::FollowingLinks(following),
+            RefreshScope::Headers => Scope::Headers(true),
             RefreshScope::Directory(age) => Scope::DirectoryMaxAgeMillis(whole_millis(age)),
             RefreshScope::Tree(age) => Scope::TreeMaxAgeMillis(whole_millis(age)),
         };
@@ -133,6 +134,7 @@ impl TryFrom<wire::RefreshRequest> for RefreshRequest {
             Scope::ForceEntry(false) => RefreshScope::ExpiredEntry,
             Scope::ForceEntry(true) => RefreshScope::Entry,
             Scope::FollowingLinks(following) => RefreshScope::Link(following),
+            Scope::Headers(_) => RefreshScope::Headers,
             Scope::DirectoryMaxAgeMillis(millis) => RefreshScope::Directory(age(millis)),
             Scope::TreeMaxAgeMillis(millis) => RefreshScope::Tree(age(millis)),
         };

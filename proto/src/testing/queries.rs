@@ -30,7 +30,11 @@ pub fn consistency() -> impl Strategy<Value = Consistency> {
 pub fn query() -> impl Strategy<Value = Query> {
     let limit = || any::<u32>().prop_map(|limit| limit as usize);
     prop_oneof![
-        (path(), guards()).prop_map(|(path, guards)| Query::Stat { path, guards }),
+        (path(), guards(), any::<bool>()).prop_map(|(path, guards, headers)| Query::Stat {
+            path,
+            guards,
+            headers,
+        }),
         (path(), of(NAME), limit(), guards()).prop_map(|(path, after, limit, guards)| {
             Query::List {
                 path,

@@ -76,6 +76,7 @@ impl EffectRunner {
                 in_doubt: None,
                 target,
                 attributes: AttributeChange::default(),
+                headers: object.headers,
             });
             match self.retry_until_quiesced(session, commit).await? {
                 Outcome::Committed(_) | Outcome::Done | Outcome::Superseded => return Ok(()),

@@ -9,7 +9,7 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf};
 use arustio_types::meta::{FileStatus, Guard};
-use arustio_types::{BlockSize, ContentId, FileId, FsPath, Timestamp};
+use arustio_types::{BlockSize, ContentId, FileId, FsPath, ObjectHeaders, Timestamp};
 
 use crate::error::FsError;
 use crate::setters::setters;
@@ -25,9 +25,14 @@ pub struct OpenOptions {
     /// Opens exactly the version described by this status from an earlier `stat`, without another
     /// lookup. A read fails with `Stale` if that version no longer exists. Default: `None`.
     pub version: Option<Arc<FileStatus>>,
+    /// Includes [`FileStatus::headers`] in the reader's status, as
+    /// [`StatOptions::resolve_headers`] does. With `version`, the call fails with `Stale` if that
+    /// status has no headers and the file has changed since. Default: `false`.
+    pub resolve_headers: bool,
 }
 
 setters!(OpenOptions {
+    resolve_headers: bool,
     stale_ok: bool,
     version: impl Into<Option<Arc<FileStatus>>>,
 });
@@ -78,6 +83,13 @@ pub struct CreateOptions {
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
     pub guards: Vec<Guard>,
+    /// The HTTP headers and user metadata of the new version. They replace all headers and tags of
+    /// an existing object, even with `replaces`. The call fails with `InvalidArgument` unless they
+    /// pass [`ObjectHeaders::validate`]. Ignored for a symbolic link.
+    ///
+    /// With `None`, an edit keeps the old headers. Any other write to S3 gets a content type from
+    /// the file's extension.
+    pub headers: Option<ObjectHeaders>,
 }
 
 setters!(CreateOptions {
@@ -92,6 +104,7 @@ setters!(CreateOptions {
     modified: impl Into<Option<Timestamp>>,
     attributes: AttributeChange,
     id: impl Into<Option<FileId>>,
+    headers: impl Into<Option<ObjectHeaders>>,
     guards: Vec<Guard>,
 });
 
@@ -109,6 +122,10 @@ pub struct StatOptions {
     /// `maybe_link` is still set only if the store no longer has the listed version and a write to
     /// the path is pending.
     pub resolve_link: bool,
+    /// Sets [`FileStatus::headers`] if the path is a file. For an object that is known only from a
+    /// listing, this takes one `HEAD` request, which is sent even with `stale_ok` and whose result
+    /// all clients share (guarantee S8).
+    pub resolve_headers: bool,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
     pub guards: Vec<Guard>,
@@ -118,6 +135,7 @@ setters!(StatOptions {
     stale_ok: bool,
     refresh: bool,
     resolve_link: bool,
+    resolve_headers: bool,
     guards: Vec<Guard>,
 });
 
@@ -158,6 +176,9 @@ pub struct MkdirOptions {
     pub parents: bool,
     /// Succeeds if the directory already exists, and leaves it unchanged.
     pub exist_ok: bool,
+    /// With `exist_ok`, writes a directory marker (an empty object) to the store if the existing
+    /// directory has none, so that it continues to exist when it becomes empty.
+    pub ensure_marker: bool,
     /// Attributes that override the defaults of the new directory. Parent directories that are
     /// created get the defaults.
     pub attributes: AttributeChange,
@@ -169,6 +190,7 @@ pub struct MkdirOptions {
 setters!(MkdirOptions {
     parents: bool,
     exist_ok: bool,
+    ensure_marker: bool,
     attributes: AttributeChange,
     guards: Vec<Guard>,
 });

@@ -22,6 +22,17 @@ impl dyn MetadataClient {
         path: &FsPath,
         guards: &[Guard],
     ) -> Result<QueryResponse> {
+        self.query_status(path, guards, false).await
+    }
+
+    /// Queries the namespace like [`query_stat_guarded`](Self::query_stat_guarded). If `headers` is
+    /// set, the status of a file includes its headers, provided that they are recorded.
+    pub(crate) async fn query_status(
+        &self,
+        path: &FsPath,
+        guards: &[Guard],
+        headers: bool,
+    ) -> Result<QueryResponse> {
         // Stats are sent in batches, and the server rejects a batch if one query is malformed.
         if guards.len() > MAX_GUARDS {
             let message = format!("a request can have at most {MAX_GUARDS} guards");
@@ -30,6 +41,7 @@ impl dyn MetadataClient {
         let query = Query::Stat {
             path: path.clone(),
             guards: guards.to_vec(),
+            headers,
         };
         self.checked_query(query, Consistency::Linearizable).await
     }

@@ -42,7 +42,24 @@ impl ReadPath {
         };
         let has_explicit_version = options.version.is_some();
         let status = match options.version {
+            Some(version) if options.resolve_headers && version.headers.is_none() => {
+                let current = self
+                    .namespace
+                    .stat_with_headers(&version.path, freshness, &[]);
+                let current = current.await?;
+                if current.content_id() != version.content_id() {
+                    let message = "the file was replaced, so the headers of the requested version \
+                                   are unknown; open it again";
+                    return Err(FsError::on(ErrorKind::Stale, path, message));
+                }
+                current
+            }
             Some(version) => FileStatus::clone(&version),
+            None if options.resolve_headers => {
+                self.namespace
+                    .stat_with_headers(path, freshness, &[])
+                    .await?
+            }
             None => self.namespace.stat(path, freshness).await?,
         };
         if has_explicit_version && let Some(mount) = status.mount {
@@ -155,11 +172,14 @@ impl Handle {
                 return Ok(false);
             }
         }
-        let status = self
-            .read_path
-            .namespace
-            .stat(&content.status.path, SyncPolicy::Always)
-            .await?;
+        let (namespace, path) = (&self.read_path.namespace, &content.status.path);
+        let status = if content.status.headers.is_some() {
+            namespace
+                .stat_with_headers(path, SyncPolicy::Always, &[])
+                .await?
+        } else {
+            namespace.stat(path, SyncPolicy::Always).await?
+        };
         let content = Arc::new(OpenContent::new(&self.read_path, status).await?);
         let mut pinned = self.pinned.lock();
         if pinned.returned {

@@ -12,7 +12,7 @@ use arustio_types::meta::sync::SyncTarget;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{FsPath, MountId};
 
-use super::{SyncDir, SyncOutcome, UfsSync};
+use super::{HeaderCheck, SyncDir, SyncOutcome, UfsSync};
 use crate::error::{Result, not_found};
 use crate::fs::SyncSummary;
 
@@ -82,6 +82,13 @@ impl UfsSync {
             RefreshScope::ExpiredEntry | RefreshScope::Entry => {
                 self.refresh(&status, force).await?;
             }
+            RefreshScope::Headers => {
+                self.refresh_with(&status, false, HeaderCheck::Record)
+                    .await?;
+                if status.headers.is_none() {
+                    self.resolve_headers(&status.path).await?;
+                }
+            }
             RefreshScope::Link(following) => {
                 self.link_checks
                     .add_credits(&status.path, following as usize);
@@ -127,6 +134,7 @@ impl UfsSync {
         let query = Query::Stat {
             path: request.path.clone(),
             guards: Vec::new(),
+            headers: true,
         };
         let response = self
             .metadata

@@ -5,6 +5,9 @@
 //! follow the requested one are checked along with it. Each lookup in the directory earns a few such
 //! extra requests. Batches therefore grow quickly during a scan, while scattered lookups in a huge
 //! directory cause only a bounded number of wasted requests.
+//!
+//! The same `HEAD` returns the file's headers (S8). A lookup that needs those shares the requests
+//! in flight, but does not check other files.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -112,10 +115,27 @@ impl LinkChecks {
     }
 }
 
+/// What a caller needs from the `HEAD` of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HeadPurpose {
+    Link,
+    Headers,
+}
+
 impl UfsSync {
     /// Checks whether the file at `path` is a symbolic link and updates the namespace, or waits for
     /// another task that is doing so. The caller has to query the namespace again afterward.
     pub(crate) async fn resolve_link(&self, path: &FsPath) -> Result<()> {
+        self.resolve(path, HeadPurpose::Link).await
+    }
+
+    /// Records the headers of the file at `path` in the namespace if they are unknown, or waits for
+    /// another task's `HEAD` of that file. The caller has to query the namespace again afterward.
+    pub(crate) async fn resolve_headers(&self, path: &FsPath) -> Result<()> {
+        self.resolve(path, HeadPurpose::Headers).await
+    }
+
+    async fn resolve(&self, path: &FsPath, purpose: HeadPurpose) -> Result<()> {
         let Some(parent) = path.parent() else {
             return Ok(());
         };
@@ -129,8 +149,13 @@ impl UfsSync {
             return Ok(());
         }
         // Another batch may have ended since the caller's query.
-        let status = match self.metadata.query_stat(path).await {
-            Ok(QueryResponse::Status(status)) if status.maybe_link => status,
+        let for_headers = purpose == HeadPurpose::Headers;
+        let is_unknown = |status: &FileStatus| match purpose {
+            HeadPurpose::Link => status.maybe_link,
+            HeadPurpose::Headers => !status.is_dir() && status.headers.is_none(),
+        };
+        let status = match self.metadata.query_status(path, &[], for_headers).await {
+            Ok(QueryResponse::Status(status)) if is_unknown(&status) => status,
             Err(error) if error.kind() != ErrorKind::NotADirectory => return Err(error),
             Ok(_) | Err(_) => return Ok(()),
         };
@@ -140,6 +165,10 @@ impl UfsSync {
             ended: watch::Sender::new(()),
         };
         batch.add(path);
+        let scope = |credits| match purpose {
+            HeadPurpose::Link => RefreshScope::Link(credits),
+            HeadPurpose::Headers => RefreshScope::Headers,
+        };
         if let Some(mount) = status.mount
             && self.mounts.mounted(mount).await?.is_reader()
         {
@@ -147,19 +176,21 @@ impl UfsSync {
             // Every lookup earns credits for a larger batch, but the server sees only the lookups
             // that miss the cache. Pass this client's credits on to it.
             let credits = directory.credits.swap(0, Ordering::Relaxed);
-            let scope = RefreshScope::Link(u32::try_from(credits).unwrap_or(u32::MAX));
+            let scope = scope(u32::try_from(credits).unwrap_or(u32::MAX));
             return self.delegate(mount, path, scope).await.map(drop);
         }
-        let following = self.choose_following(&parent, path, &mut batch).await;
+        let following = match purpose {
+            HeadPurpose::Link => self.choose_following(&parent, path, &mut batch).await,
+            HeadPurpose::Headers => Vec::new(),
+        };
         drop(choosing);
         let Err(error) = self.check_links(&parent, &status, following).await else {
             return Ok(());
         };
         match status.mount {
-            Some(mount) if self.mounts.became_reader(mount, &error).await => self
-                .delegate(mount, path, RefreshScope::Link(0))
-                .await
-                .map(drop),
+            Some(mount) if self.mounts.became_reader(mount, &error).await => {
+                self.delegate(mount, path, scope(0)).await.map(drop)
+            }
             _ => Err(error),
         }
     }
@@ -213,11 +244,11 @@ impl UfsSync {
         let mounted = self.mounts.mounted(mount).await?;
         let mounted = &*mounted;
         let others = futures::stream::iter(following)
-            .map(|file| async move { self.head_entry(mounted, &file).await.ok().flatten() })
+            .map(|file| async move { self.head_entry(mounted, &file, false).await.ok().flatten() })
             .buffer_unordered(MAX_CONCURRENT_HEADS)
             .filter_map(std::future::ready)
             .collect::<Vec<_>>();
-        let own = self.head_entry(mounted, requested);
+        let own = self.head_entry(mounted, requested, true);
         let (own, mut entries) = tokio::try_join!(own, async { Ok(others.await) })?;
         let mut resolved = own.is_some();
         entries.extend(own);
@@ -244,11 +275,13 @@ impl UfsSync {
     }
 
     /// Sends a `HEAD` for `file` and returns the entry to record in the namespace, or `None` if the
-    /// store no longer has its version.
+    /// store no longer has its version. The entry has headers only if `with_headers` is set, which
+    /// bounds the size of a batch.
     async fn head_entry(
         &self,
         mounted: &OpenedMount,
         file: &FileStatus,
+        with_headers: bool,
     ) -> Result<Option<MergeEntry>> {
         let (Some(source), Some(name)) = (&file.source, file.path.name()) else {
             return Ok(None);
@@ -268,6 +301,8 @@ impl UfsSync {
                 write_id: object.write_id,
                 target,
                 listed: false,
+                // In a store without headers, a file that Arustio did not write has none.
+                headers: with_headers.then(|| object.headers.unwrap_or_default()),
             },
         }))
     }

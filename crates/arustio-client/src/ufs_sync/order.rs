@@ -248,6 +248,7 @@ pub(crate) fn file_entry(name: &str, entry: &ObjectEntry) -> MergeEntry {
             write_id: entry.write_id,
             target: None,
             listed: true,
+            headers: entry.headers.clone(),
         },
     }
 }

@@ -8,7 +8,7 @@
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::path::{MAX_TARGET, check_target};
-use arustio_types::{FsPath, ObjectVersion};
+use arustio_types::{FsPath, ObjectHeaders, ObjectVersion};
 use arustio_ufs::{ObjectEntry, UfsError, UfsListOptions, UfsReadOptions, UnderFileSystem};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -29,6 +29,16 @@ pub(crate) enum ProbeResult {
     /// There are objects under the path. Holds the version of the directory marker, if one was
     /// seen.
     Directory(Option<ObjectVersion>),
+}
+
+impl ProbeResult {
+    /// Returns the headers of the object, if there is one and the store has headers.
+    pub(super) fn headers(&self) -> Option<&ObjectHeaders> {
+        match self {
+            Self::File(object, _) => object.headers.as_deref(),
+            Self::Missing | Self::Directory(_) => None,
+        }
+    }
 }
 
 impl UfsSync {

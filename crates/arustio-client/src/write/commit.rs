@@ -12,9 +12,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::ErrorKind;
 use arustio_types::meta::command::{AttributeChange, CommitWrite};
 use arustio_types::meta::{Command, FileStatus, Outcome};
-use arustio_types::{ErrorKind, ObjectVersion};
 use arustio_ufs::Written;
 
 use super::PendingWrite;
@@ -23,6 +23,7 @@ use crate::effects::{
 };
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
+use crate::namespace::SyncPolicy;
 use crate::store_retry::StoreRetry;
 
 /// If a store request got no response, the commit reports how much longer the store might execute
@@ -37,7 +38,7 @@ const MIN_UPLOAD_RATE: u64 = 256 << 10;
 #[derive(Debug)]
 enum StoredObject {
     /// The object carries this write's random id in its metadata, so this write stored it.
-    Ours(ObjectVersion),
+    Ours(Written),
     /// The key is in the state that the write's precondition requires.
     Expected,
     /// Another writer has changed the key.
@@ -47,8 +48,8 @@ enum StoredObject {
 /// The final outcome of a write in the store.
 #[derive(Debug)]
 pub(crate) enum CommitOutcome {
-    /// The object was stored with this version.
-    Stored(ObjectVersion),
+    /// The object was stored with this version and these headers.
+    Stored(Written),
     /// The object was not stored and never will be.
     NotStored(FsError),
 }
@@ -90,7 +91,7 @@ impl PendingWrite {
                 self.intent.set_in_doubt(*in_doubt.insert(sent.closed()));
             }
             let error = match result {
-                Ok(written) => return Ok(CommitOutcome::Stored(written.version)),
+                Ok(written) => return Ok(CommitOutcome::Stored(written)),
                 Err(error) => self.ufs_failed(error),
             };
             if !retry.backoff(&error).await {
@@ -111,9 +112,9 @@ impl PendingWrite {
         if !rejected && in_doubt.is_none() {
             // An earlier attempt may have completed the upload although it got an error response.
             if error.is_upload_gone()
-                && let StoredObject::Ours(version) = self.stored_object(retry).await?
+                && let StoredObject::Ours(written) = self.stored_object(retry).await?
             {
-                return Ok(CommitOutcome::Stored(version));
+                return Ok(CommitOutcome::Stored(written));
             }
             return Ok(CommitOutcome::NotStored(error));
         }
@@ -123,7 +124,7 @@ impl PendingWrite {
             found = self.stored_object(retry).await?;
         }
         match found {
-            StoredObject::Ours(version) => Ok(CommitOutcome::Stored(version)),
+            StoredObject::Ours(written) => Ok(CommitOutcome::Stored(written)),
             _ if in_doubt.is_none() => Ok(CommitOutcome::NotStored(self.precondition_failed())),
             StoredObject::Expected if !rejected => Ok(CommitOutcome::NotStored(error)),
             // The attempt in doubt may have committed before the other writer replaced it.
@@ -144,7 +145,7 @@ impl PendingWrite {
     pub(crate) async fn publish(
         &self,
         length: u64,
-        version: ObjectVersion,
+        written: Written,
         in_doubt: Option<SentRequest>,
         change: &AttributeChange,
     ) -> Result<FileStatus> {
@@ -159,14 +160,19 @@ impl PendingWrite {
                 .time_until_expiry(sent)
                 .max(MIN_IN_DOUBT_DURATION)
         };
+        // If the store has no headers, the intent has those of the caller or of the edited file.
+        let has_default_headers = self.headers.is_none() && !self.is_edit;
         let commit = Command::CommitWrite(CommitWrite {
             intent: self.grant.intent,
             length,
-            version,
+            version: written.version,
             modified: modified.unwrap_or_else(|| self.write_path.clock.now()),
             in_doubt: in_doubt.map(time_until_expiry),
             target: self.target.clone(),
             attributes: attributes.clone(),
+            headers: written
+                .headers
+                .or_else(|| has_default_headers.then(Arc::default)),
         });
         match self
             .write_path
@@ -198,7 +204,18 @@ impl PendingWrite {
         };
         let refresh = || self.write_path.ufs_sync.prove_name(&dir, name);
         let mut retry = self.write_path.effects.store_retry();
-        retry.run(refresh).await.map(drop)
+        match retry.run(refresh).await {
+            // Clearing the intent has removed the parent directories that this write created.
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                let stat = || {
+                    self.write_path
+                        .namespace
+                        .stat(&self.path, SyncPolicy::Always)
+                };
+                retry.run(stat).await.map(drop)
+            }
+            result => result.map(drop),
+        }
     }
 
     /// Removes the intent (the metadata record of this write), once no request of this write can
@@ -247,9 +264,10 @@ impl PendingWrite {
         };
         let expected = self.grant.expected.as_ref();
         Ok(match retry.run(head).await? {
-            Some(object) if object.write_id == Some(self.write_id) => {
-                StoredObject::Ours(object.version)
-            }
+            Some(object) if object.write_id == Some(self.write_id) => StoredObject::Ours(Written {
+                headers: object.headers,
+                ..Written::acknowledged(object.version)
+            }),
             found if found.as_ref().map(|object| &object.version) == expected => {
                 StoredObject::Expected
             }

@@ -154,6 +154,7 @@ impl PendingWrite {
             let sent = SentRequest::now(deadline);
             let options = UploadOptions {
                 keep_headers_of: self.grant.expected.clone().filter(|_| self.is_edit),
+                headers: self.headers.clone(),
                 ..UploadOptions::new(self.write_id, deadline)
             };
             let key = &self.grant.key;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::WriteType;
-use arustio_types::{ContentId, ErrorKind, ObjectVersion};
-use arustio_ufs::{AbortOptions, CompleteOptions, Payload, UfsWriteOptions};
+use arustio_types::{ContentId, ErrorKind};
+use arustio_ufs::{AbortOptions, CompleteOptions, Payload, UfsWriteOptions, Written};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
@@ -323,11 +323,9 @@ impl WriteState {
             tee.end();
         }
         match self.finish_object().await {
-            Ok(CommitOutcome::Stored(version)) => {
-                let status = self
-                    .publish(version.clone())
-                    .await
-                    .map_err(maybe_committed)?;
+            Ok(CommitOutcome::Stored(written)) => {
+                let version = written.version.clone();
+                let status = self.publish(written).await.map_err(maybe_committed)?;
                 if let Some(tee) = &mut self.tee {
                     let wait = self.write.write_path.cache_timeout;
                     let finished = tokio::time::timeout(wait, tee.finish()).await;
@@ -346,12 +344,12 @@ impl WriteState {
         }
     }
 
-    async fn publish(&self, version: ObjectVersion) -> Result<FileStatus> {
+    async fn publish(&self, written: Written) -> Result<FileStatus> {
         let in_doubt = self.write.intent.in_doubt();
         let length = self.stats.bytes;
         let published = self
             .write
-            .publish(length, version, in_doubt, &self.change)
+            .publish(length, written, in_doubt, &self.change)
             .await;
         if let (Ok(_), Some(in_doubt)) = (&published, in_doubt) {
             self.write.clear_intent_after_expiry(in_doubt);
@@ -370,6 +368,7 @@ impl WriteState {
                 let options = UfsWriteOptions {
                     link: write.target.is_some(),
                     keep_headers: write.is_edit,
+                    headers: write.headers.clone(),
                     ..UfsWriteOptions::new(write.mode(), write.write_id, deadline)
                 };
                 let key = &write.grant.key;

@@ -146,6 +146,7 @@ pub(crate) fn stat(path: &str) -> Query {
     Query::Stat {
         path: p(path),
         guards: Vec::new(),
+        headers: false,
     }
 }
 
@@ -158,6 +159,7 @@ pub(crate) fn mkdir(path: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
+        ensure_marker: false,
     }
 }
 

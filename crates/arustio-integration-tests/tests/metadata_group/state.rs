@@ -117,6 +117,7 @@ async fn backup_under_load_contains_everything_acknowledged_before_it() {
             .query(Query::Stat {
                 path,
                 guards: Vec::new(),
+                headers: false,
             })
             .unwrap();
         assert!(matches!(response, QueryResponse::Status(_)), "{response:?}");

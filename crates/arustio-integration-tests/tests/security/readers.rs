@@ -8,7 +8,7 @@ use arustio_client::internal::metadata::{MetadataClient as _, RemoteMetadata};
 use arustio_client::{
     CacheControl as _, Client, ClientConfig, ErrorKind, FileSystem as _, ListOptions, LoadEvent,
     LoadOptions, MountControl as _, MountRequest, ObjectsMove, Principal, RenameOptions,
-    SyncOptions, UsageOptions,
+    StatOptions, SyncOptions, UsageOptions,
 };
 use arustio_fake_s3::{FaultAction, FaultRule, Profile, S3Operation, S3Server};
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p, with_timeout};
@@ -282,7 +282,12 @@ async fn a11_the_server_signs_and_refreshes_only_files_that_the_caller_may_read(
     let tree = RefreshScope::Tree(Duration::ZERO);
     assert!(refresh(mount, "/data", tree).await.unwrap().exists);
     for path in ["/data/nested", "/data/nested/f", "/data/nested/unseen"] {
-        for scope in [RefreshScope::Entry, RefreshScope::Link(9), tree] {
+        for scope in [
+            RefreshScope::Entry,
+            RefreshScope::Link(9),
+            RefreshScope::Headers,
+            tree,
+        ] {
             assert!(!refresh(mount, path, scope).await.unwrap().exists);
             let denied = refresh(nested_mount, path, scope).await.unwrap_err();
             assert_eq!(denied.kind(), ErrorKind::PermissionDenied);
@@ -543,4 +548,32 @@ async fn a11_a_mount_without_credentials_has_readers_only_if_it_is_public_or_all
         .await
         .unwrap_err();
     assert!(error.to_string().contains("recovery.stores"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s8_a_server_fetches_headers_for_a_reader_with_one_head() {
+    let (cluster, admin) = TestCluster::mounted().await;
+    let fs = reader(&cluster).await;
+    let put = |key: &str, color: &str| {
+        let metadata = [("color".to_owned(), color.to_owned())].into();
+        let bucket = cluster.bucket();
+        bucket.put_with_metadata(BUCKET, key, "x".repeat(5000), metadata);
+    };
+    let color = async |path| {
+        cluster.s3.stats().reset();
+        let options = StatOptions::new().resolve_headers(true);
+        let status = fs.stat(&p(path), options).await.unwrap();
+        let heads = cluster.s3.stats().snapshot();
+        assert_eq!(heads.requests(S3Operation::HeadObject), 1, "{path}");
+        status.headers.unwrap().metadata["color"].clone()
+    };
+    put("fresh", "red");
+    put("expired", "green");
+    list_tree(&fs, "/data").await;
+    set_interval(&admin, SyncInterval::Never).await;
+    assert_eq!(color("/data/fresh").await, "red");
+    set_interval(&admin, SyncInterval::Every(Duration::ZERO)).await;
+    assert_eq!(color("/data/expired").await, "green");
+    put("expired", "blue");
+    assert_eq!(color("/data/expired").await, "blue");
 }

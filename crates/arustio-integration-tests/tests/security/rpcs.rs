@@ -100,7 +100,11 @@ async fn queries(m: &Matrix, file: &FileStatus) {
         .await;
 
     let (path, guards) = (file.path.clone(), Vec::new());
-    let stat = Query::Stat { path, guards };
+    let stat = Query::Stat {
+        path,
+        guards,
+        headers: false,
+    };
     let mount = file.mount.unwrap();
     // A follower forwards a linearizable query, and executes a stale one itself.
     for consistency in [Consistency::Linearizable, Consistency::Stale] {
@@ -161,6 +165,7 @@ async fn commands(m: &Matrix, foreign_file: &FileStatus) {
             id: None,
             replaces: None,
             attributes: AttributeChange::default(),
+            headers: None,
         });
         let session = c.client.open_session().await?;
         let Outcome::WriteStarted(write) = c.client.propose(session, 1, &begin).await? else {

@@ -88,6 +88,7 @@ async fn stat(channel: &Channel, consistency: Consistency) -> Result<QueryRespon
     let query = Query::Stat {
         path: p("/data"),
         guards: Vec::new(),
+        headers: false,
     };
     let request = meta::QueryRequest {
         consistency: Some((&consistency).into()),

@@ -126,6 +126,7 @@ impl SteppedGroup {
             attributes: AttributeChange::default(),
             proofs: Vec::new(),
             guards: Vec::new(),
+            ensure_marker: false,
         };
         let id = RequestId {
             session: self.session,

@@ -8,6 +8,7 @@
 //! A tag is never reused. A member drops the fields that it does not know, so a new field may be
 //! written only at a new feature level (ADR 0028).
 
+pub mod headers;
 pub mod inode;
 pub mod mount;
 pub mod session;
@@ -24,6 +25,7 @@ use prost::Message;
 
 use crate::error::StateMachineError;
 
+pub use headers::PackedHeaders;
 pub use inode::{
     Attributes, ChildTotals, DentryRecord, DirRecord, FileRecord, InodeRecord, Loaded, Marker,
     Parent,

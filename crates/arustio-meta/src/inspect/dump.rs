@@ -6,6 +6,7 @@
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 
+use arustio_types::headers::{ObjectHeaders, STANDARD_HEADERS};
 use arustio_types::meta::FileKind;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::intent::Intent;
@@ -213,7 +214,16 @@ fn file(file: &FileRecord) -> Value {
         "target": file.target,
         "id": file.id.map(|id| id.get()),
         "maybe_link": file.maybe_link,
+        "headers": file.headers.unpack().ok().flatten().as_ref().map(headers),
     })
+}
+
+fn headers(headers: &ObjectHeaders) -> Value {
+    let mut fields = json!({"metadata": headers.metadata});
+    for (name, value) in STANDARD_HEADERS.into_iter().zip(headers.standard()) {
+        fields[name] = json!(value);
+    }
+    fields
 }
 
 fn directory(dir: &DirRecord) -> Value {

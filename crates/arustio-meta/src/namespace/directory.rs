@@ -8,7 +8,7 @@ use arustio_types::{ErrorKind, FsPath, WriteId};
 use super::proof::first_missing;
 use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, inode, move_conflicts, pending_ops, settings};
+use super::{dentry, inode, move_conflicts, pending_ops, permission, settings, tree};
 use crate::engine::record::{InodeRecord, Loaded};
 
 /// The arguments of a command that creates a directory.
@@ -17,6 +17,7 @@ pub(crate) struct MkdirArgs<'c> {
     pub(crate) path: &'c FsPath,
     pub(crate) parents: bool,
     pub(crate) exist_ok: bool,
+    pub(crate) ensure_marker: bool,
     pub(crate) write_id: WriteId,
     pub(crate) attributes: &'c AttributeChange,
     pub(crate) proofs: &'c [Proof],
@@ -32,7 +33,7 @@ pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, request: &MkdirArgs<'_>) -
 }
 
 fn mkdir_existing(
-    txn: &Txn<'_>,
+    txn: &mut Txn<'_>,
     ctx: &Context,
     request: &MkdirArgs<'_>,
     resolved: &ResolvedPath,
@@ -55,7 +56,23 @@ fn mkdir_existing(
                        directories (library: `create_dir_all`, CLI: --parents)";
         return Err(already_exists(message).into());
     }
-    mkdir_outcome(txn, ctx, resolved, Vec::new())
+    let mut effects = Vec::new();
+    if let (Some(mount_ctx), Some(dir)) = (&resolved.mount_ctx, resolved.dir())
+        && request.ensure_marker
+        && dir.marker.is_none()
+        && !resolved.is_mount_point()
+    {
+        permission::check_writable(mount_ctx, request.path)?;
+        move_conflicts::await_key_free(txn, ctx, mount_ctx, request.path)?;
+        effects.push(record_marker_effect(
+            txn,
+            ctx,
+            mount_ctx,
+            resolved,
+            request.write_id,
+        )?);
+    }
+    mkdir_outcome(txn, ctx, resolved, effects)
 }
 
 fn mkdir_missing(
@@ -133,6 +150,32 @@ pub(crate) fn keep_parent(
         return Ok(None);
     }
     record_marker_effect(txn, ctx, mount_ctx, &parent, write_id).map(Some)
+}
+
+/// Removes the ancestors of `path` that exist only in the namespace, after a write to it was
+/// aborted. Such a directory is known to be empty, has no marker, and no pending operation uses it,
+/// so the next sync would remove it too.
+pub(crate) fn remove_empty_parents(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Read<()> {
+    for ancestor in std::iter::successors(path.parent(), FsPath::parent) {
+        let Resolution::Exists(resolved) = resolve::find(txn, &ancestor)? else {
+            break;
+        };
+        let (Some(mount_ctx), Some(dir)) = (&resolved.mount_ctx, resolved.dir()) else {
+            break;
+        };
+        if dir.children > 0
+            || dir.loaded != Loaded::Complete
+            || dir.marker.is_some()
+            || dir.origin.is_some()
+            || resolved.is_mount_point()
+            || pending_ops::affects_dir(txn, mount_ctx, &ancestor)?
+        {
+            break;
+        }
+        dentry::unlink_resolved(txn, ctx, &resolved)?;
+        tree::discard(txn, resolved.id);
+    }
+    Ok(())
 }
 
 /// Returns the outcome of a `Mkdir` command for the directory `resolved`.

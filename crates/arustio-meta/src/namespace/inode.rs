@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use arustio_types::headers::ObjectHeaders;
 use arustio_types::meta::command::{AttributeChange, Outcome, Rejection};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::status::{Content, Derivation};
@@ -12,9 +13,11 @@ use arustio_types::{
 };
 
 use super::resolve::{self, MountContext, ResolvedPath};
-use super::txn::{Context, Step, Txn};
+use super::txn::{Context, Read, Step, Txn};
 use super::{permission, settings};
-use crate::engine::record::{Attributes, ChildTotals, DirRecord, FileRecord, InodeRecord, Loaded};
+use crate::engine::record::{
+    self, Attributes, ChildTotals, DirRecord, FileRecord, InodeRecord, Loaded, PackedHeaders,
+};
 
 /// The default permission bits of a file.
 pub(crate) const FILE_MODE: u32 = 0o644;
@@ -90,7 +93,15 @@ pub(crate) fn persisted_file(
         target: None,
         id: None,
         maybe_link: false,
+        headers: PackedHeaders::default(),
     }
+}
+
+/// Returns the recorded headers of a file, or `None` if they are unknown.
+pub(crate) fn headers_of(file: &FileRecord) -> Read<Option<ObjectHeaders>> {
+    file.headers
+        .unpack()
+        .map_err(record::corrupt::<InodeRecord>)
 }
 
 /// Returns the key and version of a file's object, or `None` if it has no object.

@@ -9,6 +9,9 @@
 //! new object therefore publishes it without waiting for the writer, which may have died (ADR
 //! 0045).
 
+use std::sync::Arc;
+
+use arustio_types::headers::{CONTENT_METADATA, ObjectHeaders};
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, Outcome, PendingOp, Rejection, WriteGrant,
 };
@@ -19,9 +22,9 @@ use arustio_types::{
 };
 
 use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
-use super::txn::{Context, Step, Txn};
+use super::txn::{Context, Read, Step, Txn};
 use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, settings};
-use crate::engine::record::{Attributes, FileRecord, InodeRecord};
+use crate::engine::record::{Attributes, FileRecord, InodeRecord, PackedHeaders};
 
 /// The maximum number of multipart uploads recorded for one unfinished file write. A writer
 /// normally needs one, but starts a new upload whenever a request gets no response.
@@ -69,6 +72,8 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> S
         recorded_time: ctx.time,
         file_id: granted_id(ctx, request, current.as_ref().ok()),
         attributes,
+        headers: requested_headers(request, current.as_ref().ok())?,
+        parents: request.parents,
     };
     pending_ops::put_intent(txn, &intent);
     Ok(Outcome::WriteStarted(WriteGrant {
@@ -80,6 +85,27 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> S
         block_size,
         write_type,
     }))
+}
+
+/// Returns the headers that the writer specified, or else those that an edit keeps (guarantee U9).
+fn requested_headers(
+    request: &BeginWrite,
+    current: Option<&ResolvedPath>,
+) -> Read<Option<Arc<ObjectHeaders>>> {
+    let is_edit = request.headers.is_none() && request.replaces.is_some();
+    let Some(edited) = current.and_then(ResolvedPath::file).filter(|_| is_edit) else {
+        return Ok(request.headers.clone());
+    };
+    Ok(inode::headers_of(edited)?.map(|mut headers| {
+        let is_kept = |key: &String| !CONTENT_METADATA.contains(&key.as_str());
+        headers.metadata.retain(|key, _| is_kept(key));
+        Arc::new(headers)
+    }))
+}
+
+/// Returns the headers to record for the file that `request` publishes.
+fn committed_headers(request: &CommitWrite, intent: &Intent) -> PackedHeaders {
+    PackedHeaders::new(request.headers.as_deref().or(intent.headers.as_deref()))
 }
 
 /// Returns the file id that the writer requested for the new version of a file, or `None` if it
@@ -263,6 +289,7 @@ pub(crate) struct StoredWrite {
     pub(crate) version: ObjectVersion,
     pub(crate) modified: Timestamp,
     pub(crate) target: Option<String>,
+    pub(crate) headers: Option<Arc<ObjectHeaders>>,
 }
 
 /// Makes `object` the visible version of `path` if it was uploaded by an overwrite of that path
@@ -303,6 +330,7 @@ pub(crate) fn publish_stored(
         target: object.target,
         attributes: AttributeChange::default(),
         in_doubt: None,
+        headers: object.headers,
     };
     let attributes = publish(txn, ctx, &commit, &intent, current)?;
     // `amend` compares the file with these.
@@ -338,6 +366,9 @@ fn amend(
     };
     file.version = Some(request.version.clone());
     file.target.clone_from(&request.target);
+    if !file.headers.is_known() {
+        file.headers = committed_headers(request, intent);
+    }
     let mut written = file.attributes.clone();
     written.modified = request.modified;
     let mut with_requested = written.clone();
@@ -446,6 +477,7 @@ fn publish(
         id: (file_id != id.into()).then_some(file_id),
         block_size: BlockSize::from_log2(intent.block_size_log2),
         target: request.target.clone(),
+        headers: committed_headers(request, intent),
         ..inode::persisted_file(attributes.clone(), request.length, request.version.clone())
     };
     let parent = directory::ensure_parent(txn, ctx, &intent.path)?;
@@ -497,5 +529,8 @@ pub(crate) fn abort(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Outc
 fn clear_intent(txn: &mut Txn<'_>, ctx: &Context, intent: &Intent) -> Step<()> {
     pending_ops::delete_intent(txn, intent);
     dentry::touch_path(txn, ctx, &intent.path)?;
+    if intent.parents {
+        directory::remove_empty_parents(txn, ctx, &intent.path)?;
+    }
     Ok(())
 }

@@ -13,6 +13,7 @@
 //! Ranges are in key order, and a directory's key is `name/`, so `a.txt` sorts before `a/`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{Outcome, Rejection};
@@ -20,7 +21,7 @@ use arustio_types::meta::merge::{
     KeyRange, MAX_MERGE_ENTRIES, Merge, MergeEntry, MergeKind, MergeReport,
 };
 use arustio_types::path::{MAX_NAME, MAX_TARGET, name_fault};
-use arustio_types::{ErrorKind, FsPath, LogIndex, ObjectVersion, Timestamp, UfsKey};
+use arustio_types::{ErrorKind, FsPath, LogIndex, ObjectHeaders, ObjectVersion, Timestamp, UfsKey};
 
 use super::inode::child_key;
 use super::intent::{self, StoredWrite};
@@ -29,7 +30,7 @@ use super::resolve::{self, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
 use super::{dentry, inode, pending_ops, tree};
 use crate::engine::record::{
-    Attributes, DentryRecord, DirRecord, FileRecord, InodeRecord, Loaded, Marker,
+    Attributes, DentryRecord, DirRecord, FileRecord, InodeRecord, Loaded, Marker, PackedHeaders,
 };
 use crate::mutation::Mutation;
 
@@ -50,6 +51,7 @@ struct ListedFile {
     modified: Timestamp,
     target: Option<String>,
     maybe_link: bool,
+    headers: Option<Arc<ObjectHeaders>>,
 }
 
 impl ListedFile {
@@ -57,8 +59,24 @@ impl ListedFile {
         FileRecord {
             target: self.target,
             maybe_link: self.maybe_link,
+            headers: PackedHeaders::new(self.headers.as_deref()),
             ..inode::persisted_file(attributes, self.size, self.version)
         }
+    }
+
+    /// Copies the link target and the headers to `file`, which has the same version, where `file`
+    /// lacks them. Returns `true` if that changed `file`.
+    fn fill_unknown(&self, file: &mut FileRecord) -> bool {
+        let resolves_link = file.maybe_link && !self.maybe_link;
+        if resolves_link {
+            file.target.clone_from(&self.target);
+            file.maybe_link = false;
+        }
+        let resolves_headers = !file.headers.is_known() && self.headers.is_some();
+        if resolves_headers {
+            file.headers = PackedHeaders::new(self.headers.as_deref());
+        }
+        resolves_link || resolves_headers
     }
 }
 
@@ -81,8 +99,8 @@ struct MergeState<'m> {
 
 /// Merges one page of a store's listing into a directory, and reports what was changed or skipped.
 pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<Outcome> {
-    let links_only = request.range == KeyRange::none();
-    validate(request, links_only)?;
+    let heads_only = request.range == KeyRange::none();
+    validate(request, heads_only)?;
     let Some((dir, mount_ctx)) = listed_directory(txn, request)? else {
         let moved_on = MergeReport {
             moved_on: true,
@@ -90,8 +108,8 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
         };
         return Ok(Outcome::Merged(moved_on));
     };
-    if links_only {
-        record_links(txn, &dir, &request.entries)?;
+    if heads_only {
+        record_heads(txn, &dir, &request.entries)?;
         return Ok(Outcome::Merged(MergeReport::default()));
     }
     let (known, range) =
@@ -136,27 +154,25 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
     Ok(Outcome::Merged(work.report))
 }
 
-/// Records the results of `HEAD` requests for files that may be symbolic links. A result applies
-/// only to the object version that it describes, so a stale one changes nothing (guarantee L2).
-fn record_links(txn: &mut Txn<'_>, dir: &ResolvedPath, entries: &[MergeEntry]) -> Read<()> {
+/// Records the results of `HEAD` requests for files whose link target or headers are unknown. A
+/// result applies only to the object version that it describes, so a stale one changes nothing
+/// (guarantee L2).
+fn record_heads(txn: &mut Txn<'_>, dir: &ResolvedPath, entries: &[MergeEntry]) -> Read<()> {
     for (name, found) in group_by_name(&dir.path, entries, &KeyRange::all()) {
         let (Some(found), Some(entry)) = (found.file, txn.dentry(dir.id, &name)?) else {
             continue;
         };
         if let InodeRecord::File(mut file) = txn.linked_inode(entry.child)?
-            && file.maybe_link
-            && !found.maybe_link
-            && file.version == Some(found.version)
+            && file.version.as_ref() == Some(&found.version)
+            && found.fill_unknown(&mut file)
         {
-            file.target = found.target;
-            file.maybe_link = false;
             txn.put_inode(entry.child, &InodeRecord::File(file));
         }
     }
     Ok(())
 }
 
-fn validate(request: &Merge, links_only: bool) -> Step<()> {
+fn validate(request: &Merge, heads_only: bool) -> Step<()> {
     let reject = |message: String| Rejection::on(ErrorKind::InvalidArgument, &request.dir, message);
     if request.entries.len() > MAX_MERGE_ENTRIES {
         let message = format!(
@@ -166,7 +182,7 @@ fn validate(request: &Merge, links_only: bool) -> Step<()> {
         return Err(reject(message).into());
     }
     for entry in &request.entries {
-        if !links_only && !request.range.contains(&entry_key(entry)) {
+        if !heads_only && !request.range.contains(&entry_key(entry)) {
             let message = format!(
                 "entry {:?} is outside the key range of the merge",
                 entry.name
@@ -261,6 +277,7 @@ fn group_by_name(
                 write_id: _,
                 target,
                 listed,
+                headers,
             } => {
                 let fits_link = (1..=MAX_TARGET as u64).contains(size);
                 slot.file = Some(ListedFile {
@@ -269,6 +286,7 @@ fn group_by_name(
                     modified: *modified,
                     target: target.clone(),
                     maybe_link: *listed && fits_link && target.is_none(),
+                    headers: headers.clone(),
                 });
             }
             MergeKind::Directory { marker } => slot.dir = Some(marker.clone()),
@@ -317,11 +335,13 @@ impl MergeState<'_> {
                 write_id: Some(write_id),
                 target,
                 listed: false,
+                headers,
             } = &entry.kind
                 && known.contains_key(&entry.name)
             {
                 let object = StoredWrite {
                     write_id: *write_id,
+                    headers: headers.clone(),
                     length: *size,
                     version: version.clone(),
                     modified: *modified,
@@ -370,13 +390,7 @@ impl MergeState<'_> {
             && file.version.as_ref() == Some(&listed.version)
             && self.key_matches_path(name, entry.kind, file.key.as_ref())?
         {
-            let new_target = listed.target.is_some() && listed.target != file.target;
-            if new_target || (file.maybe_link && !listed.maybe_link) {
-                file.target.clone_from(&listed.target);
-                file.maybe_link = false;
-                txn.put_inode(entry.child, &InodeRecord::File(file));
-            }
-            return Ok(());
+            return self.merge_same_version(txn, name, entry, file, listed);
         }
         if !self.is_trusted(txn, name, entry.changed_at)? {
             self.skip(name);
@@ -402,6 +416,38 @@ impl MergeState<'_> {
             self.ctx.log_index,
         )?;
         self.report.changed += 1;
+        Ok(())
+    }
+
+    /// Updates the link target and the headers of a file whose object version has not changed.
+    fn merge_same_version(
+        &mut self,
+        txn: &mut Txn<'_>,
+        name: &str,
+        entry: DentryRecord,
+        mut file: FileRecord,
+        listed: &ListedFile,
+    ) -> Read<()> {
+        let mut changed = listed.fill_unknown(&mut file);
+        if listed.target.is_some() && listed.target != file.target {
+            file.target.clone_from(&listed.target);
+            changed = true;
+        }
+        if let Some(stored) = &listed.headers
+            && inode::headers_of(&file)?.is_some_and(|known| !known.matches_stored(stored))
+        {
+            // Headers can change while the ETag stays the same, so only the log index shows whether
+            // the response is outdated.
+            if self.is_trusted(txn, name, entry.changed_at)? {
+                file.headers = PackedHeaders::new(Some(stored));
+                let (inode, index) = (InodeRecord::File(file), self.ctx.log_index);
+                return dentry::link(txn, self.dir.id, name, entry.child, &inode, index);
+            }
+            self.skip(name);
+        }
+        if changed {
+            txn.put_inode(entry.child, &InodeRecord::File(file));
+        }
         Ok(())
     }
 

@@ -56,7 +56,9 @@ pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> 
         return Ok(denied_if(hidden, QueryResponse::Rejected(rejection)));
     }
     match query {
-        Query::Stat { path, .. } => on_path(view, path, |found| status_response(view, found)),
+        Query::Stat { path, headers, .. } => {
+            on_path(view, path, |found| status_response(view, found, *headers))
+        }
         Query::List {
             path, after, limit, ..
         } => on_path(view, path, |found| {
@@ -94,7 +96,11 @@ pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> 
 pub(crate) fn query_batch(view: &QueryView<'_>, queries: &[Query]) -> Read<Vec<QueryResponse>> {
     let mut dirs = BTreeMap::new();
     let respond = |request: &Query| {
-        if let Query::Stat { path, guards } = request
+        if let Query::Stat {
+            path,
+            guards,
+            headers,
+        } = request
             && guards.is_empty()
             && view.caller.role_rejection(false).is_none()
             && let (Some(parent), Some(name)) = (path.parent(), path.name())
@@ -110,7 +116,7 @@ pub(crate) fn query_batch(view: &QueryView<'_>, queries: &[Query]) -> Read<Vec<Q
                 && dir.dir().is_some()
                 && let Some(resolved) = view.caller.child(&view.txn, dir, name)?
             {
-                return status_response(view, resolved);
+                return status_response(view, resolved, *headers);
             }
         }
         query(view, request)
@@ -184,7 +190,7 @@ fn locate(view: &QueryView<'_>, directory: InodeId) -> Read<QueryResponse> {
     let hidden = || QueryResponse::Rejected(parents::no_such_directory(directory)).denied();
     match parents::path_of(txn, directory)? {
         Ok(path) => match caller.find(txn, &path)?.resolution {
-            Resolution::Exists(resolved) => status_response(view, resolved),
+            Resolution::Exists(resolved) => status_response(view, resolved, false),
             Resolution::MissingPath(_) | Resolution::Blocked(_) => Ok(hidden()),
         },
         Err(rejection) if rejection.kind == ErrorKind::NotFound || caller.is_admin() => {
@@ -197,9 +203,16 @@ fn locate(view: &QueryView<'_>, directory: InodeId) -> Read<QueryResponse> {
     }
 }
 
-fn status_response(view: &QueryView<'_>, resolved: ResolvedPath) -> Read<QueryResponse> {
+fn status_response(
+    view: &QueryView<'_>,
+    resolved: ResolvedPath,
+    with_headers: bool,
+) -> Read<QueryResponse> {
     let conf = settings::effective(&view.txn, &resolved.path)?;
     let mut status = inode::status(&resolved, &conf, view.identity.incarnation);
+    if let Some(file) = resolved.file().filter(|_| with_headers) {
+        status.headers = inode::headers_of(file)?.map(Into::into);
+    }
     status.freshness = Some(Freshness {
         interval: conf.effective_sync_interval(),
         age: None,
@@ -259,7 +272,8 @@ fn list_pending(
         };
         let mut visit = |_: &[u8], value: &[u8]| {
             let id = if family == Family::Intents {
-                let intent = Intent::decode(value)?;
+                let mut intent = Intent::decode(value)?;
+                intent.headers = None;
                 let id = PendingOp::Intent(intent.id);
                 intents.extend(view.caller.can_write(intent.mount).then_some(intent));
                 id

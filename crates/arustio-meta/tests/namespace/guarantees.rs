@@ -128,6 +128,7 @@ fn payloads() -> Vec<Vec<u8>> {
             attributes: AttributeChange::default(),
             proofs: Vec::new(),
             guards: Vec::new(),
+            ensure_marker: false,
         };
         all.push(Namespace::encode(&context, &command));
     }

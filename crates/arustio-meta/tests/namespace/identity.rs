@@ -398,6 +398,7 @@ fn n12_queries_check_guards_including_one_on_their_own_path() {
     let query = Query::Stat {
         path: file.path.clone(),
         guards: vec![file],
+        headers: false,
     };
     let response = world.namespace.query(query).unwrap();
     assert!(

@@ -160,8 +160,7 @@ proptest! {
             modified: Timestamp::from_millis(5),
             target: None,
             attributes: attributes.clone(),
-            in_doubt: None,
-        });
+            in_doubt: None, headers: None, });
         let Outcome::Committed(status) = apply_twice(&mut world, 100, &publish) else {
             panic!("{attributes:?} prevented the file from being published");
         };

@@ -482,6 +482,7 @@ impl World {
                 attributes: attributes(args),
                 proofs,
                 guards,
+                ensure_marker: false,
             },
             "begin" => Command::BeginWrite(BeginWrite {
                 path: path(args.at(2)),
@@ -503,6 +504,7 @@ impl World {
                 id: args.value("id").map(|id| id.parse().unwrap()),
                 replaces: self.replaced_content(args),
                 attributes: attributes(args),
+                headers: None,
             }),
             "rm" => Command::Delete {
                 path: path(args.at(2)),
@@ -585,6 +587,7 @@ impl World {
         let query = Query::Stat {
             path: of.clone(),
             guards: Vec::new(),
+            headers: false,
         };
         match self.namespace.query(query).unwrap() {
             QueryResponse::Status(status) => Some(status),
@@ -599,6 +602,7 @@ impl World {
             "stat" => Query::Stat {
                 path: path(args.at(1)),
                 guards: guards(args),
+                headers: false,
             },
             "ls" => Query::List {
                 path: path(args.at(1)),
@@ -740,6 +744,7 @@ fn pending_op_command(args: &ScriptLine<'_>) -> Command {
             in_doubt: args.value("unanswered").map(millis),
             target: args.value("target").map(str::to_owned),
             attributes: attributes(args),
+            headers: None,
         }),
         "abort" => Command::AbortWrite {
             intent: intent(args.at(2)),
@@ -803,6 +808,7 @@ fn merge_entry(text: &str, args: &ScriptLine<'_>) -> MergeEntry {
             write_id: args.number("write_id").map(|id| WriteId::new(id.into())),
             target: halves.next().map(str::to_owned),
             listed: args.value("source") == Some("list"),
+            headers: None,
         },
         (None, None) => panic!("{text:?} has no version"),
     };

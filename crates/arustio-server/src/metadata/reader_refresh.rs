@@ -133,9 +133,10 @@ impl ReaderRefresher {
             return Some(Arc::clone(job));
         }
         let limiter = match key.1.scope {
-            RefreshScope::ExpiredEntry | RefreshScope::Entry | RefreshScope::Link(_) => {
-                &self.lookups
-            }
+            RefreshScope::ExpiredEntry
+            | RefreshScope::Entry
+            | RefreshScope::Link(_)
+            | RefreshScope::Headers => &self.lookups,
             RefreshScope::Directory(_) | RefreshScope::Tree(_) => &self.listings,
         };
         let permits = limiter.acquire(&key.0).await?;

@@ -6,12 +6,14 @@
 //! an [`Outcome`], not an error. It is recorded with the request and returned again if the request
 //! is retried.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::block::BlockSize;
 use crate::cluster::{DataEndpoints, NodeChange};
 use crate::content::{ContentId, ObjectVersion, UfsKey, WriteId};
 use crate::error::ErrorKind;
+use crate::headers::ObjectHeaders;
 use crate::id::{
     ClientId, ClusterId, EffectId, FileId, Incarnation, InodeId, IntentId, LogIndex, MountId,
     NodeId, RequestId, SessionId,
@@ -146,6 +148,8 @@ pub enum Command {
         parents: bool,
         /// Whether to succeed if the directory already exists.
         exist_ok: bool,
+        /// Whether an existing directory without a marker object gets one. Requires `exist_ok`.
+        ensure_marker: bool,
         /// A random ID to store in the metadata of the object that represents the directory. A
         /// retry compares the ID to detect that an earlier attempt already wrote that object.
         write_id: WriteId,
@@ -419,6 +423,9 @@ pub struct BeginWrite {
     /// The mode, owner and group of the new file. They are recorded now so that they also apply if
     /// the writer crashes and another client completes the write.
     pub attributes: AttributeChange,
+    /// The headers that the caller specified. They apply if the commit has none, which is the case
+    /// after a crash of the writer if the store has no headers.
+    pub headers: Option<Arc<ObjectHeaders>>,
 }
 
 /// The arguments of [`Command::CommitWrite`], which publishes a written file.
@@ -441,6 +448,8 @@ pub struct CommitWrite {
     /// response, or `None` if there was no such attempt. The file becomes visible immediately, but
     /// the write stays recorded as in progress for this long (guarantee P5).
     pub in_doubt: Option<Duration>,
+    /// The headers that the object was stored with, or `None` to use those of the intent.
+    pub headers: Option<Arc<ObjectHeaders>>,
 }
 
 /// The metadata service's response to the start of a write: where and how the writer must store the

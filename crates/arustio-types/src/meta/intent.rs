@@ -1,6 +1,9 @@
 //! Intents: durable records of writes that are in progress (W3).
 
+use std::sync::Arc;
+
 use crate::content::{ContentId, ObjectVersion, UfsKey, WriteId};
+use crate::headers::ObjectHeaders;
 use crate::id::{FileId, IntentId, LogIndex, MountId, SessionId};
 use crate::meta::command::AttributeChange;
 use crate::path::FsPath;
@@ -52,4 +55,8 @@ pub struct Intent {
     /// The mode, owner and group of the new file. They also apply if the writer crashes and another
     /// client completes the write.
     pub attributes: AttributeChange,
+    /// The headers of the new file if its commit has none. Listings of pending operations omit them.
+    pub headers: Option<Arc<ObjectHeaders>>,
+    /// Whether the write may have created parent directories, which an abort removes again.
+    pub parents: bool,
 }

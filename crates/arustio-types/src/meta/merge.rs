@@ -1,7 +1,10 @@
 //! Merges: commands that update the namespace with the result of listing a key range in a store
 //! (L1, L2).
 
+use std::sync::Arc;
+
 use crate::content::{ObjectVersion, WriteId};
+use crate::headers::ObjectHeaders;
 use crate::id::{InodeId, LogIndex, MountId};
 use crate::path::FsPath;
 use crate::time::Timestamp;
@@ -26,8 +29,8 @@ pub struct Merge {
     /// does not undo namespace changes made after this index.
     pub seen: LogIndex,
     /// The key range for which `entries` is the complete listing. [`KeyRange::none`] has a special
-    /// meaning: the command then adds and removes nothing, and only records which of the already
-    /// known files in `entries` are symbolic links.
+    /// meaning: the command then adds and removes nothing, and only records the link targets and
+    /// headers of the already known files in `entries`, where those are unknown.
     pub range: KeyRange,
     /// The entries that the store has in `range`, in key order.
     pub entries: Vec<MergeEntry>,
@@ -94,6 +97,8 @@ pub enum MergeKind {
         /// `true` if the entry comes from a LIST request. A LIST does not report symbolic links, so
         /// the file could be a link even if `target` is `None`.
         listed: bool,
+        /// The object's headers, if they are known. A LIST does not return them.
+        headers: Option<Arc<ObjectHeaders>>,
     },
     /// A directory, which is a common key prefix in the store.
     Directory {

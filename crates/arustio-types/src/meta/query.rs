@@ -45,6 +45,8 @@ pub enum Query {
         /// Preconditions of the request: each requires that a path still resolves to a given file
         /// ID.
         guards: Vec<Guard>,
+        /// Whether the status includes the file's headers, if the namespace has recorded them.
+        headers: bool,
     },
     /// Requests one page of a directory's entries, in name order.
     List {

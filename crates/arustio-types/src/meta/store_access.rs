@@ -81,6 +81,8 @@ pub enum RefreshScope {
     Entry,
     /// Whether the file is a symbolic link. Up to this many following files are checked too.
     Link(u32),
+    /// The file's headers if they are unknown, and the entry itself if its metadata has expired.
+    Headers,
     /// The directory's entries, unless it was listed within this time.
     Directory(Duration),
     /// Everything under the directory, unless the directory was listed within this time.

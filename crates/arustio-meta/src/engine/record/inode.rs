@@ -13,6 +13,7 @@ use arustio_types::{
 };
 
 use super::Record;
+use super::headers::PackedHeaders;
 
 /// A stored directory entry, which maps a name to an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,6 +103,8 @@ pub struct FileRecord {
     /// small files that are known only from a store listing, because listings do not identify
     /// links.
     pub maybe_link: bool,
+    /// The HTTP headers and user metadata of this version, if they are known.
+    pub headers: PackedHeaders,
 }
 
 /// How much of a directory's listing has been loaded from the store into the namespace. Listings
@@ -281,6 +284,11 @@ pub struct StoredInode {
     /// Present if the inode is a directory.
     #[prost(message, optional, boxed, tag = "15")]
     pub(crate) dir: Option<Box<StoredDir>>,
+    /// With the next field, a file's [`PackedHeaders`].
+    #[prost(uint32, tag = "16")]
+    pub(crate) headers_code: u32,
+    #[prost(bytes = "vec", tag = "17")]
+    pub(crate) headers_rest: Vec<u8>,
 }
 
 /// The fields of a [`StoredInode`] that only a directory has.
@@ -361,6 +369,8 @@ impl Record for InodeRecord {
                 target: file.target.clone(),
                 id: file.id.map(FileId::get),
                 maybe_link: file.maybe_link,
+                headers_code: file.headers.code,
+                headers_rest: file.headers.rest.clone(),
                 ..common
             },
             Self::Dir(dir) => StoredInode {
@@ -395,6 +405,10 @@ impl Record for InodeRecord {
                 target: stored.target,
                 id: stored.id.map(FileId::new),
                 maybe_link: stored.maybe_link,
+                headers: PackedHeaders {
+                    code: stored.headers_code,
+                    rest: stored.headers_rest,
+                },
             }));
         };
         let name = dir.name;

@@ -44,6 +44,7 @@ fn file() -> InodeRecord {
         target: None,
         id: None,
         maybe_link: false,
+        headers: Default::default(),
     })
 }
 
@@ -60,6 +61,7 @@ fn moved_file() -> InodeRecord {
         target: None,
         id: None,
         maybe_link: false,
+        headers: Default::default(),
     })
 }
 
@@ -134,6 +136,8 @@ fn intent() -> Intent {
         recorded_time: 100,
         file_id: None,
         attributes: AttributeChange::default(),
+        headers: None,
+        parents: false,
     }
 }
 

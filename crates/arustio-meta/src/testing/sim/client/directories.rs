@@ -73,6 +73,7 @@ impl Client {
                     attributes: AttributeChange::default(),
                     proofs: Vec::new(),
                     guards: Vec::new(),
+                    ensure_marker: false,
                 }
             }
             Call::Delete(index) => Command::Delete {
@@ -109,6 +110,7 @@ impl Client {
             .query(Query::Stat {
                 path,
                 guards: Vec::new(),
+                headers: false,
             })
             .await
         {

@@ -157,6 +157,7 @@ impl Client {
             .query(Query::Stat {
                 path,
                 guards: Vec::new(),
+                headers: false,
             })
             .await
         {
@@ -242,6 +243,7 @@ impl Client {
                 id: None,
                 replaces: None,
                 attributes: AttributeChange::default(),
+                headers: None,
             })
         };
         let (grant, session) = match self.propose_until_unblocked(begin).await {
@@ -361,6 +363,7 @@ impl Client {
                 .filter(|remaining| !remaining.is_zero()),
             target: None,
             attributes: AttributeChange::default(),
+            headers: None,
         });
         match self.propose_in(session, commit).await {
             Ok(Outcome::Committed(_)) => {
@@ -569,6 +572,7 @@ fn entry(name: &str, object: Object) -> MergeEntry {
             write_id: object.write_id,
             target: None,
             listed: false,
+            headers: None,
         },
     }
 }

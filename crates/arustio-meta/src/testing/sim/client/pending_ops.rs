@@ -91,6 +91,7 @@ impl Client {
                 in_doubt: None,
                 target: None,
                 attributes: AttributeChange::default(),
+                headers: None,
             });
             // A rejection also ends the intent.
             let _ = self.complete_after_expiry(session, commit).await;

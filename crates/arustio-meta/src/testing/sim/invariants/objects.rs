@@ -29,6 +29,7 @@ pub(in crate::testing::sim) fn check<'p>(
         let Ok(QueryResponse::Status(status)) = namespace.query(Query::Stat {
             path: path.clone(),
             guards: Vec::new(),
+            headers: false,
         }) else {
             continue;
         };

@@ -401,6 +401,7 @@ impl World<'_> {
             let stat = self.reference.namespace.query(Query::Stat {
                 path: path.clone(),
                 guards: Vec::new(),
+                headers: false,
             });
             let source = match stat {
                 Ok(QueryResponse::Status(status)) if status.kind == FileKind::File => status.source,
