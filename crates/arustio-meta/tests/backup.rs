@@ -469,6 +469,29 @@ fn a5_users_and_grants_survive_a_restore_and_a_dump_omits_token_hashes() {
 }
 
 #[test]
+fn s6_a_backup_omits_s3_keys_and_a_dump_omits_their_secrets() {
+    let mut original = populated_world();
+    original.run("c1 access add-user ann");
+    assert_eq!(original.run("c1 access add-s3-key ann id=7"), "done");
+    let bytes = write_backup(&*original.engine).0;
+    assert!(!bytes.windows(8).any(|part| part == b"hushhush"));
+    let target = Target::empty();
+    let restored = target.restore(&bytes).unwrap();
+    assert!(restored.verified.is_consistent(), "{:?}", restored.verified);
+    let namespace = target.namespace();
+    assert!(namespace.user("ann").unwrap().is_some());
+    assert_eq!(namespace.s3_keys_after("", 9).unwrap(), []);
+
+    let mut out = Vec::new();
+    inspect::dump(&*original.engine, &[Family::Access], &mut out).unwrap();
+    let text = String::from_utf8(out).unwrap();
+    assert_eq!(text.matches("00000000000000000007").count(), 2, "{text}");
+    for hidden in ["hushhush", "68757368", "104,", "abab", "171", "unreadable"] {
+        assert!(!text.contains(hidden), "{text}");
+    }
+}
+
+#[test]
 fn a_dump_of_a_path_shows_only_that_subtree() {
     let original = populated_world();
     let dump = |path: &str| {

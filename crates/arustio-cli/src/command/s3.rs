@@ -78,13 +78,15 @@ async fn credentials(
         ("AWS_DEFAULT_REGION", REGION),
     ];
     let bundle = bundle.as_deref().map(|path| ("AWS_CA_BUNDLE", path));
+    // The semicolon ends the command even if an unquoted `$(...)` joins the lines.
+    out.line("unset AWS_SESSION_TOKEN;")?;
     for (name, value) in variables.into_iter().chain(bundle) {
         out.line(&format!("export {name}={}", shell_quoted(value)))?;
     }
     if let Some(expires) = key.info.expires.filter(|_| !global.quiet) {
         eprintln!("the S3 key expires at {}", local_time(expires));
     }
-    out.line("unset AWS_SESSION_TOKEN")
+    Ok(())
 }
 
 /// Writes the cluster's CA to a file, and returns its absolute path. `AWS_CA_BUNDLE` replaces the

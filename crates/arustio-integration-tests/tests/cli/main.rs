@@ -21,6 +21,7 @@ mod mirror;
 mod nodes;
 mod reader;
 mod restarts;
+mod s3_keys;
 mod trees;
 mod untrusted_peers;
 mod users;

@@ -19,6 +19,7 @@ mod oidc;
 mod readers;
 mod rotation;
 mod rpcs;
+mod s3_keys;
 mod tls;
 mod users;
 mod writers;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 
 use arustio_client::admin::NewUser;
-use arustio_client::{Builder, ClientConfig};
+use arustio_client::{Builder, ClientConfig, S3KeyControl as _, S3KeyOptions, S3KeyOwners};
 use arustio_server::config::IssuerConfig;
 use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, eventually};
@@ -173,6 +173,22 @@ async fn a7_an_oidc_user_gets_only_the_grants_of_its_oidc_names() {
     let record = NewUser::new("oidc:ann").admin(true);
     assert!(cluster.admin().add_user(&record).await.unwrap().is_none());
     admin.users().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s6_an_oidc_user_gets_no_s3_key_of_a_stored_user_with_its_name() {
+    let issuer = Issuer::start().await;
+    let (cluster, config) = start_cluster(vec![issuer.config()]).await;
+    let stored = cluster.add_user("ann", false, &[]).await;
+    let stored = cluster.connect_as(&stored).await;
+    let key = stored.create_s3_key(S3KeyOptions::new()).await.unwrap();
+    let builder = Builder::isolated().config(config.token(issuer.token(1, json!({}))));
+    let client = builder.connect().await.unwrap();
+    let error = client.create_s3_key(S3KeyOptions::new()).await.unwrap_err();
+    assert!(error.to_string().contains("an OIDC user cannot"), "{error}");
+    assert_eq!(client.list_s3_keys(S3KeyOwners::Caller).await.unwrap(), []);
+    let error = client.revoke_s3_key(&key.info.id).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NotFound);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -61,6 +61,7 @@ async fn a7_every_rpc_is_authorized_for_every_kind_of_caller() {
     Box::pin(access_to_data(&matrix, &file)).await;
     Box::pin(block_nodes(&matrix)).await;
     Box::pin(administration(&matrix)).await;
+    Box::pin(s3_keys(&matrix)).await;
     Box::pin(joins_and_keys(&matrix)).await;
     Box::pin(raft_service(&matrix)).await;
     matrix.finish().await;
@@ -392,6 +393,50 @@ async fn administration(m: &Matrix) {
             ..admin::TransferLeadershipRequest::default()
         };
         c.call(request).await
+    })
+    .await;
+}
+
+async fn s3_keys(m: &Matrix) {
+    const CREATE: &str = "users.v1.S3KeyService/CreateS3Key";
+    const LIST: &str = "users.v1.S3KeyService/ListS3Keys";
+    for rpc in [CREATE, LIST, "users.v1.S3KeyService/DescribeS3Endpoint"] {
+        m.row(rpc, USERS, async |c| c.call(()).await).await;
+    }
+    for (user, expected) in [("reader", "UUU D DDAD AA"), ("system", "UUU D DDDD DA")] {
+        let create = users::CreateS3KeyRequest {
+            user: Some(user.to_owned()),
+            ..users::CreateS3KeyRequest::default()
+        };
+        m.row(CREATE, expected, async |c| c.call(create.clone()).await)
+            .await;
+    }
+    for (all_users, expected) in [(false, "UUU D DDAD AA"), (true, ADMINS)] {
+        let list = users::ListS3KeysRequest {
+            user: Some("reader".to_owned()),
+            all_users,
+            after: String::new(),
+        };
+        m.row(LIST, expected, async |c| c.call(list.clone()).await)
+            .await;
+    }
+    let readers_key = async |server: &TestServer| {
+        let reader = m.connect(Caller::Reader, server);
+        let created: users::CreateS3KeyResponse = reader.send(CREATE, ()).await?;
+        Ok::<_, Failure>(created.key.unwrap().id)
+    };
+    let rpc = "users.v1.S3KeyService/ResolveS3Key";
+    m.row(rpc, "UUU D DDDD DA", async |c| {
+        let id = readers_key(c.server).await?;
+        let response: users::ResolveS3KeyResponse =
+            c.send(users::ResolveS3KeyRequest { id }).await?;
+        Ok(response.key.is_some())
+    })
+    .await;
+    let rpc = "users.v1.S3KeyService/RevokeS3Key";
+    m.row(rpc, "UUU D HHAH AA", async |c| {
+        let id = readers_key(c.server).await?;
+        c.call(users::RevokeS3KeyRequest { id }).await
     })
     .await;
 }

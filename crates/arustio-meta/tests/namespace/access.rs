@@ -126,7 +126,9 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
             "DDDDDUA" "access add-user new admin",
             "DDDDDUA" "access set-user reader role=admin",
             "DDDDDUA" "access set-user writer group=ops",
-            "DDDDDUA" "access grant reader /a write"
+            "DDDDDUA" "access grant reader /a write",
+            "DDDDDUD" "access add-s3-key reader id=1",
+            "DDDDDUD" "access remove-s3-key 1"
         ],
         Command::RegisterNode { .. } => ["DDDDAUA" "register 78 host:2"],
         Command::ReserveNodeId { .. } => ["DDDDDUA" "reserve 79"],

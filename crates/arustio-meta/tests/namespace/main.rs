@@ -13,6 +13,7 @@ mod counting_engine;
 mod guarantees;
 mod identity;
 mod moves;
+mod s3_keys;
 mod transcripts;
 mod wire;
 mod world;

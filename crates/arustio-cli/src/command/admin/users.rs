@@ -86,7 +86,7 @@ pub(super) async fn run(
         }
         UserCommand::Remove { name } => {
             admin.remove_user(&name).await?;
-            let text = format!("removed user {name} with its tokens and grants.");
+            let text = format!("removed user {name} with its tokens, S3 keys and grants.");
             print_revocation(out, &json!({"name": name, "removed": true}), &text)
         }
         UserCommand::List => print_users(out, &admin.users().await?),

@@ -12,6 +12,7 @@ use arustio_types::meta::credential::Credential;
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
+use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::users::{TokenRecord, User};
 use arustio_types::{
@@ -379,6 +380,18 @@ fn auxiliary_records_match_their_golden_files() {
     golden(
         "grants",
         &GrantsRecord([(MountId::new(2), Access::ReadFill)].into()),
+    );
+    golden(
+        "s3-key",
+        &S3KeyRecord {
+            id: "AR1".to_owned(),
+            user: "ann".to_owned(),
+            created: Timestamp::from_millis(1),
+            expires: Some(Timestamp::from_millis(2)),
+            is_default: true,
+            token_hash: [3; 32],
+            sealed: vec![4, 5],
+        },
     );
     golden("counters", &Counters::default());
     golden(

@@ -2,21 +2,24 @@
 
 use std::time::Duration;
 
+use arustio_types::Timestamp;
 use arustio_types::access::{Access, Authority};
 use arustio_types::cluster::{DataEndpoints, NodeChange};
 use arustio_types::meta::Command;
 use arustio_types::meta::command::Principal;
+use arustio_types::meta::s3_keys::{S3KeyChange, S3KeyRecord};
 use arustio_types::meta::users::{AccessChange, TokenRecord, User};
 
 use super::{ScriptLine, path};
 
-/// Parses `login CLIENT user|oidc|node NAME GROUP...`.
+/// Parses `login CLIENT user|oidc|s3|node NAME GROUP...`.
 pub(super) fn principal(args: &ScriptLine<'_>) -> Principal {
     let groups = args.positional.iter().skip(4);
     Principal {
         authority: match args.at(2) {
             "user" => Authority::User,
             "oidc" => Authority::Oidc,
+            "s3" => Authority::S3Key,
             "node" => Authority::BlockNode,
             other => panic!("unknown authority {other:?}"),
         },
@@ -26,7 +29,8 @@ pub(super) fn principal(args: &ScriptLine<'_>) -> Principal {
 }
 
 /// Parses `CLIENT access VERB NAME ...`. A token is written as `id=ID`, and its hash is `0xab`
-/// repeated.
+/// repeated. The ID of an S3 key is written likewise, and is padded with zeros. Its expiry is
+/// `bound=MILLIS`.
 pub(super) fn change(args: &ScriptLine<'_>) -> AccessChange {
     let name = args.at(3).to_owned();
     let token = args.number("id").map(|id| TokenRecord {
@@ -56,6 +60,16 @@ pub(super) fn change(args: &ScriptLine<'_>) -> AccessChange {
             name,
             id: token.unwrap().id,
         },
+        "add-s3-key" => AccessChange::S3Key(S3KeyChange::Add(S3KeyRecord {
+            id: format!("{:020}", token.unwrap().id),
+            user: name,
+            created: Timestamp::default(),
+            expires: (args.value("bound")).map(|at| Timestamp::from_millis(at.parse().unwrap())),
+            is_default: args.flag("default"),
+            token_hash: [0xab; 32],
+            sealed: b"hushhush".to_vec(),
+        })),
+        "remove-s3-key" => AccessChange::S3Key(S3KeyChange::Remove(format!("{name:0>20}"))),
         "grant" => AccessChange::Grant {
             grantee: name.parse().unwrap(),
             path: path(args.at(4)),
