@@ -32,6 +32,7 @@ mod response;
 mod status;
 pub mod store_access;
 mod sync;
+mod upload;
 mod users;
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! value trees would otherwise overflow the stack of a test thread.
 
 mod queries;
+mod uploads;
 mod users;
 
 use std::collections::BTreeMap;
@@ -621,6 +622,8 @@ fn namespace_command() -> impl Strategy<Value = Command> {
                 ensure_marker: false,
             }),
         begin_write().prop_map(Command::BeginWrite),
+        begin_write().prop_map(Command::BeginCompletion),
+        uploads::change().prop_map(Command::ChangeUpload),
         (intent_id(), TEXT)
             .prop_map(|(intent, upload_id)| Command::RecordUpload { intent, upload_id }),
         (

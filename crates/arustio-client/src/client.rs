@@ -4,6 +4,7 @@
 //! path to its errors. The one-call methods in `files` are built on the trait methods.
 
 mod files;
+mod multipart;
 mod s3_keys;
 
 use std::sync::Arc;
@@ -59,6 +60,7 @@ const MAX_FILES_PER_BATCH: usize = 256;
 /// | [`FileSystem`] | files and directories |
 /// | [`MountControl`] | mounts, path settings, and refreshing metadata from stores |
 /// | [`CacheControl`] | loading, evicting and locating cached data |
+/// | [`MultipartControl`](crate::MultipartControl) | multipart uploads that other clients can continue |
 /// | [`RecoveryControl`] | unfinished operations |
 /// | [`S3KeyControl`](crate::S3KeyControl) | keys for the S3 endpoint |
 ///

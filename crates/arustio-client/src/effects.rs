@@ -12,6 +12,7 @@ pub(crate) mod abandoned;
 pub(crate) mod execute;
 pub(crate) mod pending;
 pub(crate) mod recover;
+mod uploads;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::{Command, Outcome};
-use arustio_types::{SessionId, WriteId};
+use arustio_types::{ContentId, MountId, SessionId};
 use arustio_ufs::Written;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -91,8 +92,9 @@ pub(crate) struct EffectRunner {
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
     running: InFlightEffects,
-    /// The writes that have requested an intent, but may not have received its ID yet.
-    starting_writes: Mutex<HashSet<WriteId>>,
+    /// The writes that have requested an intent, but may not have received its ID yet. They are
+    /// identified by their content IDs, because all completions of one upload share a write ID.
+    starting_writes: Mutex<HashSet<ContentId>>,
     tasks: ClientTasks,
     entropy: Arc<Entropy>,
     waits: WaitPolicy,
@@ -192,6 +194,11 @@ impl Drop for RunningGuard {
     }
 }
 
+/// Returns the bits of `content` that the writer chose. The metadata service sets the others.
+fn without_mount(content: ContentId) -> ContentId {
+    content.in_mount(MountId::new(0))
+}
+
 /// Protects a write's intent from this client's other tasks until the writer has learned its ID.
 ///
 /// A session may always claim its own intents. Without this guard, a task that is blocked by the new
@@ -199,24 +206,31 @@ impl Drop for RunningGuard {
 #[derive(Debug)]
 pub(crate) struct StartingWrite<'a> {
     runner: &'a EffectRunner,
-    write_id: WriteId,
+    content: ContentId,
 }
 
 impl Drop for StartingWrite<'_> {
     fn drop(&mut self) {
-        self.runner.starting_writes.lock().remove(&self.write_id);
+        self.runner.starting_writes.lock().remove(&self.content);
     }
 }
 
 impl EffectRunner {
-    /// Marks `write_id` as live. Keep the guard from before the intent is requested until its
-    /// [`IntentGuard`](abandoned::IntentGuard) exists.
-    pub(crate) fn start_write(&self, write_id: WriteId) -> StartingWrite<'_> {
-        self.starting_writes.lock().insert(write_id);
+    /// Marks the write of `content` as live. Keep the guard from before the intent is requested
+    /// until its [`IntentGuard`](abandoned::IntentGuard) exists.
+    pub(crate) fn start_write(&self, content: ContentId) -> StartingWrite<'_> {
+        let content = without_mount(content);
+        self.starting_writes.lock().insert(content);
         StartingWrite {
             runner: self,
-            write_id,
+            content,
         }
+    }
+
+    fn is_starting_write(&self, content: ContentId) -> bool {
+        self.starting_writes
+            .lock()
+            .contains(&without_mount(content))
     }
 
     /// Creates a runner, and starts the background tasks that complete abandoned operations. They

@@ -173,7 +173,7 @@ impl FsError {
     /// Returns whether the store no longer has the multipart upload that the request referred to.
     pub(crate) fn is_upload_gone(&self) -> bool {
         let cause = self.source().and_then(|cause| cause.downcast_ref());
-        matches!(cause, Some(UfsError::UploadGone { .. }))
+        cause.is_some_and(UfsError::is_upload_gone)
     }
 
     /// Returns whether the store or the metadata service was unreachable or did not respond.

@@ -10,6 +10,7 @@
 
 mod control;
 mod location;
+mod multipart;
 mod options;
 
 use std::fmt;
@@ -25,6 +26,7 @@ use futures::stream::BoxStream;
 
 pub use control::{CacheControl, MountControl, RecoveryControl};
 pub use location::{FileLocation, NodeShare};
+pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
 pub use options::{
     CreateOptions, DeleteOptions, DeleteSummary, FreeSummary, LeaseHolder, ListOptions, LoadEvent,
     LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome, MountRequest, ObjectsMove,

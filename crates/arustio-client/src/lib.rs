@@ -101,6 +101,7 @@ pub use arustio_types as types;
 pub use arustio_types::meta::command::{AttributeChange, Principal};
 pub use arustio_types::meta::{FileKind, FileStatus, Guard};
 pub use arustio_types::{ByteSize, ErrorKind, FsPath, InvalidHeaders, InvalidPath, ObjectHeaders};
+pub use arustio_ufs::PartInfo;
 pub use arustio_ufs::registry::Environment;
 pub use arustio_ufs::uri::UfsUri;
 pub use builder::{Builder, connect};
@@ -114,10 +115,11 @@ pub use error::{FsError, Result};
 pub use fs::{
     CacheControl, Committed, CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader,
     FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions,
-    LoadedFile, MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest, NodeShare,
-    ObjectsMove, OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, ReadStats,
-    RecoveryControl, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions,
-    SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
+    LoadedFile, MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest,
+    MultipartControl, NodeShare, ObjectsMove, OpenOptions, PathConfView, PendingItem, PendingKind,
+    PendingReport, ReadStats, RecoveryControl, RenameOptions, RenameSummary, StatOptions,
+    SyncFinding, SyncOptions, SyncSummary, UnmountSummary, UploadInfo, UploadOptions, Usage,
+    UsageOptions, WriteStats,
 };
 pub use identity::CallerIdentity;
 pub use read::sequential::SequentialReader;

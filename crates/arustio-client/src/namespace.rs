@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use arustio_types::meta::command::{AttributeChange, PendingOn, Proof};
 use arustio_types::meta::setting::PathConf;
+use arustio_types::meta::upload::UploadChange;
 use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, SessionId};
 use futures::TryStreamExt as _;
@@ -336,6 +337,21 @@ impl NamespaceOps {
             executed => executed?,
         };
         Ok((executed.outcome, executed.session))
+    }
+
+    /// Changes the record of a multipart upload. Waits for, or takes over, a completion of that
+    /// upload.
+    pub(crate) async fn change_upload(&self, change: &UploadChange) -> Result<()> {
+        let command = |_| Command::ChangeUpload(change.clone());
+        match self
+            .commands
+            .execute(SyncDepth::Entries, command)
+            .await?
+            .outcome
+        {
+            Outcome::Done => Ok(()),
+            other => Err(unexpected("changing an upload record", &other)),
+        }
     }
 
     /// Creates a directory and, inside a mount, its marker object in the store.

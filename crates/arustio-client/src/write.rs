@@ -3,12 +3,14 @@
 //! An intent is recorded before the first store request, an upload's ID is recorded before its
 //! first part, and one command at the end publishes the file atomically. `writer` is the file
 //! handle and its buffer, `upload` sends multipart uploads, `commit` interprets the result of the
-//! final request, and `tee` copies the data to block nodes.
+//! final request, and `tee` copies the data to block nodes. `recorded` has the multipart uploads
+//! that other clients can continue (S7).
 //!
 //! A request that got no response is always tracked: either the writer waits for it to expire, or
 //! the intent stays until it has expired (P5).
 
 pub(crate) mod commit;
+mod recorded;
 pub(crate) mod sequential;
 pub(crate) mod tee;
 pub(crate) mod upload;
@@ -243,10 +245,10 @@ impl WritePath {
     ) -> Result<Writer> {
         let (write_path, path) = (Arc::clone(self), path.clone());
         let result = self.tasks.run_to_completion(async move {
-            let attempt = || write_path.record_intent(&path, options.clone(), target.clone());
+            let attempt = || write_path.record_intent(&path, options.clone(), target.clone(), None);
             write_path.effects.store_retry().run(attempt).await
         });
-        result.await.map_err(commit::not_committed)
+        result.await.map(Writer::new).map_err(commit::not_committed)
     }
 
     /// Returns `true` if a write can skip the `HEAD` request that checks the existing object. This
@@ -271,12 +273,15 @@ impl WritePath {
             && capabilities.complete_if == Support::Atomic)
     }
 
+    /// Records the intent of a write. `upload` is the ID of the recorded upload that the write
+    /// completes, if any.
     async fn record_intent(
         self: &Arc<Self>,
         path: &FsPath,
         options: CreateOptions,
         target: Option<String>,
-    ) -> Result<Writer> {
+        upload: Option<WriteId>,
+    ) -> Result<PendingWrite> {
         if path.is_root() {
             let message = "it is a directory; specify a file inside it";
             return Err(FsError::on(ErrorKind::IsADirectory, path, message));
@@ -319,7 +324,7 @@ impl WritePath {
                 CreateMode::Exclusive
             },
             parents: options.parents,
-            write_id: self.entropy.write_id(),
+            write_id: upload.unwrap_or_else(|| self.entropy.write_id()),
             content: self.entropy.content_id(),
             write_type: options.write_type,
             block_size: options.block_size,
@@ -344,15 +349,19 @@ impl WritePath {
         };
         let build_command = |mut proofs: Vec<Proof>| {
             proofs.extend(free_proofs.iter().cloned());
-            Command::BeginWrite(BeginWrite {
+            let begin = BeginWrite {
                 proofs,
                 ..begin.clone()
-            })
+            };
+            match upload {
+                Some(_) => Command::BeginCompletion(begin),
+                None => Command::BeginWrite(begin),
+            }
         };
         let has_live_writer = |blocker: &PendingOn| {
             options.no_wait && blocker.on == path.as_str() && self.effects.is_live_write(blocker)
         };
-        let starting = self.effects.start_write(begin.write_id);
+        let starting = self.effects.start_write(begin.content);
         let response = self
             .namespace
             .execute_create(path, has_live_writer, build_command)
@@ -406,7 +415,7 @@ impl WritePath {
                 }
             }
         }
-        Ok(Writer::new(write))
+        Ok(write)
     }
 }
 

@@ -34,7 +34,7 @@ pub struct ObjectInfo {
 
 /// A multipart upload in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UploadInfo {
+pub struct UploadSummary {
     /// The key of the object being uploaded.
     pub key: String,
     /// The upload ID.
@@ -145,18 +145,19 @@ impl Backdoor {
 
     /// Returns the multipart uploads in progress, sorted by key and upload ID.
     #[must_use]
-    pub fn uploads(&self, bucket: &str) -> Vec<UploadInfo> {
+    pub fn uploads(&self, bucket: &str) -> Vec<UploadSummary> {
         let uploads = self.store.read(bucket, |bucket| {
-            let describe = |(key, id, upload): (&str, &str, &super::upload::Upload)| UploadInfo {
-                key: key.to_owned(),
-                upload_id: id.to_owned(),
-                initiated: upload.initiated,
-                parts: upload
-                    .parts
-                    .iter()
-                    .map(|(number, part)| (*number, part.blob.len()))
-                    .collect(),
-            };
+            let describe =
+                |(key, id, upload): (&str, &str, &super::upload::Upload)| UploadSummary {
+                    key: key.to_owned(),
+                    upload_id: id.to_owned(),
+                    initiated: upload.initiated,
+                    parts: upload
+                        .parts
+                        .iter()
+                        .map(|(number, part)| (*number, part.blob.len()))
+                        .collect(),
+                };
             Ok(bucket.uploads.iter().map(describe).collect())
         });
         uploads.unwrap_or_default()

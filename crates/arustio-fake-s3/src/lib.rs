@@ -46,7 +46,7 @@ mod sts;
 mod throttle;
 mod upload;
 
-pub use self::backdoor::{Backdoor, ObjectInfo, UploadInfo};
+pub use self::backdoor::{Backdoor, ObjectInfo, UploadSummary};
 pub use self::faults::{FaultAction, FaultRule, Faults, RuleId};
 pub use self::operation::S3Operation;
 pub use self::server::{Profile, S3Server, S3ServerBuilder, StartError};

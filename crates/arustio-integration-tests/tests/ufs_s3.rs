@@ -17,8 +17,8 @@ use arustio_ufs::testing::UfsExt as _;
 use arustio_ufs::testing::conformance::{self, StoreUnderTest};
 use arustio_ufs::{
     CompleteOptions, ConditionCheck, DeleteRequest, Support, UfsCopyOptions, UfsDeleteOptions,
-    UfsError, UfsListOptions, UfsReadOptions, UfsWriteOptions, UnderFileSystem, Upload,
-    UploadOptions, WriteMode,
+    UfsError, UfsListOptions, UfsReadOptions, UfsUploadOptions, UfsWriteOptions, UnderFileSystem,
+    Upload, WriteMode,
 };
 use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt};
@@ -92,7 +92,7 @@ async fn put(
 }
 
 async fn begin_upload(ufs: &dyn UnderFileSystem, key: &str) -> Box<dyn Upload> {
-    let options = UploadOptions::new(WriteId::new(6), DEADLINE);
+    let options = UfsUploadOptions::new(WriteId::new(6), DEADLINE);
     ufs.begin_upload(&UfsKey::new(key), options).await.unwrap()
 }
 

@@ -57,6 +57,7 @@ mod settings;
 mod state_hash;
 pub(crate) mod tree;
 pub(crate) mod txn;
+mod uploads;
 mod usage;
 mod users;
 mod verify;

@@ -18,6 +18,7 @@ pub mod setting;
 pub mod status;
 pub mod store_access;
 pub mod sync;
+pub mod upload;
 pub mod users;
 
 pub use command::{Command, Outcome, Rejection, RequestContext};

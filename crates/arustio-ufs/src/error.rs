@@ -345,6 +345,14 @@ impl UfsError {
         }
     }
 
+    /// Returns whether the store no longer has the multipart upload that the request referred to.
+    pub fn is_upload_gone(&self) -> bool {
+        match self {
+            Self::Exhausted { last, .. } => last.is_upload_gone(),
+            _ => matches!(self, Self::UploadGone { .. }),
+        }
+    }
+
     /// Returns whether the bucket or the root directory of the store was not found.
     pub fn is_root_missing(&self) -> bool {
         match self {

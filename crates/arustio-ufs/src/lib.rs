@@ -26,6 +26,7 @@ mod provider;
 pub mod read_signer;
 pub mod redact;
 pub mod registry;
+pub mod resume;
 pub mod secrets;
 pub mod smallest;
 #[cfg(any(test, feature = "testing"))]
@@ -37,10 +38,11 @@ mod write;
 
 pub use capability::{Capabilities, IdentityKind, Support};
 pub use error::{KeyLocation, Result, UfsError};
+pub use resume::{PartBody, PartInfo, ResumedUpload};
 pub use ufs::{
     ConditionCheck, DeleteRequest, DeleteResult, Deleted, EntryKind, ListPage,
     MAX_DELETES_PER_BATCH, ObjectEntry, Payload, ReadBody, Skipped, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, delete_many,
 };
-pub use upload::{AbortOptions, CompleteOptions, Upload, UploadId, UploadOptions};
+pub use upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};

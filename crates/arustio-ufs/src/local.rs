@@ -21,6 +21,7 @@
 
 mod commit;
 mod rename;
+mod resume;
 mod tree;
 mod upload;
 mod walk;
@@ -32,26 +33,28 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, UfsKey, WallClock};
+use arustio_types::{ObjectVersion, UfsKey, WallClock, WriteId};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::stream::{BoxStream, try_unfold};
 use futures::{StreamExt, TryStreamExt};
 
 use self::commit::StagedObject;
+use self::resume::ResumedLocalUpload;
 use self::tree::{LocalPath, Tree};
 use self::upload::{LocalUpload, write_at};
 use crate::capability::{Capabilities, IdentityKind, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
+use crate::resume::ResumedUpload;
 use crate::ufs::{
     DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, Written, batch_delete_unsupported,
     resolve_range,
 };
-use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
+use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 use crate::uri::Scheme;
 
 /// Maximum number of bytes read from a file per chunk.
@@ -211,7 +214,11 @@ impl UnderFileSystem for LocalUfs {
         .await
     }
 
-    async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
+    async fn begin_upload(
+        &self,
+        key: &UfsKey,
+        options: UfsUploadOptions,
+    ) -> Result<Box<dyn Upload>> {
         let deadline_timer = DeadlineTimer::new(options.deadline);
         let owned_key = key.clone();
         let started = self.blocking(move |tree| {
@@ -222,6 +229,15 @@ impl UnderFileSystem for LocalUfs {
             Arc::clone(&self.tree),
             started.await?,
         )))
+    }
+
+    fn resume_upload(
+        &self,
+        key: &UfsKey,
+        upload: &UploadId,
+        _write_id: WriteId,
+    ) -> Box<dyn ResumedUpload> {
+        Box::new(ResumedLocalUpload::new(&self.tree, key, upload))
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {

@@ -7,9 +7,12 @@
 //! A version combines the store's random generation with a counter, so versions are unique even
 //! across stores.
 
+mod resume;
+
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_types::{ObjectVersion, Timestamp, UfsKey, WallClock, WriteId};
@@ -19,15 +22,17 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 
+use self::resume::ResumedMemoryUpload;
 use crate::capability::Capabilities;
 use crate::error::{KeyLocation, Result, UfsError};
+use crate::resume::{PartInfo, ResumedUpload};
 use crate::ufs::{
     DeleteRequest, Deleted, EntryKind, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, batch_delete_unsupported,
     resolve_range,
 };
-use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId, UploadOptions};
+use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
 
 /// Maximum number of entries and common prefixes per listing page.
 const PAGE_SIZE: usize = 1000;
@@ -64,6 +69,8 @@ struct PendingUpload {
     write_id: WriteId,
     started_at: Timestamp,
     parts: BTreeMap<u32, Payload>,
+    /// The parts of a detached upload.
+    streamed: BTreeMap<u32, (PartInfo, Payload)>,
 }
 
 impl MemoryStore {
@@ -278,7 +285,11 @@ impl UnderFileSystem for MemoryUfs {
         Ok(self.store.put(&mut state, key, object, options.write_id))
     }
 
-    async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
+    async fn begin_upload(
+        &self,
+        key: &UfsKey,
+        options: UfsUploadOptions,
+    ) -> Result<Box<dyn Upload>> {
         let mut state = self.store.state.lock();
         state.counter += 1;
         let id = UploadId::new(&format!("{:016x}-{}", self.store.generation, state.counter));
@@ -287,13 +298,28 @@ impl UnderFileSystem for MemoryUfs {
             write_id: options.write_id,
             started_at: self.store.clock.now(),
             parts: BTreeMap::new(),
+            streamed: BTreeMap::new(),
         };
         state.uploads.insert(id.clone(), pending);
         Ok(Box::new(MemoryUpload {
             ufs: self.clone(),
             key: key.clone(),
             id,
+            is_detached: AtomicBool::new(false),
         }))
+    }
+
+    fn resume_upload(
+        &self,
+        key: &UfsKey,
+        upload: &UploadId,
+        _write_id: WriteId,
+    ) -> Box<dyn ResumedUpload> {
+        Box::new(ResumedMemoryUpload::new(
+            &self.store,
+            self.location(key),
+            upload,
+        ))
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {
@@ -425,6 +451,7 @@ struct MemoryUpload {
     ufs: MemoryUfs,
     key: UfsKey,
     id: UploadId,
+    is_detached: AtomicBool,
 }
 
 #[async_trait]
@@ -441,6 +468,11 @@ impl Upload for MemoryUpload {
             .get_mut(&self.id)
             .ok_or(UfsError::NotFound { at })?;
         pending.parts.insert(number, payload);
+        Ok(())
+    }
+
+    async fn detach(&self) -> Result<()> {
+        self.is_detached.store(true, Ordering::SeqCst);
         Ok(())
     }
 
@@ -477,7 +509,9 @@ impl Upload for MemoryUpload {
 
 impl Drop for MemoryUpload {
     fn drop(&mut self) {
-        self.ufs.store.state.lock().uploads.remove(&self.id);
+        if !*self.is_detached.get_mut() {
+            self.ufs.store.state.lock().uploads.remove(&self.id);
+        }
     }
 }
 

@@ -24,7 +24,7 @@ use crate::ufs::{
     ConditionCheck, UfsCopyOptions, UfsDeleteOptions, UfsReadOptions, UfsWriteOptions,
     UnderFileSystem, WriteMode, Written,
 };
-use crate::upload::{AbortOptions, CompleteOptions, UploadOptions};
+use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions};
 
 /// The result of probing a store with test requests to measure which preconditions and permissions
 /// it supports.
@@ -198,7 +198,7 @@ impl Probe<'_> {
 
     async fn complete_if(&self) -> Result<Support> {
         let before = self.version(&self.key).await?;
-        let begin = UploadOptions::new(
+        let begin = UfsUploadOptions::new(
             WriteId::new(self.write_id.get().wrapping_add(3)),
             self.deadline,
         );

@@ -29,7 +29,8 @@ use futures::stream::{self, BoxStream};
 
 use crate::capability::Capabilities;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
+use crate::resume::ResumedUpload;
+use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 
 pub use crate::write::{ConditionCheck, Payload, WriteMode, Written};
 
@@ -100,7 +101,20 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
     ) -> Result<Written>;
 
     /// Starts a multipart upload to `key`.
-    async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>>;
+    async fn begin_upload(
+        &self,
+        key: &UfsKey,
+        options: UfsUploadOptions,
+    ) -> Result<Box<dyn Upload>>;
+
+    /// Returns a handle to a [detached](Upload::detach) upload, which any client may have started
+    /// with `write_id`. Sends no request.
+    fn resume_upload(
+        &self,
+        key: &UfsKey,
+        upload: &UploadId,
+        write_id: WriteId,
+    ) -> Box<dyn ResumedUpload>;
 
     /// Lists the incomplete multipart uploads of all clients whose key starts with `prefix`. Some
     /// stores only return uploads whose key equals `prefix`.

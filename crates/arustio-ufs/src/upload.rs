@@ -44,7 +44,7 @@ impl fmt::Debug for UploadId {
 
 /// Options for starting a multipart upload.
 #[derive(Debug, Clone)]
-pub struct UploadOptions {
+pub struct UfsUploadOptions {
     /// An ID to store in the completed object's metadata, so that a retry can detect that an
     /// earlier attempt already completed the upload.
     pub write_id: WriteId,
@@ -59,7 +59,7 @@ pub struct UploadOptions {
     pub headers: Option<Arc<ObjectHeaders>>,
 }
 
-impl UploadOptions {
+impl UfsUploadOptions {
     /// Creates upload options for an object that inherits no headers from the version that it
     /// replaces.
     pub fn new(write_id: WriteId, deadline: Duration) -> Self {
@@ -116,9 +116,9 @@ pub struct AbortOptions {
 /// the upload. An upload without parts completes to an empty object.
 ///
 /// *Dropping* an incomplete upload aborts it in the background if a runtime is available, and never
-/// leaves a visible object. An upload whose completion is in doubt is not aborted. To be certain
-/// that an upload is aborted, call [`abort`](Self::abort), which also succeeds if the upload no
-/// longer exists.
+/// leaves a visible object. An upload that is detached, or whose completion is in doubt, is not
+/// aborted. To be certain that an upload is aborted, call [`abort`](Self::abort), which also succeeds
+/// if the upload no longer exists.
 #[async_trait]
 pub trait Upload: Send + Sync + fmt::Debug {
     /// Returns the ID that the store assigned to this upload.
@@ -142,6 +142,10 @@ pub trait Upload: Send + Sync + fmt::Debug {
     ) -> Result<bool> {
         Ok(false)
     }
+
+    /// Makes an upload without parts durable, and stops this handle from aborting it when dropped.
+    /// Continue it with [`resume_upload`](crate::UnderFileSystem::resume_upload).
+    async fn detach(&self) -> Result<()>;
 
     /// Completes the upload, making the object visible atomically. Fails if a part is missing or
     /// the precondition does not hold.

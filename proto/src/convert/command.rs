@@ -88,6 +88,8 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             attributes: encode_attribute_change(attributes),
         }),
         Command::BeginWrite(begin) => Kind::BeginWrite(begin.into()),
+        Command::BeginCompletion(begin) => Kind::BeginCompletion(begin.into()),
+        Command::ChangeUpload(change) => Kind::ChangeUpload(change.into()),
         Command::RecordUpload { intent, upload_id } => Kind::RecordUpload(wire::RecordUpload {
             intent: intent.get(),
             upload_id: upload_id.clone(),
@@ -246,6 +248,8 @@ impl TryFrom<wire::Command> for Command {
                 guards: list(mkdir.guards, MAX_GUARDS, "mkdir.guards")?,
             },
             Kind::BeginWrite(begin) => Self::BeginWrite(begin.try_into()?),
+            Kind::BeginCompletion(begin) => Self::BeginCompletion(begin.try_into()?),
+            Kind::ChangeUpload(change) => Self::ChangeUpload(change.try_into()?),
             Kind::RecordUpload(record) => Self::RecordUpload {
                 intent: IntentId::new(record.intent),
                 upload_id: text(record.upload_id, MAX_TEXT_LEN, "record_upload.upload_id")?,

@@ -37,6 +37,7 @@ impl From<&Query> for wire::Query {
             Query::Locate { directory } => Kind::Locate(wire::QueryLocate {
                 directory: directory.get(),
             }),
+            Query::Uploads(query) => Kind::Uploads(query.into()),
             Query::Mounts => Kind::Mounts(wire::QueryMounts {}),
             Query::OpenMount { mount } => {
                 Kind::OpenMount(wire::QueryOpenMount { mount: mount.get() })
@@ -84,6 +85,7 @@ impl TryFrom<wire::Query> for Query {
             Kind::Locate(locate) => Self::Locate {
                 directory: InodeId::new(locate.directory),
             },
+            Kind::Uploads(query) => Self::Uploads(query.try_into()?),
             Kind::Mounts(_) => Self::Mounts,
             Kind::OpenMount(open) => Self::OpenMount {
                 mount: MountId::new(open.mount),

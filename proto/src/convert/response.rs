@@ -60,6 +60,7 @@ impl From<&QueryResponse> for wire::QueryResult {
                 next: next.map(InodeId::get),
                 incarnation: incarnation.get(),
             }),
+            QueryResponse::Uploads(found) => Kind::Uploads(found.into()),
             QueryResponse::Usage(part) => Kind::Usage(part.into()),
             QueryResponse::ClusterView(view) => Kind::ClusterView(view.into()),
             QueryResponse::Nodes(nodes) => Kind::Nodes(wire::NodeList {
@@ -111,6 +112,7 @@ impl TryFrom<wire::QueryResult> for QueryResponse {
                 next: detached.next.map(InodeId::new),
                 incarnation: Incarnation::new(detached.incarnation),
             },
+            Kind::Uploads(found) => Self::Uploads(found.try_into()?),
             Kind::Usage(part) => Self::Usage(part.try_into()?),
             Kind::ClusterView(view) => Self::ClusterView(view.try_into()?),
             Kind::Nodes(node_list) => Self::Nodes(list(node_list.nodes, MAX_LIST_LEN, "nodes")?),

@@ -45,6 +45,7 @@ pub fn query() -> impl Strategy<Value = Query> {
         }),
         inode().prop_map(|directory| Query::Locate { directory }),
         Just(Query::Mounts),
+        super::uploads::query().prop_map(Query::Uploads),
         mount_id().prop_map(|mount| Query::OpenMount { mount }),
         path().prop_map(|path| Query::Conf { path }),
         (of(pending_op()), limit()).prop_map(|(after, limit)| Query::Pending { after, limit }),
@@ -198,6 +199,7 @@ fn table_response() -> impl Strategy<Value = QueryResponse> {
         ),
         (any::<u64>(), vec(node_info(), 0..3))
             .prop_map(|(epoch, nodes)| QueryResponse::ClusterView(ClusterView { epoch, nodes })),
+        super::uploads::list().prop_map(QueryResponse::Uploads),
         vec(node_entry(), 0..3).prop_map(QueryResponse::Nodes),
         (any::<u128>(), any::<u64>(), index()).prop_map(|(cluster, incarnation, applied)| {
             QueryResponse::Identity {

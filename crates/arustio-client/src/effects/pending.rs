@@ -244,9 +244,7 @@ impl EffectRunner {
         let (outcome, session) = self.sessions.propose(Command::Claim { pending_op }).await?;
         match outcome {
             // This must precede the next arm, because a write is starting before it is running.
-            Outcome::IntentClaimed(intent)
-                if self.starting_writes.lock().contains(&intent.write_id) =>
-            {
+            Outcome::IntentClaimed(intent) if self.is_starting_write(intent.content) => {
                 Ok(ClaimResult::RetryAfter(Duration::ZERO))
             }
             // Another task of this client is working on it, or has just released it.
@@ -272,7 +270,7 @@ impl EffectRunner {
     }
 
     /// Scans for unfinished writes and store changes without a live owner, and takes over and
-    /// completes at most `limit` of them.
+    /// completes at most `limit` of them. Expired multipart uploads count toward that limit.
     pub(crate) async fn run_pending(
         self: &Arc<Self>,
         scan_state: &mut RecoveryScanState,
@@ -319,6 +317,8 @@ impl EffectRunner {
             }
         })
         .await;
+        self.expire_uploads(includes_mount, limit, &mut report)
+            .await?;
         Ok(report)
     }
 
@@ -341,6 +341,8 @@ impl EffectRunner {
             tokio::time::sleep(clock_skew::extend_for_skew(wait)).await;
             self.settle_items(blocked, &mut report).await;
         }
+        self.expire_uploads(|_| true, usize::MAX, &mut report)
+            .await?;
         let lost = self.pending_items().await?.into_iter();
         report.lost = (lost.filter(|lost| !lost.is_work()).map(|lost| lost.item)).collect();
         Ok(report)

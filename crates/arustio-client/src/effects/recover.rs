@@ -2,6 +2,9 @@
 //!
 //! Uploads are aborted before the store is checked for the object, because an upload that could
 //! still complete would invalidate the check. The object is recognized by its write id.
+//!
+//! An upload with an upload record is not aborted (S7). Only the holder of an intent may complete it,
+//! and the requests of the dead holder have expired (P5).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,21 +12,14 @@ use std::time::Duration;
 use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
-use arustio_types::{ErrorKind, SessionId, UfsKey};
-use arustio_ufs::{AbortOptions, UfsError, UploadId};
-use futures::StreamExt as _;
+use arustio_types::{ErrorKind, SessionId};
 
 use super::abandoned::Abandoned;
+use super::uploads::UPLOAD_AGE_MARGIN;
 use super::{EffectRunner, SMALL_REQUEST_DEADLINE};
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
-use crate::mounts::OpenedMount;
 use crate::ufs_sync::probe::link_target;
-
-/// The margin added to the age of an unfinished write or rename when deciding whether a multipart
-/// upload belongs to it. The computed age can be too low, because the metadata service's clock does
-/// not advance while there is no leader.
-const UPLOAD_AGE_MARGIN: Duration = Duration::from_secs(15 * 60);
 
 impl EffectRunner {
     /// Completes an intent (the record of an unfinished write) that `session` has taken over:
@@ -79,7 +75,17 @@ impl EffectRunner {
                 headers: object.headers,
             });
             match self.retry_until_quiesced(session, commit).await? {
-                Outcome::Committed(_) | Outcome::Done | Outcome::Superseded => return Ok(()),
+                Outcome::Committed(_) => {
+                    // A local store can keep the parts of a recorded upload after a crash in its completion.
+                    if mounted.ufs.capabilities().atomic_rename {
+                        for id in &intent.upload_ids {
+                            self.abort_in_store(&mounted, &intent.key, id, SMALL_REQUEST_DEADLINE)
+                                .await?;
+                        }
+                    }
+                    return Ok(());
+                }
+                Outcome::Done | Outcome::Superseded => return Ok(()),
                 // The path has changed since. The object stays in the store, and the next sync
                 // finds it.
                 Outcome::Rejected(rejection) if rejection.kind == ErrorKind::Conflict => {}
@@ -97,44 +103,6 @@ impl EffectRunner {
             Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
             other => Err(unexpected("clearing an intent", &other)),
         }
-    }
-
-    /// Aborts the `recorded` multipart uploads, and every other upload to exactly this key that is
-    /// at most `max_age` old by the store's clock.
-    pub(crate) async fn abort_uploads(
-        &self,
-        mounted: &Arc<OpenedMount>,
-        key: &UfsKey,
-        recorded: &[String],
-        max_age: Duration,
-        session: SessionId,
-    ) -> Result<()> {
-        let to_fs_error = |error| self.mounts.store_failed(mounted, error);
-        let mut ids: Vec<UploadId> = recorded.iter().map(|id| UploadId::new(id)).collect();
-        let mut listed = mounted.ufs.list_uploads(key);
-        while let Some(upload) = listed.next().await {
-            let upload = match upload {
-                // A credential that is limited to a prefix cannot list uploads (A12). An upload
-                // that was never recorded has no parts and cannot be completed.
-                Err(UfsError::PermissionDenied { .. }) if mounted.has_issued_credential() => break,
-                upload => upload.map_err(to_fs_error)?,
-            };
-            if upload.key == *key && upload.age <= max_age && !ids.contains(&upload.id) {
-                ids.push(upload.id);
-            }
-        }
-        for id in ids {
-            let deadline = self
-                .sessions
-                .deadline(session, SMALL_REQUEST_DEADLINE)
-                .await?;
-            let aborted = mounted
-                .ufs
-                .abort_upload(key, &id, AbortOptions { deadline })
-                .await;
-            aborted.map_err(to_fs_error)?;
-        }
-        Ok(())
     }
 
     /// Returns the maximum age that a multipart upload can have if it belongs to an operation that

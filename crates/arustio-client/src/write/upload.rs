@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use arustio_types::ErrorKind;
 use arustio_types::meta::{Command, Outcome};
-use arustio_ufs::{AbortOptions, Payload, Upload, UploadOptions};
+use arustio_ufs::{AbortOptions, Payload, UfsUploadOptions, Upload};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -152,10 +152,10 @@ impl PendingWrite {
                 .deadline(self.session, SMALL_REQUEST_DEADLINE)
                 .await?;
             let sent = SentRequest::now(deadline);
-            let options = UploadOptions {
+            let options = UfsUploadOptions {
                 keep_headers_of: self.grant.expected.clone().filter(|_| self.is_edit),
                 headers: self.headers.clone(),
-                ..UploadOptions::new(self.write_id, deadline)
+                ..UfsUploadOptions::new(self.write_id, deadline)
             };
             let key = &self.grant.key;
             let error = match self.mounted.ufs.begin_upload(key, options).await {

@@ -22,6 +22,7 @@ mod links;
 mod listing;
 mod load;
 mod mounts;
+mod multipart;
 mod namespace;
 mod no_blocks;
 mod nodes;

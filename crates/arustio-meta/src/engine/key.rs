@@ -8,7 +8,7 @@
 //! The documentation of each item names the column families that it applies to.
 
 use arustio_types::meta::users::Grantee;
-use arustio_types::{InodeId, LogIndex, MountId, NodeId, SessionId, UfsKey};
+use arustio_types::{InodeId, LogIndex, MountId, NodeId, SessionId, UfsKey, WriteId};
 
 const RECORD: u8 = 0;
 /// The key prefix of all primary records, as opposed to index entries, in the `intents`, `effects`,
@@ -41,6 +41,15 @@ const REMOVAL_BY_INDEX: u8 = 2;
 /// Raft log index, oldest first.
 pub const REMOVALS_BY_INDEX: &[u8] = &[REMOVAL_BY_INDEX];
 const DETACHED: u8 = 3;
+const UPLOAD: u8 = 4;
+const UPLOAD_BY_EXPIRY: u8 = 5;
+const COMPLETED_UPLOAD: u8 = 6;
+const COMPLETED_UPLOAD_BY_EXPIRY: u8 = 7;
+/// Key prefix, in the `jobs` column family, of the index that lists completed multipart uploads,
+/// oldest first.
+pub const COMPLETED_UPLOADS_BY_EXPIRY: &[u8] = &[COMPLETED_UPLOAD_BY_EXPIRY];
+const USER_UPLOAD_COUNT: u8 = 8;
+const MOUNT_UPLOAD_COUNT: u8 = 9;
 
 /// Key in the `meta` column family that holds the position and time of the last applied log entry.
 pub const APPLIED: &[u8] = b"applied";
@@ -393,6 +402,60 @@ pub fn removal_of_index(key: &[u8]) -> Option<(LogIndex, Vec<u8>)> {
     ))
 }
 
+/// Returns the key, in the `jobs` column family, of the record of an unfinished multipart upload.
+pub fn upload(path: &str, id: WriteId) -> Vec<u8> {
+    tagged(UPLOAD, &[path.as_bytes(), &[0], &id.get().to_be_bytes()])
+}
+
+/// Returns the prefix of the [`upload`] keys of exactly this path.
+pub fn uploads_on(path: &str) -> Vec<u8> {
+    tagged(UPLOAD, &[path.as_bytes(), &[0]])
+}
+
+/// Returns the prefix of the [`upload`] keys of all paths that start with `prefix`.
+pub fn uploads_under(prefix: &str) -> Vec<u8> {
+    tagged(UPLOAD, &[prefix.as_bytes()])
+}
+
+/// Returns the index key, in the `jobs` column family, that orders the unfinished uploads of a mount
+/// by their expiry. Its value is `record_key`.
+pub fn upload_expiry(mount: MountId, expires_at: u64, record_key: &[u8]) -> Vec<u8> {
+    let (mount, expires_at) = (mount.get().to_be_bytes(), expires_at.to_be_bytes());
+    tagged(UPLOAD_BY_EXPIRY, &[&mount, &expires_at, record_key])
+}
+
+/// Returns the prefix of the [`upload_expiry`] keys of a mount.
+pub fn uploads_by_expiry(mount: MountId) -> Vec<u8> {
+    tagged(UPLOAD_BY_EXPIRY, &[&mount.get().to_be_bytes()])
+}
+
+/// Returns the key, in the `jobs` column family, of the record of a completed multipart upload.
+pub fn completed_upload(path: &str, id: WriteId) -> Vec<u8> {
+    tagged(
+        COMPLETED_UPLOAD,
+        &[path.as_bytes(), &[0], &id.get().to_be_bytes()],
+    )
+}
+
+/// Returns the index key, in the `jobs` column family, that orders completed uploads by the time at
+/// which their records may be deleted. Its value is `record_key`.
+pub fn completed_upload_expiry(expires_at: u64, record_key: &[u8]) -> Vec<u8> {
+    tagged(
+        COMPLETED_UPLOAD_BY_EXPIRY,
+        &[&expires_at.to_be_bytes(), record_key],
+    )
+}
+
+/// Returns the key, in the `jobs` column family, of the number of unfinished uploads of `owner`.
+pub fn user_upload_count(owner: &str) -> Vec<u8> {
+    tagged(USER_UPLOAD_COUNT, &[owner.as_bytes()])
+}
+
+/// Returns the key, in the `jobs` column family, of the number of unfinished uploads in `mount`.
+pub fn mount_upload_count(mount: MountId) -> Vec<u8> {
+    tagged(MOUNT_UPLOAD_COUNT, &[&mount.get().to_be_bytes()])
+}
+
 /// A parsed key of the `jobs` column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobEntry {
@@ -403,6 +466,10 @@ pub enum JobEntry {
     /// The record that tracks how far an unlinked directory tree has been freed. Holds the tree's
     /// root.
     Detached(InodeId),
+    /// The record of an unfinished or completed multipart upload.
+    Upload,
+    /// An index entry or a counter of multipart uploads.
+    UploadIndex,
 }
 
 /// Parses a key of the `jobs` column family. Returns `None` if it is malformed.
@@ -413,6 +480,10 @@ pub fn job_entry(key: &[u8]) -> Option<JobEntry> {
         RECORD => JobEntry::Garbage(first?),
         REMOVAL | REMOVAL_BY_INDEX => JobEntry::Removal,
         DETACHED => JobEntry::Detached(first?),
+        UPLOAD | COMPLETED_UPLOAD => JobEntry::Upload,
+        UPLOAD_BY_EXPIRY | COMPLETED_UPLOAD_BY_EXPIRY | USER_UPLOAD_COUNT | MOUNT_UPLOAD_COUNT => {
+            JobEntry::UploadIndex
+        }
         _ => return None,
     })
 }

@@ -21,6 +21,7 @@ use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::setting::PathConf;
+use arustio_types::meta::upload::UploadRecord;
 use prost::Message;
 
 use crate::error::StateMachineError;
@@ -129,6 +130,7 @@ macro_rules! stored_as_on_the_wire {
 stored_as_on_the_wire!(S3KeyRecord, "an S3 key");
 stored_as_on_the_wire!(Intent, "an intent");
 stored_as_on_the_wire!(Effect, "an effect");
+stored_as_on_the_wire!(UploadRecord, "a multipart upload");
 stored_as_on_the_wire!(PathConf, "the settings of a path");
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use arustio_types::meta::intent::Intent;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::setting::PathConf;
+use arustio_types::meta::upload::UploadRecord;
 use arustio_types::{Classify, ErrorKind, FsPath, ObjectVersion};
 use serde_json::{Map, Value, json};
 
@@ -154,6 +155,10 @@ fn record_to_json(
             let job = match key::job_entry(record_key).ok_or_else(malformed_key)? {
                 JobEntry::Garbage(root) => ("free a tree that no name leads to", root),
                 JobEntry::Detached(root) => ("how far such a tree is freed", root),
+                JobEntry::Upload => return UploadRecord::decode(value).map(|found| upload(&found)),
+                JobEntry::UploadIndex => {
+                    return Ok(json!({"job": "an index of uploads", "key": hex(record_key)}));
+                }
                 JobEntry::Removal => {
                     return Ok(json!({"job": "a name that went", "key": hex(record_key)}));
                 }
@@ -163,6 +168,19 @@ fn record_to_json(
         Family::Meta => meta(record_key, value),
         Family::Log => Ok(json!({"key": hex(record_key), "bytes": value.len()})),
     }
+}
+
+fn upload(upload: &UploadRecord) -> Value {
+    json!({
+        "job": "a multipart upload",
+        "path": upload.path.as_str(),
+        "id": upload.id.to_string(),
+        "mount": upload.mount.get(),
+        "store_id": upload.store_id,
+        "user": upload.user,
+        "expires_at": upload.expires_at,
+        "completed": upload.completed.is_some(),
+    })
 }
 
 fn kind_name(kind: FileKind) -> &'static str {

@@ -3,6 +3,7 @@
 
 use arustio_types::meta::RequestContext;
 use arustio_types::meta::command::{Command, Outcome};
+use arustio_types::meta::upload::UploadStep;
 use arustio_types::{Incarnation, LogIndex};
 
 use super::caller::Caller;
@@ -14,7 +15,7 @@ use super::session::Admission;
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::{
     authorize, credential, delete, directory, effect, guard, inode, intent, merge, mount_table,
-    nodes, pending_ops, removals, rename, session, settings, tree, users,
+    nodes, pending_ops, removals, rename, session, settings, tree, uploads, users,
 };
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::Growth;
@@ -70,8 +71,12 @@ pub(crate) fn growth(command: &Command) -> Growth {
         Command::Mount(_)
         | Command::Mkdir { .. }
         | Command::BeginWrite(_)
+        | Command::BeginCompletion(_)
         | Command::Rename { .. }
         | Command::SetConf { .. } => Growth::New,
+        Command::ChangeUpload(change) if matches!(change.step, UploadStep::Create { .. }) => {
+            Growth::New
+        }
         // A directory must be synced before it can be deleted.
         Command::Merge(merge) if !merge.entries.is_empty() => Growth::Needed,
         Command::Merge(_)
@@ -83,6 +88,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::ResealCredential { .. }
         | Command::ReserveNodeId { .. }
         | Command::Unmount { .. }
+        | Command::ChangeUpload(_)
         | Command::RecordUpload { .. }
         | Command::CommitWrite(_)
         | Command::AbortWrite { .. }
@@ -169,7 +175,12 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             };
             directory::mkdir(txn, ctx, &request)
         }
-        Command::BeginWrite(request) => intent::begin(txn, ctx, request),
+        Command::BeginWrite(request) => intent::begin(txn, ctx, request, None),
+        Command::BeginCompletion(request) => {
+            let upload = uploads::to_complete(txn, ctx, caller, request)?;
+            intent::begin(txn, ctx, request, Some(upload))
+        }
+        Command::ChangeUpload(change) => uploads::change(txn, ctx, caller, change),
         Command::RecordUpload { intent, upload_id } => {
             intent::record_upload(txn, ctx, *intent, upload_id)
         }

@@ -71,6 +71,9 @@ fn requirement(command: &Command) -> Requirement<'_> {
         Command::Mkdir { path, .. } | Command::BeginWrite(BeginWrite { path, .. }) => {
             Path(path, PathUse::Create)
         }
+        // The upload rules also require that the caller owns the upload.
+        Command::BeginCompletion(request) => Path(&request.path, PathUse::Create),
+        Command::ChangeUpload(change) => Path(&change.path, PathUse::Create),
         Command::SetAttributes { path, .. } => Path(path, PathUse::Modify),
         Command::Delete { path, .. } => Path(path, PathUse::Remove),
         Command::SetConf { path, .. } => Path(path, PathUse::Configure),

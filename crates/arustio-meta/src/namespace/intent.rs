@@ -16,15 +16,16 @@ use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, Outcome, PendingOp, Rejection, WriteGrant,
 };
 use arustio_types::meta::intent::Intent;
-use arustio_types::meta::{FileKind, mode_without_privileges};
+use arustio_types::meta::upload::UploadRecord;
+use arustio_types::meta::{FileKind, FileStatus, mode_without_privileges};
 use arustio_types::{
     BlockSize, ErrorKind, FileId, FsPath, IntentId, ObjectVersion, Timestamp, WriteId,
 };
 
 use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, settings};
-use crate::engine::record::{Attributes, FileRecord, InodeRecord, PackedHeaders};
+use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, settings, uploads};
+use crate::engine::record::{Attributes, FileRecord, InodeRecord, Loaded, PackedHeaders};
 
 /// The maximum number of multipart uploads recorded for one unfinished file write. A writer
 /// normally needs one, but starts a new upload whenever a request gets no response.
@@ -33,8 +34,14 @@ const MAX_UPLOADS: usize = 64;
 const MAX_UPLOAD_ID_LEN: usize = 4096;
 
 /// Starts a file write by recording an intent, the record that lets another client complete or
-/// abort the write if the writer dies (guarantee W3).
-pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> Step<Outcome> {
+/// abort the write if the writer dies (guarantee W3). `upload` is the recorded upload that the write
+/// completes, if any.
+pub(crate) fn begin(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    request: &BeginWrite,
+    upload: Option<UploadRecord>,
+) -> Step<Outcome> {
     // The commit supplies the mtime.
     let attributes = AttributeChange {
         modified: None,
@@ -49,7 +56,14 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> S
     let current = resolve::lookup(txn, &request.path)?;
     let (mount_ctx, expected) = match &current {
         Ok(resolved) => prepare_replace(txn, ctx, request, resolved)?,
-        Err(missing) => (prepare_create(txn, ctx, request, missing)?, None),
+        Err(missing) => {
+            let (mount_ctx, loaded) = prepare_create(txn, ctx, request, missing)?;
+            // A completion that fails must leave no directories, so its commit creates them.
+            if upload.is_none() {
+                directory::create_missing(txn, ctx, missing, missing.names.len() - 1, &loaded)?;
+            }
+            (mount_ctx, None)
+        }
     };
     let conf = settings::effective(txn, &request.path)?;
     let write_type = request.write_type.unwrap_or(conf.effective_write_type());
@@ -64,7 +78,7 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> S
         // The writer chooses the ID, so it must not be able to name another mount's blocks.
         content: request.content.in_mount(mount_ctx.id()),
         block_size_log2: block_size.log2(),
-        upload_ids: Vec::new(),
+        upload_ids: Vec::from_iter(upload.as_ref().and_then(|upload| upload.store_id.clone())),
         holder: ctx.session,
         in_doubt_until: 0,
         published: false,
@@ -73,7 +87,7 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> S
         file_id: granted_id(ctx, request, current.as_ref().ok()),
         attributes,
         headers: requested_headers(request, current.as_ref().ok())?,
-        parents: request.parents,
+        parents: request.parents && upload.is_none(),
     };
     pending_ops::put_intent(txn, &intent);
     Ok(Outcome::WriteStarted(WriteGrant {
@@ -188,13 +202,13 @@ fn prepare_replace(
 
 /// Checks that a file can be created at a path that does not exist yet, and returns the path's
 /// mount. The client must have just confirmed that the object store does not have the path either.
-/// Creates missing parent directories if requested.
+/// Also returns how much is known about the contents of the missing parent directories.
 fn prepare_create(
     txn: &mut Txn<'_>,
     ctx: &Context,
     request: &BeginWrite,
     missing: &MissingPath,
-) -> Step<MountContext> {
+) -> Step<(MountContext, Loaded)> {
     let path = &request.path;
     let Some(mount_ctx) = &missing.dir.mount_ctx else {
         return Err(outside_mounts(path).into());
@@ -209,9 +223,7 @@ fn prepare_create(
     if !request.parents {
         directory::require_parent(path, missing)?;
     }
-    let parents = missing.names.len() - 1;
-    directory::create_missing(txn, ctx, missing, parents, &loaded)?;
-    Ok(mount_ctx.clone())
+    Ok((mount_ctx.clone(), loaded))
 }
 
 /// Adds a multipart upload's id to the caller's intent (the record of its unfinished write), before
@@ -271,7 +283,7 @@ pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, request: &CommitWrite) ->
         intent.published = true;
         pending_ops::put_intent(txn, &intent);
     }
-    let mut outcome = committed_outcome(txn, ctx, &intent.path)?;
+    let mut outcome = Outcome::Committed(committed_status(txn, ctx, &intent.path)?);
     // The write took effect before any later change, and a client sets attributes that the response lacks.
     if let (Outcome::Committed(status), Some(written)) = (&mut outcome, as_written) {
         (status.mode, status.modified) = (written.mode, written.modified);
@@ -495,18 +507,17 @@ fn publish(
     if old.is_none_or(|old| old.file_id() != file_id) {
         dentry::entries_changed(txn, ctx, parent.id)?;
     }
+    uploads::record_completion(txn, ctx, intent, |txn| {
+        committed_status(txn, ctx, &intent.path)
+    })?;
     Ok(attributes)
 }
 
-fn committed_outcome(txn: &Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Outcome> {
+fn committed_status(txn: &Txn<'_>, ctx: &Context, path: &FsPath) -> Step<FileStatus> {
     match resolve::lookup(txn, path)? {
         Ok(resolved) => {
             let conf = settings::effective(txn, path)?;
-            Ok(Outcome::Committed(inode::status(
-                &resolved,
-                &conf,
-                ctx.incarnation,
-            )))
+            Ok(inode::status(&resolved, &conf, ctx.incarnation))
         }
         Err(_) => Err(Outcome::Superseded.into()),
     }

@@ -8,7 +8,7 @@ use arustio_types::{ContentId, ErrorKind, FsPath, InodeId, MountId};
 
 use super::resolve::{self, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{credential, dentry, directory, inode, pending_ops, settings, tree, users};
+use super::{credential, dentry, directory, inode, pending_ops, settings, tree, uploads, users};
 use crate::engine::record::{DirRecord, InodeRecord, Loaded};
 use crate::engine::{Family, key};
 
@@ -249,7 +249,13 @@ pub(crate) fn unmount(
             format!("it contains the mount {inner}; first run: arustio fs unmount {inner}");
         return Err(reject(ErrorKind::Conflict, path, message));
     }
-    let abandoned = abandon(txn, path, &entry, force)?;
+    let mut abandoned = abandon(txn, path, &entry, force)?;
+    let upload_count = uploads::delete_in_mount(txn, entry.id)?;
+    if upload_count > 0 {
+        abandoned.push(format!(
+            "multipart uploads ({upload_count} in total), whose parts stay in the store"
+        ));
+    }
     txn.delete(Family::Mounts, key::mount(entry.id));
     credential::delete(txn, entry.id);
     users::delete_grants_on(txn, entry.id)?;

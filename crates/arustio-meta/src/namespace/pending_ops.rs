@@ -159,6 +159,13 @@ pub(crate) fn covering_path(
     enclosing_tree_effect(txn, mount_ctx, path)
 }
 
+/// Returns the unfinished write on exactly this object key, if any.
+pub(crate) fn intent_on_key(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read<Option<Intent>> {
+    let prefix = key::pending_ops_on_key(mount, key.as_str());
+    let id = first_id(txn, Family::Intents, &prefix)?;
+    id.map_or(Ok(None), |id| txn.intent(IntentId::new(id)))
+}
+
 /// Returns `true` if an effect (a recorded change that the store still needs) is pending on exactly
 /// this object key.
 pub(crate) fn has_effect(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read<bool> {

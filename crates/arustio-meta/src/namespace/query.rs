@@ -21,7 +21,8 @@ use super::proof::first_missing;
 use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{Read, Txn};
 use super::{
-    effect, guard, inode, listing, mount_table, nodes, parents, pending_ops, settings, tree, usage,
+    effect, guard, inode, listing, mount_table, nodes, parents, pending_ops, settings, tree,
+    uploads, usage,
 };
 use crate::engine::record::{IdentityRecord, InodeRecord, Record as _};
 use crate::engine::{Family, key};
@@ -79,6 +80,7 @@ pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> 
         Query::OpenMount { mount } => open_mount(view, *mount),
         Query::Conf { path } => conf(view, path),
         Query::Pending { after, limit } => list_pending(view, *after, *limit),
+        Query::Uploads(query) => uploads::query(txn, caller, view.applied.time.millis(), query),
         Query::Detached { root, after, limit } => list_detached(view, *root, *after, *limit),
         Query::Nodes if caller.can_administer() => Ok(QueryResponse::Nodes(nodes::entries(txn)?)),
         Query::Nodes => Ok(QueryResponse::Rejected(admins_only("list block nodes")).denied()),

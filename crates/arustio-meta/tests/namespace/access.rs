@@ -39,6 +39,10 @@ const SETUP: &str = "
     c1 mv /a/big /a/moved proof=/a/big proof=/a/moved
     c1 conf /a/d set=block.size:1MiB
     c1 register 77 host:1
+    c1 multipart create /a/u 1
+    c1 multipart activate /a/u 1
+    c1 multipart create /a/u 2
+    c1 multipart abort /a/u 2
     c1 access add-user nogrant
     c1 access add-user reader
     c1 access add-user writer
@@ -141,6 +145,12 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
             "DDDDDUA" "mkdir /plain"
         ],
         Command::BeginWrite(_) => ["HDAHDUA" "begin /a/f"],
+        Command::BeginCompletion(_) => ["HDAHDUA" "complete /a/u upload=4 proof=/a/u"],
+        Command::ChangeUpload(_) => [
+            "HDAHDUA" "multipart create /a/u 3",
+            "HDAHDUA" "multipart abort /a/u 4",
+            "HDAHDUA" "multipart remove /a/u 2"
+        ],
         Command::Delete { .. } => [
             "HDAHDUA" "rm /a/f",
             "HDAHDUA" "rm /a/f only",
@@ -169,6 +179,8 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
     for (is_variant, expected, line) in rows {
         let letters = CALLERS.map(|caller| {
             let mut world = world_with(caller, true);
+            world.run_unchecked("u2 multipart create /a/u 4");
+            world.run_unchecked("u2 multipart activate /a/u 4");
             let command = world.parse_command(&format!("u2 {line}"));
             assert!(is_variant(&command), "{line}");
             let before = protected_records(&world);
@@ -214,6 +226,12 @@ fn a5_every_query_hides_a_mount_without_a_grant() {
         Query::OpenMount { .. } => ["HAAHDUA" "open-mount 1"],
         Query::Conf { .. } => ["HAAHDUA" "get-conf /a/d"],
         Query::Pending { .. } => ["FFAFDUA" "pending", "FFAFDUA" "pending limit=1"],
+        Query::Uploads(_) => [
+            "HHHHDUA" "uploads one /a/u 1",
+            "FFFFDUA" "uploads open /a",
+            "FFAFDUA" "uploads on /a/u",
+            "FFAFDUA" "uploads expired"
+        ],
         Query::Detached { .. } => ["HHAHDUA" "detached 9"],
         Query::Usage { .. } => ["HAAHDUA" "du /a", "FAAFDUA" "du /", "FAAFDUA" "du / after=/a"],
         Query::ClusterView => ["FFFFDUF" "nodes"],
@@ -278,6 +296,25 @@ fn a6_only_a_writer_of_the_mount_gets_its_sync_locks() {
     assert_eq!(mount_of(&world), Some(MountId::new(1)));
     world.run("c1 unmount /a force");
     assert_eq!(mount_of(&world), None);
+}
+
+#[test]
+fn s7_the_upload_limit_applies_to_one_user_and_ends_when_an_upload_is_removed() {
+    let mut world = world_with("user writer", true);
+    for id in 0..10_000 {
+        let line = format!("u2 multipart create /a/many {id}");
+        assert_eq!(world.run_unchecked(&line), "done");
+    }
+    let response = world.run("u2 multipart create /a/last 1");
+    assert!(response.contains("user has 10000 unfinished"), "{response}");
+    for line in [
+        "c1 multipart create /a/other 1",
+        "u2 multipart abort /a/many 0",
+        "u2 multipart remove /a/many 0",
+        "u2 multipart create /a/last 1",
+    ] {
+        assert_eq!(world.run(line), "done");
+    }
 }
 
 #[test]

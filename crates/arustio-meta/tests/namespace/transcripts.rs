@@ -95,6 +95,7 @@ transcripts! {
     p1_deletes
     p2_waiting
     p4_takeover
+    s7_uploads
     u2_links
     u3_hostile_keys
     u4_completion

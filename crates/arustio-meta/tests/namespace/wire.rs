@@ -80,7 +80,8 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         | Command::Delete { path: target, .. }
         | Command::SetAttributes { path: target, .. }
         | Command::SetConf { path: target, .. } => *target = path,
-        Command::BeginWrite(request) => request.path = path,
+        Command::BeginWrite(request) | Command::BeginCompletion(request) => request.path = path,
+        Command::ChangeUpload(change) => change.path = path,
         Command::Rename {
             from, to: target, ..
         } => (*from, *target) = (path, to.clone()),

@@ -33,6 +33,7 @@ use arustio_types::meta::credential::Credential;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::setting::PathConf;
+use arustio_types::meta::upload::{UploadChange, UploadQuery, UploadStep};
 use arustio_types::meta::{
     Command, FileStatus, Guard, Outcome, Query, QueryResponse, RequestContext,
 };
@@ -247,7 +248,7 @@ impl World {
                 render_response(&self.query_as(args.at(1), &query))
             }
             "stat" | "ls" | "du" | "mounts" | "pending" | "detached" | "get-conf" | "nodes"
-            | "all-nodes" => {
+            | "all-nodes" | "uploads" => {
                 render_response(&self.namespace.query(Self::parse_query(line)).unwrap())
             }
             client => self.command(client, line),
@@ -484,28 +485,38 @@ impl World {
                 guards,
                 ensure_marker: false,
             },
-            "begin" => Command::BeginWrite(BeginWrite {
-                path: path(args.at(2)),
-                mode: if args.flag("excl") {
-                    CreateMode::Exclusive
-                } else {
-                    CreateMode::Overwrite
-                },
-                parents: args.flag("parents"),
-                write_id: self.write_id(args),
-                content: ContentId::new(
-                    args.value("content")
-                        .map_or(self.last_id, |raw| raw.parse().unwrap()),
-                ),
-                write_type: args.value("type").map(|text| text.parse().unwrap()),
-                block_size: None,
-                proofs,
-                guards,
-                id: args.value("id").map(|id| id.parse().unwrap()),
-                replaces: self.replaced_content(args),
-                attributes: attributes(args),
-                headers: None,
-            }),
+            "begin" | "complete" => {
+                let begin = BeginWrite {
+                    path: path(args.at(2)),
+                    mode: if args.flag("excl") {
+                        CreateMode::Exclusive
+                    } else {
+                        CreateMode::Overwrite
+                    },
+                    parents: args.flag("parents"),
+                    write_id: self.write_id(args),
+                    content: ContentId::new(
+                        args.value("content")
+                            .map_or(self.last_id, |raw| raw.parse().unwrap()),
+                    ),
+                    write_type: args.value("type").map(|text| text.parse().unwrap()),
+                    block_size: None,
+                    proofs,
+                    guards,
+                    id: args.value("id").map(|id| id.parse().unwrap()),
+                    replaces: self.replaced_content(args),
+                    attributes: attributes(args),
+                    headers: None,
+                };
+                match args.number("upload") {
+                    Some(id) => Command::BeginCompletion(BeginWrite {
+                        write_id: WriteId::new(id.into()),
+                        ..begin
+                    }),
+                    None => Command::BeginWrite(begin),
+                }
+            }
+            "multipart" => upload_change(args),
             "rm" => Command::Delete {
                 path: path(args.at(2)),
                 recursive: args.flag("r"),
@@ -619,6 +630,7 @@ impl World {
                     .number("limit")
                     .map_or(1_000, |n| usize::try_from(n).unwrap()),
             },
+            "uploads" => Query::Uploads(upload_query(args)),
             "detached" => Query::Detached {
                 root: args.at(1).parse().unwrap(),
                 after: args.number("after").map(InodeId::new),
@@ -728,6 +740,41 @@ fn version(text: &str) -> ObjectVersion {
 
 fn millis(text: &str) -> Duration {
     Duration::from_millis(text.parse().unwrap())
+}
+
+/// Parses `multipart create|activate|abort|remove PATH ID [ttl=MILLIS]`.
+fn upload_change(args: &ScriptLine<'_>) -> Command {
+    let step = match args.at(2) {
+        "create" => UploadStep::Create {
+            tag: String::new(),
+            headers: Box::default(),
+        },
+        "activate" => UploadStep::Activate {
+            store_id: format!("U{}", args.at(4)),
+            expires_in: millis(args.value("ttl").unwrap_or("3600000")),
+        },
+        "abort" => UploadStep::Abort,
+        _ => UploadStep::Remove,
+    };
+    let (path, id) = (path(args.at(3)), WriteId::new(args.at(4).parse().unwrap()));
+    Command::ChangeUpload(UploadChange { path, id, step })
+}
+
+/// Parses `uploads one PATH ID`, `uploads open PREFIX`, `uploads on PATH` and `uploads expired`.
+fn upload_query(args: &ScriptLine<'_>) -> UploadQuery {
+    match args.at(1) {
+        "one" => UploadQuery::One {
+            path: path(args.at(2)),
+            id: WriteId::new(args.at(3).parse().unwrap()),
+        },
+        "open" => UploadQuery::Open {
+            prefix: args.at(2).to_owned(),
+            after: None,
+            limit: 1_000,
+        },
+        "on" => UploadQuery::OnPath(path(args.at(2))),
+        _ => UploadQuery::Expired,
+    }
 }
 
 fn pending_op_command(args: &ScriptLine<'_>) -> Command {

@@ -26,6 +26,7 @@ use crate::meta::merge::{Merge, MergeReport};
 use crate::meta::mount::{MountEntry, MountSpec, WriteType};
 use crate::meta::setting::PathConf;
 use crate::meta::status::FileStatus;
+use crate::meta::upload::UploadChange;
 use crate::meta::users::AccessChange;
 use crate::path::FsPath;
 use crate::time::Timestamp;
@@ -196,6 +197,11 @@ pub enum Command {
         /// writes. To give up another kind of store operation, send [`Command::EffectFailed`].
         release: bool,
     },
+    /// Creates, activates, aborts or removes the record of a multipart upload (guarantee S7).
+    ChangeUpload(UploadChange),
+    /// Records the intent that completes a recorded multipart upload, whose ID is the write ID.
+    /// Unlike [`BeginWrite`](Self::BeginWrite), it leaves creating parent directories to the commit.
+    BeginCompletion(BeginWrite),
 
     /// Removes a file or directory from the namespace, and records pending store operations
     /// (effects) that delete its objects from the store.
@@ -370,6 +376,7 @@ impl Command {
         match self {
             Self::Mkdir { guards, .. }
             | Self::BeginWrite(BeginWrite { guards, .. })
+            | Self::BeginCompletion(BeginWrite { guards, .. })
             | Self::Delete { guards, .. }
             | Self::Rename { guards, .. }
             | Self::SetAttributes { guards, .. } => guards,

@@ -14,6 +14,7 @@ use crate::meta::mount::MountEntry;
 use crate::meta::setting::{Origin, PathConf, SyncInterval};
 use crate::meta::status::FileStatus;
 use crate::meta::store_access::StoreAccessMode;
+use crate::meta::upload::{UploadList, UploadQuery};
 use crate::path::FsPath;
 
 /// The maximum number of items per page, for all queries except directory listings.
@@ -104,6 +105,8 @@ pub enum Query {
         /// The [`UsagePart::next`] cursor from the previous response, or `None` for the first part.
         after: Option<FsPath>,
     },
+    /// Requests records of multipart uploads.
+    Uploads(UploadQuery),
     /// Requests the current view of the live block nodes.
     ClusterView,
     /// Requests the records of all block nodes, including removed ones.
@@ -170,6 +173,8 @@ pub enum QueryResponse {
     },
     /// The file, directory and byte counts for one part of a tree.
     Usage(UsagePart),
+    /// Records of multipart uploads.
+    Uploads(UploadList),
     /// The current view of the live block nodes.
     ClusterView(ClusterView),
     /// The records of all block nodes, sorted by ID.

@@ -25,13 +25,14 @@ use super::metrics::{Operation, UfsMetrics};
 use super::retry::{RetryPolicy, RetryState};
 use crate::capability::Capabilities;
 use crate::error::{Result, UfsError};
+use crate::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::secrets::Secrets;
 use crate::ufs::{
     DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, Written, first_key,
 };
-use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId, UploadOptions};
+use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
 
 /// A store wrapper that retries requests, limits their concurrency and counts them.
 #[derive(Debug, Clone)]
@@ -191,6 +192,31 @@ impl ManagedUfs {
             };
         }
     }
+
+    /// Runs the request that completes a multipart upload, retrying transient failures.
+    async fn retry_completion<R>(
+        &self,
+        key: &UfsKey,
+        write_id: WriteId,
+        options: CompleteOptions,
+        request: impl Fn(CompleteOptions) -> R,
+    ) -> Result<Written>
+    where
+        R: Future<Output = Result<Written>>,
+    {
+        let complete = |deadline| {
+            let options = CompleteOptions {
+                deadline,
+                ..options.clone()
+            };
+            self.metrics.count(Operation::Upload, request(options))
+        };
+        let may_be_own_retry = |error: &UfsError| {
+            is_precondition_failure(error) || matches!(error, UfsError::NotFound { .. })
+        };
+        let put = self.retry_put(key, write_id, options.deadline, may_be_own_retry, complete);
+        put.await.map_err(map_upload_not_found)
+    }
 }
 
 /// Returns whether `error` is a failed precondition. A retry can get this error because an earlier
@@ -282,11 +308,15 @@ impl UnderFileSystem for ManagedUfs {
             .await
     }
 
-    async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
+    async fn begin_upload(
+        &self,
+        key: &UfsKey,
+        options: UfsUploadOptions,
+    ) -> Result<Box<dyn Upload>> {
         let write_id = options.write_id;
         let mut retry_state = self.retry.begin(options.deadline);
         let begin = |deadline| {
-            let options = UploadOptions {
+            let options = UfsUploadOptions {
                 deadline,
                 ..options.clone()
             };
@@ -307,6 +337,20 @@ impl UnderFileSystem for ManagedUfs {
                 Err(error) => retry_state.wait_for_retry(error).await?,
             }
         }
+    }
+
+    fn resume_upload(
+        &self,
+        key: &UfsKey,
+        upload: &UploadId,
+        write_id: WriteId,
+    ) -> Box<dyn ResumedUpload> {
+        Box::new(ManagedResumedUpload {
+            inner: self.inner.resume_upload(key, upload, write_id),
+            ufs: self.clone(),
+            key: key.clone(),
+            write_id,
+        })
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {
@@ -539,24 +583,15 @@ impl Upload for ManagedUpload {
             .await
     }
 
+    async fn detach(&self) -> Result<()> {
+        self.inner.detach().await
+    }
+
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
-        let deadline = options.deadline;
-        let complete = |deadline| {
-            let options = CompleteOptions {
-                deadline,
-                ..options.clone()
-            };
-            let completed = self.inner.complete(options);
-            self.ufs.metrics.count(Operation::Upload, completed)
-        };
-        let may_be_own_retry = |error: &UfsError| {
-            is_precondition_failure(error) || matches!(error, UfsError::NotFound { .. })
-        };
-        let (key, write_id) = (&self.key, self.write_id);
-        let put = self
-            .ufs
-            .retry_put(key, write_id, deadline, may_be_own_retry, complete);
-        put.await.map_err(map_upload_not_found)
+        let complete = |options| self.inner.complete(options);
+        self.ufs
+            .retry_completion(&self.key, self.write_id, options, complete)
+            .await
     }
 
     async fn abort(&self, options: AbortOptions) -> Result<()> {
@@ -567,6 +602,57 @@ impl Upload for ManagedUpload {
         let mut retry_state = self.ufs.retry.begin(options.deadline);
         self.ufs
             .retry_mutation(&mut retry_state, &self.key, abort)
+            .await
+    }
+}
+
+/// A resumed upload whose requests are counted and, except for parts, retried and
+/// concurrency-limited.
+#[derive(Debug)]
+struct ManagedResumedUpload {
+    inner: Box<dyn ResumedUpload>,
+    ufs: ManagedUfs,
+    key: UfsKey,
+    write_id: WriteId,
+}
+
+impl ManagedResumedUpload {
+    async fn retry_listing<T, R>(&self, request: impl Fn() -> R) -> Result<T>
+    where
+        R: Future<Output = Result<T>>,
+    {
+        let mut retry_state = self.ufs.retry.begin_read();
+        let listed = self
+            .ufs
+            .retry_read(&mut retry_state, Operation::List, request);
+        listed.await.map_err(map_upload_not_found)
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl ResumedUpload for ManagedResumedUpload {
+    async fn stream_part(&self, number: u32, body: PartBody) -> Result<PartInfo> {
+        // The source of the data sets the speed, so a permit would let it block other requests.
+        let (metrics, sent) = (&self.ufs.metrics, self.inner.stream_part(number, body));
+        let part = metrics.count(Operation::Part, sent).await;
+        let part = part.map_err(map_upload_not_found)?;
+        metrics.record_bytes_sent(Operation::Part, part.size);
+        Ok(part)
+    }
+
+    async fn list_parts(&self) -> Result<Vec<PartInfo>> {
+        self.retry_listing(|| self.inner.list_parts()).await
+    }
+
+    async fn select_parts(&self, parts: &[(u32, String)]) -> Result<u64> {
+        self.retry_listing(|| self.inner.select_parts(parts)).await
+    }
+
+    async fn complete(&self, options: CompleteOptions) -> Result<Written> {
+        let complete = |options| self.inner.complete(options);
+        self.ufs
+            .retry_completion(&self.key, self.write_id, options, complete)
             .await
     }
 }

@@ -6,19 +6,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::UfsKey;
+use arustio_types::{UfsKey, WriteId};
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
 use crate::capability::Capabilities;
 use crate::error::Result;
+use crate::resume::ResumedUpload;
 use crate::ufs::{
     DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, Written,
 };
-use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
+use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 
 /// A view of a store in which every key is relative to a fixed prefix.
 #[derive(Debug)]
@@ -110,10 +111,24 @@ impl UnderFileSystem for Rooted {
             .await
     }
 
-    async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
+    async fn begin_upload(
+        &self,
+        key: &UfsKey,
+        options: UfsUploadOptions,
+    ) -> Result<Box<dyn Upload>> {
         self.inner
             .begin_upload(&self.add_prefix(key), options)
             .await
+    }
+
+    fn resume_upload(
+        &self,
+        key: &UfsKey,
+        upload: &UploadId,
+        write_id: WriteId,
+    ) -> Box<dyn ResumedUpload> {
+        self.inner
+            .resume_upload(&self.add_prefix(key), upload, write_id)
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {

@@ -17,7 +17,7 @@ use crate::ufs::{
     UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
     UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
 };
-use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId, UploadOptions};
+use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
 
 /// How long the tests make a layer delay a request.
 const DELAY: Duration = Duration::from_secs(2);
@@ -78,13 +78,26 @@ impl UnderFileSystem for RecordingUfs {
         self.inner.write(key, payload, options).await
     }
 
-    async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
+    async fn begin_upload(
+        &self,
+        key: &UfsKey,
+        options: UfsUploadOptions,
+    ) -> Result<Box<dyn Upload>> {
         self.record("begin_upload", options.deadline);
         let upload = self.inner.begin_upload(key, options).await?;
         Ok(Box::new(RecordingUpload {
             inner: upload,
             log: Arc::clone(&self.log),
         }))
+    }
+
+    fn resume_upload(
+        &self,
+        key: &UfsKey,
+        upload: &UploadId,
+        write_id: WriteId,
+    ) -> Box<dyn crate::ResumedUpload> {
+        self.inner.resume_upload(key, upload, write_id)
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {
@@ -156,6 +169,10 @@ impl Upload for RecordingUpload {
         self.inner.put_part(number, payload, deadline).await
     }
 
+    async fn detach(&self) -> Result<()> {
+        self.inner.detach().await
+    }
+
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
         self.log.lock().push(("complete", options.deadline));
         self.inner.complete(options).await
@@ -209,9 +226,9 @@ async fn run_all_mutations(
     let unknown_upload = UploadId::new("none");
     results.push(ufs.abort_upload(&key, &unknown_upload, abort.clone()).await);
     delay_next().await;
-    let begin = UploadOptions::new(write_id, deadline);
+    let begin = UfsUploadOptions::new(write_id, deadline);
     results.push(ufs.begin_upload(&key, begin).await.map(drop));
-    let begin = UploadOptions::new(write_id, 10 * DELAY);
+    let begin = UfsUploadOptions::new(write_id, 10 * DELAY);
     let upload = ufs.begin_upload(&key, begin).await.unwrap();
     delay_next().await;
     results.push(upload.put_part(1, "x".into(), deadline).await);

@@ -45,7 +45,7 @@ pub(super) struct StagedObject {
     id: UploadId,
     dir: OwnedFd,
     write_id: WriteId,
-    /// `true` until removal of the staging directory has been attempted.
+    /// Whether dropping this value removes the staging directory.
     needs_cleanup: AtomicBool,
 }
 
@@ -75,6 +75,54 @@ impl StagedObject {
         let file = staged.create(MANIFEST_FILE)?;
         io::Write::write_all(&mut &file, text.as_bytes()).map_err(to_error)?;
         Ok(staged)
+    }
+
+    /// Opens the staging directory of a detached upload to `key`. Dropping the result keeps the
+    /// directory.
+    pub(super) fn reopen(tree: &Arc<Tree>, key: &UfsKey, id: &UploadId) -> Result<Self> {
+        let not_found = || UfsError::NotFound {
+            at: tree.location(key),
+        };
+        let (LocalPath::File(path), true) =
+            (tree.resolve_key(key)?, is_staging_dir_name(id.as_str()))
+        else {
+            return Err(not_found());
+        };
+        let to_error = |error: Errno| tree.io_error(key, error.into());
+        let staging_root = open_staging_root(tree).map_err(to_error)?;
+        let dir = rustix::fs::openat(&staging_root, id.as_str(), directory_flags(), Mode::empty());
+        let dir = dir.map_err(to_error)?;
+        let entry = read_manifest(tree, &dir, id.as_str()).map_err(to_error)?;
+        let write_id = entry
+            .filter(|entry| entry.key == *key)
+            .and_then(|entry| entry.write_id);
+        Ok(Self {
+            tree: Arc::clone(tree),
+            key: key.clone(),
+            path,
+            id: id.clone(),
+            dir,
+            write_id: write_id.ok_or_else(not_found)?,
+            needs_cleanup: AtomicBool::new(false),
+        })
+    }
+
+    /// Syncs the staging directory to disk, and keeps it when this value is dropped.
+    pub(super) fn detach(&self) -> Result<()> {
+        let manifest = self.create(MANIFEST_FILE)?;
+        let sync = || {
+            rustix::fs::fsync(&manifest)?;
+            rustix::fs::fsync(&self.dir)?;
+            rustix::fs::fsync(open_staging_root(&self.tree)?)?;
+            rustix::fs::fsync(&self.tree.root)
+        };
+        sync().map_err(|error| self.io_error(error.into()))?;
+        self.needs_cleanup.store(false, Ordering::SeqCst);
+        Ok(())
+    }
+
+    pub(super) fn dir(&self) -> &OwnedFd {
+        &self.dir
     }
 
     pub(super) fn id(&self) -> &UploadId {
@@ -118,6 +166,18 @@ impl StagedObject {
         mode: &WriteMode,
         deadline_timer: DeadlineTimer,
     ) -> Result<Written> {
+        self.commit_file(DATA_FILE, data, mode, deadline_timer)
+    }
+
+    /// Commits the file `source` of the staging directory, which is open as `data`, like
+    /// [`commit`](Self::commit).
+    pub(super) fn commit_file(
+        &self,
+        source: &str,
+        data: &File,
+        mode: &WriteMode,
+        deadline_timer: DeadlineTimer,
+    ) -> Result<Written> {
         let to_error = |error: io::Error| self.tree.io_error(&self.key, error);
         self.tree.set_write_id(&self.key, data, self.write_id)?;
         data.sync_data().map_err(to_error)?;
@@ -128,20 +188,26 @@ impl StagedObject {
         let commit_lock = lock_commits(&self.tree, &self.key)?;
         deadline_timer.check(self.tree.location(&self.key))?;
         keep_permissions(&dir, name, data);
-        self.rename_into_place(&dir, name, mode)?;
+        self.rename_into_place(source, &dir, name, mode)?;
         drop(commit_lock);
         rustix::fs::fsync(&dir).map_err(|error| to_error(error.into()))?;
-        self.remove();
+        self.discard();
         let version = self.tree.version_of_file(&self.key, data)?;
         Ok(Written::acknowledged(version))
     }
 
-    fn rename_into_place(&self, dir: &OwnedFd, name: &str, mode: &WriteMode) -> Result<()> {
+    fn rename_into_place(
+        &self,
+        source: &str,
+        dir: &OwnedFd,
+        name: &str,
+        mode: &WriteMode,
+    ) -> Result<()> {
         let at = || self.tree.location(&self.key);
         let to_error = |error: Errno| self.tree.io_error(&self.key, error.into());
         match mode {
             WriteMode::CreateOnly => {
-                return rename_noreplace(&self.dir, DATA_FILE, dir, name).map_err(to_error);
+                return rename_noreplace(&self.dir, source, dir, name).map_err(to_error);
             }
             WriteMode::Replace => {}
             WriteMode::ReplaceIf(version) => {
@@ -150,14 +216,12 @@ impl StagedObject {
                 }
             }
         }
-        rustix::fs::renameat(&self.dir, DATA_FILE, dir, name).map_err(to_error)
+        rustix::fs::renameat(&self.dir, source, dir, name).map_err(to_error)
     }
 
     /// Removes the staging directory. A failure is only logged.
-    pub(super) fn remove(&self) {
-        if !self.needs_cleanup.swap(false, Ordering::SeqCst) {
-            return;
-        }
+    pub(super) fn discard(&self) {
+        self.needs_cleanup.store(false, Ordering::SeqCst);
         if let Err(error) = remove_staging_dir(&self.tree, self.id.as_str()) {
             let error = io::Error::from(error);
             tracing::warn!(%error, id = %self.id, "failed to remove a staging directory");
@@ -167,7 +231,9 @@ impl StagedObject {
 
 impl Drop for StagedObject {
     fn drop(&mut self) {
-        self.remove();
+        if *self.needs_cleanup.get_mut() {
+            self.discard();
+        }
     }
 }
 
@@ -273,7 +339,7 @@ fn remove_staging_dir(tree: &Tree, name: &str) -> Result<(), Errno> {
     }
 }
 
-fn names_in(dir: &OwnedFd) -> Result<Vec<String>, Errno> {
+pub(super) fn names_in(dir: &OwnedFd) -> Result<Vec<String>, Errno> {
     let mut names = Vec::new();
     for entry in rustix::fs::Dir::read_from(dir)? {
         let entry = entry?;
@@ -304,20 +370,28 @@ pub(super) fn uploads(tree: &Tree, prefix: &UfsKey) -> Result<Vec<UploadEntry>> 
 
 fn read_upload_entry(tree: &Tree, staging_root: &OwnedFd, name: &str) -> Option<UploadEntry> {
     let dir = rustix::fs::openat(staging_root, name, directory_flags(), Mode::empty()).ok()?;
+    read_manifest(tree, &dir, name).ok()?
+}
+
+/// Reads the manifest of the staging directory `name`, which is open as `dir`. Returns `None` if the
+/// manifest is malformed.
+fn read_manifest(tree: &Tree, dir: &OwnedFd, name: &str) -> Result<Option<UploadEntry>, Errno> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = rustix::fs::openat(&dir, MANIFEST_FILE, flags, Mode::empty()).ok()?;
-    let stat = rustix::fs::fstat(&file).ok()?;
+    let file = rustix::fs::openat(dir, MANIFEST_FILE, flags, Mode::empty())?;
+    let stat = rustix::fs::fstat(&file)?;
     let mut text = vec![0; MAX_MANIFEST_BYTES];
-    let length = rustix::io::read(&file, &mut text).ok()?;
-    let text = std::str::from_utf8(text.get(..length)?).ok()?;
-    let (write_id, key) = text.split_once('\n')?;
+    let length = rustix::io::read(&file, &mut text)?;
+    text.truncate(length);
+    let fields = std::str::from_utf8(&text)
+        .ok()
+        .and_then(|text| text.split_once('\n'));
     let started = Timestamp::from_millis((stat.st_mtime as i64).saturating_mul(1000));
-    Some(UploadEntry {
+    Ok(fields.map(|(write_id, key)| UploadEntry {
         key: file_key(key),
         id: UploadId::new(name),
         age: tree.age(started),
         write_id: write_id.parse().ok(),
-    })
+    }))
 }
 
 /// Aborts an unfinished write by removing its staging directory. Succeeds if it does not exist.

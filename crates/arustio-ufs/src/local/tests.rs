@@ -159,7 +159,7 @@ async fn r1_modifying_a_file_in_place_makes_a_running_read_stale() {
 #[tokio::test]
 async fn w3_a_crashed_writers_upload_is_listed_by_key_and_aborted() {
     let (dir, ufs) = temp_store();
-    let begin = UploadOptions::new(WriteId::new(0xdead), DEADLINE);
+    let begin = UfsUploadOptions::new(WriteId::new(0xdead), DEADLINE);
     let upload = ufs.begin_upload(&UfsKey::new("d/k"), begin).await.unwrap();
     upload.put_part(1, "half".into(), DEADLINE).await.unwrap();
     std::mem::forget(upload);
@@ -188,7 +188,7 @@ async fn parts_of_any_sizes_and_order_become_one_object() {
         vec![0, 3, 0, 2],
     ] {
         let key = UfsKey::new(&format!("{lengths:?}"));
-        let begin = UploadOptions::new(WriteId::new(1), DEADLINE);
+        let begin = UfsUploadOptions::new(WriteId::new(1), DEADLINE);
         let upload = ufs.begin_upload(&key, begin).await.unwrap();
         for (index, length) in lengths.iter().enumerate().rev() {
             let bytes = Bytes::from(vec![b'a' + index as u8; *length]);
@@ -213,7 +213,7 @@ async fn parts_of_any_sizes_and_order_become_one_object() {
 async fn completing_an_upload_can_be_retried_after_a_failed_precondition() {
     let (dir, ufs) = temp_store();
     let key = UfsKey::new("k");
-    let begin = UploadOptions::new(WriteId::new(1), DEADLINE);
+    let begin = UfsUploadOptions::new(WriteId::new(1), DEADLINE);
     let upload = ufs.begin_upload(&key, begin).await.unwrap();
     // Send the short last part first, which forces the parts to be reassembled on completion.
     for (number, bytes) in [(3, "c"), (2, "bbbb"), (1, "aaaa")] {

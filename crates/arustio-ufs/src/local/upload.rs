@@ -195,6 +195,11 @@ impl Upload for LocalUpload {
         .await
     }
 
+    async fn detach(&self) -> Result<()> {
+        let staged = Arc::clone(&self.staged);
+        blocking(&self.tree, move |_| staged.detach()).await
+    }
+
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
         let deadline_timer = DeadlineTimer::new(options.deadline);
         let (staged, parts) = (Arc::clone(&self.staged), Arc::clone(&self.parts));
@@ -223,7 +228,7 @@ impl Upload for LocalUpload {
     async fn abort(&self, _options: AbortOptions) -> Result<()> {
         let staged = Arc::clone(&self.staged);
         blocking(&self.tree, move |_| {
-            staged.remove();
+            staged.discard();
             Ok(())
         })
         .await

@@ -45,7 +45,7 @@ async fn each_page_of_a_long_listing_reports_its_last_key() {
 async fn dropping_an_upload_aborts_it() {
     let store = store();
     let ufs = MemoryUfs::new("t", Arc::clone(&store));
-    let options = UploadOptions::new(WriteId::new(1), Duration::ZERO);
+    let options = UfsUploadOptions::new(WriteId::new(1), Duration::ZERO);
     let upload = ufs.begin_upload(&UfsKey::new("k"), options).await.unwrap();
     drop(upload);
     let remaining: Vec<_> = ufs

@@ -21,7 +21,9 @@ use super::fault::{ErrorResponse, Fault, sanitize_message};
 use super::s3_permissions::required_permission;
 use super::s3_xml::ErrorBody;
 use super::tls_verifier::LazyVerifier;
-use super::transfer::{IdleTimeoutBody, TrackedRequestBody, TransferTimeouts, map_reqwest_error};
+use super::transfer::{
+    IdleTimeoutBody, StreamedBody, TrackedRequestBody, TransferTimeouts, map_reqwest_error,
+};
 
 /// Maximum size of a response body that is buffered in memory, in bytes.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -126,17 +128,20 @@ impl StoreHttpService {
         let url = url.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
         let mut request = reqwest::Request::new(parts.method, url);
         *request.headers_mut() = parts.headers;
-        let response = if body.content_length() == 0 {
-            *request.body_mut() = Some(Bytes::new().into());
-            self.inner.execute(request).await
-        } else {
-            let (body, progress) = TrackedRequestBody::new(body);
+        let tracked = match parts.extensions.get::<StreamedBody>() {
+            Some(streamed) => Some(streamed.take()),
+            None => (body.content_length() > 0).then(|| TrackedRequestBody::new(body)),
+        };
+        let response = if let Some((body, progress)) = tracked {
             *request.body_mut() = Some(reqwest::Body::wrap(body));
             tokio::select! {
                 biased;
                 response = self.inner.execute(request) => response,
                 error = progress.wait_for_stall(self.timeouts) => return Err(error),
             }
+        } else {
+            *request.body_mut() = Some(Bytes::new().into());
+            self.inner.execute(request).await
         };
         let response: http::Response<reqwest::Body> = response.map_err(map_reqwest_error)?.into();
         let idle_timeout = self.timeouts.idle;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::headers::is_link_mode;
-use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey};
+use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey, WriteId};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, try_unfold};
@@ -32,6 +32,7 @@ use super::s3_digests::{self, DigestPolicy, DigestSet};
 use super::s3_features::UnsupportedFeatures;
 use super::s3_headers::{HeaderCache, WriteHeaders};
 use super::s3_requests::{BucketClient, S3Request, with_timeout};
+use super::s3_resume::ResumedS3Upload;
 use super::s3_settings::S3Settings;
 use super::s3_upload::S3Upload;
 use super::s3_xml::parse_http_date;
@@ -41,13 +42,14 @@ use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::read_signer::ReadSigner;
+use crate::resume::ResumedUpload;
 use crate::ufs::{
     ConditionCheck, DeleteRequest, Deleted, EntryKind, ListPage, ObjectEntry, Payload, ReadBody,
     UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
     UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
     resolve_range,
 };
-use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
+use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 
 /// The user metadata header that holds the ID of the write that created an object. A retry compares
 /// the ID to detect that an earlier attempt already succeeded (guarantee W2).
@@ -582,7 +584,11 @@ impl UnderFileSystem for S3Ufs {
         s3_write::write(shared, key, payload, &options, &headers).await
     }
 
-    async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
+    async fn begin_upload(
+        &self,
+        key: &UfsKey,
+        options: UfsUploadOptions,
+    ) -> Result<Box<dyn Upload>> {
         let (shared, deadline_timer) = (&self.shared, DeadlineTimer::new(options.deadline));
         let keep_from = options.keep_headers_of.as_ref();
         let headers =
@@ -590,6 +596,15 @@ impl UnderFileSystem for S3Ufs {
         let deadline = deadline_timer.check(shared.location(key))?;
         let started = S3Upload::begin(shared, key, options.write_id, headers, deadline);
         Ok(Box::new(started.await?))
+    }
+
+    fn resume_upload(
+        &self,
+        key: &UfsKey,
+        upload: &UploadId,
+        _write_id: WriteId,
+    ) -> Box<dyn ResumedUpload> {
+        Box::new(ResumedS3Upload::new(&self.shared, key, upload))
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {

@@ -14,6 +14,7 @@ pub(super) fn required_permission<T>(request: &Request<T>) -> &'static str {
     match *request.method() {
         Method::GET if has_param("list-type") => "s3:ListBucket",
         Method::GET if has_param("uploads") => "s3:ListBucketMultipartUploads",
+        Method::GET if has_param("uploadId") => "s3:ListMultipartUploadParts",
         Method::GET if has_param("tagging") => "s3:GetObjectTagging",
         Method::GET | Method::HEAD => "s3:GetObject",
         Method::DELETE if has_param("uploadId") => "s3:AbortMultipartUpload",
@@ -42,6 +43,7 @@ mod tests {
         let table = [
             ("GET /b?list-type=2&prefix=uploads", "s3:ListBucket"),
             ("GET /b?uploads=&prefix=k", "s3:ListBucketMultipartUploads"),
+            ("GET /b/k?uploadId=u", "s3:ListMultipartUploadParts"),
             ("GET /b/k", "s3:GetObject"),
             ("HEAD /b/k", "s3:GetObject"),
             ("PUT /b/k", "s3:PutObject"),

@@ -132,7 +132,13 @@ mod tests {
 
     #[test]
     fn a12_only_a_writable_mount_allows_changes_and_only_a_whole_bucket_lists_uploads() {
-        for action in ["Put", "Delete", "Abort", "GenerateDataKey"] {
+        for action in [
+            "Put",
+            "Delete",
+            "Abort",
+            "ListMultipartUploadParts",
+            "GenerateDataKey",
+        ] {
             assert!(policy("p/", false).contains(action));
             assert!(!policy("p/", true).contains(action));
         }

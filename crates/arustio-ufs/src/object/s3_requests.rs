@@ -24,6 +24,7 @@ use super::http::read_body;
 use super::s3_credentials::CredentialChain;
 use super::s3_digests;
 use super::s3_settings::S3Settings;
+use super::transfer::StreamedBody;
 use crate::ufs::Payload;
 
 /// The characters to percent-encode in a query string: all except the unreserved characters of RFC
@@ -95,6 +96,19 @@ impl BucketClient {
         let mut request = self.build(s3_request)?;
         self.sign(&mut request, digest.as_ref().map(AsRef::as_ref))
             .await?;
+        let sent = self.http.execute(request).await;
+        sent.map_err(|error| Fault::from_error(&error))
+    }
+
+    /// Signs and sends a request whose body is `body`, which the signature does not cover.
+    pub(super) async fn send_streamed(
+        &self,
+        s3_request: S3Request<'_>,
+        body: StreamedBody,
+    ) -> Result<HttpResponse, Fault> {
+        let mut request = self.build(s3_request)?;
+        self.sign(&mut request, None).await?;
+        request.extensions_mut().insert(body);
         let sent = self.http.execute(request).await;
         sent.map_err(|error| Fault::from_error(&error))
     }

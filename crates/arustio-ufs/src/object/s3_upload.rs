@@ -158,34 +158,6 @@ impl S3Upload {
                 .map(|(number, etag)| (*number, etag.as_str())),
         ))
     }
-
-    async fn send_completion(
-        &self,
-        document: String,
-        condition: Option<Header>,
-        deadline: Duration,
-    ) -> Result<Written, Fault> {
-        let request = S3Request {
-            method: Method::POST,
-            key: Some(&self.key),
-            query: &[("uploadId", self.id.as_str())],
-            headers: condition.into_iter().collect(),
-            body: Bytes::from(document).into(),
-            ..S3Request::default()
-        };
-        with_timeout(deadline, async {
-            let response = self.shared.client.send(request).await?;
-            let version_id = response.headers().get("x-amz-version-id").cloned();
-            let version_id = version_id.as_ref().and_then(|id| id.to_str().ok());
-            let body = read_body(response.into_body()).await?;
-            let done: ETagResponse = parse(&body)?;
-            Ok(Written::acknowledged(version_from_etag(
-                &done.e_tag,
-                version_id,
-            )))
-        })
-        .await
-    }
 }
 
 #[async_trait]
@@ -239,56 +211,37 @@ impl Upload for S3Upload {
         }
     }
 
+    async fn detach(&self) -> Result<()> {
+        self.abort_on_drop.store(false, Ordering::SeqCst);
+        Ok(())
+    }
+
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
         let deadline_timer = DeadlineTimer::new(options.deadline);
-        let (shared, mode) = (&self.shared, &options.mode);
         if self.part_etags.lock().is_empty() {
             self.put_part(1, Payload::default(), options.deadline)
                 .await?;
         }
         let document = self.completion_document()?;
-        loop {
-            let support = shared.capabilities().complete_if;
-            shared
-                .check_precondition(&self.key, mode, support, options.condition_check)
-                .await?;
-            let sent_feature = shared
-                .unsupported
-                .if_supported(Feature::for_completion(mode));
-            let condition = precondition_header(mode).filter(|_| sent_feature.is_some());
-            let remaining = deadline_timer.check(shared.location(&self.key))?;
-            // Do not abort on drop while the completion is in flight, because it may be creating
-            // the object.
-            self.abort_on_drop.store(false, Ordering::SeqCst);
-            let fault = match self
-                .send_completion(document.clone(), condition, remaining)
-                .await
-            {
-                Ok(written) => {
-                    let cache = &shared.header_cache;
-                    cache.insert(&self.key, &written.version, &self.headers);
-                    return Ok(self.headers.written(written.version));
-                }
-                Err(fault) => fault,
-            };
-            if options.condition_check == ConditionCheck::WithFallback
-                && shared
-                    .unsupported
-                    .record_if_unsupported(sent_feature, &fault)
-            {
-                self.abort_on_drop.store(true, Ordering::SeqCst);
-                continue;
-            }
-            let no_upload = matches!(&fault, Fault::Rejected(response_error) if response_error.code == "NoSuchUpload");
-            let context = shared.context(&self.key, true, precondition_failure(mode));
-            let error = match context.into_error(fault) {
-                error if no_upload => error,
-                error => map_not_found_to_conflict(error, mode),
-            };
-            self.abort_on_drop
-                .store(!error.in_doubt(), Ordering::SeqCst);
-            return Err(error);
-        }
+        let options = CompleteOptions {
+            deadline: deadline_timer.remaining(),
+            ..options
+        };
+        // Do not abort on drop while the completion may be creating the object.
+        let set_in_doubt = |in_doubt: bool| self.abort_on_drop.store(!in_doubt, Ordering::SeqCst);
+        let written = complete(
+            &self.shared,
+            &self.key,
+            &self.id,
+            &document,
+            &options,
+            set_in_doubt,
+        )
+        .await?;
+        self.shared
+            .header_cache
+            .insert(&self.key, &written.version, &self.headers);
+        Ok(self.headers.written(written.version))
     }
 
     async fn abort(&self, options: AbortOptions) -> Result<()> {
@@ -314,6 +267,83 @@ impl Drop for S3Upload {
             }
         });
     }
+}
+
+/// Completes a multipart upload with the parts in `document`. Calls `set_in_doubt` with `true` before
+/// each request, and with `false` once that request is known to have failed.
+pub(super) async fn complete(
+    shared: &Shared,
+    key: &UfsKey,
+    id: &UploadId,
+    document: &str,
+    options: &CompleteOptions,
+    set_in_doubt: impl Fn(bool),
+) -> Result<Written> {
+    let (deadline_timer, mode) = (DeadlineTimer::new(options.deadline), &options.mode);
+    loop {
+        let support = shared.capabilities().complete_if;
+        shared
+            .check_precondition(key, mode, support, options.condition_check)
+            .await?;
+        let sent_feature = shared
+            .unsupported
+            .if_supported(Feature::for_completion(mode));
+        let condition = precondition_header(mode).filter(|_| sent_feature.is_some());
+        let remaining = deadline_timer.check(shared.location(key))?;
+        set_in_doubt(true);
+        let fault =
+            match send_completion(shared, key, id, document.to_owned(), condition, remaining).await
+            {
+                Ok(written) => return Ok(written),
+                Err(fault) => fault,
+            };
+        if options.condition_check == ConditionCheck::WithFallback
+            && shared
+                .unsupported
+                .record_if_unsupported(sent_feature, &fault)
+        {
+            set_in_doubt(false);
+            continue;
+        }
+        let no_upload = matches!(&fault, Fault::Rejected(response_error) if response_error.code == "NoSuchUpload");
+        let context = shared.context(key, true, precondition_failure(mode));
+        let error = match context.into_error(fault) {
+            error if no_upload => error,
+            error => map_not_found_to_conflict(error, mode),
+        };
+        set_in_doubt(error.in_doubt());
+        return Err(error);
+    }
+}
+
+async fn send_completion(
+    shared: &Shared,
+    key: &UfsKey,
+    id: &UploadId,
+    document: String,
+    condition: Option<Header>,
+    deadline: Duration,
+) -> Result<Written, Fault> {
+    let request = S3Request {
+        method: Method::POST,
+        key: Some(key),
+        query: &[("uploadId", id.as_str())],
+        headers: condition.into_iter().collect(),
+        body: Bytes::from(document).into(),
+        ..S3Request::default()
+    };
+    with_timeout(deadline, async {
+        let response = shared.client.send(request).await?;
+        let version_id = response.headers().get("x-amz-version-id").cloned();
+        let version_id = version_id.as_ref().and_then(|id| id.to_str().ok());
+        let body = read_body(response.into_body()).await?;
+        let done: ETagResponse = parse(&body)?;
+        Ok(Written::acknowledged(version_from_etag(
+            &done.e_tag,
+            version_id,
+        )))
+    })
+    .await
 }
 
 /// Aborts a multipart upload. Succeeds if the upload does not exist.

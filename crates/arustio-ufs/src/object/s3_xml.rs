@@ -87,6 +87,26 @@ pub(super) struct UploadItem {
     pub(super) initiated: String,
 }
 
+/// One page of the response to `ListParts`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ListPartsResponse {
+    #[serde(default)]
+    pub(super) part: Vec<PartItem>,
+    #[serde(default)]
+    pub(super) is_truncated: bool,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct PartItem {
+    pub(super) part_number: u32,
+    #[serde(rename = "ETag")]
+    pub(super) e_tag: String,
+    pub(super) size: u64,
+    pub(super) last_modified: String,
+}
+
 /// The response to `GetObjectTagging`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]

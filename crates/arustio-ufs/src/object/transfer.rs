@@ -10,10 +10,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
 use http_body::{Body, Frame, SizeHint};
 use object_store::client::{HttpError, HttpErrorKind, HttpRequestBody};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
+
+use crate::error::UfsError;
 
 /// Maximum number of bytes passed to the connection at a time. Each chunk that it accepts counts as
 /// progress.
@@ -69,24 +73,59 @@ impl SendProgress {
     }
 }
 
+type Chunks = BoxStream<'static, Result<Bytes, HttpError>>;
+
+/// A request body that is produced while it is sent. It is attached to the request as an extension,
+/// because the bodies of `object_store` are held in memory.
+#[derive(Clone)]
+pub(super) struct StreamedBody {
+    length: u64,
+    chunks: Arc<Mutex<Option<Chunks>>>,
+}
+
+impl StreamedBody {
+    /// Creates a body of `length` bytes.
+    pub(super) fn new(length: u64, chunks: BoxStream<'static, Result<Bytes, UfsError>>) -> Self {
+        let chunks = chunks.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error));
+        Self {
+            length,
+            chunks: Arc::new(Mutex::new(Some(chunks.boxed()))),
+        }
+    }
+
+    /// Returns the body for sending. After the first call it is truncated, which fails the request.
+    pub(super) fn take(&self) -> (TrackedRequestBody, SendProgress) {
+        let chunks = self.chunks.lock().take();
+        let chunks = chunks.unwrap_or_else(|| stream::empty().boxed());
+        TrackedRequestBody::from_chunks(self.length, chunks)
+    }
+}
+
 /// A request body that is sent in chunks and records when the connection accepts each one.
-#[derive(Debug)]
 pub(super) struct TrackedRequestBody {
-    inner: HttpRequestBody,
+    /// The mutex is never locked. It makes the body `Sync`, which `reqwest` requires.
+    inner: Mutex<Chunks>,
     chunk: Bytes,
     remaining: u64,
     progress: SendProgress,
 }
 
 impl TrackedRequestBody {
-    pub(super) fn new(inner: HttpRequestBody) -> (Self, SendProgress) {
+    pub(super) fn new(mut body: HttpRequestBody) -> (Self, SendProgress) {
+        let length = body.content_length() as u64;
+        let frames = stream::poll_fn(move |cx| Pin::new(&mut body).poll_frame(cx));
+        let chunks = frames.map_ok(|frame| frame.into_data().unwrap_or_default());
+        Self::from_chunks(length, chunks.boxed())
+    }
+
+    fn from_chunks(length: u64, chunks: Chunks) -> (Self, SendProgress) {
         let progress = SendProgress(Arc::new(Mutex::new(LastProgress {
             at: Instant::now(),
             is_complete: false,
         })));
         let body = Self {
-            remaining: inner.content_length() as u64,
-            inner,
+            remaining: length,
+            inner: Mutex::new(chunks),
             chunk: Bytes::new(),
             progress: progress.clone(),
         };
@@ -103,10 +142,10 @@ impl Body for TrackedRequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, HttpError>>> {
         while self.chunk.is_empty() {
-            let Some(frame) = ready!(Pin::new(&mut self.inner).poll_frame(cx)?) else {
+            let Some(chunk) = ready!(self.inner.get_mut().poll_next_unpin(cx)?) else {
                 return Poll::Ready(None);
             };
-            self.chunk = frame.into_data().unwrap_or_default();
+            self.chunk = chunk;
         }
         let length = self.chunk.len().min(SEND_CHUNK_SIZE);
         let chunk = self.chunk.split_to(length);

@@ -11,7 +11,7 @@ use futures::StreamExt as _;
 
 use crate::error::{Result, UfsError};
 use crate::ufs::{UfsDeleteOptions, UfsListOptions, UnderFileSystem};
-use crate::upload::{AbortOptions, UploadId, UploadOptions};
+use crate::upload::{AbortOptions, UfsUploadOptions, UploadId};
 
 /// An upload ID that no store ever issues.
 const NONEXISTENT_UPLOAD_ID: &str = "arustio-probe-of-an-upload-that-is-not";
@@ -69,7 +69,7 @@ pub(super) async fn check_write_permissions(
         // Aborting is allowed, so the write permission can be tested by starting an upload and
         // aborting it.
         None => {
-            let options = UploadOptions::new(write_id, deadline);
+            let options = UfsUploadOptions::new(write_id, deadline);
             match ufs.begin_upload(key, options).await {
                 Ok(upload) => permission_error(upload.abort(AbortOptions { deadline }).await),
                 started => permission_error(started),

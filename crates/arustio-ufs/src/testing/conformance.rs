@@ -5,6 +5,8 @@
 //! claims in its [`Capabilities`](crate::Capabilities) are tested. Each function uses its own key
 //! prefix and does not clean up, so that a failure can be inspected.
 
+mod resumed;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,6 +15,9 @@ use arustio_types::{Classify, ErrorKind, ObjectVersion, UfsKey, WriteId};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 
+pub use self::resumed::{
+    failed_part_bodies_store_nothing, resumed_uploads_complete_the_selected_parts,
+};
 use super::UfsExt;
 use crate::capability::{IdentityKind, Support};
 use crate::error::Result;
@@ -21,7 +26,7 @@ use crate::ufs::{
     UfsReadOptions, UfsRenameOptions, UfsWriteOptions, UnderFileSystem, WriteMode, Written,
     delete_many,
 };
-use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadOptions};
+use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload};
 
 /// The deadline of each mutation, long enough for any store under test.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -120,6 +125,8 @@ pub async fn all(fixture: &StoreUnderTest) {
     uploads_appear_atomically(fixture).await;
     uploads_enforce_preconditions(fixture).await;
     orphaned_uploads_can_be_listed_and_aborted(fixture).await;
+    resumed_uploads_complete_the_selected_parts(fixture).await;
+    failed_part_bodies_store_nothing(fixture).await;
     copies_enforce_both_preconditions(fixture).await;
     link_flag_is_stored_and_copied(fixture).await;
     renames_enforce_both_preconditions(fixture).await;
@@ -355,7 +362,7 @@ pub async fn deletes_enforce_preconditions(fixture: &StoreUnderTest) {
 }
 
 async fn begin_upload(fixture: &StoreUnderTest, name: &str) -> Box<dyn Upload> {
-    let options = UploadOptions::new(fixture.write_id(), DEADLINE);
+    let options = UfsUploadOptions::new(fixture.write_id(), DEADLINE);
     let started = fixture.ufs.begin_upload(&fixture.key(name), options).await;
     started.expect("the upload starts")
 }

@@ -146,7 +146,10 @@ impl Verifier<'_> {
             let root =
                 match key::job_entry(record_key).ok_or_else(|| malformed_key(Family::Jobs))? {
                     JobEntry::Garbage(root) => root,
-                    JobEntry::Removal | JobEntry::Detached(_) => return Ok(()),
+                    JobEntry::Removal
+                    | JobEntry::Detached(_)
+                    | JobEntry::Upload
+                    | JobEntry::UploadIndex => return Ok(()),
                 };
             if !self.detached.insert(root) {
                 let description =

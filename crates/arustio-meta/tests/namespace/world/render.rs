@@ -216,6 +216,15 @@ pub(super) fn render_response(response: &QueryResponse) -> String {
             let more = next.iter().map(|next| format!("more after {next:?}"));
             lines(open.chain(effects.iter().map(render_effect)).chain(more))
         }
+        QueryResponse::Uploads(found) => lines(found.uploads.iter().map(|upload| {
+            let state = match (&upload.completed, &upload.store_id) {
+                (Some(_), _) => "completed",
+                _ if upload.expires_at <= found.now => "expired",
+                (None, Some(_)) => "open",
+                (None, None) => "starting",
+            };
+            format!("{} {} {state}", upload.path, upload.id.get())
+        })),
         QueryResponse::Detached { files, next, .. } => {
             let files = files.iter().map(|file| match &file.source {
                 Some(source) => {

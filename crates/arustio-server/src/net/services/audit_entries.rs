@@ -5,6 +5,7 @@ use arustio_types::ErrorKind;
 use arustio_types::access::Authority;
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::s3_keys::S3KeyChange;
+use arustio_types::meta::upload::{UploadQuery, UploadStep};
 use arustio_types::meta::users::AccessChange;
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 
@@ -100,6 +101,16 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         Command::Unmount { path, .. } => ("unmount", path.to_string()),
         Command::Mkdir { path, .. } => ("mkdir", path.to_string()),
         Command::BeginWrite(write) => ("write.begin", write.path.to_string()),
+        Command::BeginCompletion(write) => ("upload.complete", write.path.to_string()),
+        Command::ChangeUpload(change) => {
+            let action = match change.step {
+                UploadStep::Create { .. } => "upload.create",
+                UploadStep::Activate { .. } => "upload.activate",
+                UploadStep::Abort => "upload.abort",
+                UploadStep::Remove => "upload.remove",
+            };
+            (action, change.path.to_string())
+        }
         Command::RecordUpload { intent: id, .. } => intent("write.upload", id),
         Command::CommitWrite(write) => intent("write.commit", &write.intent),
         Command::AbortWrite { intent: id } => intent("write.abort", id),
@@ -190,6 +201,8 @@ pub(super) fn audit_query(audit: &Audit, caller: &Caller, query: &Query, respons
         Query::Locate { directory } => ("locate", format!("inode {directory}")),
         Query::Detached { root, .. } => ("pending.list", format!("inode {root}")),
         Query::OpenMount { mount } => ("mount.open", format!("mount {mount}")),
+        Query::Uploads(UploadQuery::One { path, .. }) => ("upload.list", path.to_string()),
+        Query::Uploads(_) => ("upload.list", String::new()),
         Query::Mounts => ("mount.list", String::new()),
         Query::Pending { .. } => ("pending.list", String::new()),
         Query::ClusterView | Query::Nodes => ("node.list", String::new()),

@@ -1,0 +1,163 @@
+//! S3 multipart uploads that another client may have started.
+//!
+//! A streamed part has no payload signature and no `Content-MD5`, because both would have to
+//! precede the data (ADR 0058).
+
+use std::sync::Arc;
+
+use arustio_types::UfsKey;
+use async_trait::async_trait;
+use futures::TryStreamExt as _;
+use http::Method;
+use parking_lot::Mutex;
+
+use super::fault::{Fault, PreconditionFailure};
+use super::s3::{READ_DEADLINE, Shared, version_from_etag, version_from_headers};
+use super::s3_requests::{S3Request, with_timeout};
+use super::s3_upload::complete;
+use super::s3_xml::{
+    ListPartsResponse, complete_document, parse, parse_http_date, parse_listing_time,
+};
+use super::transfer::StreamedBody;
+use crate::error::{Result, UfsError};
+use crate::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
+use crate::ufs::Written;
+use crate::upload::{CompleteOptions, UploadId};
+
+/// A handle to a detached S3 multipart upload.
+#[derive(Debug)]
+pub(super) struct ResumedS3Upload {
+    shared: Arc<Shared>,
+    key: UfsKey,
+    id: UploadId,
+    /// The body of the completion request, once parts have been selected.
+    document: Mutex<Option<String>>,
+}
+
+impl ResumedS3Upload {
+    pub(super) fn new(shared: &Arc<Shared>, key: &UfsKey, id: &UploadId) -> Self {
+        Self {
+            shared: Arc::clone(shared),
+            key: key.clone(),
+            id: id.clone(),
+            document: Mutex::default(),
+        }
+    }
+
+    fn error(&self, fault: Fault, mutates: bool) -> UfsError {
+        let on_failure = PreconditionFailure::Conflict;
+        let context = self.shared.context(&self.key, mutates, on_failure);
+        context.into_error(fault)
+    }
+
+    /// Appends the next page of parts to `parts`, and returns whether more follow.
+    async fn list_page(&self, parts: &mut Vec<PartInfo>) -> Result<bool, Fault> {
+        let marker = parts.last().map_or(0, |part| part.number).to_string();
+        let request = S3Request {
+            method: Method::GET,
+            key: Some(&self.key),
+            query: &[
+                ("part-number-marker", &marker),
+                ("uploadId", self.id.as_str()),
+            ],
+            ..S3Request::default()
+        };
+        let body = with_timeout(READ_DEADLINE, self.shared.client.request(request)).await?;
+        let page: ListPartsResponse = parse(&body)?;
+        let has_more = page.is_truncated && !page.part.is_empty();
+        let max_parts = self.shared.capabilities().max_parts;
+        for part in page.part {
+            // This also bounds the number of pages.
+            let previous = parts.last().map_or(0, |part| part.number);
+            if part.part_number <= previous || part.part_number > max_parts {
+                let what = "the part numbers are out of order or out of range";
+                return Err(Fault::InvalidResponse(what.to_owned()));
+            }
+            parts.push(PartInfo {
+                number: part.part_number,
+                etag: version_from_etag(&part.e_tag, None)
+                    .identity
+                    .as_str()
+                    .to_owned(),
+                size: part.size,
+                modified: parse_listing_time(&part.last_modified)?,
+            });
+        }
+        Ok(has_more)
+    }
+}
+
+#[async_trait]
+impl ResumedUpload for ResumedS3Upload {
+    async fn stream_part(&self, number: u32, body: PartBody) -> Result<PartInfo> {
+        let (size, text) = (body.length(), number.to_string());
+        let (mut chunks, failure) = body.into_chunks(self.shared.location(&self.key));
+        let request = S3Request {
+            method: Method::PUT,
+            key: Some(&self.key),
+            query: &[("partNumber", &text), ("uploadId", self.id.as_str())],
+            headers: vec![("content-length", size.to_string())],
+            unsigned_body: size > 0,
+            ..S3Request::default()
+        };
+        let client = &self.shared.client;
+        let sent = if size == 0 {
+            // The headers alone would store an empty part.
+            chunks.try_next().await?;
+            with_timeout(READ_DEADLINE, client.send(request)).await
+        } else {
+            let body = StreamedBody::new(size, chunks);
+            client.send_streamed(request, body).await
+        };
+        let to_error = |fault| match failure.get() {
+            Some(cause) => cause.clone(),
+            None => self.error(fault, true),
+        };
+        let response = sent.map_err(to_error)?;
+        let version = version_from_headers(response.headers()).map_err(to_error)?;
+        let date = response.headers().get("date");
+        let modified = date.and_then(|date| parse_http_date(date.to_str().ok()?));
+        Ok(PartInfo {
+            number,
+            etag: version.identity.as_str().to_owned(),
+            size,
+            modified: modified.unwrap_or_default(),
+        })
+    }
+
+    async fn list_parts(&self) -> Result<Vec<PartInfo>> {
+        let mut parts = Vec::new();
+        loop {
+            let listed = self.list_page(&mut parts).await;
+            if !listed.map_err(|fault| self.error(fault, false))? {
+                return Ok(parts);
+            }
+        }
+    }
+
+    async fn select_parts(&self, parts: &[(u32, String)]) -> Result<u64> {
+        let stored = self.list_parts().await?;
+        // The store checks the ETags again at completion, so the size cannot change.
+        let size = selected_size(&self.shared.location(&self.key), &stored, parts)?;
+        let quoted = parts.iter().map(|(_, etag)| format!("\"{etag}\""));
+        let quoted: Vec<_> = quoted.collect();
+        let numbers = parts.iter().map(|(number, _)| *number);
+        let document = complete_document(numbers.zip(quoted.iter().map(String::as_str)));
+        *self.document.lock() = Some(document);
+        Ok(size)
+    }
+
+    async fn complete(&self, options: CompleteOptions) -> Result<Written> {
+        let document = self.document.lock().clone();
+        let document = document.ok_or_else(|| nothing_selected(self.shared.location(&self.key)))?;
+        complete(
+            &self.shared,
+            &self.key,
+            &self.id,
+            &document,
+            &options,
+            |_| {},
+        )
+        .await
+    }
+}
