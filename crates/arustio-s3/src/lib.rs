@@ -1,1 +1,45 @@
 //! Serves an Arustio namespace through the S3 API.
+//!
+//! Buckets are top-level directories, and keys are paths below them. An [`Endpoint`] turns one HTTP
+//! request into calls of an [`arustio_client::Client`] that is authenticated as the request's user.
+//! It stores nothing, so any number of endpoints can serve the same namespace. The caller accepts
+//! connections, resolves keys ([`Accounts`]) and records requests ([`Observer`]).
+//!
+//! Labels such as (S1) refer to the guarantees in `docs/semantics.md`.
+
+#![forbid(unsafe_code)]
+
+mod account;
+mod auth;
+mod bucket;
+mod budget;
+mod checksum;
+mod chunked;
+mod conditions;
+mod context;
+mod copy;
+mod delete;
+mod endpoint;
+mod error;
+mod get;
+mod incoming;
+mod list;
+mod multipart;
+mod names;
+mod object;
+mod observer;
+mod operation;
+mod payload;
+mod put;
+mod range_reader;
+mod response;
+mod screen;
+mod service;
+mod settings;
+
+pub use account::{Account, Accounts};
+pub use context::Peer;
+pub use endpoint::Endpoint;
+pub use observer::{Observer, RequestRecord};
+pub use response::Body;
+pub use settings::Settings;

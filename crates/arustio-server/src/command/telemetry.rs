@@ -52,10 +52,11 @@ fn parse_filter(text: &str) -> Result<Targets, String> {
             "{word:?} is not a level; use error, warn, info, debug, trace or MODULE=LEVEL"
         ));
     }
-    directives
-        .join(",")
-        .parse()
-        .map_err(|error| format!("{error}"))
+    let filter = directives.join(",").parse::<Targets>();
+    let filter = filter.map_err(|error| format!("{error}"))?;
+    // s3s logs an error for each rejected request, so any client could fill the log, and its
+    // messages contain request bodies and signatures. The audit log records these requests.
+    Ok(filter.with_target("s3s", LevelFilter::OFF))
 }
 
 /// Installs a hook that logs any panic and aborts the process, because a partially working metadata
@@ -72,6 +73,12 @@ fn abort_on_panic() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_s3_protocol_library_never_logs() {
+        let filter = parse_filter("trace").unwrap();
+        assert!(!filter.would_enable("s3s::ops", &tracing::Level::ERROR));
+    }
 
     #[test]
     fn a_typo_in_the_filter_does_not_hide_warnings() {

@@ -1,0 +1,140 @@
+//! The state of one request, which the endpoint, the access check and the operation share.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use arustio_client::{Client, FileReader};
+use bytes::{Bytes, BytesMut};
+use futures::TryStreamExt as _;
+use futures::stream::BoxStream;
+use http::HeaderMap;
+use parking_lot::Mutex;
+use s3s::S3Result;
+use tokio_util::task::TaskTracker;
+
+use crate::account::Account;
+use crate::budget::{Budget, Reservation};
+use crate::incoming::IncomingBody;
+use crate::operation::Operation;
+use crate::payload::Payload;
+use crate::screen::Query;
+
+/// The largest request body that is held in memory without a reservation. It is comparable to the
+/// buffers that every connection has anyway.
+pub(crate) const UNRESERVED_BODY_BYTES: u64 = 64 << 10;
+
+/// A stream of object data.
+pub(crate) type DataStream = BoxStream<'static, S3Result<Bytes>>;
+
+/// The other end of a connection.
+#[derive(Clone)]
+pub struct Peer {
+    /// The client's address.
+    pub address: SocketAddr,
+    /// Called for each request whose signature is valid, before its body is read.
+    pub on_authenticated: Arc<dyn Fn() + Send + Sync>,
+}
+
+impl fmt::Debug for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.address, f)
+    }
+}
+
+/// What all requests of an endpoint share.
+#[derive(Debug)]
+pub(crate) struct Resources {
+    pub(crate) upload_budget: Budget,
+    pub(crate) read_budget: Budget,
+    /// The tasks that abort the uploads of failed and canceled requests.
+    pub(crate) cleanup: TaskTracker,
+}
+
+/// The state of a request. The cells are filled as the request is processed.
+pub(crate) struct Exchange {
+    pub(crate) resources: Arc<Resources>,
+    pub(crate) peer: Peer,
+    pub(crate) body: IncomingBody,
+    pub(crate) query: Query,
+    pub(crate) operation: OnceLock<Operation>,
+    /// The decoded bucket and key, for the request's record.
+    pub(crate) target: OnceLock<String>,
+    /// The id of the key that signed the request, and its account.
+    pub(crate) caller: OnceLock<(String, Arc<Account>)>,
+    /// The verified XML body, until s3s reads it.
+    pub(crate) xml: Mutex<Option<Bytes>>,
+    /// The checksum headers of a successful response.
+    pub(crate) checksums: OnceLock<HeaderMap>,
+    /// The file that a `GetObject` reads.
+    pub(crate) reader: OnceLock<Arc<dyn FileReader>>,
+    /// The body of a `GetObject` response, until the endpoint takes it.
+    pub(crate) data: Mutex<Option<DataStream>>,
+}
+
+impl Exchange {
+    /// Creates the state of a request that has not been authenticated.
+    pub(crate) fn new(
+        resources: Arc<Resources>,
+        peer: Peer,
+        body: IncomingBody,
+        query: Query,
+    ) -> Self {
+        Self {
+            resources,
+            peer,
+            body,
+            query,
+            operation: OnceLock::new(),
+            target: OnceLock::new(),
+            caller: OnceLock::new(),
+            xml: Mutex::default(),
+            checksums: OnceLock::new(),
+            reader: OnceLock::new(),
+            data: Mutex::default(),
+        }
+    }
+}
+
+/// An authenticated request, as an operation sees it.
+pub(crate) struct Context {
+    pub(crate) exchange: Arc<Exchange>,
+    pub(crate) account: Arc<Account>,
+    pub(crate) headers: HeaderMap,
+    pub(crate) secret: s3s::auth::SecretKey,
+}
+
+impl Context {
+    /// Returns the client that acts as the request's user.
+    pub(crate) fn client(&self) -> &Client {
+        &self.account.client
+    }
+
+    /// Returns the declared length of the request body in bytes, and its data. The stream ends
+    /// without an error only if the body is complete and matches its checksums.
+    pub(crate) fn body(&self) -> S3Result<(Option<u64>, DataStream)> {
+        let body = self.exchange.body.clone();
+        let payload = Payload::new(body, &self.headers, self.secret.expose())?;
+        let exchange = Arc::clone(&self.exchange);
+        let on_verified = move |checksums| drop(exchange.checksums.set(checksums));
+        Ok((payload.length(), payload.into_stream(on_verified)))
+    }
+}
+
+/// Reads `data` into one buffer that holds `reservation`. Returns `None` if there are more than
+/// `limit` bytes.
+pub(crate) async fn collect(
+    mut data: DataStream,
+    limit: u64,
+    reservation: Reservation,
+) -> S3Result<Option<Bytes>> {
+    // Copy the data, because a small piece can keep a much larger receive buffer alive.
+    let mut buffer = BytesMut::with_capacity(usize::try_from(limit).unwrap_or_default());
+    while let Some(bytes) = data.try_next().await? {
+        if (buffer.len() + bytes.len()) as u64 > limit {
+            return Ok(None);
+        }
+        buffer.extend_from_slice(&bytes);
+    }
+    Ok(Some(reservation.attach(buffer.freeze())))
+}

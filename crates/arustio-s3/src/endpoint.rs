@@ -1,0 +1,287 @@
+//! The entry point of a request: screens it, passes it to s3s, and finishes the response.
+//!
+//! s3s verifies the signature, routes the request, and converts between HTTP and typed operations.
+//! It never sees object data, and gets an XML body only after that has been verified (ADR 0060).
+
+use std::convert::Infallible;
+use std::hash::{BuildHasher as _, RandomState};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use http::header::{CONNECTION, CONTENT_RANGE, CONTENT_TYPE};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body::{Frame, SizeHint};
+use hyper::body::Incoming;
+use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::{HttpResponse, S3Error, S3ErrorCode, s3_error};
+use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
+
+use crate::account::Accounts;
+use crate::auth::Hooks;
+use crate::budget::Budget;
+use crate::context::{DataStream, Exchange, Peer, Resources};
+use crate::incoming::IncomingBody;
+use crate::names::BucketDomains;
+use crate::observer::Observer;
+use crate::response::{Body, Content, Recorder};
+use crate::screen::{Query, screen};
+use crate::service::Service;
+use crate::settings::Settings;
+
+/// How long a copy or the completion of an upload runs before the response starts, and the interval
+/// at which it then sends whitespace. The shortest default read timeout among the SDKs is 30 s.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const XML_DECLARATION: &str = r#"<?xml version="1.0" encoding="UTF-8"?>"#;
+const XML_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/xml");
+
+/// Serves S3 requests. Clones share their memory budgets.
+#[derive(Debug, Clone)]
+pub struct Endpoint(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    service: S3Service,
+    accounts: Arc<dyn Accounts>,
+    observer: Arc<dyn Observer>,
+    resources: Arc<Resources>,
+    body_timeout: Duration,
+    next_request_id: AtomicU64,
+}
+
+impl Endpoint {
+    /// Creates an endpoint.
+    pub fn new(
+        accounts: Arc<dyn Accounts>,
+        observer: Arc<dyn Observer>,
+        settings: Settings,
+    ) -> Self {
+        let mut service = S3ServiceBuilder::new(Service);
+        service.set_auth(Hooks(Arc::clone(&accounts)));
+        service.set_access(Hooks(Arc::clone(&accounts)));
+        if !settings.domains.is_empty() {
+            service.set_host(BucketDomains(settings.domains));
+        }
+        let resources = Resources {
+            upload_budget: Budget::new(settings.upload_buffer),
+            read_budget: Budget::new(settings.read_buffer),
+            cleanup: TaskTracker::new(),
+        };
+        Self(Arc::new(Shared {
+            service: service.build(),
+            accounts,
+            observer,
+            resources: Arc::new(resources),
+            body_timeout: settings.body_timeout,
+            // Request ids only have to differ between endpoints. No behavior depends on them.
+            next_request_id: AtomicU64::new(RandomState::new().hash_one(0)),
+        }))
+    }
+
+    /// Processes a request and returns its response, which is an S3 error document if it failed.
+    ///
+    /// The future and the response body can be dropped at any time. A write then stores either the
+    /// whole object or nothing. After a response with `Connection: close`, the server should discard
+    /// incoming data for a moment, or a client that is still sending may not see the response.
+    pub async fn handle(&self, request: Request<Incoming>, peer: Peer) -> Response<Body> {
+        let (mut head, body) = request.into_parts();
+        let body = IncomingBody::new(body.into(), self.0.body_timeout);
+        let (query, rejection) = match screen(&mut head) {
+            Ok(query) => (query, None),
+            Err(error) => (Query::new(), Some(error)),
+        };
+        let resources = Arc::clone(&self.0.resources);
+        let exchange = Arc::new(Exchange::new(resources, peer, body, query));
+        let request_id = self.0.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let mut recorder = Recorder::new(
+            Arc::clone(&self.0.observer),
+            Arc::clone(&exchange),
+            &head,
+            format!("{request_id:016X}"),
+        );
+        let is_read = matches!(head.method, Method::GET | Method::HEAD);
+
+        let response = if let Some(error) = rejection {
+            error_response(error)
+        } else {
+            head.extensions.insert(Arc::clone(&exchange));
+            let xml = s3s::Body::http_body(VerifiedXml(Arc::clone(&exchange)));
+            let mut call = self.call(Request::from_parts(head, xml));
+            let may_fail_late = || {
+                let operation = exchange.operation.get();
+                operation.is_some_and(|op| op.may_fail_late()) && exchange.body.has_ended()
+            };
+            loop {
+                if is_read {
+                    break call.await;
+                }
+                match timeout(KEEP_ALIVE_INTERVAL, &mut call).await {
+                    Ok(response) => break response,
+                    Err(_) if may_fail_late() => return self.respond_early(call, recorder),
+                    Err(_) => {}
+                }
+            }
+        };
+
+        let (mut head, document) = self.finish(response, &mut recorder).into_parts();
+        if !exchange.body.has_ended() {
+            // Otherwise a client that waits for `100 Continue` would reuse the connection.
+            let close = HeaderValue::from_static("close");
+            head.headers.insert(CONNECTION, close);
+        }
+        let data = exchange.data.lock().take();
+        let content = match data.filter(|_| head.status.is_success()) {
+            Some(data) => Content::Stream(data),
+            None => Content::Complete(document),
+        };
+        let recorder = Some(recorder);
+        Response::from_parts(head, Body { content, recorder })
+    }
+
+    /// Waits until the uploads of failed and canceled requests have been aborted. Call it after the
+    /// last request and before closing the accounts' clients.
+    pub async fn close(&self) {
+        let cleanup = &self.0.resources.cleanup;
+        cleanup.close();
+        cleanup.wait().await;
+    }
+
+    fn call(&self, request: s3s::HttpRequest) -> BoxFuture<'static, HttpResponse> {
+        let service = self.0.service.clone();
+        let call = async move {
+            let response = service.call(request).await;
+            response.unwrap_or_else(|error| error_response(s3_error!(InternalError, "{error:?}")))
+        };
+        call.boxed()
+    }
+
+    /// Adds what s3s leaves out of a response, and records its outcome.
+    fn finish(&self, response: HttpResponse, recorder: &mut Recorder) -> Response<Bytes> {
+        let (mut head, body) = response.into_parts();
+        let mut body = body.bytes().unwrap_or_default();
+        if head.status == StatusCode::OK && head.headers.contains_key(CONTENT_RANGE) {
+            head.status = StatusCode::PARTIAL_CONTENT;
+        }
+        recorder.record.status = head.status.as_u16();
+        if head.status.is_success() {
+            let checksums = recorder.exchange.checksums.get().cloned();
+            head.headers.extend(checksums.unwrap_or_default());
+        } else if head.status == StatusCode::NOT_MODIFIED {
+            body.clear();
+        } else {
+            // Messages can quote the request, and XML cannot represent control characters.
+            let document = String::from_utf8_lossy(&body).replace(char::is_control, "?");
+            let code = element(&document, "Code").unwrap_or_default();
+            recorder.fail(head.status.as_u16(), code, element(&document, "Message"));
+            if code == S3ErrorCode::InvalidAccessKeyId.as_str()
+                && let Some((key_id, _)) = recorder.exchange.caller.get()
+            {
+                self.0.accounts.invalidate(key_id);
+            }
+            let end = format!("<RequestId>{}</RequestId></Error>", recorder.request_id);
+            body = document.replace("</Error>", &end).into();
+            head.headers.insert(CONTENT_TYPE, XML_CONTENT_TYPE);
+        }
+        if let Ok(id) = HeaderValue::try_from(&recorder.request_id) {
+            head.headers.insert("x-amz-request-id", id);
+        }
+        Response::from_parts(head, body)
+    }
+
+    /// Responds with status 200 while `call` is still running, as S3 does, so that the client does
+    /// not time out. The body ends with the operation's result or error.
+    fn respond_early(
+        &self,
+        call: BoxFuture<'static, HttpResponse>,
+        mut recorder: Recorder,
+    ) -> Response<Body> {
+        let (mut head, _) = self
+            .finish(HttpResponse::default(), &mut recorder)
+            .into_parts();
+        head.headers.insert(CONTENT_TYPE, XML_CONTENT_TYPE);
+        let endpoint = self.clone();
+        let document = call.map(move |response| {
+            let document = endpoint.finish(response, &mut recorder).into_body();
+            recorder.count_sent(&document);
+            document
+        });
+        let body = Body {
+            content: Content::Stream(keep_alive(document.boxed())),
+            recorder: None,
+        };
+        Response::from_parts(head, body)
+    }
+}
+
+/// Returns the XML declaration, then whitespace until `document` is ready, and then its elements.
+fn keep_alive(document: BoxFuture<'static, Bytes>) -> DataStream {
+    let rest = stream::unfold(Some(document), |document| async {
+        let mut document = document?;
+        let Ok(xml) = timeout(KEEP_ALIVE_INTERVAL, &mut document).await else {
+            return Some((Bytes::from_static(b" "), Some(document)));
+        };
+        let elements = xml.strip_prefix(XML_DECLARATION.as_bytes());
+        Some((xml.slice_ref(elements.unwrap_or(&xml)), None))
+    });
+    let declaration = stream::iter([Bytes::from(XML_DECLARATION)]);
+    declaration.chain(rest).map(Ok).boxed()
+}
+
+fn error_response(error: S3Error) -> HttpResponse {
+    error.to_http_response().unwrap_or_else(|_| {
+        let mut response = HttpResponse::default();
+        *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+        response
+    })
+}
+
+/// Returns the text of an element of an error document that s3s has written.
+fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = document.split_once(&format!("<{name}>"))?;
+    Some(rest.split_once('<')?.0)
+}
+
+/// The request body that s3s sees. It is empty unless the access check has stored an XML document.
+struct VerifiedXml(Arc<Exchange>);
+
+impl http_body::Body for VerifiedXml {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        Poll::Ready(self.0.xml.lock().take().map(|xml| Ok(Frame::data(xml))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        // s3s uses this only for a request without `Content-Length`, whose XML body must be empty.
+        SizeHint::with_exact(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::TryStreamExt as _;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_operation_sends_whitespace_and_then_its_document() {
+        let document = async {
+            tokio::time::sleep(KEEP_ALIVE_INTERVAL * 7 / 2).await;
+            let response = error_response(s3_error!(SlowDown));
+            response.into_body().bytes().unwrap()
+        };
+        let pieces: Vec<Bytes> = keep_alive(document.boxed()).try_collect().await.unwrap();
+        let expected = format!("{XML_DECLARATION}   <Error><Code>SlowDown</Code></Error>");
+        assert_eq!(String::from_utf8(pieces.concat()).unwrap(), expected);
+    }
+}

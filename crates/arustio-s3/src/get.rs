@@ -1,0 +1,257 @@
+//! `GetObject`, `HeadObject` and `GetObjectTagging`.
+//!
+//! A response describes and contains one version of the file. Its first window is read before the
+//! headers are sent, so that most errors get a proper status, and `x-arustio-cache` reports what
+//! happened instead of predicting it. A later error aborts the connection.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arustio_client::{
+    ErrorKind, FileReader, FileStatus, FileSystem as _, OpenOptions, StatOptions,
+};
+use arustio_types::headers::STANDARD_HEADERS;
+use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use s3s::dto::{
+    self, GetObjectInput, GetObjectOutput, GetObjectTaggingInput, GetObjectTaggingOutput,
+    HeadObjectInput, HeadObjectOutput, Metadata, TimestampFormat,
+};
+use s3s::{S3Error, S3Response, S3Result, s3_error};
+
+use crate::conditions::{Conditions, Evaluation, is_range_current, precondition_failed};
+use crate::context::Context;
+use crate::error::from_fs;
+use crate::list::is_missing;
+use crate::range_reader::RangeReader;
+use crate::{bucket, names, object};
+
+/// `hit` if the first window of a response was read without a request to the store, else `miss`.
+const CACHE_HEADER: HeaderName = HeaderName::from_static("x-arustio-cache");
+/// The number of versions that a read tries, if each is replaced before it can be read.
+const MAX_VERSIONS_TRIED: usize = 8;
+
+/// An object whose data is being read.
+pub(crate) struct OpenObject<T> {
+    pub(crate) status: Arc<FileStatus>,
+    /// What the caller derived from the status.
+    pub(crate) selection: T,
+    /// The reader and its data. `None` for a directory marker, which has no data.
+    pub(crate) data: Option<(Arc<dyn FileReader>, RangeReader)>,
+}
+
+/// Returns the status of the object `key`, with its headers. Fails with `NoSuchKey` or
+/// `NoSuchBucket`. With `refresh`, checks the store first.
+pub(crate) async fn find(
+    context: &Context,
+    (bucket, key): (&str, &str),
+    refresh: bool,
+) -> S3Result<FileStatus> {
+    // A key that is not a valid path cannot exist.
+    if let Ok(path) = names::object_path(bucket, key) {
+        let options = StatOptions::new().resolve_headers(true).refresh(refresh);
+        match context.client().stat(&path, options).await {
+            Ok(status) if !key.ends_with('/') && !status.is_dir() => return Ok(status),
+            Ok(status) if key.ends_with('/') && status.is_dir() && status.source.is_some() => {
+                return Ok(status);
+            }
+            Ok(_) => return Err(no_such_key()),
+            Err(error) if is_missing(&error) => {}
+            Err(error) => return Err(from_fs(error)),
+        }
+    }
+    bucket::require(&context.account, bucket).await?;
+    Err(no_such_key())
+}
+
+/// Starts to read the range of an object that `select` chooses. If the version is replaced before
+/// its first window has been read, starts again with the new one.
+pub(crate) async fn open<T>(
+    context: &Context,
+    name: (&str, &str),
+    select: impl Fn(&FileStatus) -> S3Result<(Range<u64>, T)>,
+) -> S3Result<OpenObject<T>> {
+    for attempt in 0..MAX_VERSIONS_TRIED {
+        let status = Arc::new(find(context, name, attempt > 0).await?);
+        let (range, selection) = select(&status)?;
+        let data = if status.is_dir() {
+            None
+        } else {
+            match read(context, &status, range).await {
+                Err(error) if error.kind() == ErrorKind::Stale => continue,
+                result => Some(result.map_err(from_fs)?),
+            }
+        };
+        return Ok(OpenObject {
+            status,
+            selection,
+            data,
+        });
+    }
+    Err(s3_error!(
+        SlowDown,
+        "the object is being replaced faster than it can be read; retry later"
+    ))
+}
+
+/// Starts to read `range` of exactly the version that `status` describes.
+pub(crate) async fn read(
+    context: &Context,
+    status: &Arc<FileStatus>,
+    range: Range<u64>,
+) -> arustio_client::Result<(Arc<dyn FileReader>, RangeReader)> {
+    let options = OpenOptions::new().version(Arc::clone(status));
+    let reader = Arc::from(context.client().open_with(&status.path, options).await?);
+    let budget = context.exchange.resources.read_budget.clone();
+    let data = RangeReader::start(Arc::clone(&reader), range, budget).await?;
+    Ok((reader, data))
+}
+
+pub(crate) async fn get_object(
+    context: &Context,
+    input: GetObjectInput,
+) -> S3Result<S3Response<GetObjectOutput>> {
+    object::check_version_id(input.version_id.as_deref())?;
+    let select = |status: &FileStatus| describe(context, status, input.range, input.part_number);
+    let object = open(context, (&input.bucket, &input.key), select).await?;
+    let (mut headers, mut cache) = (object.selection, "hit");
+    if let Some((reader, data)) = object.data {
+        if reader.stats().ufs_requests > 0 {
+            cache = "miss";
+        }
+        context.exchange.reader.get_or_init(|| reader);
+        *context.exchange.data.lock() = Some(data.into_stream());
+    }
+    headers.insert(CACHE_HEADER, HeaderValue::from_static(cache));
+    let output = GetObjectOutput {
+        metadata: metadata(&object.status),
+        ..GetObjectOutput::default()
+    };
+    Ok(S3Response::with_headers(output, headers))
+}
+
+pub(crate) async fn head_object(
+    context: &Context,
+    input: HeadObjectInput,
+) -> S3Result<S3Response<HeadObjectOutput>> {
+    object::check_version_id(input.version_id.as_deref())?;
+    let status = find(context, (&input.bucket, &input.key), false).await?;
+    let (_, headers) = describe(context, &status, input.range, input.part_number)?;
+    let output = HeadObjectOutput {
+        metadata: metadata(&status),
+        ..HeadObjectOutput::default()
+    };
+    Ok(S3Response::with_headers(output, headers))
+}
+
+/// Returns no tags. The AWS CLI reads the tags of a large object before it copies the object.
+pub(crate) async fn get_object_tagging(
+    context: &Context,
+    input: GetObjectTaggingInput,
+) -> S3Result<GetObjectTaggingOutput> {
+    object::check_version_id(input.version_id.as_deref())?;
+    find(context, (&input.bucket, &input.key), false).await?;
+    Ok(GetObjectTaggingOutput::default())
+}
+
+/// Evaluates the request's conditions, and returns the selected bytes and the response's headers.
+fn describe(
+    context: &Context,
+    status: &FileStatus,
+    range: Option<dto::Range>,
+    part_number: Option<i32>,
+) -> S3Result<(Range<u64>, HeaderMap)> {
+    let mut headers = object_headers(context, status)?;
+    match Conditions::for_read(&context.headers).evaluate(status) {
+        Evaluation::Passed => {}
+        Evaluation::Failed => return Err(precondition_failed()),
+        Evaluation::NotModified => {
+            let mut error = s3_error!(NotModified);
+            error.set_headers(headers);
+            return Err(error);
+        }
+    }
+    let size = status.size;
+    let range = match (range, part_number) {
+        (Some(_), Some(_)) => {
+            return Err(s3_error!(
+                InvalidRequest,
+                "specify either a range or a part number"
+            ));
+        }
+        // The boundaries of uploaded parts are not recorded, so the object is one part.
+        (None, Some(1)) => {
+            if object::etag(status).value().contains('-') {
+                headers.insert("x-amz-mp-parts-count", HeaderValue::from(1));
+            }
+            Some(0..size)
+        }
+        (None, Some(_)) => return Err(s3_error!(InvalidPart, "the object has only part 1")),
+        (Some(range), None) if is_range_current(&context.headers, status) => {
+            Some(range.check(size).map_err(|_| invalid_range(size))?)
+        }
+        (_, None) => None,
+    };
+    if let Some(range) = range.as_ref().filter(|range| !range.is_empty()) {
+        let text = format!("bytes {}-{}/{size}", range.start, range.end - 1);
+        headers.insert(CONTENT_RANGE, header_value(text.as_bytes())?);
+    }
+    let range = range.unwrap_or(0..size);
+    headers.insert(CONTENT_LENGTH, HeaderValue::from(range.end - range.start));
+    Ok((range, headers))
+}
+
+/// Returns the headers that describe an object, with the `response-*` overrides of the request.
+fn object_headers(context: &Context, status: &FileStatus) -> S3Result<HeaderMap> {
+    let mut headers = HeaderMap::with_capacity(12);
+    let etag = object::etag(status).to_http_header();
+    headers.insert(ETAG, etag.map_err(S3Error::internal_error)?);
+    let mut modified = Vec::with_capacity(32);
+    let formatted =
+        object::timestamp(status.modified).format(TimestampFormat::HttpDate, &mut modified);
+    formatted.map_err(S3Error::internal_error)?;
+    headers.insert(LAST_MODIFIED, header_value(&modified)?);
+    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    let default_type = if status.is_dir() {
+        "application/x-directory"
+    } else {
+        "application/octet-stream"
+    };
+    headers.insert("content-type", HeaderValue::from_static(default_type));
+    let stored = status.headers.iter().flat_map(|stored| stored.standard());
+    for (name, value) in STANDARD_HEADERS.into_iter().zip(stored) {
+        if let Some(value) = value {
+            headers.insert(name, header_value(value.as_bytes())?);
+        }
+    }
+    for (parameter, value) in &context.exchange.query {
+        let overridden = parameter.strip_prefix("response-");
+        if let Some(name) = (STANDARD_HEADERS.into_iter()).find(|name| overridden == Some(name)) {
+            headers.insert(name, header_value(value.as_bytes())?);
+        }
+    }
+    Ok(headers)
+}
+
+fn metadata(status: &FileStatus) -> Option<Metadata> {
+    let metadata = &status.headers.as_ref()?.metadata;
+    Some(metadata.clone().into_iter().collect())
+}
+
+fn header_value(bytes: &[u8]) -> S3Result<HeaderValue> {
+    let value = HeaderValue::from_bytes(bytes);
+    value.map_err(|_| s3_error!(InvalidArgument, "a response header has a control character"))
+}
+
+fn invalid_range(size: u64) -> S3Error {
+    let mut error = s3_error!(InvalidRange, "the object has only {size} bytes");
+    if let Ok(value) = HeaderValue::try_from(format!("bytes */{size}")) {
+        error.set_headers(HeaderMap::from_iter([(CONTENT_RANGE, value)]));
+    }
+    error
+}
+
+/// Returns the error for a key that does not exist.
+pub(crate) fn no_such_key() -> S3Error {
+    s3_error!(NoSuchKey, "the key does not exist")
+}

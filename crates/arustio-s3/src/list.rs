@@ -1,0 +1,229 @@
+//! ListObjects, ListObjectsV2 and ListObjectVersions, which differ only in their parameter names.
+
+mod walk;
+
+use arustio_client::FileStatus;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use s3s::dto::{
+    CommonPrefix, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
+    ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object,
+    ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass,
+};
+use s3s::{S3Result, s3_error};
+
+use crate::account::Account;
+use crate::error::from_fs;
+use crate::{bucket, names, object};
+pub(crate) use walk::is_missing;
+use walk::{Query, Walk};
+
+/// The default and maximum number of keys and common prefixes in a response.
+const MAX_KEYS: i32 = 1000;
+/// The characters that `encoding-type=url` escapes.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/')
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'*');
+
+/// Encodes the keys in a response as the request's `encoding-type` specifies.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Encoding {
+    is_url: bool,
+}
+
+impl Encoding {
+    pub(crate) fn new(requested: Option<&EncodingType>) -> S3Result<Self> {
+        match requested.map(EncodingType::as_str) {
+            None => Ok(Self { is_url: false }),
+            Some(EncodingType::URL) => Ok(Self { is_url: true }),
+            Some(_) => Err(s3_error!(InvalidArgument, "encoding-type must be url")),
+        }
+    }
+
+    pub(crate) fn key(self, key: &str) -> String {
+        if self.is_url {
+            utf8_percent_encode(key, ESCAPED).to_string()
+        } else {
+            key.to_owned()
+        }
+    }
+
+    /// Encodes a parameter that the response omits if it is empty.
+    pub(crate) fn optional(self, key: &str) -> Option<String> {
+        (!key.is_empty()).then(|| self.key(key))
+    }
+}
+
+/// One response of a listing.
+#[derive(Debug, Default)]
+struct Page {
+    objects: Vec<Object>,
+    prefixes: Vec<CommonPrefix>,
+    /// If there are more entries, the last key or common prefix, without encoding.
+    next: Option<String>,
+}
+
+impl Page {
+    async fn read(
+        account: &Account,
+        bucket: &str,
+        query: Query<'_>,
+        (max_keys, encoding): (Option<i32>, Encoding),
+    ) -> S3Result<Self> {
+        let limit = usize::try_from(max_keys.unwrap_or(MAX_KEYS).min(MAX_KEYS))
+            .map_err(|_| s3_error!(InvalidArgument, "max-keys must not be negative"))?;
+        let path = names::bucket_path(bucket)?;
+        let walk = Walk::start(&account.client, &path, query).await;
+        let mut walk = walk.map_err(from_fs)?;
+        let (mut page, mut last) = (Self::default(), None);
+        while let Some(item) = walk.next().await.map_err(from_fs)? {
+            if page.len() == limit {
+                page.next = last;
+                break;
+            }
+            let key = Some(encoding.key(&item.key));
+            match &item.status {
+                Some(status) => page.objects.push(describe(account, key, status)),
+                None => page.prefixes.push(CommonPrefix { prefix: key }),
+            }
+            last = Some(item.key);
+        }
+        if walk.saw_missing_directory {
+            // A missing or unmounted bucket must not look like an empty one.
+            bucket::require(account, bucket).await?;
+        }
+        Ok(page)
+    }
+
+    fn len(&self) -> usize {
+        self.objects.len() + self.prefixes.len()
+    }
+}
+
+fn describe(account: &Account, key: Option<String>, status: &FileStatus) -> Object {
+    Object {
+        key,
+        e_tag: Some(object::etag(status)),
+        last_modified: Some(object::timestamp(status.modified)),
+        size: i64::try_from(status.size).ok(),
+        storage_class: Some(ObjectStorageClass::from_static(
+            ObjectStorageClass::STANDARD,
+        )),
+        owner: Some(bucket::owner(account)),
+        ..Object::default()
+    }
+}
+
+fn text(parameter: Option<&String>) -> &str {
+    parameter.map_or("", String::as_str)
+}
+
+pub(crate) async fn list_objects(
+    account: &Account,
+    input: ListObjectsInput,
+) -> S3Result<ListObjectsOutput> {
+    let encoding = Encoding::new(input.encoding_type.as_ref())?;
+    let query = Query {
+        prefix: text(input.prefix.as_ref()),
+        delimiter: text(input.delimiter.as_ref()),
+        after: text(input.marker.as_ref()),
+    };
+    let page = Page::read(account, &input.bucket, query, (input.max_keys, encoding)).await?;
+    Ok(ListObjectsOutput {
+        prefix: Some(encoding.key(query.prefix)),
+        delimiter: encoding.optional(query.delimiter),
+        marker: Some(encoding.key(query.after)),
+        max_keys: input.max_keys.or(Some(MAX_KEYS)),
+        is_truncated: Some(page.next.is_some()),
+        next_marker: page.next.map(|next| encoding.key(&next)),
+        contents: Some(page.objects),
+        common_prefixes: Some(page.prefixes),
+        encoding_type: input.encoding_type,
+        name: Some(input.bucket),
+        request_charged: None,
+    })
+}
+
+pub(crate) async fn list_objects_v2(
+    account: &Account,
+    input: ListObjectsV2Input,
+) -> S3Result<ListObjectsV2Output> {
+    let encoding = Encoding::new(input.encoding_type.as_ref())?;
+    // A token is the last key in hexadecimal, so that any endpoint can continue the listing.
+    let token = hex::decode(text(input.continuation_token.as_ref())).ok();
+    let token = token.and_then(|token| String::from_utf8(token).ok());
+    let token =
+        token.ok_or_else(|| s3_error!(InvalidArgument, "the continuation token is not valid"))?;
+    let start_after = text(input.start_after.as_ref());
+    let query = Query {
+        prefix: text(input.prefix.as_ref()),
+        delimiter: text(input.delimiter.as_ref()),
+        after: if token.is_empty() {
+            start_after
+        } else {
+            &token
+        },
+    };
+    let mut page = Page::read(account, &input.bucket, query, (input.max_keys, encoding)).await?;
+    if input.fetch_owner != Some(true) {
+        page.objects.iter_mut().for_each(|entry| entry.owner = None);
+    }
+    Ok(ListObjectsV2Output {
+        prefix: Some(encoding.key(query.prefix)),
+        delimiter: encoding.optional(query.delimiter),
+        start_after: encoding.optional(start_after),
+        max_keys: input.max_keys.or(Some(MAX_KEYS)),
+        key_count: i32::try_from(page.len()).ok(),
+        is_truncated: Some(page.next.is_some()),
+        next_continuation_token: page.next.map(hex::encode),
+        continuation_token: input.continuation_token,
+        contents: Some(page.objects),
+        common_prefixes: Some(page.prefixes),
+        encoding_type: input.encoding_type,
+        name: Some(input.bucket),
+        request_charged: None,
+    })
+}
+
+/// Lists each object as the only version of its key, as S3 does for a bucket without versioning.
+pub(crate) async fn list_object_versions(
+    account: &Account,
+    input: ListObjectVersionsInput,
+) -> S3Result<ListObjectVersionsOutput> {
+    let encoding = Encoding::new(input.encoding_type.as_ref())?;
+    let query = Query {
+        prefix: text(input.prefix.as_ref()),
+        delimiter: text(input.delimiter.as_ref()),
+        after: text(input.key_marker.as_ref()),
+    };
+    let page = Page::read(account, &input.bucket, query, (input.max_keys, encoding)).await?;
+    let standard = ObjectVersionStorageClass::from_static(ObjectVersionStorageClass::STANDARD);
+    let version = |object: Object| ObjectVersion {
+        key: object.key,
+        e_tag: object.e_tag,
+        last_modified: object.last_modified,
+        size: object.size,
+        owner: object.owner,
+        storage_class: Some(standard.clone()),
+        is_latest: Some(true),
+        version_id: Some("null".to_owned()),
+        ..ObjectVersion::default()
+    };
+    Ok(ListObjectVersionsOutput {
+        prefix: Some(encoding.key(query.prefix)),
+        delimiter: encoding.optional(query.delimiter),
+        key_marker: Some(encoding.key(query.after)),
+        version_id_marker: Some(input.version_id_marker.unwrap_or_default()),
+        max_keys: input.max_keys.or(Some(MAX_KEYS)),
+        is_truncated: Some(page.next.is_some()),
+        next_version_id_marker: page.next.as_ref().map(|_| "null".to_owned()),
+        next_key_marker: page.next.map(|next| encoding.key(&next)),
+        versions: Some(page.objects.into_iter().map(version).collect()),
+        common_prefixes: Some(page.prefixes),
+        encoding_type: input.encoding_type,
+        name: Some(input.bucket),
+        ..ListObjectVersionsOutput::default()
+    })
+}

@@ -1,0 +1,83 @@
+//! Converts between the status of a file and the attributes of an S3 object.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use arustio_client::FileStatus;
+use arustio_types::headers::{InvalidHeaders, STANDARD_HEADERS};
+use arustio_types::{ObjectHeaders, Timestamp};
+use http::HeaderMap;
+use s3s::dto::{self, ETag, Metadata};
+use s3s::{S3Result, s3_error};
+
+use crate::screen::header;
+
+/// The MD5 of no bytes, which is the ETag of a directory marker.
+const EMPTY_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
+/// The last millisecond of the year 9999. s3s panics on later times.
+const MAX_TIMESTAMP_MILLIS: i64 = 253_402_300_799_999;
+
+/// Returns the ETag of a file or directory.
+pub(crate) fn etag(status: &FileStatus) -> ETag {
+    let etag = (!status.is_dir()).then(|| status.etag()).flatten();
+    ETag::Strong(etag.unwrap_or_else(|| EMPTY_ETAG.to_owned()))
+}
+
+/// Converts a time, clamping it to the years 1970 to 9999. Users can set any mtime.
+pub(crate) fn timestamp(time: Timestamp) -> dto::Timestamp {
+    let millis = time.millis().clamp(0, MAX_TIMESTAMP_MILLIS);
+    (UNIX_EPOCH + Duration::from_millis(millis.unsigned_abs())).into()
+}
+
+/// Returns the headers that a request sets on a new object. `metadata` is its decoded
+/// `x-amz-meta-*` headers.
+pub(crate) fn requested_headers(
+    request: &HeaderMap,
+    metadata: Option<Metadata>,
+) -> S3Result<ObjectHeaders> {
+    let mut headers = ObjectHeaders {
+        metadata: metadata.into_iter().flatten().collect(),
+        ..ObjectHeaders::default()
+    };
+    for (name, value) in STANDARD_HEADERS.into_iter().zip(headers.standard_mut()) {
+        *value = header(request, name).map(str::to_owned);
+    }
+    // `aws-chunked` describes the request, not the object.
+    headers.content_encoding = headers.content_encoding.and_then(|encodings| {
+        let encodings = encodings.split(',');
+        let stored = Vec::from_iter(encodings.filter(|name| name.trim() != "aws-chunked"));
+        (!stored.is_empty()).then(|| stored.join(",").trim().to_owned())
+    });
+    headers.validate().map_err(|error| match error {
+        InvalidHeaders::TooLarge => s3_error!(MetadataTooLarge, "{error}"),
+        _ => s3_error!(InvalidArgument, "{error}"),
+    })?;
+    Ok(headers)
+}
+
+/// Fails unless `version_id` is absent or `null`, which is the only version of an object.
+pub(crate) fn check_version_id(version_id: Option<&str>) -> S3Result<()> {
+    match version_id {
+        None | Some("null") => Ok(()),
+        Some(_) => Err(s3_error!(
+            InvalidArgument,
+            "buckets have no versions; omit the version id"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use s3s::dto::TimestampFormat;
+
+    use super::*;
+
+    #[test]
+    fn every_mtime_can_be_formatted() {
+        for (millis, year) in [(i64::MIN, "1970"), (i64::MAX, "9999")] {
+            let mut text = Vec::new();
+            let time = timestamp(Timestamp::from_millis(millis));
+            time.format(TimestampFormat::DateTime, &mut text).unwrap();
+            assert!(text.starts_with(year.as_bytes()));
+        }
+    }
+}

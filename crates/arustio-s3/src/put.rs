@@ -1,0 +1,329 @@
+//! `PutObject`, and the steps that all writes share.
+//!
+//! A write claims its name only when all of its data is in memory or in the store, so a slow client
+//! never blocks another writer. A small body is received into memory. Any other body is streamed to
+//! a multipart upload. Conditions are enforced by the write that publishes the object (S3).
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_client::{
+    CreateOptions, ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, MkdirOptions,
+    MultipartControl as _, PartInfo, StatOptions, UploadOptions,
+};
+use arustio_types::ObjectHeaders;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
+use s3s::dto::{PutObjectInput, PutObjectOutput};
+use s3s::{S3Error, S3Result, s3_error};
+
+use crate::budget::Reservation;
+use crate::conditions::{Conditions, Evaluation, precondition_failed};
+use crate::context::{Context, DataStream, UNRESERVED_BODY_BYTES, collect};
+use crate::error::from_fs;
+use crate::get::no_such_key;
+use crate::list::is_missing;
+use crate::{bucket, names, object};
+
+/// The tag of the uploads that the endpoint creates for one request. They are not listed.
+pub(crate) const INTERNAL_UPLOAD_TAG: &str = "internal";
+/// The largest body of a `PutObject` or an `UploadPart`, as in S3.
+const MAX_BODY_BYTES: u64 = 5 << 30;
+/// The largest object that is held in memory. The client library writes it with one request.
+const MAX_BUFFERED_BYTES: u64 = 8 << 20;
+/// How long the upload of a request can last, and remains in the store if the endpoint is killed.
+const INTERNAL_UPLOAD_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+/// The number of attempts to publish an object. Each failure means that another write succeeded.
+const MAX_PUBLISH_ATTEMPTS: usize = 32;
+
+/// The key that a request writes, and the conditions on its current object.
+pub(crate) struct Destination<'a> {
+    pub(crate) context: &'a Context,
+    pub(crate) path: FsPath,
+    /// Whether the key ends in `/`, and so names a directory.
+    pub(crate) is_directory: bool,
+    conditions: Conditions,
+}
+
+impl<'a> Destination<'a> {
+    /// Validates the key, and checks that its bucket exists.
+    pub(crate) async fn new(context: &'a Context, bucket: &str, key: &str) -> S3Result<Self> {
+        let path = names::object_path(bucket, key)?;
+        bucket::require(&context.account, bucket).await?;
+        Ok(Self {
+            context,
+            path,
+            is_directory: key.ends_with('/'),
+            conditions: Conditions::for_write(&context.headers),
+        })
+    }
+
+    /// Reserves memory for an object of `length` bytes, or returns `None` if it must be streamed.
+    pub(crate) fn try_reserve(&self, length: u64) -> Option<Reservation> {
+        if length <= UNRESERVED_BODY_BYTES {
+            return Some(Reservation::default());
+        }
+        // The last quarter is left for XML bodies, which cannot be streamed.
+        let budget = &self.context.exchange.resources.upload_budget;
+        let fits = length <= MAX_BUFFERED_BYTES
+            && budget.available().saturating_sub(length) >= budget.capacity() / 4;
+        fits.then(|| budget.try_reserve(length)).flatten()
+    }
+
+    /// Stores `data` as the object, and returns its status.
+    pub(crate) async fn write(&self, data: Bytes, headers: ObjectHeaders) -> S3Result<FileStatus> {
+        if self.is_directory && data.is_empty() {
+            return self.create_directory().await;
+        }
+        self.require_file()?;
+        let write = |options: CreateOptions| {
+            let options = options.length(data.len() as u64).headers(headers.clone());
+            let data = data.clone();
+            async move {
+                let mut writer = self
+                    .context
+                    .client()
+                    .create_with(&self.path, options)
+                    .await?;
+                writer.write(data).await?;
+                Ok(writer.commit().await?.status)
+            }
+        };
+        self.publish(write, from_fs).await
+    }
+
+    /// Starts an upload for an object that is too large for memory.
+    pub(crate) async fn start_upload(
+        &self,
+        headers: ObjectHeaders,
+    ) -> S3Result<InternalUpload<'_>> {
+        self.require_file()?;
+        if !self.conditions.is_empty() {
+            // Fail before the data is transferred, if possible.
+            self.evaluate_conditions().await?;
+        }
+        let options = UploadOptions::new()
+            .headers(headers)
+            .expires_in(INTERNAL_UPLOAD_LIFETIME)
+            .tag(INTERNAL_UPLOAD_TAG);
+        let upload = self.context.client().create_upload(&self.path, options);
+        Ok(InternalUpload {
+            destination: self,
+            id: upload.await.map_err(from_fs)?.id,
+            is_complete: false,
+        })
+    }
+
+    /// Completes a multipart upload with `parts`, which are numbers and ETags.
+    pub(crate) async fn complete(&self, id: &str, parts: &[(u32, String)]) -> S3Result<FileStatus> {
+        let client = self.context.client();
+        let complete = |options| async move {
+            let committed = client.complete_upload(&self.path, id, parts.to_vec(), options);
+            Ok(committed.await?.status)
+        };
+        self.publish(complete, from_upload).await
+    }
+
+    /// Fails if the key names a directory, which cannot have data.
+    pub(crate) fn require_file(&self) -> S3Result<()> {
+        if self.is_directory {
+            return Err(s3_error!(
+                InvalidRequest,
+                "a key that ends in / is a directory and cannot have data; remove the slash"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Calls `write` with options that make it fail unless the conditions hold. If another write
+    /// gets there first, evaluates the conditions again and retries.
+    async fn publish<F>(
+        &self,
+        write: impl Fn(CreateOptions) -> F,
+        convert: fn(FsError) -> S3Error,
+    ) -> S3Result<FileStatus>
+    where
+        F: Future<Output = arustio_client::Result<FileStatus>>,
+    {
+        for attempt in 0..MAX_PUBLISH_ATTEMPTS {
+            let mut options = CreateOptions::new().parents(true);
+            options.overwrite = self.conditions.is_empty();
+            if (attempt > 0 || self.conditions.needs_version())
+                && let Some(current) = self.evaluate_conditions().await?
+                && !self.conditions.is_empty()
+            {
+                options = options.overwrite(true).replaces(current.content_id());
+            }
+            match write(options).await {
+                Ok(status) => return Ok(status),
+                Err(error) if error.is_busy() => break,
+                Err(error) => match error.kind() {
+                    ErrorKind::AlreadyExists | ErrorKind::Conflict | ErrorKind::Moved => {}
+                    _ => return Err(convert(error)),
+                },
+            }
+        }
+        let message = "another client is writing this key; nothing was stored, so retry";
+        Err(if self.conditions.is_empty() {
+            s3_error!(SlowDown, "{message}")
+        } else {
+            s3_error!(ConditionalRequestConflict, "{message}")
+        })
+    }
+
+    /// Checks the conditions against the object that the store has now, and returns its status.
+    async fn evaluate_conditions(&self) -> S3Result<Option<FileStatus>> {
+        let options = StatOptions::new().refresh(true);
+        let current = match self.context.client().stat(&self.path, options).await {
+            Ok(status) if status.is_dir() && !self.is_directory => {
+                let error = FsError::on(ErrorKind::IsADirectory, &self.path, "it is a directory");
+                return Err(from_fs(error));
+            }
+            Ok(status) => Some(status).filter(|status| {
+                !self.is_directory || (status.is_dir() && status.source.is_some())
+            }),
+            Err(error) if is_missing(&error) => None,
+            Err(error) => return Err(from_fs(error)),
+        };
+        match &current {
+            None if self.conditions.needs_object() => Err(no_such_key()),
+            Some(status) if self.conditions.evaluate(status) != Evaluation::Passed => {
+                Err(precondition_failed())
+            }
+            _ => Ok(current),
+        }
+    }
+
+    async fn create_directory(&self) -> S3Result<FileStatus> {
+        let is_exclusive =
+            !self.conditions.is_empty() && self.evaluate_conditions().await?.is_none();
+        let options = MkdirOptions::new().parents(true).exist_ok(!is_exclusive);
+        match self.context.client().mkdir(&self.path, options).await {
+            Err(error) if is_exclusive && error.kind() == ErrorKind::AlreadyExists => {
+                Err(precondition_failed())
+            }
+            result => result.map_err(from_fs),
+        }
+    }
+}
+
+/// The multipart upload of one request. It is aborted if it is dropped before it is complete.
+pub(crate) struct InternalUpload<'a> {
+    destination: &'a Destination<'a>,
+    id: String,
+    is_complete: bool,
+}
+
+impl InternalUpload<'_> {
+    /// Stores `data` as a part, and returns its number and ETag.
+    pub(crate) async fn add_part(
+        &self,
+        number: u32,
+        length: u64,
+        data: DataStream,
+    ) -> S3Result<(u32, String)> {
+        let Destination { context, path, .. } = self.destination;
+        let part = send_part(context, (path, &self.id), number, length, data).await?;
+        Ok((number, part.etag))
+    }
+
+    /// Publishes the object, and returns its status.
+    pub(crate) async fn complete(mut self, parts: &[(u32, String)]) -> S3Result<FileStatus> {
+        let status = self.destination.complete(&self.id, parts).await?;
+        self.is_complete = true;
+        Ok(status)
+    }
+}
+
+impl Drop for InternalUpload<'_> {
+    fn drop(&mut self) {
+        let runtime = tokio::runtime::Handle::try_current();
+        let (Ok(runtime), false) = (runtime, self.is_complete) else {
+            return;
+        };
+        let Destination { context, path, .. } = self.destination;
+        let (account, path, id) = (Arc::clone(&context.account), path.clone(), self.id.clone());
+        let abort = async move {
+            if let Err(error) = account.client.abort_upload(&path, &id).await {
+                tracing::debug!(%error, "cannot abort the upload of a failed request; it will expire");
+            }
+        };
+        context.exchange.resources.cleanup.spawn_on(abort, &runtime);
+    }
+}
+
+pub(crate) async fn put_object(
+    context: &Context,
+    input: PutObjectInput,
+) -> S3Result<PutObjectOutput> {
+    let headers = object::requested_headers(&context.headers, input.metadata)?;
+    let (length, data) = context.body()?;
+    let destination = Destination::new(context, &input.bucket, &input.key).await?;
+    let reserve = |limit| Some((limit, destination.try_reserve(limit)?));
+    // A body of unknown length cannot be streamed, because the store needs the length of a part.
+    let buffer = match length {
+        Some(length) => reserve(length),
+        None => reserve(MAX_BUFFERED_BYTES).or_else(|| reserve(UNRESERVED_BODY_BYTES)),
+    };
+    let status = if let Some((limit, reservation)) = buffer {
+        let data = collect(data, limit, reservation).await?;
+        let data = data.ok_or_else(missing_length)?;
+        destination.write(data, headers).await?
+    } else {
+        let length = streamed_length(length)?;
+        let upload = destination.start_upload(headers).await?;
+        let part = upload.add_part(1, length, data).await?;
+        upload.complete(&[part]).await?
+    };
+    Ok(PutObjectOutput {
+        e_tag: Some(object::etag(&status)),
+        ..PutObjectOutput::default()
+    })
+}
+
+/// Checks the declared length of a body that is streamed to the store.
+pub(crate) fn streamed_length(length: Option<u64>) -> S3Result<u64> {
+    match length.ok_or_else(missing_length)? {
+        length @ ..=MAX_BODY_BYTES => Ok(length),
+        _ => Err(s3_error!(
+            EntityTooLarge,
+            "a request can write at most 5 GiB; use a multipart upload with smaller parts"
+        )),
+    }
+}
+
+/// Streams `data` to a part of the upload with the given path and id. If `data` fails, returns its
+/// error, and no part is stored.
+pub(crate) async fn send_part(
+    context: &Context,
+    (path, id): (&FsPath, &str),
+    number: u32,
+    length: u64,
+    data: DataStream,
+) -> S3Result<PartInfo> {
+    let failure = Arc::new(Mutex::new(None));
+    let slot = Arc::clone(&failure);
+    let data = data.map_err(move |error| {
+        let copy = io::Error::other(error.code().as_str().to_owned());
+        *slot.lock() = Some(error);
+        copy
+    });
+    let client = context.client();
+    let result = client.upload_part(path, id, number, length, data.boxed());
+    let result = result.await;
+    result.map_err(|error| failure.lock().take().unwrap_or_else(|| from_upload(error)))
+}
+
+/// Converts the error of an operation on a multipart upload.
+pub(crate) fn from_upload(error: FsError) -> S3Error {
+    if error.kind() == ErrorKind::NotFound {
+        return s3_error!(NoSuchUpload, "{error}");
+    }
+    from_fs(error)
+}
+
+fn missing_length() -> S3Error {
+    s3_error!(MissingContentLength, "send a Content-Length header")
+}
