@@ -6,7 +6,7 @@
 
 use std::io;
 
-use arustio_proto::frame::{HEADER_LEN, Header};
+use arustio_proto::frame::{FrameOperation, HEADER_LEN, Header};
 use arustio_types::Checksum;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, BufReader};
@@ -93,7 +93,13 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
         on_progress: impl Fn(),
     ) -> io::Result<ReceivedPayload> {
         let length = header.payload_length as usize;
-        let mut buffer = self.buffers.take(length);
+        // A batch has an arbitrary length, which the pool would usually reject as wasteful. Its
+        // reader copies the blocks and drops it, so reuse matters more than the unused space.
+        let capacity = match header.operation {
+            FrameOperation::ReadMany => length.next_power_of_two(),
+            _ => length,
+        };
+        let mut buffer = self.buffers.take(capacity);
         let crc32c = self.receive(&mut buffer, length, on_progress).await?;
         Ok(ReceivedPayload {
             bytes: buffer.freeze(),
@@ -194,7 +200,6 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
 mod tests {
     use std::time::Duration;
 
-    use arustio_proto::frame::FrameOperation;
     use tokio::io::AsyncWriteExt as _;
 
     use super::*;
@@ -217,5 +222,16 @@ mod tests {
         assert!(receiver.is_drained());
         drop(peer);
         assert_eq!(receiver.header().await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn batch_of_any_length_is_received_into_a_pooled_buffer() {
+        let (data, buffers) = (vec![7; 600 << 10], BufferPool::default());
+        let header = Header::request(FrameOperation::ReadMany, 1).with_payload(&data);
+        let mut receiver = FrameReceiver::new(&data[..], buffers.clone());
+        let payload = receiver.payload(&header, || {}).await.unwrap();
+        assert_eq!(payload.bytes, data);
+        drop(payload);
+        assert!(buffers.idle_bytes() >= data.len());
     }
 }
