@@ -20,9 +20,9 @@ use pyo3::pybacked::PyBackedBytes;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-use crate::buffer::Destination;
+use crate::buffer::{Chunk, Destination};
 use crate::error::os_error;
-use crate::read::{Body, Chunks, Reader, collect, read_range};
+use crate::read::{Body, MAX_QUEUED_CHUNKS, Reader, collect, read_range};
 use crate::runtime::{GilCell, Pipe, Runtime, wait};
 use crate::write::{Unfinished, Writer, append, write_file};
 
@@ -135,8 +135,12 @@ impl Connection {
         })
     }
 
-    /// Returns the rows of a stream that `start` creates on a worker.
-    fn rows<S>(&self, start: impl FnOnce(Client) -> S + Send + 'static) -> PyResult<Rows>
+    /// Returns the rows of a stream that `start` creates on a worker, in batches of up to `limit`.
+    fn rows<S>(
+        &self,
+        limit: usize,
+        start: impl FnOnce(Client) -> S + Send + 'static,
+    ) -> PyResult<Rows>
     where
         S: futures::Stream<Item = Result<Row, FsError>> + Send + 'static,
     {
@@ -144,7 +148,8 @@ impl Connection {
         let rows = async move { start(client) }.flatten_stream();
         Ok(Rows {
             runtime: self.runtime,
-            pipe: GilCell::new(Some(self.runtime.pipe(ROWS_PER_BATCH, rows))),
+            pipe: GilCell::new(Some(self.runtime.pipe(limit, rows))),
+            limit,
         })
     }
 }
@@ -222,9 +227,14 @@ impl Connection {
         path: &str,
         offset: i64,
         length: Option<u64>,
-    ) -> PyResult<Chunks> {
-        let body = self.start_read(py, path, offset, length)?;
-        Ok(Chunks::new(self.runtime, path, body))
+    ) -> PyResult<Rows> {
+        let runtime = self.runtime;
+        let (_, chunks) = self.call(py, path, |fs, path| async move {
+            read_range(&*fs.open(path).await?, offset, length).await
+        })?;
+        self.rows(MAX_QUEUED_CHUNKS, move |_| {
+            chunks.map_ok(move |bytes| Row::Chunk(Chunk { runtime, bytes }))
+        })
     }
 
     fn read_into(
@@ -298,8 +308,11 @@ impl Connection {
                             .shared()
                     });
                     let file = file.clone();
-                    async move { read_range(&**file.await?, offset, length).await }
-                        .map(move |chunks| (position, chunks))
+                    async move {
+                        let (_, chunks) = read_range(&**file.await?, offset, length).await?;
+                        chunks.try_collect().await
+                    }
+                    .map(move |chunks| (position, chunks))
                 });
         let results = stream::iter(reads).buffer_unordered(MAX_CONCURRENT_FILES);
         collect(py, self.runtime, &paths, return_exceptions, results)
@@ -365,7 +378,7 @@ impl Connection {
 
     fn entries(&self, path: &str, recursive: bool) -> PyResult<Rows> {
         let (path, options) = (parse(path)?, ListOptions::new().recursive(recursive));
-        self.rows(move |fs| {
+        self.rows(ROWS_PER_BATCH, move |fs| {
             fs.list(&path, options)
                 .map_ok(|status| Row::Entry(info(&status)))
         })
@@ -432,7 +445,7 @@ impl Connection {
             .iter()
             .map(|path| parse(path))
             .collect::<PyResult<_>>()?;
-        self.rows(|fs| {
+        self.rows(ROWS_PER_BATCH, |fs| {
             fs.load(paths, LoadOptions::new())
                 .map_ok(|event| match event {
                     LoadEvent::Bytes(bytes) => Row::Progress(bytes),
@@ -458,22 +471,25 @@ impl Drop for Connection {
     }
 }
 
-/// An item of a listing or a load.
+/// An item of a listing, a read or a load.
 #[derive(IntoPyObject)]
 enum Row {
     Entry(Info),
+    Chunk(Chunk),
     Progress(u64),
     /// A file's size, cached bytes, store bytes, store requests and error. The error is lazy, and so
     /// holds no Python object.
     Loaded(u64, u64, u64, u64, Option<PyErr>),
 }
 
-/// An iterator over the batches of a listing or a load.
+/// An iterator over the batches of a listing, a read or a load.
 #[pyclass(frozen, module = "arustio._native")]
 pub(crate) struct Rows {
     runtime: &'static Runtime,
     /// `None` during a call, and after an error.
     pipe: GilCell<Option<Pipe<Result<Row, FsError>>>>,
+    /// The most rows in a batch.
+    limit: usize,
 }
 
 #[pymethods]
@@ -491,7 +507,7 @@ impl Rows {
             )
         };
         let mut pipe = self.pipe.with(py, Option::take).ok_or_else(ended)?;
-        let rows = wait(py, pipe.next(ROWS_PER_BATCH))??;
+        let rows = wait(py, pipe.next(self.limit))??;
         let rows: Result<Vec<_>, _> = rows.into_iter().collect();
         let rows = rows.map_err(|error| os_error(&error, None))?;
         self.pipe.with(py, |slot| *slot = Some(pipe));

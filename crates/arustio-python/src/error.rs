@@ -7,6 +7,21 @@ use arustio_client::{ErrorKind, FsError};
 use pyo3::exceptions::{PyConnectionError, PyOSError, PySystemExit};
 use pyo3::prelude::*;
 
+/// Python's equivalents of the advice that errors give to callers of the library and of the CLI.
+const PYTHON_ADVICE: [(&str, &str); 5] = [
+    (
+        "`create_dir_all`, CLI: mkdir --parents",
+        "pass parents=True",
+    ),
+    ("`create_dir_all`, CLI: --parents", "pass exist_ok=True"),
+    ("`remove_dir_all`, CLI: --recursive", "pass recursive=True"),
+    ("`readonly`, CLI: --read-only", "pass read_only=True"),
+    (
+        "`overwrite`, CLI: --force",
+        "pass overwrite=True, or open it with the mode \"w\"",
+    ),
+];
+
 /// The thread that runs the exit handler, once it has started.
 static EXITING_THREAD: OnceLock<ThreadId> = OnceLock::new();
 
@@ -43,6 +58,7 @@ pub(crate) fn os_error(error: &FsError, subject: Option<&str>) -> PyErr {
         Some(path) if Some(path) != filename.as_deref() => format!("{path}: {}", error.message()),
         _ => error.message().to_owned(),
     };
+    let message = with_python_advice(&message);
     let is_other_thread = |exiting: &ThreadId| *exiting != thread::current().id();
     match errno {
         libc::EBADF if EXITING_THREAD.get().is_some_and(is_other_thread) => {
@@ -52,4 +68,18 @@ pub(crate) fn os_error(error: &FsError, subject: Option<&str>) -> PyErr {
         // The constructor selects the subclass.
         _ => PyOSError::new_err((errno, message, filename)),
     }
+}
+
+/// Replaces the advice for Rust callers in `message` with Python's, or else with the CLI's.
+fn with_python_advice(message: &str) -> String {
+    let replace = || {
+        let (before, rest) = message.rsplit_once("(library: ")?;
+        let (advice, after) = rest.split_once(')')?;
+        let advice = match PYTHON_ADVICE.iter().find(|(known, _)| *known == advice) {
+            Some((_, python)) => python,
+            None => advice.split_once(", ")?.1,
+        };
+        Some(format!("{before}({advice}){after}"))
+    };
+    replace().unwrap_or_else(|| message.to_owned())
 }

@@ -1,6 +1,5 @@
 //! Reads into Python objects. Workers fetch the data, and the calling thread copies it once, from
-//! the client's buffers or the cache's shared memory to its destination. [`Chunks`] returns those
-//! buffers themselves.
+//! the client's buffers or the cache's shared memory to its destination.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -10,12 +9,12 @@ use std::task::Poll;
 use arustio_client::{
     Bytes, Client, ErrorKind, FileReader, FileStatus, FileSystem as _, FsError, OpenOptions,
 };
-use futures::stream::BoxStream;
-use futures::{Stream, TryStreamExt as _};
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
 
-use crate::buffer::{Chunk, Destination, NewBytes};
+use crate::buffer::{Destination, NewBytes};
 use crate::connection::{Connection, Info, info};
 use crate::error::os_error;
 use crate::runtime::{GilCell, Pipe, Runtime, wait};
@@ -26,7 +25,7 @@ const MAX_GIL_COPY_BYTES: usize = 256 << 10;
 /// The most bytes that are copied between two checks for signals.
 const MAX_COPY_STEP_BYTES: usize = 32 << 20;
 /// The most chunks that wait for the caller. A chunk is at most one block or one store request.
-const MAX_QUEUED_CHUNKS: usize = 4;
+pub(crate) const MAX_QUEUED_CHUNKS: usize = 4;
 /// After this many bytes of consecutive reads, an open file prefetches until its end. Before that,
 /// the size of its requests doubles.
 const SEQUENTIAL_BYTES: u64 = 2 << 20;
@@ -51,7 +50,8 @@ impl Body {
         offset: i64,
         length: Option<u64>,
     ) -> Result<Self, FsError> {
-        let (range, head, rest) = first_chunk(file, offset, length).await?;
+        let (range, mut rest) = read_range(file, offset, length).await?;
+        let head = rest.try_next().await?.unwrap_or_default();
         let is_complete = head.len() as u64 == range.end - range.start;
         let tail = (!is_complete).then(|| runtime.pipe(MAX_QUEUED_CHUNKS, rest));
         Ok(Self {
@@ -139,95 +139,36 @@ impl Body {
     }
 }
 
-/// An iterator over the chunks of a range, which does not copy them.
-#[pyclass(frozen, module = "arustio._native")]
-pub(crate) struct Chunks {
-    runtime: &'static Runtime,
-    path: String,
-    /// `None` during a call, and permanently if that call fails or is interrupted.
-    body: GilCell<Option<Body>>,
-}
-
-impl Chunks {
-    pub(crate) fn new(runtime: &'static Runtime, path: &str, body: Body) -> Self {
-        Self {
-            runtime,
-            path: path.to_owned(),
-            body: GilCell::new(Some(body)),
-        }
-    }
-}
-
-#[pymethods]
-impl Chunks {
-    fn __iter__(this: PyRef<'_, Self>) -> PyRef<'_, Self> {
-        this
-    }
-
-    fn __next__(&self, py: Python<'_>) -> PyResult<Option<Chunk>> {
-        let runtime = self.runtime;
-        runtime.check_process()?;
-        let failed = |error| os_error(&error, Some(&self.path));
-        let body = self.body.with(py, Option::take);
-        let mut body = body.ok_or_else(|| failed(ended_early()))?;
-        if body.arrived.is_empty() && !body.range.is_empty() {
-            wait(py, body.receive())?.map_err(failed)?;
-        }
-        let bytes = body.arrived.pop_front().filter(|_| !body.range.is_empty());
-        body.range.start += bytes.as_ref().map_or(0, Bytes::len) as u64;
-        self.body.with(py, |slot| *slot = Some(body));
-        Ok(bytes.map(|bytes| Chunk { runtime, bytes }))
-    }
-}
-
-impl Drop for Chunks {
-    fn drop(&mut self) {
-        self.runtime.release(self.body.get_mut().take());
-    }
-}
-
-/// Returns the resolved range, its first chunk and a stream of the others.
-async fn first_chunk(
+/// Starts to read a range, and returns its offsets and its chunks, of which the first has arrived.
+/// The stream fails instead of ending early.
+pub(crate) async fn read_range(
     file: &dyn FileReader,
     offset: i64,
     length: Option<u64>,
-) -> Result<
-    (
-        Range<u64>,
-        Bytes,
-        BoxStream<'static, Result<Bytes, FsError>>,
-    ),
-    FsError,
-> {
+) -> Result<(Range<u64>, BoxStream<'static, Result<Bytes, FsError>>), FsError> {
     loop {
         let size = file.status().size;
         let start = u64::try_from(offset).unwrap_or_else(|_| size.saturating_add_signed(offset));
         let end = length.map_or(size, |length| size.min(start.saturating_add(length)));
         let range = start.min(end)..end;
-        let mut chunks = file.stream(range.clone());
-        let head = chunks.try_next().await?.unwrap_or_default();
+        let mut rest = file.stream(range.clone()).fuse();
+        let head = rest.try_next().await?;
         // The first read can switch to a newer version, once.
-        if file.status().size == size {
-            return Ok((range, head, chunks));
+        if file.status().size != size {
+            continue;
         }
+        let chunks = stream::iter(head.map(Ok)).chain(rest);
+        let chunks =
+            stream::try_unfold((range.start, chunks), move |(at, mut chunks)| async move {
+                if at >= end {
+                    return Ok(None);
+                }
+                let chunk = chunks.try_next().await?.ok_or_else(ended_early)?;
+                let next = at + chunk.len() as u64;
+                Ok(Some((chunk, (next, chunks))))
+            });
+        return Ok((range, chunks.boxed()));
     }
-}
-
-/// Reads a range as [`Body::start`] does, and returns all of its chunks.
-pub(crate) async fn read_range(
-    file: &dyn FileReader,
-    offset: i64,
-    length: Option<u64>,
-) -> Result<Vec<Bytes>, FsError> {
-    let (range, head, mut rest) = first_chunk(file, offset, length).await?;
-    let mut received = head.len() as u64;
-    let mut chunks = vec![head];
-    while received < range.end - range.start {
-        let chunk = rest.try_next().await?.ok_or_else(ended_early)?;
-        received += chunk.len() as u64;
-        chunks.push(chunk);
-    }
-    Ok(chunks)
 }
 
 /// Returns one `bytes` object for each of `paths`. `results` has their positions and chunks, in any
@@ -264,6 +205,7 @@ pub(crate) fn collect<'py>(
         let copies: Vec<_> = destinations.zip(contents).collect();
         wait(py, async {
             for (to, chunks) in copies {
+                to.prefault();
                 for step in chunks
                     .iter()
                     .flat_map(|chunk| chunk.chunks(MAX_COPY_STEP_BYTES))

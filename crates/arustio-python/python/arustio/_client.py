@@ -26,15 +26,6 @@ _SCHEME = "arustio://"
 # The first component of a URL is a server only if it has a port. Otherwise it is a directory, so
 # that s3://bucket/key can become arustio://bucket/key.
 _SERVER_PREFIX = re.compile(r"[^/*?]+:\d+(?=/|$)")
-# Errors recommend an option of the Rust library and of the CLI.
-_ADVICE = re.compile(r"\(library: `(\w+)`, CLI: ([^)]*)\)")
-_PYTHON_ADVICE = {
-    ("create_dir_all", "mkdir --parents"): "pass parents=True",
-    ("create_dir_all", "--parents"): "pass exist_ok=True",
-    ("remove_dir_all", "--recursive"): "pass recursive=True",
-    ("readonly", "--read-only"): "pass read_only=True",
-    ("overwrite", "--force"): 'pass overwrite=True, or open it with the mode "w"',
-}
 # The names of the settings that are durations end with one of these.
 _DURATION_SUFFIXES = ("_timeout", "_ttl", "_wait", "_linger", "late_request", "distant")
 # A larger file is copied and uploaded in parts.
@@ -105,22 +96,6 @@ def split_url(url: str) -> tuple[str | None, str]:
     if match := _SERVER_PREFIX.match(path):
         path, server = path[match.end() :], match[0]
     return server, "/" + path.removeprefix("/")
-
-
-@contextlib.contextmanager
-def _python_advice() -> Iterator[None]:
-    """Replaces the advice for Rust callers in an error with Python's, or else with the CLI's."""
-
-    def translate(match: re.Match[str]) -> str:
-        return f"({_PYTHON_ADVICE.get((match[1], match[2]), f'CLI: {match[2]}')})"
-
-    try:
-        yield
-    except OSError as error:
-        if error.strerror:
-            error.strerror = _ADVICE.sub(translate, error.strerror)
-            error.args = (error.errno, error.strerror)
-        raise
 
 
 class Client:
@@ -298,12 +273,12 @@ class Client:
             FileNotFoundError: The file does not exist.
             OSError: With ESTALE, the file was replaced or deleted during the iteration.
         """
-        chunks = self._connect().stream(self._path(path), offset, _length(length))
-        return self._views(chunks)
+        return self._views(self._connect().stream(self._path(path), offset, _length(length)))
 
-    def _views(self, chunks: Iterator[Any]) -> Iterator[memoryview]:
+    def _views(self, batches: Iterator[list[Any]]) -> Iterator[memoryview]:
         """Is a method so that the generator keeps this client, and so its connection, open."""
-        yield from (memoryview(chunk) for chunk in chunks)
+        for chunks in batches:
+            yield from map(memoryview, chunks)
 
     def read_into(
         self, path: StrPath, buffer: Buffer, offset: int = 0, length: int | None = None
@@ -382,7 +357,6 @@ class Client:
         ranges = [(self._path(path), offset, _length(length)) for path, offset, length in requests]
         return self._connect().read_ranges(ranges, return_exceptions)
 
-    @_python_advice()
     def write(self, path: StrPath, data: Buffer, *, overwrite: bool = True) -> None:
         """Writes a whole file atomically, and creates missing parents.
 
@@ -405,7 +379,6 @@ class Client:
             with self._create(name, "w" if overwrite else "x", len(view)) as file:
                 file.write(view)
 
-    @_python_advice()
     def write_many(self, items: Iterable[tuple[StrPath, Buffer]] | Mapping[Any, Buffer]) -> None:
         """Writes many files like `write`, the small ones concurrently.
 
@@ -490,7 +463,6 @@ class Client:
             yield directory, subdirectories, [entry.name for entry in entries if not entry.is_dir]
             stack += [f"{directory.rstrip('/')}/{name}" for name in reversed(subdirectories)]
 
-    @_python_advice()
     def mkdir(self, path: StrPath, *, parents: bool = False, exist_ok: bool = False) -> None:
         """Creates a directory, like `pathlib.Path.mkdir`.
 
@@ -500,7 +472,6 @@ class Client:
         """
         self._connect().mkdir(self._path(path), parents, exist_ok)
 
-    @_python_advice()
     def rename(self, src: StrPath, dst: StrPath) -> None:
         """Renames a file or directory atomically within one mount, replacing a file at `dst`.
 
@@ -519,7 +490,6 @@ class Client:
                 raise OSError(errno.EXDEV, error.strerror, error.filename) from None
             raise
 
-    @_python_advice()
     def copy(self, src: StrPath, dst: StrPath) -> None:
         """Copies one file through this process, replacing a file at `dst` atomically.
 
@@ -538,7 +508,6 @@ class Client:
             self.mkdir(os.path.dirname(target), parents=True, exist_ok=True)
             self._connect().copy(source, target)
 
-    @_python_advice()
     def remove(self, path: StrPath, *, recursive: bool = False) -> None:
         """Deletes a file or an empty directory, or a whole tree if `recursive` is true.
 
@@ -550,7 +519,6 @@ class Client:
         """
         self._connect().remove(self._path(path), recursive)
 
-    @_python_advice()
     def mount(
         self,
         path: StrPath,
@@ -577,7 +545,6 @@ class Client:
         }
         self._connect().mount(self._path(path), uri, read_only, texts)
 
-    @_python_advice()
     def unmount(self, path: StrPath) -> None:
         """Removes a mount and its cached data. The objects in the store are not changed.
 
@@ -684,7 +651,6 @@ class Client:
             for writer in writers:
                 steps.callback(writer._abandon)
 
-    @_python_advice()
     def _create(self, path: str, kind: str, length: int | None = None) -> BinaryWriter:
         connection = self._connect()
         native, position = connection.create(path, kind, length)
