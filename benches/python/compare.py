@@ -34,6 +34,9 @@ BUCKET = "bucket"
 ACCESS_KEY, SECRET_KEY = "test", "test-secret"
 FILE_BYTES = 100 << 10
 SAMPLE_FILES = 1000
+# Mapping a file takes tens of milliseconds, so one pass is noisy. Each pass needs a new client,
+# because a client retains its mappings.
+MAPPED_PASSES_PER_ROUND = 7
 
 
 def main():
@@ -43,7 +46,7 @@ def main():
     parser.add_argument("--only", choices=["files", "stream", "import"], action="append")
     parser.add_argument("--files", type=int, default=10_000)
     parser.add_argument("--latency-ms", type=int, default=30)
-    parser.add_argument("--stream-mib", type=int, default=512)
+    parser.add_argument("--stream-mib", type=int, default=2048)
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     benchmarks = {"files": compare_files, "stream": compare_stream, "import": time_import}
@@ -114,17 +117,19 @@ def compare_stream(args):
         for title, local in ("shared memory", True), ("TCP", False):
             names = "arustio bench read", "stream", "read_into", "numpy copy, for reference"
             rates = {name: [] for name in names}
-            for _ in range(args.rounds):
-                command = ["arustio", "bench", "read", path, "--json", "--no-limit"]
-                command += ["--local" if local else "--no-local"]
+            command = ["arustio", "bench", "read", path, "--json", "--no-limit"]
+            command += ["--local" if local else "--no-local"]
+            for _ in range(args.rounds * (MAPPED_PASSES_PER_ROUND if local else 1)):
                 output = subprocess.check_output(command, env=os.environ | server.env)
+                rates["arustio bench read"].append(json.loads(output)["rate"] / 1e6)
+                seconds = in_new_process(stream_arrays, server.address, path, local)
+                rates["stream"].append(size / seconds / 1e6)
+            for _ in range(args.rounds):
                 read, copy, actual = in_new_process(read_array, server.address, path, local)
                 if actual != checksum:
                     sys.exit("read_into returned the wrong data")
-                stream = in_new_process(stream_arrays, server.address, path, local)
-                measured = json.loads(output)["rate"], size / stream, size / read, size / copy
-                for values, rate in zip(rates.values(), measured, strict=True):
-                    values.append(rate / 1e6)
+                rates["read_into"].append(size / read / 1e6)
+                rates["numpy copy, for reference"].append(size / copy / 1e6)
             print(f"\nOne warm stream of {args.stream_mib} MiB through {title}")
             baseline = statistics.median(rates["arustio bench read"])
             for name, values in rates.items():
