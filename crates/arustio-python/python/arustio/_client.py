@@ -278,7 +278,7 @@ class Client:
     def _views(self, batches: Iterator[list[Any]]) -> Iterator[memoryview]:
         """Is a method so that the generator keeps this client, and so its connection, open."""
         for chunks in batches:
-            yield from map(memoryview, chunks)
+            yield from (memoryview(chunk) for chunk in chunks)
 
     def read_into(
         self, path: StrPath, buffer: Buffer, offset: int = 0, length: int | None = None
