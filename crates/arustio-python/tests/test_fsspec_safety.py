@@ -173,6 +173,16 @@ def test_mv_keeps_an_empty_directory_that_replaces_its_parent(fs, root):
     assert fs.find(root, withdirs=True) == [root, f"{root}/dir"]
 
 
+def test_copy_reads_a_file_before_a_later_pair_replaces_it(fs, root, store_dir):
+    old = bytes(5 * fs.blocksize)
+    # The file must not be cached, or its old version would remain readable.
+    with open(f"{store_dir}{root.removeprefix('/data')}/current", "wb") as file:
+        file.write(old)
+    fs.pipe(f"{root}/new", b"new")
+    fs.copy([f"{root}/current", f"{root}/new"], [f"{root}/backup", f"{root}/current"])
+    assert contents(fs, root) == {"backup": old, "current": b"new", "new": b"new"}
+
+
 def test_a_pickle_omits_the_token_of_the_environment(server, monkeypatch):
     with open(server._local_token_file()) as file:
         token = file.read().strip()

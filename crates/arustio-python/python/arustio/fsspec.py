@@ -396,7 +396,13 @@ class ArustioFileSystem(AbstractFileSystem):
                 self.cp_file(source, target)
 
         pairs = _plan(self, path1, self, path2, recursive, maxdepth)
-        _run_concurrently(copy_file, pairs)
+        sources = {self._resolve(source) for source, _ in pairs}
+        if any(self._resolve(target) in sources for _, target in pairs):
+            # A concurrent copy could replace a source before it has been read.
+            for pair in pairs:
+                copy_file(*pair)
+        else:
+            _run_concurrently(copy_file, pairs)
 
     def get(self, rpath: Any, lpath: Any, recursive: bool = False, *args: Any, **kw: Any) -> None:
         """Downloads files concurrently. The arguments are those of `AbstractFileSystem.get`."""
