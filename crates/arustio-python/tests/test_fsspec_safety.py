@@ -183,6 +183,19 @@ def test_copy_reads_a_file_before_a_later_pair_replaces_it(fs, root, store_dir):
     assert contents(fs, root) == {"backup": old, "current": b"new", "new": b"new"}
 
 
+@pytest.mark.parametrize("source", ["dir", "dir/mount", "dir/*"])
+def test_mv_does_not_empty_a_mount_point(fs, client, root, tmp_path, source):
+    client.mkdir(f"{root}/dir")
+    client.mount(f"{root}/dir/mount", f"file://{tmp_path}")
+    fs.pipe({f"{root}/dir/a": b"a", f"{root}/dir/mount/b": b"b"})
+    with pytest.raises(OSError, match="mount point"):
+        fs.mv(f"{root}/{source}", f"{root}/moved", recursive=True)
+    assert contents(fs, root) == {"dir/a": b"a", "dir/mount/b": b"b"}
+    fs.mv(f"{root}/dir/mount/*", f"{root}/moved/", recursive=True)
+    assert contents(fs, root) == {"dir/a": b"a", "moved/b": b"b"}
+    client.unmount(f"{root}/dir/mount")
+
+
 def test_a_pickle_omits_the_token_of_the_environment(server, monkeypatch):
     with open(server._local_token_file()) as file:
         token = file.read().strip()

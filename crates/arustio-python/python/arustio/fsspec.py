@@ -336,7 +336,8 @@ class ArustioFileSystem(AbstractFileSystem):
         mounts, each file is copied and then removed.
 
         Raises:
-            OSError: With `EXDEV` if the paths name different servers.
+            OSError: With `EXDEV` if the paths name different servers, or if a source is or
+                contains a mount point.
         """
         _reject_s3_options(kwargs)
         path1, path2 = stringify_path(path1), stringify_path(path2)
@@ -359,6 +360,11 @@ class ArustioFileSystem(AbstractFileSystem):
             for directory in directories:
                 if not sources.issuperset(map(self._resolve, self.find(directory))):
                     raise ValueError(f"the list omits files in {directory}; move it separately")
+        for directory in directories:
+            if directories.isdisjoint(_ancestors(directory)):
+                # This changes nothing, but fails if the directory is or contains a mount point.
+                client, absolute = self._resolve(directory)
+                client.rename(absolute, absolute)
 
         def move(source: str, target: str) -> None:
             if source in directories:
