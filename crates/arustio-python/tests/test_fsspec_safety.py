@@ -196,6 +196,18 @@ def test_mv_does_not_empty_a_mount_point(fs, client, root, tmp_path, source):
     client.unmount(f"{root}/dir/mount")
 
 
+def test_two_addresses_of_one_file_do_not_hide_a_conflict(server, root):
+    alias = server.address.replace("127.0.0.1", "localhost")
+    fs = fsspec.filesystem("arustio", server=[server.address, alias])
+    a, b, c = (f"{root}/{name}" for name in "abc")
+    fs.pipe({a: b"a", b: b"b"})
+    with pytest.raises(ValueError, match="another one that is moved"):
+        fs.mv([a, b], [server.address + b, server.address + c])
+    with pytest.raises(ValueError, match="same target"):
+        fs.mv([a, b], [c, server.address + c])
+    assert contents(fs, root) == {"a": b"a", "b": b"b"}
+
+
 def test_a_pickle_omits_the_token_of_the_environment(server, monkeypatch):
     with open(server._local_token_file()) as file:
         token = file.read().strip()

@@ -342,7 +342,7 @@ class ArustioFileSystem(AbstractFileSystem):
         _reject_s3_options(kwargs)
         path1, path2 = stringify_path(path1), stringify_path(path2)
         if isinstance(path1, str) and isinstance(path2, str) and not _is_pattern(self, path1):
-            if self._resolve(path1) == self._resolve(path2):
+            if self._identity(path1) == self._identity(path2):
                 return
             target = self._strip_protocol(path2)
             if not path1.endswith("/") and (path2.endswith("/") or self.isdir(path2)):
@@ -351,14 +351,14 @@ class ArustioFileSystem(AbstractFileSystem):
                 return
             recursive = True
         pairs = _plan(self, path1, self, path2, recursive, maxdepth)
-        pairs = [pair for pair in pairs if self._resolve(pair[0]) != self._resolve(pair[1])]
+        pairs = [pair for pair in pairs if self._identity(pair[0]) != self._identity(pair[1])]
         directories = {source for source, _ in pairs if self.isdir(source)}
-        sources = {self._resolve(source) for source, _ in pairs if source not in directories}
-        if any(self._resolve(target) in sources for _, target in pairs):
+        sources = {self._identity(source) for source, _ in pairs if source not in directories}
+        if any(self._identity(target) in sources for _, target in pairs):
             raise ValueError("cannot move a file onto another one that is moved; use two calls")
         if not isinstance(path1, str) and not (recursive and isinstance(path2, str)):
             for directory in directories:
-                if not sources.issuperset(map(self._resolve, self.find(directory))):
+                if not sources.issuperset(map(self._identity, self.find(directory))):
                     raise ValueError(f"the list omits files in {directory}; move it separately")
         for directory in directories:
             if directories.isdisjoint(_ancestors(directory)):
@@ -374,8 +374,8 @@ class ArustioFileSystem(AbstractFileSystem):
                 self._remove(source)
 
         _run_concurrently(move, pairs)
-        targets = {self._resolve(target) for _, target in pairs}
-        self._remove_empty({path for path in directories if self._resolve(path) not in targets})
+        targets = {self._identity(target) for _, target in pairs}
+        self._remove_empty({path for path in directories if self._identity(path) not in targets})
 
     def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
         """Copies a file, or creates a directory. The data passes through this process."""
@@ -402,8 +402,8 @@ class ArustioFileSystem(AbstractFileSystem):
                 self.cp_file(source, target)
 
         pairs = _plan(self, path1, self, path2, recursive, maxdepth)
-        sources = {self._resolve(source) for source, _ in pairs}
-        if any(self._resolve(target) in sources for _, target in pairs):
+        sources = {self._identity(source) for source, _ in pairs}
+        if any(self._identity(target) in sources for _, target in pairs):
             # A concurrent copy could replace a source before it has been read.
             for pair in pairs:
                 copy_file(*pair)
@@ -593,6 +593,13 @@ class ArustioFileSystem(AbstractFileSystem):
                 client = _shared_clients[key] = self._connect(server)
             self._clients[server] = client
         return client, "/" + "/".join(filter(None, path.split("/")))
+
+    def _identity(self, path: str) -> tuple[arustio.Client, str]:
+        """Returns the result of `_resolve`, with one client for all that share an address."""
+        client, absolute = self._resolve(path)
+        addresses = set(client.addresses)
+        clients = (c for c in list(self._clients.values()) if addresses.intersection(c.addresses))
+        return next(clients, client), absolute
 
     def _connect(self, server: str | None) -> arustio.Client:
         client = arustio.connect(server, **self._options)
@@ -992,7 +999,7 @@ def _plan(
             targets = _as_list(target)
 
     def identity(fs: AbstractFileSystem, path: str) -> object:
-        return fs._resolve(path) if isinstance(fs, ArustioFileSystem) else os.path.abspath(path)
+        return fs._identity(path) if isinstance(fs, ArustioFileSystem) else os.path.abspath(path)
 
     pairs: dict[object, tuple[str, str]] = {}
     directories = []
