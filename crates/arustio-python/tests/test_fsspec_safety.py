@@ -208,6 +208,22 @@ def test_two_addresses_of_one_file_do_not_hide_a_conflict(server, root):
     assert contents(fs, root) == {"a": b"a", "b": b"b"}
 
 
+def test_mv_between_mounts_keeps_a_source_that_changed(fs, client, root, tmp_path, monkeypatch):
+    client.mount(f"{root}/mount", f"file://{tmp_path}")
+    fs.pipe(f"{root}/a", b"old")
+    copy_file = fs._copy_file
+
+    def copy_then_replace(source, target, **options):
+        copy_file(source, target, **options)
+        client.write(f"{root}/a", b"new")
+
+    monkeypatch.setattr(fs, "_copy_file", copy_then_replace)
+    with pytest.raises(OSError, match="changed while it was copied"):
+        fs.mv(f"{root}/a", f"{root}/mount/a")
+    assert contents(fs, root) == {"a": b"new", "mount/a": b"old"}
+    client.unmount(f"{root}/mount")
+
+
 def test_a_pickle_omits_the_token_of_the_environment(server, monkeypatch):
     with open(server._local_token_file()) as file:
         token = file.read().strip()

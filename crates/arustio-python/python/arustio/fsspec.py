@@ -337,7 +337,7 @@ class ArustioFileSystem(AbstractFileSystem):
 
         Raises:
             OSError: With `EXDEV` if the paths name different servers, or if a source is or
-                contains a mount point.
+                contains a mount point. With `ESTALE` if a source changed while it was copied.
         """
         _reject_s3_options(kwargs)
         path1, path2 = stringify_path(path1), stringify_path(path2)
@@ -370,7 +370,11 @@ class ArustioFileSystem(AbstractFileSystem):
             if source in directories:
                 self.makedirs(target, exist_ok=True)
             elif not self._rename(source, target):
+                version = self.info(source)["etag"]
                 self._copy_file(source, target, autocommit=True)
+                if self.info(source)["etag"] != version:
+                    message = "the file changed while it was copied, so it was not removed"
+                    raise OSError(errno.ESTALE, message, source)
                 self._remove(source)
 
         _run_concurrently(move, pairs)
