@@ -292,7 +292,21 @@ fn check_overlap(spec: &MountSpec, mounts: &[MountEntry]) -> Result<()> {
 }
 
 fn uris_overlap(spec: &MountSpec, other: &MountSpec) -> bool {
-    is_under(&spec.uri, &other.uri) || is_under(&other.uri, &spec.uri)
+    let (ours, theirs) = (resolve_links(&spec.uri), resolve_links(&other.uri));
+    is_under(&spec.uri, &other.uri)
+        || is_under(&other.uri, &spec.uri)
+        || is_under(&ours, &theirs)
+        || is_under(&theirs, &ours)
+}
+
+/// Resolves the symbolic links in a `file://` URI. Returns any other URI, and that of a directory
+/// that does not exist, unchanged.
+fn resolve_links(uri: &str) -> String {
+    let resolved = uri.strip_prefix("file://").map(std::fs::canonicalize);
+    match resolved {
+        Some(Ok(path)) => format!("file://{}", path.display()),
+        _ => uri.to_owned(),
+    }
 }
 
 fn overlap_error(spec: &MountSpec, other: &MountSpec) -> FsError {

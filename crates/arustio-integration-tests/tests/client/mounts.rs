@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use arustio_client::{CreateOptions, ErrorKind, FileSystem as _, MountControl as _, OpenOptions};
+use arustio_client::{
+    CreateOptions, ErrorKind, FileSystem as _, MountControl as _, MountRequest, OpenOptions,
+};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
 
@@ -166,6 +168,24 @@ async fn n7_two_mounts_of_the_same_objects_may_not_both_be_writable() {
     assert_fails(fs.write_new("/f", "bytes").await, ErrorKind::Unsupported);
     fs.create_dir_all("/plain/inside").await.unwrap();
     assert_eq!(fs.names("/").await, ["data", "plain", "second"]);
+}
+
+#[tokio::test]
+async fn n7_a_symbolic_link_does_not_hide_that_two_directories_overlap() {
+    let (_cluster, fs) = TestCluster::mounted().await;
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir_all(dir.path().join("real/inner")).unwrap();
+    std::os::unix::fs::symlink("real", dir.path().join("link")).unwrap();
+    let request = |path: &str, name: &str| {
+        let uri = format!("file://{}", dir.path().join(name).display());
+        MountRequest::new(p(path), uri)
+    };
+    fs.mount(request("/real", "real")).await.unwrap();
+    for name in ["link", "link/inner"] {
+        assert_fails(fs.mount(request("/alias", name)).await, ErrorKind::Conflict);
+    }
+    let read_only = request("/alias", "link").readonly(true);
+    fs.mount(read_only).await.unwrap();
 }
 
 #[tokio::test]
