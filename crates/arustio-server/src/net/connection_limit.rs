@@ -31,6 +31,12 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of anonymous connections on one port. It bounds their total memory.
 const MAX_ANONYMOUS_CONNECTIONS: usize = 1024;
 
+/// The number of anonymous connections that an ordinary host may have while its clients connect.
+const USUAL_CONNECTIONS: usize = 16;
+
+/// The address that stands for the peers of a UNIX socket. No TCP peer can have it.
+const UNIX_SOCKET: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+
 /// Delay before retrying a failed `accept`, for example when the system is out of descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -46,12 +52,14 @@ struct Origin {
 }
 
 impl Origin {
-    /// `peer` is `None` for a UNIX socket. All local peers have the same origin, because any local
-    /// process can use any loopback address.
+    /// `peer` is `None` for a UNIX socket. All loopback peers have the same origin, because any
+    /// local process can use any loopback address.
     fn new(peer: Option<IpAddr>) -> Self {
-        let remote = peer.map(|peer| peer.to_canonical());
-        let remote = remote.filter(|address| !address.is_loopback());
-        let address = remote.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let address = match peer.map(|peer| peer.to_canonical()) {
+            Some(address) if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
+            Some(address) => address,
+            None => UNIX_SOCKET,
+        };
         let host = match address {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             IpAddr::V4(_) => address,
@@ -86,7 +94,7 @@ impl HostLimiter {
     /// Returns whether `host` is at its limit. The local host has none.
     fn is_full(&self, host: IpAddr) -> bool {
         let count = self.connections_by_host.lock().get(&host).copied();
-        !host.is_loopback() && count.unwrap_or(0) >= self.max_per_host
+        !host.is_loopback() && host != UNIX_SOCKET && count.unwrap_or(0) >= self.max_per_host
     }
 
     fn acquire(&self, host: IpAddr) -> HostPermit {
@@ -148,7 +156,7 @@ impl AnonymousConnections {
             let is_candidate = !host_is_full || host == newcomer.host;
             is_candidate.then_some((host, (connections.len(), oldest)))
         });
-        let (host, _) = busiest(hosts, newcomer.host)?;
+        let (host, _) = busiest(hosts.collect(), newcomer.host)?;
         let mut addresses = HashMap::new();
         for (&id, (address, _)) in by_host.get(&host)? {
             addresses.entry(*address).or_insert((0, id)).0 += 1;
@@ -175,14 +183,17 @@ fn take(
 /// Selects the group of connections that has to give one up, and returns its name and its oldest ID.
 /// Each group is given as `(name, (connections, oldest ID))`. The group `newcomer` is charged for
 /// its new connection and loses a tie.
-fn busiest(
-    groups: impl IntoIterator<Item = (IpAddr, (usize, u64))>,
-    newcomer: IpAddr,
-) -> Option<(IpAddr, u64)> {
+///
+/// If all groups are small, only the age counts. Otherwise, a peer that has one connection from each
+/// of many addresses would make any user with two the busiest.
+fn busiest(groups: HashMap<IpAddr, (usize, u64)>, newcomer: IpAddr) -> Option<(IpAddr, u64)> {
+    let total: usize = groups.values().map(|(count, _)| count).sum();
+    let small = USUAL_CONNECTIONS.min(total / 4);
     let busiest = groups.into_iter().max_by_key(|&(name, (count, oldest))| {
         let is_newcomer = name == newcomer;
         let count = count + usize::from(is_newcomer);
-        (count, is_newcomer, Reverse(oldest))
+        let size = (count > small).then_some((count, is_newcomer));
+        (size, Reverse(oldest))
     });
     busiest.map(|(name, (_, oldest))| (name, oldest))
 }
@@ -373,15 +384,35 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn one_connection_from_each_of_many_addresses_does_not_single_out_a_user() {
+        // The addresses are different hosts, or are in the user's own /64 network.
+        for pattern in ["2001:db8:N::1", "2001:db8::N:1"] {
+            let limiter = &mut ConnectionLimiter::new("test", usize::MAX);
+            let (mut flood, mut user) = (Vec::new(), Vec::new());
+            for index in 1..MAX_ANONYMOUS_CONNECTIONS + 100 {
+                let address = pattern.replace('N', &format!("{index:x}"));
+                flood.push(admit(limiter, &address).await.unwrap());
+                if index > MAX_ANONYMOUS_CONNECTIONS && user.len() < USUAL_CONNECTIONS {
+                    user.push(admit(limiter, "2001:db8::1").await.unwrap());
+                }
+            }
+            assert!(flood[0].close.is_cancelled());
+            assert!(user.iter().all(|slot| !slot.close.is_cancelled()));
+        }
+    }
+
+    #[tokio::test]
     async fn all_loopback_addresses_count_as_one_host() {
         let limiter = &mut ConnectionLimiter::new("test", usize::MAX);
+        let unix_socket = limiter.admit(None).await.unwrap();
         let user = admit(limiter, "10.0.0.1").await.unwrap();
         let mut flood = Vec::new();
         for index in 0..2 * MAX_ANONYMOUS_CONNECTIONS {
             let address = format!("127.1.{}.{}", index / 256, index % 256);
             flood.push(admit(limiter, &address).await.unwrap());
         }
-        assert!(flood[0].close.is_cancelled() && !user.close.is_cancelled());
+        assert!(flood[0].close.is_cancelled());
+        assert!(!user.close.is_cancelled() && !unix_socket.close.is_cancelled());
     }
 
     #[tokio::test]

@@ -4,9 +4,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use arustio_types::ByteSize;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use crate::error::ServerError;
+
+/// The length of the kernel's accept queue. With the default of 128, a burst of connections from one
+/// host overflows it, and other hosts wait a second or more to retry.
+const BACKLOG: u32 = 4096;
 
 /// The addresses that a server is listening on, with the ports that were actually assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,8 +28,16 @@ pub(crate) async fn listen(
     protocol: &'static str,
     flag: &'static str,
 ) -> Result<TcpListener, ServerError> {
-    let listener = TcpListener::bind(address).await;
-    listener.map_err(|source| ServerError::Listen {
+    let bind = || {
+        let socket = match address {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(BACKLOG)
+    };
+    bind().map_err(|source| ServerError::Listen {
         address,
         what: protocol,
         flag,
