@@ -12,6 +12,7 @@ use arustio_client::{
 };
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
+use arustio_server::Engine;
 use arustio_testkit::test_cluster::{TestCluster, TestServer, eventually, p};
 use arustio_types::ErrorKind;
 use arustio_types::access::Access;
@@ -104,7 +105,7 @@ async fn s6_a_reader_gets_fill_rights_only_through_the_endpoint() {
 async fn s6_the_s3_keys_of_administrators_administer_nothing_on_any_server() {
     let cluster = TestCluster::bootstrapped(3).await;
     let endpoint = cluster.client().await;
-    let mounted = cluster.mount(&endpoint, "/data", "s3://test-bucket/");
+    let mounted = cluster.mount(&endpoint, "/data", "s3://test-bucket/data");
     mounted.await.unwrap();
     let admin = cluster.add_user("admin", true, &[]).await;
     for owner in [cluster.connect_as(&admin).await, endpoint.clone()] {
@@ -116,7 +117,7 @@ async fn s6_the_s3_keys_of_administrators_administer_nothing_on_any_server() {
             let builder = arustio_client::Builder::isolated().config(config);
             let delegate = builder.connect().await.unwrap();
             delegate.write("/data/file", user.clone()).await.unwrap();
-            assert_eq!(cluster.object("file").unwrap(), user);
+            assert_eq!(cluster.object("data/file").unwrap(), user);
             let mounted = cluster.mount(&delegate, "/new", "s3://test-bucket/new");
             assert_eq!(
                 mounted.await.unwrap_err().kind(),
@@ -244,7 +245,7 @@ async fn concurrent_requests_share_one_default_s3_key() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_s3_keys_are_listed_and_survive_a_key_rotation_and_a_restart() {
-    let mut cluster = TestCluster::start().await;
+    let mut cluster = TestCluster::bootstrapped(1).await;
     let endpoint = cluster.client().await;
     // These keys need two pages of a listing, and several batches of a rotation.
     let mut keys = Vec::new();
@@ -285,7 +286,12 @@ fn read_tree(path: &Path, bytes: &mut Vec<u8>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn s6_s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() {
-    let (mut cluster, endpoint) = TestCluster::mounted().await;
+    let mut cluster = TestCluster::group(1, |_| ()).await;
+    cluster.servers[0].engine = Engine::Rocks;
+    cluster.start_all().await;
+    let endpoint = cluster.client().await;
+    let mounted = cluster.mount(&endpoint, "/data", "s3://test-bucket/");
+    mounted.await.unwrap();
     let (ann, bob) = (user(&cluster, "ann").await, user(&cluster, "bob").await);
     cluster.grant("ann", "/data", Access::Write).await;
     let key = default_key(&ann).await;
@@ -315,6 +321,9 @@ async fn s6_s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() 
     ann.revoke_s3_key(id).await.unwrap();
     cluster.stop_all().await;
     read_tree(cluster.servers[0].data_dir(), &mut stored);
+    // The sealed form is there, so the search below would also find a plaintext secret in the log.
+    let sealed = record.unwrap().unwrap().sealed;
+    assert!(stored.windows(sealed.len()).any(|part| part == sealed));
 
     let (secret, token) = (key.secret.reveal(), resolved.token.reveal());
     let byte_at = |index: usize| u8::from_str_radix(&secret[2 * index..][..2], 16).unwrap();
