@@ -165,7 +165,8 @@ impl<'l> ScriptLine<'l> {
     }
 }
 
-const PAIR_KEYS: [&str; 28] = [
+const PAIR_KEYS: [&str; 29] = [
+    "upload",
     "content",
     "guard",
     "id",
