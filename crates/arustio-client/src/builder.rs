@@ -31,6 +31,7 @@ use crate::metadata::{MetadataClient, RemoteMetadata};
 use crate::mounts::{MountTable, StoreAccess};
 use crate::namespace::NamespaceOps;
 use crate::read::ReadPath;
+use crate::shared_buffers::SharedBuffers;
 use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 use crate::usage_reporter::{UsageCounters, report_usage};
@@ -87,6 +88,7 @@ pub struct Builder {
     /// on this host and can share file descriptors. If `None`, all data goes through sockets.
     system_id: Option<String>,
     trusted_stores: Option<Vec<UfsUri>>,
+    buffers: Option<SharedBuffers>,
 }
 
 impl Builder {
@@ -132,6 +134,7 @@ impl Builder {
             clock: Arc::new(SystemClock),
             system_id: None,
             trusted_stores: None,
+            buffers: None,
         }
     }
 
@@ -192,6 +195,14 @@ impl Builder {
     #[must_use]
     pub fn blocks(mut self, blocks: Arc<dyn BlockClient>) -> Self {
         self.blocks = Some(blocks);
+        self
+    }
+
+    /// Makes the client use `buffers` instead of its own `read.buffer` and `read.fill_buffer`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shared_buffers(mut self, buffers: SharedBuffers) -> Self {
+        self.buffers = Some(buffers);
         self
     }
 
@@ -271,13 +282,16 @@ impl Builder {
         } else {
             CacheAccess::Unrestricted
         };
+        let buffers = self
+            .buffers
+            .unwrap_or_else(|| SharedBuffers::new(&config.read));
         let blocks = match self.blocks {
             Some(blocks) => blocks,
             None => {
                 let framed = FramedBlocks::new(identity)
                     .with_epoch_tracker(epoch)
                     .with_tokens(credentials, tokens);
-                default_block_client(&config, framed, self.system_id)
+                default_block_client(&config, framed, self.system_id, buffers.pool.clone())
             }
         };
         let registry = match self.registry {
@@ -307,6 +321,7 @@ impl Builder {
             Arc::clone(&usage),
             tasks.clone(),
             &config.read,
+            &buffers,
         ));
         let mounts = Arc::new(MountTable::new(
             Arc::clone(&metadata),
@@ -395,8 +410,8 @@ fn default_block_client(
     config: &ClientConfig,
     framed: FramedBlocks,
     system_id: Option<String>,
+    buffers: BufferPool,
 ) -> Arc<dyn BlockClient> {
-    let buffers = BufferPool::default();
     let framed = framed.with_buffer_pool(buffers.clone());
     let local = config.local.enabled && config.read.verify != Verify::Always;
     match system_id.filter(|_| local) {

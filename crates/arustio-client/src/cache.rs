@@ -30,6 +30,7 @@ use crate::budget::Budget;
 use crate::config::ReadConfig;
 use crate::error::{FsError, Result};
 use crate::metadata::MetadataClient;
+use crate::shared_buffers::SharedBuffers;
 use crate::tasks::ClientTasks;
 use crate::usage_reporter::UsageCounters;
 use fill::{Filler, Lease};
@@ -68,6 +69,7 @@ impl BlockCache {
         usage: Arc<UsageCounters>,
         tasks: ClientTasks,
         config: &ReadConfig,
+        buffers: &SharedBuffers,
     ) -> Self {
         let selection = Arc::new(NodeSelector::default());
         let filler = Filler::new(
@@ -77,6 +79,7 @@ impl BlockCache {
             Arc::clone(&selection),
             tasks,
             config,
+            buffers.fill.clone(),
         );
         Self {
             nodes,
@@ -84,7 +87,7 @@ impl BlockCache {
             selection,
             hedges: Hedges::new(config.hedge),
             filler,
-            prefetch_budget: Budget::new(config.buffer.get()),
+            prefetch_budget: buffers.prefetch.clone(),
             metadata,
             usage,
             config: config.clone(),

@@ -31,6 +31,10 @@ pub mod net {
     pub use crate::net::*;
 }
 
+pub mod shared_buffers {
+    pub use crate::shared_buffers::*;
+}
+
 pub mod tls {
     pub use crate::tls::*;
 }

@@ -84,6 +84,7 @@ pub mod object_store;
 mod read;
 mod s3_keys;
 mod setters;
+mod shared_buffers;
 mod store_retry;
 mod tasks;
 mod tls;

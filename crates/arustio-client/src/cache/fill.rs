@@ -172,13 +172,14 @@ impl Filler {
         selector: Arc<NodeSelector>,
         tasks: ClientTasks,
         read: &ReadConfig,
+        buffer_budget: Budget,
     ) -> Self {
         Self {
             metadata,
             blocks,
             access,
             selector,
-            buffer_budget: Budget::new(read.fill_buffer.get()),
+            buffer_budget,
             obsolete: Arc::default(),
             tasks,
             replicas: read.replicas,
