@@ -1,5 +1,5 @@
-# A cluster of three metadata servers, three block nodes and MinIO. Choose a MinIO user and password
-# (there are no defaults), then run in this directory:
+# A cluster of three metadata servers with S3 endpoints, three block nodes and MinIO. Choose a MinIO
+# user and password (there are no defaults), then run in this directory:
 #   export MINIO_ROOT_USER=... MINIO_ROOT_PASSWORD=...
 #   export COMPOSE_FILE=cluster.yml COMPOSE_PROJECT_NAME=arustio-cluster ARUSTIO_SERVICE=meta1
 #   docker-compose run --rm key        # once: generates the cluster key in its own volume
@@ -27,7 +27,7 @@ x-arustio: &arustio
   restart: unless-stopped
 
 x-metadata: &metadata
-  ARUSTIO_SERVER__ROLE: metadata
+  ARUSTIO_SERVER__ROLE: metadata,s3
   ARUSTIO_CLUSTER__MEMBERS: "1=${ARUSTIO_SUBNET:-172.30.74}.11:7411,2=${ARUSTIO_SUBNET:-172.30.74}.12:7411,3=${ARUSTIO_SUBNET:-172.30.74}.13:7411"
   ARUSTIO_CLUSTER__KEY_FILE: /etc/arustio/cluster.key
 

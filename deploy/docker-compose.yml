@@ -33,10 +33,14 @@ services:
     # --advertise: the address that clients connect to. The container's name does not resolve on the
     # host, but 127.0.0.1 works both in the container and, through the ports below, on the host.
     command: ["--advertise", "127.0.0.1:7411"]
+    environment:
+      # The host is not the container's loopback, so its S3 clients need TLS.
+      ARUSTIO_S3__PUBLIC_URL: https://127.0.0.1:7414
     ports:
       - "127.0.0.1:7411:7411"
       - "127.0.0.1:7412:7412"
       - "127.0.0.1:7413:7413"
+      - "127.0.0.1:7414:7414"
     volumes:
       - arustio-data:/var/lib/arustio
       # The server writes its local token here at every start. sidecar.yml uses it.

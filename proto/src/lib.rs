@@ -96,6 +96,7 @@ impl std::fmt::Debug for cluster::v1::join_request::Role {
         f.write_str(match self {
             Self::MemberAddress(_) => "MemberAddress",
             Self::BlockPublicKey(_) => "BlockPublicKey",
+            Self::S3(_) => "S3",
         })
     }
 }

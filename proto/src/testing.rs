@@ -582,8 +582,9 @@ fn node_entry() -> impl Strategy<Value = NodeEntry> {
 }
 
 fn endpoints() -> impl Strategy<Value = DataEndpoints> {
-    (of(TEXT), of(TEXT), of(TEXT), any::<Option<u32>>()).prop_map(
-        |(frames, socket, host, socket_owner)| DataEndpoints {
+    (of(TEXT), of(TEXT), of(TEXT), any::<(Option<u32>, bool)>()).prop_map(
+        |(frames, socket, host, (socket_owner, is_s3_server))| DataEndpoints {
+            is_s3_server,
             socket_owner,
             frames,
             socket,

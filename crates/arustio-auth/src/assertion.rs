@@ -32,6 +32,7 @@ enum AuthorityName {
     Oidc,
     S3Key,
     BlockNode,
+    S3Endpoint,
 }
 
 impl CallerAssertion {

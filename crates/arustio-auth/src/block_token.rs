@@ -123,6 +123,7 @@ impl BlockClaims {
             Authority::Oidc => 2,
             Authority::S3Key => 5,
             Authority::BlockNode => 3,
+            Authority::S3Endpoint => 8,
         });
         out.push((self.permissions == Permissions::Admin).into());
         let mut length = self.user.len().min(MAX_NAME_BYTES);
@@ -177,6 +178,7 @@ impl BlockClaims {
                 2 => Authority::Oidc,
                 5 => Authority::S3Key,
                 3 => Authority::BlockNode,
+                8 => Authority::S3Endpoint,
                 _ => return None,
             },
             permissions: match admin {

@@ -3,10 +3,12 @@
 //! A CA is an Ed25519 key that is derived from the cluster key. Ed25519 signatures are
 //! deterministic, so every metadata server computes the same CA certificate without storing it.
 
+mod s3;
+
 use std::fmt;
 use std::time::Duration;
 
-use arustio_types::token::{BLOCK_NAME, CaFingerprint, METADATA_NAME};
+use arustio_types::token::{BLOCK_NAME, CaFingerprint, METADATA_NAME, S3_NAME};
 use arustio_types::{Classify, ErrorKind, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -15,6 +17,7 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use time::OffsetDateTime;
 
+pub use self::s3::{MAX_S3_NAMES, S3TlsKey, check_s3_name};
 use crate::keys::{ClusterKey, KEY_LEN, KeyRing, Purpose};
 
 /// How long a certificate is valid after it was issued.
@@ -35,8 +38,11 @@ const PUBLIC_KEY_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
     /// The key is malformed or uses another algorithm.
-    #[error("the key to certify is not a DER-encoded Ed25519 key")]
+    #[error("the key to certify is malformed or uses the wrong algorithm")]
     InvalidKey,
+    /// A name is not allowed in the certificate of an S3 endpoint.
+    #[error("{0}")]
+    InvalidName(String),
     /// The current time cannot be written into a certificate.
     #[error("cannot issue a certificate because the system clock is out of range; set the clock")]
     InvalidTime,
@@ -48,7 +54,7 @@ pub enum IssueError {
 impl Classify for IssueError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::InvalidKey => ErrorKind::InvalidArgument,
+            Self::InvalidKey | Self::InvalidName(_) => ErrorKind::InvalidArgument,
             Self::InvalidTime | Self::Failed(_) => ErrorKind::Internal,
         }
     }
@@ -130,6 +136,23 @@ impl CertificateAuthority {
         self.issue_for_names(BLOCK_NAME, own_name, public_key, now, lifetime)
     }
 
+    /// Issues the certificate with which the standalone S3 server with the data directory `instance`
+    /// authenticates to metadata servers. [`s3_instance`] reads that ID back.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`issue_with_lifetime`](Self::issue_with_lifetime).
+    pub fn issue_to_s3_server(
+        &self,
+        instance: u128,
+        public_key: &[u8],
+        now: Timestamp,
+    ) -> Result<CertificateDer<'static>, IssueError> {
+        let own_name = Some(format!("{instance:032x}.{S3_NAME}"));
+        let lifetime = BLOCK_NODE_CERTIFICATE_LIFETIME;
+        self.issue_for_names(S3_NAME, own_name, public_key, now, lifetime)
+    }
+
     fn issue_for_names(
         &self,
         name: &str,
@@ -141,16 +164,8 @@ impl CertificateAuthority {
         let key = public_key.strip_prefix(PUBLIC_KEY_PREFIX);
         let key = key.and_then(|key| key.try_into().ok());
         let key = Ed25519PublicKey(key.ok_or(IssueError::InvalidKey)?);
-        let mut params = CertificateParams::new(Vec::from_iter(
-            [name.to_owned()].into_iter().chain(second_name),
-        ))?;
-        params.distinguished_name = common_name(name);
-        params.not_before = date(now.millis() / 1_000 - MAX_CLOCK_SKEW.as_secs().cast_signed())?;
-        params.not_after = date(now.plus(lifetime).millis() / 1_000)?;
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        let names = [name.to_owned()].into_iter().chain(second_name).collect();
+        let mut params = server_params(name, names, now, lifetime)?;
         if name != METADATA_NAME {
             let usages = &mut params.extended_key_usages;
             usages.push(ExtendedKeyUsagePurpose::ClientAuth);
@@ -183,9 +198,19 @@ impl fmt::Debug for CertificateAuthority {
 /// Returns the ID of the data directory to which a block node's certificate was issued, or `None` if
 /// it names none. It does not verify the certificate.
 pub fn block_instance(certificate: &CertificateDer<'_>) -> Option<u128> {
+    instance_under(certificate, BLOCK_NAME)
+}
+
+/// Returns the ID of the data directory to which an S3 server's certificate was issued, like
+/// [`block_instance`].
+pub fn s3_instance(certificate: &CertificateDer<'_>) -> Option<u128> {
+    instance_under(certificate, S3_NAME)
+}
+
+fn instance_under(certificate: &CertificateDer<'_>, role_name: &str) -> Option<u128> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     certificate.valid_dns_names().find_map(|name| {
-        let digits = name.strip_suffix(BLOCK_NAME)?.strip_suffix('.')?;
+        let digits = name.strip_suffix(role_name)?.strip_suffix('.')?;
         u128::from_str_radix(digits, 16)
             .ok()
             .filter(|_| digits.len() == 32)
@@ -242,6 +267,24 @@ impl PublicKeyData for Ed25519PublicKey {
     fn algorithm(&self) -> &'static SignatureAlgorithm {
         &PKCS_ED25519
     }
+}
+
+/// Returns the fields of a certificate for server authentication.
+fn server_params(
+    subject: &str,
+    names: Vec<String>,
+    now: Timestamp,
+    lifetime: Duration,
+) -> Result<CertificateParams, IssueError> {
+    let mut params = CertificateParams::new(names)?;
+    params.distinguished_name = common_name(subject);
+    params.not_before = date(now.millis() / 1_000 - MAX_CLOCK_SKEW.as_secs().cast_signed())?;
+    params.not_after = date(now.plus(lifetime).millis() / 1_000)?;
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.use_authority_key_identifier_extension = true;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    Ok(params)
 }
 
 fn common_name(name: &str) -> DistinguishedName {

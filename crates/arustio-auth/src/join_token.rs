@@ -15,6 +15,7 @@ use crate::keys::{ClusterKey, KeyRing, Purpose};
 
 const METADATA_BIT: u8 = 1;
 const BLOCK_BIT: u8 = 2;
+const S3_BIT: u8 = 4;
 
 /// The role in which a server joins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,6 +24,8 @@ pub enum JoinRole {
     Metadata,
     /// A block-only node. It receives only a certificate.
     Block,
+    /// A standalone S3 server. It receives certificates, and may resolve S3 keys.
+    S3,
 }
 
 impl JoinRole {
@@ -31,6 +34,7 @@ impl JoinRole {
         match self {
             Self::Metadata => "metadata",
             Self::Block => "block",
+            Self::S3 => "s3",
         }
     }
 
@@ -38,6 +42,7 @@ impl JoinRole {
         match self {
             Self::Metadata => METADATA_BIT,
             Self::Block => BLOCK_BIT,
+            Self::S3 => S3_BIT,
         }
     }
 }

@@ -720,6 +720,7 @@ pub enum AdminCommand {
     #[command(after_help = examples(&[
         "arustio admin join-token --role metadata",
         "arustio admin join-token --role block --expires 30d",
+        "arustio admin join-token --role s3",
     ]))]
     JoinToken(JoinTokenArgs),
     /// Replace the cluster key without downtime

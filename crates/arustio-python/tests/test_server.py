@@ -9,6 +9,8 @@ import sys
 import tempfile
 import textwrap
 import time
+import urllib.error
+import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -62,6 +64,17 @@ def test_root_is_writable_and_accepts_nested_mounts(tmp_path: Path) -> None:
         assert client.read("/a") == b"x"
         assert (server.data_dir / "root-store/a").read_bytes() == b"x"
         assert (tmp_path / "b").read_bytes() == b"y"
+
+
+def test_each_server_has_its_own_s3_endpoint() -> None:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with arustio.Server() as first, arustio.Server() as second:
+        assert first.s3_endpoint is not None
+        assert first.s3_endpoint != second.s3_endpoint
+        with pytest.raises(urllib.error.HTTPError) as rejected:
+            opener.open(first.s3_endpoint)
+        with rejected.value as response:
+            assert b"<Code>AccessDenied</Code>" in response.read()
 
 
 def test_root_mount_is_optional(tmp_path: Path) -> None:

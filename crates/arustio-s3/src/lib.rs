@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod account;
+mod accounts;
 mod auth;
 mod bucket;
 mod budget;
@@ -38,6 +39,7 @@ mod service;
 mod settings;
 
 pub use account::{Account, Accounts};
+pub use accounts::{AccountCache, ClientFactory, KeyResolver};
 pub use context::Peer;
 pub use endpoint::Endpoint;
 pub use observer::{Observer, RequestRecord};

@@ -14,6 +14,7 @@ mod cluster;
 pub(crate) mod join;
 mod load;
 mod print;
+mod s3;
 mod source_address;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,7 @@ pub use cluster::{CheckedCluster, ClusterConfig};
 pub use join::JoinTokenText;
 pub use load::{LoadedConfig, Sources, load};
 pub use print::print;
+pub use s3::S3Config;
 pub use tls::TlsConfig;
 
 /// Maximum length of a UNIX socket path in bytes, a little below the lowest limit of any system.
@@ -81,6 +83,8 @@ pub struct ServerConfig {
     pub metadata: MetadataConfig,
     /// Settings for the `block` role (the cache).
     pub block: BlockConfig,
+    /// Settings for the `s3` role (the S3 endpoint).
+    pub s3: S3Config,
     /// Recovery of operations that crashed clients left unfinished.
     pub recovery: RecoveryConfig,
 }
@@ -89,7 +93,7 @@ pub struct ServerConfig {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProcessConfig {
-    /// The roles that this process runs: `metadata`, `block`, or both.
+    /// The roles that this process runs: any of `metadata`, `block` and `s3`.
     pub role: Vec<Role>,
     /// Directory for persistent state (metadata and the disk cache). Defaults to
     /// `$XDG_DATA_HOME/arustio`, or to `$HOME/.local/share/arustio` if `XDG_DATA_HOME` is not set.
@@ -113,7 +117,7 @@ pub struct ProcessConfig {
 impl Default for ProcessConfig {
     fn default() -> Self {
         Self {
-            role: vec![Role::Metadata, Role::Block],
+            role: vec![Role::Metadata, Role::Block, Role::S3],
             data_dir: None,
             listen: DEFAULT_GRPC.to_owned(),
             advertise: None,
@@ -131,6 +135,8 @@ pub enum Role {
     Metadata,
     /// Caches blocks of file data.
     Block,
+    /// Serves the namespace through the S3 API.
+    S3,
 }
 
 /// The `[log]` section: log format and filter.
@@ -356,8 +362,8 @@ pub struct RecoveryConfig {
     #[serde(with = "duration")]
     pub interval: Duration,
     /// Stores and local directories that the server may access with its own credentials and file
-    /// permissions, such as `s3://BUCKET` or `file:///srv/data`, for recovery and on behalf of users
-    /// with a read grant. For all other stores, the
+    /// permissions, such as `s3://BUCKET` or `file:///srv/data`, for recovery, on behalf of users
+    /// with a read grant, and in the S3 endpoint. For all other stores, the
     /// server uses only the mount's credentials and leaves the remaining work to clients. Without
     /// this restriction, any user who can create a mount could make the server read, move or delete
     /// anything it has access to.
@@ -395,6 +401,8 @@ pub struct CheckedServer {
     /// Listen address for block data (the frame protocol), or `None` if this process has no block
     /// node.
     pub(crate) frames: Option<SocketAddr>,
+    /// Listen address of the S3 endpoint, or `None` if this process does not have that role.
+    pub(crate) s3: Option<SocketAddr>,
     pub(crate) cluster: CheckedCluster,
     /// The IP address that a block-only node advertises if it listens on all interfaces and no
     /// address is configured.
@@ -411,6 +419,7 @@ impl ServerConfig {
         config.server.data_dir = Some(data_dir.into());
         config.server.listen = "127.0.0.1:0".to_owned();
         config.http.listen = "127.0.0.1:0".to_owned();
+        config.s3.listen = Some("127.0.0.1:0".to_owned());
         config
     }
 
@@ -436,7 +445,7 @@ impl ServerConfig {
         if self.server.role.is_empty() {
             return Err(invalid_setting(
                 "server.role",
-                "must include metadata, block, or both",
+                "must include at least one of metadata, block and s3",
             ));
         }
         let cluster = self.cluster.check(self.has(Role::Metadata))?;
@@ -455,6 +464,7 @@ impl ServerConfig {
         }
         self.grpc.check()?;
         self.frames.check()?;
+        self.s3.public_host()?;
         self.audit.check()?;
         self.oidc.check()?;
         let nodes = &self.metadata.nodes;
@@ -499,12 +509,17 @@ impl ServerConfig {
         } else {
             None
         };
+        let s3 = self
+            .has(Role::S3)
+            .then(|| self.check_s3(grpc))
+            .transpose()?;
         Ok(CheckedServer {
             settings: self,
             data_dir,
             grpc,
             http,
             frames,
+            s3,
             cluster,
             detected_ip,
             remembered: None,

@@ -170,6 +170,9 @@ pub enum ServerError {
     /// directory.
     #[error("this server cannot join its cluster: {0}")]
     JoinError(#[from] crate::metadata::bootstrap::JoinError),
+    /// The metadata servers rejected a request that the S3 endpoint depends on.
+    #[error("the S3 endpoint cannot use its cluster: {0}")]
+    S3(#[source] Box<Failure>),
     /// The cluster permanently rejected this block node.
     #[error("the cluster rejected this block node: {reason}")]
     Rejected {
@@ -255,6 +258,7 @@ impl Classify for ServerError {
             Self::Occupied { .. } | Self::KeyExists { .. } => ErrorKind::AlreadyExists,
             Self::KeyMissing { .. } => ErrorKind::NotFound,
             Self::Block(error) => error.kind(),
+            Self::S3(failure) => failure.kind,
             Self::JoinError(error) => error.kind(),
             Self::Fatal(error) => error.kind(),
             Self::Start { .. } => ErrorKind::Internal,

@@ -1,5 +1,5 @@
-//! The Arustio server: a metadata node that serves gRPC and a block node that serves the frame
-//! protocol.
+//! The Arustio server: a metadata node that serves gRPC, a block node that serves the frame
+//! protocol, and an S3 endpoint.
 //!
 //! The modules are grouped by role:
 //!
@@ -9,6 +9,7 @@
 //! | `lifecycle` | Startup, shutdown and background tasks |
 //! | `metadata` | The Raft member: bootstrap, transport, storage engines and background jobs |
 //! | `block` | The block cache, the frame endpoint and registration with the cluster |
+//! | `s3` | The S3 endpoint: its listener, certificate, clients, audit records and metrics |
 //! | `net` | Listeners, and the gRPC and HTTP endpoints |
 //! | `auth` | Access tokens, TLS certificates, and encryption of credentials |
 //!
@@ -31,6 +32,7 @@ mod lifecycle;
 mod metadata;
 pub mod metrics;
 mod net;
+mod s3;
 
 pub use auth::keys::Keys;
 pub use auth::seal;

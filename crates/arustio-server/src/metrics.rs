@@ -5,6 +5,7 @@
 //! `docs/reference/metrics.md` from the names, labels and help texts.
 
 mod clients;
+mod s3;
 mod traffic;
 
 use std::fmt;
@@ -26,6 +27,7 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::watch;
 
 use self::clients::ClientMetrics;
+pub(crate) use self::s3::S3Metrics;
 use self::traffic::BlockTraffic;
 pub(crate) use self::traffic::{FrameTransport, OpenConnection, TrafficMetrics};
 use crate::block::resources::SharedBytes;

@@ -1,7 +1,7 @@
 //! In-process clusters for tests: servers on free ports, an S3 server with fault injection, and
 //! clients.
 //!
-//! Most tests need a single server with both roles ([`TestCluster::mounted`]). Others add block
+//! Most tests need a single server with all roles ([`TestCluster::mounted`]). Others add block
 //! nodes, bootstrap a group of metadata servers ([`TestCluster::group`]), or need no store and use
 //! only a [`TestServer`]. For real processes, see [`cluster`](crate::cluster).
 //!
@@ -52,7 +52,7 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts one server with the metadata and block roles. Nothing is mounted, and recovery of
+    /// Starts one server with all roles. Nothing is mounted, and recovery of
     /// abandoned client operations is disabled.
     pub async fn start() -> Self {
         Self::start_with(Profile::Aws, |_| ()).await

@@ -75,6 +75,8 @@ pub enum Authority {
     S3Key,
     /// A block node, which may only register itself and send heartbeats.
     BlockNode,
+    /// A standalone S3 server, which may only resolve S3 keys and renew its certificates.
+    S3Endpoint,
 }
 
 #[cfg(test)]

@@ -59,6 +59,9 @@ pub struct DataEndpoints {
     pub host: Option<String>,
     /// The ID of the user who listens on the UNIX socket. Clients check it before they send a token.
     pub socket_owner: Option<u32>,
+    /// Whether the node is a server with only the S3 role. It serves no block data and is not in the
+    /// cluster view. It is registered so that an operator can list and remove it.
+    pub is_s3_server: bool,
 }
 
 /// A versioned list of the live block nodes.

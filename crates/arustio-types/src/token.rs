@@ -16,6 +16,8 @@ use crate::error::{Classify, ErrorKind};
 pub const METADATA_NAME: &str = "metadata.arustio.internal";
 /// The DNS name that clients and metadata servers verify for a block node, at any address.
 pub const BLOCK_NAME: &str = "block.arustio.internal";
+/// The DNS name with which a standalone S3 server authenticates to metadata servers.
+pub const S3_NAME: &str = "s3.arustio.internal";
 /// The DNS name with which metadata servers authenticate each other.
 pub const MEMBER_NAME: &str = "member.arustio.internal";
 

@@ -470,7 +470,7 @@ pub enum ConfigError {
     /// not allowed, because this process is a service that acts for other clients.
     #[error(
         "{uri} is accessed with each client's own credentials, and this process may not use its \
-         own on behalf of other clients"
+         own on behalf of other clients; an operator can allow that with recovery.stores"
     )]
     OwnCredentialsNotAllowed {
         /// The store's URI.

@@ -62,6 +62,7 @@ impl From<&Principal> for wire::Principal {
                 Authority::Oidc => wire::Authority::Oidc,
                 Authority::S3Key => wire::Authority::S3Key,
                 Authority::BlockNode => wire::Authority::BlockNode,
+                Authority::S3Endpoint => wire::Authority::S3Endpoint,
             }
             .into(),
         }
@@ -79,6 +80,7 @@ impl TryFrom<wire::Principal> for Principal {
                 wire::Authority::Oidc => Authority::Oidc,
                 wire::Authority::S3Key => Authority::S3Key,
                 wire::Authority::BlockNode => Authority::BlockNode,
+                wire::Authority::S3Endpoint => Authority::S3Endpoint,
             },
             user: text(principal.user, MAX_TEXT_LEN, "principal.user")?,
             groups: texts(principal.groups, MAX_GROUPS, "principal.groups")?,

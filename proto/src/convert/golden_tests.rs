@@ -512,6 +512,7 @@ fn pending_op_commands() -> Vec<(&'static str, Command)> {
                     socket: Some("/var/lib/arustio/block.sock".to_owned()),
                     host: Some("3f0e".to_owned()),
                     socket_owner: None,
+                    is_s3_server: false,
                 },
             },
         ),

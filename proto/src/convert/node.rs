@@ -16,6 +16,7 @@ pub(super) fn encode_endpoints(data: &DataEndpoints) -> Option<wire::DataEndpoin
         socket: data.socket.clone(),
         host: data.host.clone(),
         socket_owner: data.socket_owner,
+        is_s3_server: data.is_s3_server,
     })
 }
 
@@ -28,6 +29,7 @@ pub(super) fn decode_endpoints(
         socket: optional_text(data.socket, "data.socket")?,
         host: optional_text(data.host, "data.host")?,
         socket_owner: data.socket_owner,
+        is_s3_server: data.is_s3_server,
     })
 }
 

@@ -19,9 +19,11 @@ pub struct JoinTokenArgs {
 /// The role in which a server joins the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ServerRole {
-    /// Metadata servers, with or without a cache; they receive the cluster key
+    /// Metadata servers, with any other roles; they receive the cluster key
     #[value(aliases = ["server", "member"])]
     Metadata,
     /// Block-only nodes; they receive only a certificate
     Block,
+    /// Standalone S3 servers; they can resolve S3 keys, but receive no cluster key
+    S3,
 }

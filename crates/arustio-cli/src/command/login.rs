@@ -124,6 +124,7 @@ fn user_and_method(identity: &CallerIdentity) -> (&str, &'static str) {
         Authority::Oidc => (&identity.user, "oidc"),
         Authority::S3Key => (&identity.user, "s3_key"),
         Authority::BlockNode => ("block-node", "certificate"),
+        Authority::S3Endpoint => ("s3-server", "certificate"),
     }
 }
 
@@ -144,7 +145,11 @@ fn identity_json(identity: &CallerIdentity, server: &str) -> Value {
 fn identity_lines(identity: &CallerIdentity, server: &str) -> Vec<String> {
     let note = match identity.authority {
         Authority::System => " (the server's local token, or a server with --insecure)",
-        Authority::User | Authority::Oidc | Authority::S3Key | Authority::BlockNode => "",
+        Authority::User
+        | Authority::Oidc
+        | Authority::S3Key
+        | Authority::BlockNode
+        | Authority::S3Endpoint => "",
     };
     let mut lines = vec![format!("user:    {}{note}", user_and_method(identity).0)];
     if !identity.groups.is_empty() {

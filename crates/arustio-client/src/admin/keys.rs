@@ -15,11 +15,15 @@ use crate::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum JoinRoles {
-    /// Metadata servers, with or without a cache. They receive the cluster key.
+    /// Metadata servers, with any other roles. They receive the cluster key.
     Metadata,
     /// Block-only nodes. They receive only a certificate.
     Block,
-    /// Both metadata servers and block-only nodes.
+    /// Servers with only the S3 role. They can resolve S3 keys, and receive no cluster key.
+    S3,
+    /// Servers with the block role, the S3 role, or both.
+    BlockAndS3,
+    /// All servers.
     Any,
 }
 
@@ -70,8 +74,9 @@ impl Admin {
         let call = self.call(RouteTarget::PreferLeader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::CreateJoinTokenRequest {
-                metadata: roles != JoinRoles::Block,
-                block: roles != JoinRoles::Metadata,
+                metadata: matches!(roles, JoinRoles::Metadata | JoinRoles::Any),
+                block: !matches!(roles, JoinRoles::Metadata | JoinRoles::S3),
+                s3: !matches!(roles, JoinRoles::Metadata | JoinRoles::Block),
                 lifetime: Some(lifetime.into()),
             };
             let mut client = ClusterClient::new(channel);

@@ -50,11 +50,13 @@ impl BlockNode {
         self.entry.node.id
     }
 
-    /// Returns the node's state: `removed`, `down`, `draining` or `serves`. If several apply,
-    /// returns the earliest in this list.
+    /// Returns the node's state: `removed`, `s3` (a server with only that role, whose liveness is
+    /// not tracked), `down`, `draining` or `serves`. If several apply, returns the earliest in this
+    /// list.
     pub fn state(&self) -> &'static str {
         match (&self.entry, self.is_alive) {
             (entry, _) if entry.removed => "removed",
+            (entry, _) if entry.node.data.is_s3_server => "s3",
             (_, false) => "down",
             (entry, true) if entry.node.draining => "draining",
             (_, true) => "serves",

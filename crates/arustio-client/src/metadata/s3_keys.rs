@@ -135,15 +135,20 @@ impl S3KeyControl for S3KeyClient {
         let (server, described) = (response.server, response.value);
         let port = described.port.unwrap_or(DEFAULT_S3_PORT);
         Ok(S3EndpointInfo {
-            url: (described.public_url).unwrap_or_else(|| endpoint_url(&server, port)),
+            url: (described.public_url)
+                .unwrap_or_else(|| endpoint_url(&server, port, described.is_plaintext)),
             ca_pem: described.ca_pem,
         })
     }
 }
 
 /// Returns the URL of `port` on the host of `server`, which has the form `host:port`.
-fn endpoint_url(server: &str, port: u32) -> String {
-    let scheme = if is_loopback(server) { "http" } else { "https" };
+fn endpoint_url(server: &str, port: u32, is_plaintext: bool) -> String {
+    let scheme = if is_plaintext || is_loopback(server) {
+        "http"
+    } else {
+        "https"
+    };
     let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
     format!("{scheme}://{host}:{port}")
 }
@@ -163,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_s3_key_endpoint_uses_plaintext_only_on_loopback() {
+    fn the_s3_key_endpoint_uses_plaintext_only_on_loopback_or_without_tls() {
         for (server, url) in [
             ("127.0.0.1:7411", "http://127.0.0.1:9"),
             ("localhost:7411", "http://localhost:9"),
@@ -171,7 +176,8 @@ mod tests {
             ("node1:7411", "https://node1:9"),
             ("[fd00::1]:7411", "https://[fd00::1]:9"),
         ] {
-            assert_eq!(endpoint_url(server, 9), url);
+            assert_eq!(endpoint_url(server, 9, false), url);
         }
+        assert_eq!(endpoint_url("node1:7411", 9, true), "http://node1:9");
     }
 }

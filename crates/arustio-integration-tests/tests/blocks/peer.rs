@@ -69,6 +69,7 @@ impl BlockNode for TestServer {
                 socket: Some(self.socket().to_str().unwrap().to_owned()),
                 host: boot_id(),
                 socket_owner: None,
+                is_s3_server: false,
             },
         }
     }

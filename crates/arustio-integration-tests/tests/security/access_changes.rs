@@ -120,7 +120,7 @@ async fn a6_an_update_changes_the_access_of_a_running_client_and_is_audited() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a8_a_user_cannot_have_the_name_of_a_built_in_identity() {
     let cluster = TestCluster::start().await;
-    for name in ["system", "anonymous", "block-node"] {
+    for name in ["system", "anonymous", "block-node", "s3-server"] {
         let added = cluster.admin().add_user(&NewUser::new(name)).await;
         assert_eq!(added.unwrap_err().kind(), ErrorKind::InvalidArgument);
     }

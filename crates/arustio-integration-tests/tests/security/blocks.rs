@@ -424,6 +424,7 @@ async fn a2_a_block_node_cannot_get_a_local_token_through_a_socket_that_it_regis
                 socket: Some(dir.path().join(name).display().to_string()),
                 host: boot_id(),
                 socket_owner: Some(OTHER_USER),
+                is_s3_server: false,
             },
         };
         let id = node.register(&register).await;

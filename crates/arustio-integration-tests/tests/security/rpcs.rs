@@ -11,10 +11,11 @@
 
 pub(crate) mod hostile;
 mod matrix;
+mod s3_server;
 
 use std::time::Duration;
 
-use arustio_auth::ca::LeafKey;
+use arustio_auth::ca::{LeafKey, S3TlsKey};
 use arustio_meta::namespace::limits::Limits;
 use arustio_proto::admin::v1 as admin;
 use arustio_proto::cluster::v1 as cluster;
@@ -34,6 +35,7 @@ use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{
     Command, Consistency, FileStatus, Outcome, Query, QueryResponse, Rejection,
 };
+use arustio_types::token::METADATA_NAME;
 use arustio_types::{InodeId, SessionId, WriteId};
 
 use self::hostile::{RawClient, heartbeat, join_request, rejected};
@@ -465,10 +467,24 @@ async fn joins_and_keys(m: &Matrix) {
     let create = cluster::CreateJoinTokenRequest {
         metadata: true,
         block: true,
+        s3: true,
         lifetime: Some(Duration::from_secs(1).into()),
     };
     let rpc = "cluster.v1.Cluster/CreateJoinToken";
     m.row(rpc, ADMINS, async |c| c.call(create).await).await;
+    let certify = |name: &str| cluster::IssueS3CertificateRequest {
+        public_key: S3TlsKey::generate().unwrap().public_key().to_vec().into(),
+        names: vec![name.to_owned()],
+    };
+    let rpc = "cluster.v1.Cluster/IssueS3Certificate";
+    m.row(rpc, "UUU D DDDD DA", async |c| {
+        c.call(certify("s3.example.com")).await
+    })
+    .await;
+    m.row(rpc, "UUU D DDDD DI", async |c| {
+        c.call(certify(METADATA_NAME)).await
+    })
+    .await;
     let rpc = "cluster.v1.Cluster/RotateKey";
     m.row(rpc, ADMINS, async |c| c.call(()).await).await;
     m.row("cluster.v1.Cluster/UpdateKeys", MEMBERS, async |c| {

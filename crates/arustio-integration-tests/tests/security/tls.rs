@@ -154,8 +154,19 @@ async fn a1_plaintext_from_another_host_is_rejected() {
     let _server = start(|config| {
         config.server.listen = "0.0.0.0:17411".to_owned();
         config.server.advertise = Some(advertised.to_owned());
+        config.s3.listen = None;
     })
     .await;
+    for (address, needs_tls) in [("192.0.2.2:17414", true), ("127.0.0.1:17414", false)] {
+        let response = arustio_server::http_client::http_get(address, "/")
+            .await
+            .unwrap();
+        assert_eq!(
+            response.text.contains("requires TLS"),
+            needs_tls,
+            "{response:?}"
+        );
+    }
     for own_address in ["127.0.0.1:17411", advertised] {
         let fs = connect(client_config(vec![own_address.to_owned()])).await;
         fs.unwrap().create_dir_all("/a").await.unwrap();

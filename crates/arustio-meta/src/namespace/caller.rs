@@ -28,6 +28,8 @@ pub(crate) enum Role {
     /// A stored user or an OIDC user, who may be an administrator.
     User,
     BlockNode,
+    /// A standalone S3 server on its own behalf.
+    S3Endpoint,
     /// A stored user that was removed after the request was authenticated.
     RemovedUser,
 }
@@ -77,6 +79,7 @@ impl Caller {
         let (name, mut groups, owner, record) = match principal.authority {
             Authority::System => return Ok(Self::system()),
             Authority::BlockNode => return without_access(Role::BlockNode),
+            Authority::S3Endpoint => return without_access(Role::S3Endpoint),
             Authority::S3Key => return Self::identify_delegated(txn, &principal.user),
             Authority::User => match users::load(txn, &principal.user)? {
                 Some(entry) if !entry.user.is_oidc() => {
@@ -157,6 +160,10 @@ impl Caller {
             Role::BlockNode => Some(Rejection::new(
                 ErrorKind::PermissionDenied,
                 "a block node can only register itself; use a user's token for this request",
+            )),
+            Role::S3Endpoint => Some(Rejection::new(
+                ErrorKind::PermissionDenied,
+                "an S3 server can only resolve S3 keys; use a user's token for this request",
             )),
             Role::RemovedUser => Some(Rejection::new(
                 ErrorKind::Unauthenticated,

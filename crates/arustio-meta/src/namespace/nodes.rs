@@ -131,6 +131,11 @@ pub(crate) fn change(txn: &mut Txn<'_>, id: NodeId, change: NodeChange) -> Step<
             );
             return Err(Rejection::new(ErrorKind::Conflict, message).into());
         }
+        NodeChange::Weight(_) | NodeChange::Draining(_) if before.data.is_s3_server => {
+            let message =
+                format!("node {id} is an S3 server without a cache; it can only be removed");
+            return Err(Rejection::new(ErrorKind::Conflict, message).into());
+        }
         NodeChange::Weight(weight) if weight > MAX_WEIGHT => {
             let message = format!("the weight must not exceed {MAX_WEIGHT}; the default is 100");
             return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
@@ -175,7 +180,8 @@ pub(crate) fn entries(txn: &Txn<'_>) -> Read<Vec<NodeEntry>> {
 /// Returns the cluster view: all registered block nodes that have not been removed, and the epoch
 /// (version number) of that set.
 pub(crate) fn view(txn: &Txn<'_>) -> Read<ClusterView> {
-    let active = entries(txn)?.into_iter().filter(|entry| !entry.removed);
+    let is_active = |entry: &NodeEntry| !entry.removed && !entry.node.data.is_s3_server;
+    let active = entries(txn)?.into_iter().filter(is_active);
     Ok(ClusterView {
         epoch: txn.counters()?.epoch,
         nodes: active.map(|entry| entry.node).collect(),

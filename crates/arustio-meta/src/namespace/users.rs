@@ -27,7 +27,7 @@ const MAX_USERS: usize = 10_000;
 /// The maximum number of grants. Adding a grant and unmounting read all of them.
 const MAX_GRANTS: usize = 50_000;
 /// The names of the callers that are not users, in the audit log and in `arustio whoami`.
-const RESERVED_USER_NAMES: [&str; 3] = ["anonymous", "block-node", SYSTEM_USER];
+const RESERVED_USER_NAMES: [&str; 4] = ["anonymous", "block-node", "s3-server", SYSTEM_USER];
 
 /// Applies an administrator's change to users or grants.
 pub(crate) fn change(txn: &mut Txn<'_>, ctx: &Context, change: &AccessChange) -> Step<Outcome> {

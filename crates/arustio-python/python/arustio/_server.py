@@ -76,6 +76,8 @@ class Server:
 
     Attributes:
         address: The `host:port` that clients connect to.
+        s3_endpoint: The URL of the S3 endpoint, or `None` if `settings` turn that role off.
+            `arustio s3 credentials` prints the keys for it.
         data_dir: The absolute path of the data directory.
         log_file: The path of the server's log.
 
@@ -113,7 +115,10 @@ class Server:
         self.log_file = self.data_dir / "server.log"
         _running.add(self)
         try:
-            self.address = self._start(binary, env, timeout)
+            ready = self._start(binary, env, timeout)
+            self.address = ready[ready.index("grpc") + 1]
+            s3 = ready[ready.index("s3") + 1]
+            self.s3_endpoint = None if s3 == "off" else f"http://{s3}"
             self._ca: str = json.loads(self._run_cli("whoami", "--json"))["ca"]
             if mount_root:
                 store = self.data_dir / "root-store"
@@ -174,8 +179,8 @@ class Server:
     def __repr__(self) -> str:
         return f"<arustio.Server at {self.address}, data in {self.data_dir}>"
 
-    def _start(self, binary: str, env: Mapping[str, str], timeout: float) -> str:
-        """Starts the server, and returns its address when it is ready."""
+    def _start(self, binary: str, env: Mapping[str, str], timeout: float) -> list[str]:
+        """Starts the server, and returns the words of the line that reports that it is ready."""
         self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         command = [binary, "--listen", "127.0.0.1:0", "--data-dir", str(self.data_dir)]
         with self.log_file.open("ab") as log:
@@ -197,7 +202,7 @@ class Server:
             timed_out = not poll.poll(max(timeout, 0) * 1000)
             line = b"" if timed_out else stdout.readline()
         if line.startswith(b"ready: grpc "):
-            return line.split()[2].decode()
+            return line.decode(errors="replace").split()
         lines = self.log_file.read_bytes()[log_start:].decode(errors="replace").splitlines()
         tail = "\n".join(lines[-_MAX_LOG_LINES_IN_ERROR:])
         if timed_out:

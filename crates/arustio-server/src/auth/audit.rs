@@ -171,12 +171,27 @@ impl Audit {
         target: &str,
         outcome: Outcome,
     ) {
-        let (outcome, error) = match outcome {
+        self.record_with_error(privilege, caller, action, target, outcome, None);
+    }
+
+    /// Records an action like [`record_as`](Self::record_as). `error` replaces the name of the
+    /// outcome's error kind, and must contain no secret.
+    pub(crate) fn record_with_error(
+        &self,
+        privilege: Privilege,
+        caller: &Caller,
+        action: &str,
+        target: &str,
+        outcome: Outcome,
+        error: Option<&str>,
+    ) {
+        let (outcome, kind) = match outcome {
             Outcome::Ok => ("ok", None),
             Outcome::Denied => (DENIED, None),
             Outcome::Failed(ErrorKind::Unknown) => ("unknown", None),
             Outcome::Failed(kind) => ("failed", Some(kind.name())),
         };
+        let error = error.or(kind);
         self.push(privilege, caller, action, target, outcome, error);
     }
 
@@ -276,6 +291,7 @@ impl Audit {
             Authority::Oidc => (format!("{OIDC_PREFIX}{name}"), "oidc"),
             Authority::System => ("system".to_owned(), "system"),
             Authority::BlockNode => ("block-node".to_owned(), "certificate"),
+            Authority::S3Endpoint => ("s3-server".to_owned(), "certificate"),
         };
         slot.send(Record {
             privilege,

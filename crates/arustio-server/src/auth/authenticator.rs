@@ -18,8 +18,9 @@ use arustio_meta::{MetadataStore as _, ReadOptions};
 use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::FORWARDED_CALLER;
 use arustio_types::access::{Authority, Permissions};
-use arustio_types::meta::Consistency;
+use arustio_types::cluster::NodeEntry;
 use arustio_types::meta::command::Principal;
+use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::token::{BearerToken, CaFingerprint, TOKEN_PREFIX, TokenKind};
 use arustio_types::unit::format_duration;
 use arustio_types::{ErrorKind, Timestamp, WallClock};
@@ -135,6 +136,10 @@ impl Authenticator {
         let local_token = match (&self.local_token, peer.role) {
             (None, _) | (_, Some(PeerRole::Member)) => return unnamed(Authority::System),
             (_, Some(PeerRole::BlockNode)) => return unnamed(Authority::BlockNode),
+            (_, Some(PeerRole::S3Endpoint)) => {
+                self.check_s3_server(peer, age).await?;
+                return unnamed(Authority::S3Endpoint);
+            }
             (Some(local_token), None) => local_token,
         };
         peer.require_private_connection()?;
@@ -211,6 +216,27 @@ impl Authenticator {
         let store = &self.node.get_or_unavailable()?.store;
         let permissions = store.with_state(|state| state.permissions(&caller.principal));
         Ok(permissions.map_err(failure)? == Permissions::Admin)
+    }
+
+    /// Fails with `PermissionDenied` if `peer` is an S3 server that an operator has removed. Only
+    /// the first server can check this, because only it sees the certificate.
+    async fn check_s3_server(&self, peer: &Peer, age: StateAge) -> Result<(), Failure> {
+        // A removed server may still connect, because a client does not report why `Hello` failed.
+        let Some(instance) = peer.s3_instance.filter(|_| age == StateAge::Current) else {
+            return Ok(());
+        };
+        self.wait_until_current(age).await?;
+        let store = &self.node.get_or_unavailable()?.store;
+        let nodes = store.with_state(|state| state.query_as(&Principal::default(), &Query::Nodes));
+        let is_active = |entry: &NodeEntry| entry.instance == instance && !entry.removed;
+        match nodes.map_err(failure)? {
+            QueryResponse::Nodes(entries) if entries.iter().any(is_active) => Ok(()),
+            _ => Err(Failure::new(
+                ErrorKind::PermissionDenied,
+                "this S3 server was removed from the cluster; to add it again, start it with an \
+                 empty data directory and a token from: arustio admin join-token --role s3",
+            )),
+        }
     }
 
     fn forwarded_caller(

@@ -57,9 +57,11 @@ impl Caller {
                 authority,
                 ..stated
             },
-            Authority::User | Authority::Oidc | Authority::S3Key | Authority::BlockNode => {
-                self.principal.clone()
-            }
+            Authority::User
+            | Authority::Oidc
+            | Authority::S3Key
+            | Authority::BlockNode
+            | Authority::S3Endpoint => self.principal.clone(),
         }
     }
 }

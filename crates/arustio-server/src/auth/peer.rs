@@ -17,6 +17,8 @@ pub(crate) struct Peer {
     pub(crate) role: Option<PeerRole>,
     /// The data directory that a block node's certificate was issued to, if it joined with a token.
     pub(crate) block_instance: Option<u128>,
+    /// The data directory that an S3 server's certificate was issued to, if it joined with a token.
+    pub(crate) s3_instance: Option<u128>,
     /// The member CA that a metadata server's certificate is from. A key rotation retires it.
     pub(crate) member_ca: Option<CaFingerprint>,
 }
@@ -28,6 +30,8 @@ pub(crate) enum PeerRole {
     Member,
     /// A block node.
     BlockNode,
+    /// A standalone S3 server.
+    S3Endpoint,
 }
 
 impl Peer {

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `METADATA_NAME` | the gRPC port of a metadata server | the cluster CA |
 //! | `BLOCK_NAME` | the frame port, and a block node as a gRPC client | the cluster CA |
+//! | `S3_NAME` | a standalone S3 server as a gRPC client | the cluster CA |
 //! | `MEMBER_NAME` | both ends of a connection between metadata servers | the member CA |
 //!
 //! A metadata server issues its own certificates. It renews them during a handshake that finds them
@@ -20,7 +21,7 @@ use arustio_auth::ca::{CertificateAuthority, LeafKey};
 use arustio_auth::keys::KeyRing;
 use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::tls::{self, TlsSide, Trust};
-use arustio_types::token::{BLOCK_NAME, CaFingerprint, MEMBER_NAME, METADATA_NAME};
+use arustio_types::token::{BLOCK_NAME, CaFingerprint, MEMBER_NAME, METADATA_NAME, S3_NAME};
 use arustio_types::{ManualClock, Timestamp, WallClock};
 use parking_lot::{Mutex, RwLock};
 use rustls::ServerConfig;
@@ -122,8 +123,8 @@ impl ServerTls {
         Ok(Self::new(certificates, files))
     }
 
-    /// Sets up a block-only node with a certificate that `ca` issued for `key`. `chain` starts with
-    /// that certificate. It may have expired.
+    /// Sets up a block-only node or a standalone S3 server with a certificate that `ca` issued for
+    /// `key`. `chain` starts with that certificate. It may have expired.
     ///
     /// # Errors
     ///
@@ -160,12 +161,12 @@ impl ServerTls {
         })
     }
 
-    /// Replaces the certificate of a block-only node. Open connections are not affected.
+    /// Replaces the certificate of a server that joined. Open connections are not affected.
     ///
     /// # Errors
     ///
-    /// Fails if the new certificate is not a valid block node certificate for `key` from the same
-    /// CA, or if this server issues its own certificates.
+    /// Fails if the new certificate is not a valid certificate for `key` from the same CA and in
+    /// the same role, or if this server issues its own certificates.
     pub fn replace_certificate(
         &self,
         key: PrivateKeyDer<'static>,
@@ -173,7 +174,10 @@ impl ServerTls {
     ) -> Result<(), ServerError> {
         let Certificates { ca, trust, .. } = &*self.certificates;
         let new = certified_key(key, chain, ca).map_err(certificate_error)?;
-        verify(trust, &new.cert, BLOCK_NAME, TlsSide::Server).map_err(certificate_error)?;
+        let old = self.certificates.for_clients(Port::Frames);
+        let is_s3_server = old.is_some_and(|old| old.cert.first().is_some_and(is_s3_server));
+        let name = if is_s3_server { S3_NAME } else { BLOCK_NAME };
+        verify(trust, &new.cert, name, TlsSide::Server).map_err(certificate_error)?;
         self.certificates.replace(new)
     }
 
@@ -222,7 +226,8 @@ impl ServerTls {
         })
     }
 
-    /// Returns the credentials for a connection to a metadata server, as a block node.
+    /// Returns the credentials for a connection to a metadata server, as a block node or a
+    /// standalone S3 server.
     pub fn block_node_credentials(&self) -> Credentials {
         if self.certificates.members_only {
             return Credentials::none();
@@ -384,6 +389,10 @@ impl Certificates {
             issued.members.verify(leaf, chain, MEMBER_NAME, side)?;
             return Ok(PeerRole::Member);
         }
+        if is_s3_server(leaf) {
+            self.trust.verify(leaf, chain, S3_NAME, side)?;
+            return Ok(PeerRole::S3Endpoint);
+        }
         self.trust.verify(leaf, chain, BLOCK_NAME, side)?;
         Ok(PeerRole::BlockNode)
     }
@@ -415,8 +424,13 @@ impl Issued {
     }
 }
 
+/// Returns whether `leaf` claims the role of an S3 server. With both names, it is a block node's.
+fn is_s3_server(leaf: &CertificateDer<'_>) -> bool {
+    tls::has_name(leaf, S3_NAME) && !tls::has_name(leaf, BLOCK_NAME)
+}
+
 /// Combines a private key with its chain, and appends `ca` for peers that know only its fingerprint.
-fn certified_key(
+pub(crate) fn certified_key(
     key: PrivateKeyDer<'static>,
     mut chain: Vec<CertificateDer<'static>>,
     ca: &CertificateDer<'static>,

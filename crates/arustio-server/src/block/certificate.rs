@@ -1,4 +1,4 @@
-//! The certificate of a block-only node that joined with a token, and its renewal (A3).
+//! The certificate of a block node or S3 server that joined with a token, and its renewal (A3).
 //!
 //! The node generates its private key and sends only the public key. The key, the certificate and
 //! the addresses of the metadata servers share one file, so that they are replaced atomically.
@@ -7,13 +7,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_auth::ca::{LeafKey, block_instance};
+use arustio_auth::ca::{LeafKey, block_instance, s3_instance};
 use arustio_client::internal::tls::{TlsSide, Trust};
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
-use arustio_types::token::BLOCK_NAME;
+use arustio_types::token::{BLOCK_NAME, S3_NAME};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -25,8 +25,6 @@ use crate::data_dir::DataDir;
 use crate::error::{ServerError, failure};
 use crate::metadata::handshake::connect;
 
-/// The file in the data directory that holds a [`NodeCertificate`].
-const FILE_NAME: &str = "block-certificate.json";
 /// Interval between renewals. It is a small part of the lifetime, so that a node that is stopped has
 /// nearly the whole lifetime to come back.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -37,9 +35,45 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Timeout for one renewal request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A block node's private key and certificates, in DER. `Debug` omits them.
+/// A role that gets its certificate by joining. A server with both roles has two certificates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum CertifiedRole {
+    #[default]
+    Block,
+    S3,
+}
+
+impl CertifiedRole {
+    /// Returns the role's name, as it is written after `--role`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Block => "block",
+            Self::S3 => "s3",
+        }
+    }
+
+    /// Returns the term for a server with this role.
+    pub(crate) fn noun(self) -> &'static str {
+        match self {
+            Self::Block => "block node",
+            Self::S3 => "S3 server",
+        }
+    }
+
+    /// Returns the name of the file in the data directory that holds the [`NodeCertificate`].
+    fn file_name(self) -> &'static str {
+        match self {
+            Self::Block => "block-certificate.json",
+            Self::S3 => "s3-certificate.json",
+        }
+    }
+}
+
+/// A server's private key and certificates, in DER. `Debug` omits them.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct NodeCertificate {
+    #[serde(skip)]
+    role: CertifiedRole,
     #[serde(with = "hex_text")]
     private_key: Vec<u8>,
     #[serde(with = "hex_text")]
@@ -52,33 +86,39 @@ pub(crate) struct NodeCertificate {
 }
 
 impl NodeCertificate {
-    pub(crate) fn new(key: &LeafKey, issued: &wire::BlockCredentials) -> Self {
+    pub(crate) fn new(role: CertifiedRole, key: &LeafKey, issued: &wire::BlockCredentials) -> Self {
         Self {
+            role,
             private_key: key.private_key().secret_der().to_vec(),
             certificate: issued.certificate.to_vec(),
             ca_certificate: issued.ca_certificate.to_vec(),
-            servers: Vec::new(),
+            servers: issued.metadata_servers.clone(),
         }
     }
 
     /// Reads the certificate from the data directory. Returns `None` if the node has not joined.
-    pub(crate) fn load(data: &DataDir) -> Result<Option<Self>, ServerError> {
-        data.read_json(FILE_NAME)
+    pub(crate) fn load(role: CertifiedRole, data: &DataDir) -> Result<Option<Self>, ServerError> {
+        let stored: Option<Self> = data.read_json(role.file_name())?;
+        Ok(stored.map(|stored| Self { role, ..stored }))
     }
 
     /// Writes the certificate to the data directory. It is durable on return.
     pub(crate) async fn store(&self, data: &Arc<DataDir>) -> Result<(), ServerError> {
-        data.write_json(FILE_NAME, self).await
+        data.write_json(self.role.file_name(), self).await
     }
 
     /// Returns why the cluster would reject this certificate from the data directory `instance`, or
     /// `None` if it is usable.
     pub(crate) fn problem(&self, instance: u128) -> Option<String> {
-        if block_instance(&self.leaf()) != Some(instance) {
+        let (name, certified) = match self.role {
+            CertifiedRole::Block => (BLOCK_NAME, block_instance(&self.leaf())),
+            CertifiedRole::S3 => (S3_NAME, s3_instance(&self.leaf())),
+        };
+        if certified != Some(instance) {
             return Some("it was issued to another data directory".to_owned());
         }
         let trust = Trust::from_certificates(vec![self.ca_certificate.clone().into()]);
-        let verified = trust.verify(&self.leaf(), &[], BLOCK_NAME, TlsSide::Client);
+        let verified = trust.verify(&self.leaf(), &[], name, TlsSide::Client);
         verified.err().map(|error| error.to_string())
     }
 
@@ -103,7 +143,7 @@ impl fmt::Debug for NodeCertificate {
     }
 }
 
-/// The task that keeps a block node's certificate file current.
+/// The task that keeps a server's certificate file current.
 #[derive(Debug)]
 pub(crate) struct Renewer {
     pub(crate) certificate: NodeCertificate,
@@ -111,21 +151,25 @@ pub(crate) struct Renewer {
     pub(crate) data: Arc<DataDir>,
     /// The addresses of the metadata servers in the settings.
     pub(crate) configured_servers: Vec<String>,
-    /// The addresses of the metadata servers in the latest heartbeat response.
-    pub(crate) learned_servers: watch::Receiver<Vec<String>>,
+    /// The addresses of the metadata servers in the latest response to a heartbeat or a renewal.
+    pub(crate) learned_servers: watch::Sender<Vec<String>>,
 }
 
 impl Renewer {
     /// Renews the key and certificate soon after the start and then every hour, and stores the
     /// addresses of the metadata servers whenever they change. Returns when `stop` is canceled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let noun = self.certificate.role.noun();
+        let mut learned_servers = self.learned_servers.subscribe();
+        // A heartbeat response may have arrived before this task started.
+        learned_servers.mark_changed();
         let mut delay = MIN_RETRY_DELAY;
         let mut next_renewal = Instant::now() + delay;
         loop {
             tokio::select! {
                 biased;
-                Ok(()) = self.learned_servers.changed() => {
-                    self.certificate.servers = self.learned_servers.borrow_and_update().clone();
+                Ok(()) = learned_servers.changed() => {
+                    self.certificate.servers = learned_servers.borrow_and_update().clone();
                 }
                 () = stop.cancelled() => return,
                 () = sleep_until(next_renewal) => {
@@ -134,7 +178,7 @@ impl Renewer {
                     };
                     if let Err(failure) = result {
                         if delay == MAX_RETRY_DELAY {
-                            tracing::warn!("cannot renew this block node's certificate: {failure}");
+                            tracing::warn!("cannot renew this {noun}'s certificate: {failure}");
                         }
                         delay = (delay * 2).min(MAX_RETRY_DELAY);
                         next_renewal = Instant::now() + delay;
@@ -145,7 +189,7 @@ impl Renewer {
                 }
             }
             if let Err(error) = self.certificate.store(&self.data).await {
-                tracing::warn!("cannot store this block node's certificate: {error}");
+                tracing::warn!("cannot store this {noun}'s certificate: {error}");
             }
         }
     }
@@ -165,14 +209,18 @@ impl Renewer {
                 break;
             }
         }
+        let issued = result?;
         let renewed = NodeCertificate {
             servers: self.certificate.servers.clone(),
             ca_certificate: self.certificate.ca_certificate.clone(),
-            ..NodeCertificate::new(&key, &result?)
+            ..NodeCertificate::new(self.certificate.role, &key, &issued)
         };
         self.tls
             .replace_certificate(renewed.key(), vec![renewed.leaf()])?;
         self.certificate = renewed;
+        if !issued.metadata_servers.is_empty() {
+            self.learned_servers.send_replace(issued.metadata_servers);
+        }
         Ok(())
     }
 

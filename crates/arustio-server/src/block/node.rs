@@ -191,6 +191,7 @@ pub(crate) fn data_endpoints(
     DataEndpoints {
         frames: Some(checked.advertised_frames(listening)),
         socket_owner: unix.map(|_| rustix::process::geteuid().as_raw()),
+        is_s3_server: false,
         host: socket.as_ref().and_then(|_| boot_id()),
         socket,
     }

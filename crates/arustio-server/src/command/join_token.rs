@@ -9,7 +9,7 @@ use arustio_types::{SystemClock, WallClock as _};
 
 use crate::auth::keys::Keys;
 use crate::auth::tls::ServerTls;
-use crate::config::ServerConfig;
+use crate::config::{Role, ServerConfig};
 use crate::data_dir::{effective_key_file, read_keys};
 use crate::error::ServerError;
 use crate::lifecycle::server::Server;
@@ -25,7 +25,7 @@ pub(super) fn instructions(server: &Server) -> String {
     let is_only_member = server
         .metadata()
         .is_some_and(|store| store.membership().members.len() == 1);
-    let roles = [JoinRole::Metadata, JoinRole::Block];
+    let roles = [JoinRole::Metadata, JoinRole::Block, JoinRole::S3];
     let tls = server.tls().filter(|_| is_only_member);
     let Some(token) = tls.and_then(|tls| issue(tls, &roles, INIT_TOKEN_LIFETIME)) else {
         return "To add a machine, create a token with: arustio admin join-token --role ROLE\n"
@@ -39,11 +39,12 @@ pub(super) fn instructions(server: &Server) -> String {
     )
 }
 
-/// Returns a token for block-only nodes. It is signed with `key_file` if that is given, and otherwise
-/// with the key that a server with `settings` uses.
+/// Returns a token for servers with `roles`. It is signed with `key_file` if that is given, and
+/// otherwise with the key that a server with `settings` uses.
 pub(super) fn offline(
     settings: &ServerConfig,
     key_file: Option<&Path>,
+    roles: &[Role],
     lifetime: Duration,
 ) -> Result<String, ServerError> {
     let invalid = |setting: &str, reason: &str| ServerError::Setting {
@@ -56,6 +57,15 @@ pub(super) fn offline(
             "must be greater than 0s; for no expiry, pass never",
         ));
     }
+    let roles = roles.iter().map(|role| match role {
+        Role::Block => Ok(JoinRole::Block),
+        Role::S3 => Ok(JoinRole::S3),
+        Role::Metadata => Err(invalid(
+            "--role",
+            "create a token for metadata servers with: arustio admin join-token --role metadata",
+        )),
+    });
+    let roles = roles.collect::<Result<Vec<_>, _>>()?;
     let path = match (key_file, &settings.server.data_dir) {
         (Some(path), _) => path.to_owned(),
         (None, Some(data)) => effective_key_file(data, settings.cluster.key_file.as_deref())?,
@@ -63,11 +73,8 @@ pub(super) fn offline(
     };
     let keys = Arc::new(Keys::new(read_keys(&path)?.ring()));
     let tls = ServerTls::for_metadata_server(keys, settings, Arc::new(SystemClock))?;
-    let token = tls
-        .authority()
-        .and_then(|_| issue(&tls, &[JoinRole::Block], lifetime));
-    let reason =
-        "with certificates from files, a block node needs its own tls.* files, not a token";
+    let token = tls.authority().and_then(|_| issue(&tls, &roles, lifetime));
+    let reason = "with certificates from files, a server needs its own tls.* files, not a token";
     token.ok_or_else(|| invalid("tls.cert_file", reason))
 }
 

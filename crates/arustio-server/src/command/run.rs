@@ -69,8 +69,13 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     if let Some(ServerCommand::Health { ready }) = &args.command {
         return health::run(loaded.config.health_address()?, *ready);
     }
-    if let Some(ServerCommand::JoinToken { expires, output }) = &args.command {
-        let token = join_token::offline(&loaded.config, args.key_file.as_deref(), *expires)?;
+    if let Some(ServerCommand::JoinToken {
+        role,
+        expires,
+        output,
+    }) = &args.command
+    {
+        let token = join_token::offline(&loaded.config, args.key_file.as_deref(), role, *expires)?;
         match output {
             Some(path) => write_line(path, &token, 0o600)?,
             None => print_stdout(&format!("{token}\n"))?,

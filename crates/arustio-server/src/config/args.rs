@@ -1,7 +1,7 @@
 //! Command-line arguments of `arustio-server`.
 //!
-//! Without arguments, one process runs the metadata server, the block node and the HTTP endpoints
-//! on loopback. A flag overrides the same setting in the environment and in the configuration file.
+//! Without arguments, one process runs the metadata server, the block node, the S3 endpoint and the
+//! HTTP endpoints on loopback. A flag overrides the same setting in the environment and in the configuration file.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use clap::{Parser, Subcommand};
 
 use crate::config::{JoinTokenText, LogFormat, Role};
 
-/// The Arustio server. Without arguments, it runs a metadata server and a block node on loopback.
+/// The Arustio server. Without arguments, it runs a metadata server, a block node and an S3 endpoint
+/// on loopback.
 #[derive(Debug, Clone, Default, Parser)]
 #[command(name = "arustio-server", version, max_term_width = 100)]
 #[command(after_help = examples(&[
@@ -62,7 +63,7 @@ pub struct Args {
     #[arg(long, value_name = "DIR", global = true)]
     pub data_dir: Option<PathBuf>,
 
-    /// Listen address for gRPC. Port 0 picks a free port. In that case the frame protocol and HTTP
+    /// Listen address for gRPC. Port 0 picks a free port. In that case the other listeners
     /// also use free ports, unless their addresses are set.
     #[arg(long, value_name = "HOST:PORT")]
     pub listen: Option<String>,
@@ -75,12 +76,16 @@ pub struct Args {
     #[arg(long, value_name = "HOST:PORT")]
     pub http_listen: Option<String>,
 
+    /// Listen address for the S3 endpoint. Defaults to the gRPC port plus three.
+    #[arg(long, value_name = "HOST:PORT")]
+    pub s3_listen: Option<String>,
+
     /// The gRPC address that clients and other servers connect to, if it differs from the listen
     /// address. It is this server's name in every listing.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Option<String>,
 
-    /// Addresses of the cluster's metadata servers, for a block-only node.
+    /// Addresses of the cluster's metadata servers, for a server without the metadata role.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
     pub metadata: Option<Vec<String>>,
 
@@ -151,11 +156,20 @@ pub enum ServerCommand {
         #[command(subcommand)]
         verb: MetadataCommand,
     },
-    /// Print a join token for block-only nodes, using the cluster key instead of a running server
+    /// Print a join token for block nodes or S3 servers, using the cluster key instead of a running server
     #[command(after_help = examples(&[
         "arustio-server join-token --key-file cluster.key --expires never",
     ]))]
     JoinToken {
+        /// The roles that the token admits: block, s3, or both
+        #[arg(
+            long,
+            value_delimiter = ',',
+            value_name = "ROLE,...",
+            default_value = "block",
+            hide_possible_values = true
+        )]
+        role: Vec<Role>,
         /// How long the token is valid, such as 1h or 365d, or `never`
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_lifetime)]
         expires: Duration,

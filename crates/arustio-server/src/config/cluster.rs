@@ -37,7 +37,7 @@ pub struct ClusterConfig {
     pub token: Option<JoinTokenText>,
     /// Path of a file that contains the join token, as an alternative to `token`.
     pub token_file: Option<PathBuf>,
-    /// Addresses (`host:port`) of the metadata servers, for a block-only node. If empty, the
+    /// Addresses (`host:port`) of the metadata servers, for a server without that role. If empty, the
     /// addresses in `members` are used.
     pub metadata: Vec<String>,
     /// Member ID of this metadata server. It must not be 0 and must never be reused for another
@@ -91,7 +91,7 @@ impl ClusterConfig {
             join.servers.clone_from(&metadata);
         }
         if !is_metadata && metadata.is_empty() {
-            let reason = "a block node needs the addresses of the metadata servers; pass \
+            let reason = "a server without the metadata role needs the addresses of the metadata servers; pass \
                           --join HOST:PORT and a token, or --metadata HOST:PORT for a server on \
                           this host";
             return Err(invalid_setting("cluster.metadata", reason));

@@ -19,13 +19,14 @@ use crate::error::ServerError;
 /// The name of the file in the data directory that holds the remembered settings.
 pub(crate) const REMEMBERED_FILE: &str = "remembered.toml";
 /// The settings that are remembered if they come from a flag or the environment.
-pub(super) const REMEMBERED_KEYS: [&str; 10] = [
+pub(super) const REMEMBERED_KEYS: [&str; 11] = [
     "server.role",
     "server.listen",
     "server.advertise",
     "frames.listen",
     "frames.advertise",
     "http.listen",
+    "s3.listen",
     "log.format",
     "cluster.init",
     "cluster.join",
@@ -72,7 +73,7 @@ impl JoinSettings {
         let conflict = if config.init && joins {
             Some("a server either creates a cluster (--init) or joins one (--join), not both")
         } else if config.init && !is_metadata {
-            Some("a block-only node cannot create a cluster; remove --init or --role block")
+            Some("only a metadata server can create a cluster; remove --init or --role")
         } else if is_metadata && has_list && (config.init || joins) {
             Some("--init and --join assign member IDs; remove cluster.member and cluster.members")
         } else if is_metadata && has_token && !(config.init || joins || has_list) {

@@ -305,6 +305,7 @@ fn from_args(args: &Args) -> Result<Vec<(&'static str, Table)>, ServerError> {
             "http.listen",
             flag_value(&args.http_listen),
         ),
+        ("--s3-listen", "s3.listen", flag_value(&args.s3_listen)),
         (
             "--advertise",
             "server.advertise",

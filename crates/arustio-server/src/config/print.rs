@@ -9,7 +9,7 @@ use crate::error::ServerError;
 
 /// Settings whose default depends on the machine or on other settings, each with a description of
 /// that default.
-const COMPUTED_DEFAULTS: [(&str, &str); 9] = [
+const COMPUTED_DEFAULTS: [(&str, &str); 10] = [
     ("audit.file", "audit.log in the data directory"),
     (
         "block.disk.capacity",
@@ -30,6 +30,10 @@ const COMPUTED_DEFAULTS: [(&str, &str); 9] = [
         "the host of server.listen and its port plus one",
     ),
     ("frames.socket", "block.sock in the data directory"),
+    (
+        "s3.listen",
+        "the host of server.listen and its port plus three",
+    ),
     (
         "server.advertise",
         "this server's address in cluster.members, or else the gRPC listen address or detected \

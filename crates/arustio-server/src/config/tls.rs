@@ -13,8 +13,9 @@ use crate::error::ServerError;
 #[serde(default, deny_unknown_fields)]
 pub struct TlsConfig {
     /// PEM file with this server's certificate, followed by any intermediate certificates. It needs
-    /// the DNS name `metadata.arustio.internal` for the `metadata` role and
-    /// `block.arustio.internal` for the `block` role. Reloaded when it changes.
+    /// the DNS name `metadata.arustio.internal` for the `metadata` role,
+    /// `block.arustio.internal` for the `block` role, and `s3.arustio.internal` for a server with only
+    /// the `s3` role. Reloaded when it changes.
     pub cert_file: Option<PathBuf>,
     /// PEM file with the certificate's private key. Reloaded when it changes.
     pub key_file: Option<PathBuf>,

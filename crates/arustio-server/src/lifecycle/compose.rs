@@ -23,7 +23,7 @@ use crate::auth::block_token::{TokenClock, TokenIssuer};
 use crate::auth::oidc::Issuers;
 use crate::auth::tls::ServerTls;
 use crate::auth::token::{Token, local_addresses};
-use crate::block::certificate::Renewer;
+use crate::block::certificate::{NodeCertificate, Renewer};
 use crate::block::frames::{self, Listeners};
 use crate::block::node as block_node;
 use crate::block::registration::{self, Registrar};
@@ -50,6 +50,8 @@ use crate::net::services::store_access::StoreAccessHandler;
 use crate::net::services::{
     self, Services, admin, block_token, cluster, metadata, node, raft, s3_keys, users,
 };
+use crate::s3::cluster::ClusterLink;
+use crate::s3::service::{S3Dependencies, S3Service};
 
 /// What the server needs to access stores on behalf of users.
 struct OwnStoreAccess {
@@ -95,6 +97,10 @@ impl Server {
         let grpc = listen(checked.grpc, "gRPC", "--listen").await?;
         let http = listen(checked.http, "HTTP", "--http-listen").await?;
         let frames = block_node::listen(&checked, &data).await?;
+        let s3 = match checked.s3 {
+            Some(address) => Some(listen(address, "the S3 endpoint", "--s3-listen").await?),
+            None => None,
+        };
         let addresses = Addresses {
             grpc: local_address(&grpc)?,
             frames: frames
@@ -102,6 +108,7 @@ impl Server {
                 .map(|listeners| local_address(&listeners.tcp))
                 .transpose()?,
             http: local_address(&http)?,
+            s3: s3.as_ref().map(local_address).transpose()?,
         };
         let endpoints = block_node::data_endpoints(&checked, addresses, frames.as_ref());
         let advertised = checked.advertised(addresses.grpc);
@@ -117,7 +124,7 @@ impl Server {
             http::serve(http, http_state, http_task.stop_token()),
         );
         let stop_http_on_failure = http_task.stop_token().drop_guard();
-        let certificate = Box::pin(join::join_cluster(&mut checked, &data, &advertised)).await?;
+        let joined = Box::pin(join::join_cluster(&mut checked, &data, &advertised)).await?;
         let settings = checked.settings.clone();
         let clock = Arc::new(SystemClock);
         let audit = Audit::open(&settings.audit, data.path(), clock, metrics.audit_dropped())?;
@@ -133,7 +140,7 @@ impl Server {
         } else {
             None
         };
-        let tls = match (&starter, &certificate) {
+        let tls = match (&starter, &joined.block) {
             (Some(starter), _) => Some(Arc::clone(&starter.tls)),
             (None, Some(certificate)) => Some(certificate.tls()?),
             (None, None) => {
@@ -141,12 +148,12 @@ impl Server {
                 blocking(move || ServerTls::from_files(&settings)).await?
             }
         };
-        if let Some(tls) = &tls {
+        let s3_identity = joined.s3.as_ref().map(NodeCertificate::tls).transpose()?;
+        for tls in tls.iter().chain(&s3_identity) {
             join::check_same_cluster(&checked.cluster.join, &data, tls.fingerprint())?;
         }
         join::remember_settings(&checked, &data).await?;
-        let known_servers = certificate
-            .as_ref()
+        let known_servers = (joined.block.as_ref().or(joined.s3.as_ref()))
             .map(|certificate| certificate.servers.clone());
         let token = write_local_token(&settings, addresses, &advertised, tls.as_deref())?;
         let blocks = if settings.has(Role::Block) {
@@ -166,7 +173,7 @@ impl Server {
                 .metadata
                 .get_or_init(|| Arc::clone(&part.deferred));
         }
-        let server = Self {
+        let mut server = Self {
             ready_line: ready_line(
                 addresses,
                 data.path(),
@@ -191,6 +198,7 @@ impl Server {
             http: http_task,
             metadata,
             blocks,
+            s3: None,
             data,
         };
         if let Some(writer) = audit_writer {
@@ -201,14 +209,27 @@ impl Server {
             credentials: server.own_credentials()?,
             allowed: server.settings.recovery.parsed_stores()?,
         };
+        if let Some(listener) = s3 {
+            match Box::pin(server.start_s3(listener, s3_identity.as_ref())).await {
+                Ok(s3) => server.s3 = Some(s3),
+                Err(error) => {
+                    Box::pin(server.stop()).await;
+                    return Err(error);
+                }
+            }
+        }
         server.serve(grpc, frames, own_stores);
-        if let Some((certificate, tls)) = certificate.zip(server.tls.clone()) {
+        let renewed = [
+            joined.block.zip(server.tls.clone()),
+            joined.s3.zip(s3_identity),
+        ];
+        for (certificate, tls) in renewed.into_iter().flatten() {
             let renewer = Renewer {
                 certificate,
                 tls,
                 data: Arc::clone(&server.data),
                 configured_servers: server.servers.clone(),
-                learned_servers: server.learned_servers.subscribe(),
+                learned_servers: server.learned_servers.clone(),
             };
             server
                 .jobs
@@ -238,9 +259,43 @@ impl Server {
         }
         self.start_registration().await?;
         self.reserve_first_id().await?;
+        if let Some(s3) = self.s3.as_ref().filter(|_| self.metadata.is_none()) {
+            s3.wait_for_cluster().await?;
+        }
         self.start_background_jobs()?;
         self.readiness.serving.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// Starts the S3 endpoint. `identity` is the certificate with which it has joined, if any.
+    async fn start_s3(
+        &self,
+        listener: TcpListener,
+        identity: Option<&Arc<ServerTls>>,
+    ) -> Result<S3Service, ServerError> {
+        let from_files = self
+            .tls
+            .as_ref()
+            .filter(|_| self.settings.tls.cert_file.is_some());
+        let (servers, credentials) = if self.metadata.is_some() {
+            (vec![self.own_address()], self.own_credentials()?)
+        } else if let Some(tls) = identity.or(from_files) {
+            (self.servers.clone(), tls.block_node_credentials())
+        } else {
+            (self.servers.clone(), Credentials::local())
+        };
+        let learned_servers = self.learned_servers.subscribe();
+        let dependencies = S3Dependencies {
+            cluster: ClusterLink::new(&self.settings, servers, learned_servers, credentials)?,
+            tls: self.tls.clone(),
+            advertised: self.advertised.clone(),
+            audit: self.audit.clone(),
+            metrics: self.metrics.register_s3(),
+            is_private: self.metadata.is_some()
+                && self.token.is_some()
+                && self.addresses.grpc.ip().is_loopback(),
+        };
+        S3Service::start(listener, &self.settings, dependencies).await
     }
 
     fn serve(&self, grpc: TcpListener, frames: Option<Listeners>, own_stores: OwnStoreAccess) {
@@ -315,8 +370,9 @@ impl Server {
                 forwarder: Arc::clone(&forwarder),
                 tls: Arc::clone(tls),
                 clock: Arc::new(SystemClock),
-                public_url: None,
-                listener_port: None,
+                public_url: self.settings.s3.public_url.clone(),
+                listener_port: self.addresses.s3.map(|address| address.port()),
+                is_plaintext: self.settings.server.insecure && self.settings.s3.cert_file.is_none(),
                 audit: self.audit.clone(),
                 metrics: metrics.clone(),
             },

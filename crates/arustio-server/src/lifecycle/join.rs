@@ -1,8 +1,8 @@
 //! Joins a cluster with a join token, before the server's components start (ADR 0050).
 //!
 //! The server verifies the cluster's CA against the fingerprint in the token, and only then sends
-//! the token. A metadata server receives a member ID and the cluster key, and a block-only node a
-//! certificate. Each role writes its record last (`join.json` or the certificate file). Until that
+//! the token. A metadata server receives a member ID and the cluster key, and any other server a
+//! certificate for each of its roles. Each role writes its record last (`join.json` or the certificate file). Until that
 //! exists, a restart repeats the request, and afterward the token is no longer needed.
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::tls::ServerTls;
-use crate::block::certificate::NodeCertificate;
+use crate::block::certificate::{CertifiedRole, NodeCertificate};
 use crate::config::join::{JoinSettings, REMEMBERED_FILE};
 use crate::config::{CheckedServer, Role};
 use crate::data_dir::{CLUSTER_KEY_FILE, DataDir};
@@ -53,18 +53,32 @@ struct MemberRecord {
     voters: BTreeMap<u64, String>,
 }
 
+/// The certificates of a server without the metadata role that has joined with a token.
+#[derive(Debug, Default)]
+pub(super) struct RoleCertificates {
+    pub(super) block: Option<NodeCertificate>,
+    pub(super) s3: Option<NodeCertificate>,
+}
+
 /// Joins the cluster if the settings request it and this data directory has not joined yet. Waits
 /// for as long as no server responds. `address` is this server's advertised address. Cancel safe.
 ///
-/// For a metadata server, completes the member ID and member list in `checked`. For a block-only
-/// node, returns its certificate, if it has one.
+/// For a metadata server, completes the member ID and member list in `checked`. For any other
+/// server, returns the certificates that it has.
 pub(super) async fn join_cluster(
     checked: &mut CheckedServer,
     data: &Arc<DataDir>,
     address: &str,
-) -> Result<Option<NodeCertificate>, ServerError> {
+) -> Result<RoleCertificates, ServerError> {
+    let mut certificates = RoleCertificates::default();
     if !checked.settings.has(Role::Metadata) {
-        return join_as_block_node(checked, data).await;
+        if checked.settings.has(Role::Block) {
+            certificates.block = join_as(CertifiedRole::Block, checked, data, address).await?;
+        }
+        if checked.settings.has(Role::S3) {
+            certificates.s3 = join_as(CertifiedRole::S3, checked, data, address).await?;
+        }
+        return Ok(certificates);
     }
     let mut record: Option<MemberRecord> = data.read_json(MEMBER_FILE)?;
     let joins = !checked.cluster.join.servers.is_empty();
@@ -82,7 +96,7 @@ pub(super) async fn join_cluster(
                 .collect();
         }
     }
-    Ok(None)
+    Ok(certificates)
 }
 
 /// Fails if a join token is given that belongs to another cluster than this server's, whose CA is
@@ -142,24 +156,27 @@ async fn join_as_member(
     Ok(record)
 }
 
-async fn join_as_block_node(
+async fn join_as(
+    role: CertifiedRole,
     checked: &CheckedServer,
     data: &Arc<DataDir>,
+    address: &str,
 ) -> Result<Option<NodeCertificate>, ServerError> {
     let settings = &checked.settings;
     if settings.server.insecure || settings.tls.cert_file.is_some() {
         return Ok(None);
     }
     let join = &checked.cluster.join;
-    if let Some(certificate) = NodeCertificate::load(data)? {
+    if let Some(certificate) = NodeCertificate::load(role, data)? {
         let Some(problem) = certificate.problem(data.instance()?) else {
             return Ok(Some(certificate));
         };
-        let reason = format!("this block node's certificate is unusable: {problem}");
+        let reason = format!("this {}'s certificate is unusable: {problem}", role.noun());
         if join.servers.is_empty() || !join.has_token() {
             let reason = format!(
                 "{reason}. To get a new one, pass --join and a token from: arustio admin \
-                 join-token --role block"
+                 join-token --role {}",
+                role.name()
             );
             return Err(JoinError::new(ErrorKind::Unauthenticated, reason).into());
         }
@@ -169,14 +186,21 @@ async fn join_as_block_node(
         return Ok(None);
     }
     let key = LeafKey::generate().map_err(ServerError::start("generate a private key"))?;
-    let role = RequestedRole::BlockPublicKey(key.public_key().into());
-    let Granted::Block(granted) = request(join, data, role, None).await? else {
+    let public_key = key.public_key().into();
+    let requested = match role {
+        CertifiedRole::Block => RequestedRole::BlockPublicKey(public_key),
+        CertifiedRole::S3 => RequestedRole::S3(wire::JoiningS3Server {
+            public_key,
+            address: address.to_owned(),
+        }),
+    };
+    let Granted::Block(granted) = request(join, data, requested, None).await? else {
         return Err(invalid_response());
     };
-    let certificate = NodeCertificate::new(&key, &granted);
+    let certificate = NodeCertificate::new(role, &key, &granted);
     remember_settings(checked, data).await?;
     certificate.store(data).await?;
-    tracing::info!("joined the cluster as a block node");
+    tracing::info!(role = role.name(), "joined the cluster");
     Ok(Some(certificate))
 }
 

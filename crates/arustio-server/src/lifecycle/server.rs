@@ -1,7 +1,7 @@
 //! A running server: its addresses, fatal errors and shutdown.
 //!
-//! Shutdown reverses the startup order. The server reports that it is not ready, stops its
-//! background jobs and heartbeats, transfers leadership, and drains in-flight requests. It then
+//! Shutdown reverses the startup order. The server reports that it is not ready, drains
+//! the S3 endpoint, stops its background jobs and heartbeats, transfers leadership, and drains in-flight requests. It then
 //! closes the Raft transport, the metadata node, the block cache, the audit log and the HTTP
 //! endpoints, and finally unlocks the data directory.
 
@@ -30,6 +30,7 @@ use crate::metadata::node::{MetadataNode, transfer_leadership};
 use crate::metrics::Metrics;
 use crate::net::http::Readiness;
 use crate::net::listen::Addresses;
+use crate::s3::service::S3Service;
 
 /// A running server. If it is dropped without a call to [`stop`](Self::stop), its tasks keep
 /// running until the runtime shuts down.
@@ -59,6 +60,7 @@ pub struct Server {
     pub(crate) http: Tasks,
     pub(crate) metadata: Option<MetadataPart>,
     pub(crate) blocks: Option<BlockNode>,
+    pub(crate) s3: Option<S3Service>,
     /// The data directory. It is the last field, so that its lock is released last.
     pub(crate) data: Arc<DataDir>,
 }
@@ -111,10 +113,14 @@ impl Server {
     /// never be a member of its cluster. Never completes on a healthy server. Cancel safe.
     pub async fn failed(&self) -> ServerError {
         let Some(metadata) = &self.metadata else {
-            // A block-only server has nothing left to do once the cluster has rejected it.
-            return match &self.blocks {
-                Some(blocks) => wait_for_failure(blocks.rejection.subscribe()).await,
+            // Such a server has nothing left to do once the cluster has rejected it.
+            let rejected = async |rejection: Option<&watch::Sender<_>>| match rejection {
+                Some(rejection) => wait_for_failure(rejection.subscribe()).await,
                 None => pending().await,
+            };
+            return tokio::select! {
+                error = rejected(self.blocks.as_ref().map(|blocks| &blocks.rejection)) => error,
+                error = rejected(self.s3.as_ref().map(S3Service::rejection)) => error,
             };
         };
         let ended = async {
@@ -133,6 +139,10 @@ impl Server {
     /// operation is durable.
     pub async fn stop(self) {
         self.readiness.serving.store(false, Ordering::Release);
+        // S3 requests need all other components, so they finish first.
+        if let Some(s3) = &self.s3 {
+            s3.stop(self.settings.server.shutdown_grace).await;
+        }
         self.close("startup tasks", &self.startup).await;
         self.close("background jobs", &self.jobs).await;
         self.close("heartbeat tasks", &self.registration).await;

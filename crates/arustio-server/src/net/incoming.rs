@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use arustio_auth::ca::block_instance;
+use arustio_auth::ca::{block_instance, s3_instance};
 use futures::{Stream, StreamExt as _, stream};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -139,6 +139,8 @@ async fn handshake(
         role,
         block_instance: in_role(PeerRole::BlockNode)
             .and_then(|(chain, _)| block_instance(chain.first()?)),
+        s3_instance: in_role(PeerRole::S3Endpoint)
+            .and_then(|(chain, _)| s3_instance(chain.first()?)),
         member_ca: in_role(PeerRole::Member).and_then(|(chain, tls)| tls.member_ca(chain)),
     };
     if peer.role == Some(PeerRole::Member) {

@@ -139,6 +139,7 @@ mod tests {
             encrypted: true,
             role: None,
             block_instance: None,
+            s3_instance: None,
             member_ca: None,
         };
         let slot = ConnectionLimiter::new("test", 1).admit(None).await;

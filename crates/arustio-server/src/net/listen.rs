@@ -21,6 +21,8 @@ pub struct Addresses {
     pub frames: Option<SocketAddr>,
     /// The address of the HTTP listener for health, metrics and version.
     pub http: SocketAddr,
+    /// The address of the S3 endpoint, or `None` if the server does not have that role.
+    pub s3: Option<SocketAddr>,
 }
 
 pub(crate) async fn listen(
@@ -69,10 +71,11 @@ pub(crate) fn ready_line(
         ""
     };
     format!(
-        "ready: grpc {} frames {} http {} data {} cache {}{warning}",
+        "ready: grpc {} frames {} http {} s3 {} data {} cache {}{warning}",
         addresses.grpc,
         frames.unwrap_or_else(off),
         addresses.http,
+        addresses.s3.map_or_else(off, |address| address.to_string()),
         data.display(),
         cache.unwrap_or_else(off),
     )

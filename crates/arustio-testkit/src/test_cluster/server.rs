@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-use super::with_timeout;
+use super::{client_config, with_timeout};
 
 /// An in-process Arustio server that a test can start, stop and restart.
 #[derive(Debug)]
@@ -42,6 +42,7 @@ impl TestServer {
         config.block.memory.capacity = Some(ByteSize::mib(64));
         config.block.disk.capacity = Some(ByteSize::mib(64));
         config.block.disk.min_free = ByteSize::mib(1);
+        config.s3.client = Some(client_config(Vec::new()));
         configure(&mut config);
         Self {
             config,

@@ -17,11 +17,15 @@ pub(super) async fn join_token(
     args: &JoinTokenArgs,
 ) -> Result<(), FsError> {
     let has = |role| args.role.contains(&role);
-    let (roles, name, flag) = match (has(ServerRole::Metadata), has(ServerRole::Block)) {
-        (true, true) => (JoinRoles::Any, "metadata,block", ""),
-        (true, false) => (JoinRoles::Metadata, "metadata", ""),
-        (false, _) => (JoinRoles::Block, "block", " --role block"),
-    };
+    let (roles, name, flag) =
+        match [ServerRole::Metadata, ServerRole::Block, ServerRole::S3].map(has) {
+            [true, false, false] => (JoinRoles::Metadata, "metadata", ""),
+            // The holder of a metadata token can get the cluster key, so further roles add no rights.
+            [true, ..] => (JoinRoles::Any, "metadata,block,s3", ""),
+            [false, _, false] => (JoinRoles::Block, "block", " --role block"),
+            [false, false, true] => (JoinRoles::S3, "s3", " --role s3"),
+            [false, true, true] => (JoinRoles::BlockAndS3, "block,s3", " --role block,s3"),
+        };
     let issued = admin.create_join_token(roles, args.expires).await?;
     if out.is_json() {
         return out.object(&json!({

@@ -23,8 +23,14 @@ pub(super) async fn run(admin: &Admin, out: &mut Output, verb: NodeCommand) -> R
     };
     let id = node_id(id)?;
     let nodes = admin.change_node(id, change).await?;
+    let is_s3_server = |node: &BlockNode| node.id() == id && node.entry.node.data.is_s3_server;
     if out.is_json() {
         print_json(out, &nodes)
+    } else if nodes.nodes.iter().any(is_s3_server) {
+        out.line(&format!(
+            "S3 server {id} was removed; if it may have been compromised, also revoke the S3 keys \
+             that were used with it"
+        ))
     } else {
         out.line(&confirmation(id, change))
     }

@@ -175,7 +175,7 @@ fn summary_json(group: &MetadataGroup, nodes: &BlockNodes, summary: &ClusterSumm
         "members": group.members.len(),
         "leader": group.leader.map(|leader| leader.get()),
         "term": group.term,
-        "nodes": nodes.nodes.iter().filter(|node| !node.entry.removed).count(),
+        "nodes": nodes.nodes.iter().filter(|node| !node.entry.removed && !node.entry.node.data.is_s3_server).count(),
         "nodes_living": nodes.nodes.iter().filter(|node| node.is_alive).count(),
         "cache_used": used,
         "cache_capacity": capacity,

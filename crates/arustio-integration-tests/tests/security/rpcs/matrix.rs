@@ -227,7 +227,7 @@ fn letter(result: &Result<bool, Failure>) -> char {
 }
 
 /// Adds the name of each RPC in the `.proto` files under `path`, without the leading `arustio.`.
-fn collect_rpcs(path: &Path, rpcs: &mut BTreeSet<String>) {
+pub(super) fn collect_rpcs(path: &Path, rpcs: &mut BTreeSet<String>) {
     if path.is_dir() {
         for entry in fs::read_dir(path).unwrap() {
             collect_rpcs(&entry.unwrap().path(), rpcs);

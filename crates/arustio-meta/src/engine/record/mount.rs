@@ -90,6 +90,8 @@ pub struct StoredNode {
     removed: bool,
     #[prost(uint32, optional, tag = "11")]
     socket_owner: Option<u32>,
+    #[prost(bool, tag = "12")]
+    is_s3_server: bool,
 }
 
 impl Record for NodeRecord {
@@ -106,6 +108,7 @@ impl Record for NodeRecord {
             socket: self.data.socket.clone(),
             host: self.data.host.clone(),
             socket_owner: self.data.socket_owner,
+            is_s3_server: self.data.is_s3_server,
             weight_override: self.overrides.weight,
             draining: self.overrides.draining,
             removed: self.overrides.removed,
@@ -123,6 +126,7 @@ impl Record for NodeRecord {
                 socket: stored.socket,
                 host: stored.host,
                 socket_owner: stored.socket_owner,
+                is_s3_server: stored.is_s3_server,
             },
             overrides: NodeOverrides {
                 weight: stored.weight_override,

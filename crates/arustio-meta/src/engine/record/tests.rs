@@ -316,6 +316,7 @@ fn auxiliary_records_match_their_golden_files() {
                 socket: Some("/data/block.sock".to_owned()),
                 host: None,
                 socket_owner: None,
+                is_s3_server: false,
             },
             overrides: NodeOverrides::default(),
         },

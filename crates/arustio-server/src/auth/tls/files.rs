@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arustio_client::internal::tls::{self, TlsError, TlsSide, Trust};
-use arustio_types::token::{BLOCK_NAME, CaFingerprint, MEMBER_NAME, METADATA_NAME};
+use arustio_types::token::{BLOCK_NAME, CaFingerprint, MEMBER_NAME, METADATA_NAME, S3_NAME};
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use rustls::pki_types::pem::PemObject as _;
@@ -132,6 +132,17 @@ impl CertificateFiles {
         chain: &[CertificateDer<'_>],
         ca: &CertificateDer<'static>,
     ) -> Result<(), String> {
+        let is_s3_only = self.roles.iter().all(|role| *role == Role::S3);
+        if is_s3_only
+            && [METADATA_NAME, BLOCK_NAME]
+                .iter()
+                .any(|name| tls::has_name(leaf, name))
+        {
+            return Err(format!(
+                "it is valid for another role; issue a certificate for {S3_NAME}, without \
+                 {METADATA_NAME} and {BLOCK_NAME}"
+            ));
+        }
         if !self.roles.contains(&Role::Metadata) && tls::has_name(leaf, METADATA_NAME) {
             return Err(format!(
                 "it contains the name {METADATA_NAME}, with which this block node could collect \
@@ -149,9 +160,11 @@ impl CertificateFiles {
             (Role::Metadata, METADATA_NAME, TlsSide::Server),
             (Role::Block, BLOCK_NAME, TlsSide::Server),
             (Role::Block, BLOCK_NAME, TlsSide::Client),
+            (Role::S3, S3_NAME, TlsSide::Client),
         ];
         for (role, name, side) in required {
-            if !self.roles.contains(&role) {
+            // Next to the metadata role, the S3 endpoint authenticates with the local token.
+            if !self.roles.contains(&role) || (role == Role::S3 && !is_s3_only) {
                 continue;
             }
             match trust.verify(leaf, chain, name, side) {
@@ -166,7 +179,7 @@ impl CertificateFiles {
                              followed by any intermediate certificates"
                         ),
                         TlsSide::Client => "it must also allow client authentication, with which \
-                                            the block node registers"
+                                            this server authenticates to the metadata servers"
                             .to_owned(),
                     });
                 }

@@ -33,7 +33,7 @@ use crate::metrics::Metrics;
 const REVALIDATION_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The response of a block-only node to every gRPC request.
-const BLOCK_NODE_MESSAGE: &str = "this is a block node, and the request needs a metadata server; \
+const BLOCK_NODE_MESSAGE: &str = "this is a block node or an S3 server, and the request needs a metadata server; \
     set --server or ARUSTIO_SERVER to the address of one";
 
 /// The request extension that holds the expiry time of the caller's token.
@@ -91,6 +91,7 @@ impl Admission {
 
     fn authorize(&self, rpc: &Rpc, caller: &Caller) -> Result<(), Failure> {
         let is_block_node = caller.principal.authority == Authority::BlockNode;
+        let is_s3_server = caller.principal.authority == Authority::S3Endpoint;
         let denied = |message: &str| Err(Failure::new(ErrorKind::PermissionDenied, message));
         match rpc.callers {
             Callers::Anyone | Callers::Members => Ok(()),
@@ -99,6 +100,8 @@ impl Admission {
                                but this server requires an access token";
                 Err(Failure::new(ErrorKind::Unauthenticated, message))
             }
+            _ if is_s3_server && rpc.admits_s3_servers => Ok(()),
+            _ if is_s3_server => denied("an S3 server cannot send this request; use a token"),
             Callers::Authenticated | Callers::BlockNodes if is_block_node => Ok(()),
             _ if is_block_node => denied("a block node cannot send this request; use a token"),
             Callers::S3Endpoints if caller.principal.authority == Authority::System => Ok(()),

@@ -6,6 +6,7 @@
 
 mod joining;
 mod rotation;
+mod s3_servers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -75,6 +76,7 @@ impl ClusterService for ClusterHandler {
             Some(RequestedRole::MemberAddress(address)) => {
                 (Privilege::Admin, format!("metadata {address}"))
             }
+            Some(RequestedRole::S3(server)) => (Privilege::Write, format!("s3 {}", server.address)),
             Some(RequestedRole::BlockPublicKey(_)) | None => (Privilege::Write, "block".to_owned()),
         };
         let work = self.unless_stopped(self.admit(peer, request));
@@ -91,6 +93,7 @@ impl ClusterService for ClusterHandler {
         let (caller, peer) = (Caller::of(&request)?, Peer::of(&request)?);
         let target = peer
             .block_instance
+            .or(peer.s3_instance)
             .map(|instance| format!("{instance:032x}"));
         let work = self.unless_stopped(self.renew(peer, &request.get_ref().public_key));
         let action = "cluster.renew_certificate";
@@ -104,6 +107,19 @@ impl ClusterService for ClusterHandler {
         handle_request(&self.metrics, "renew_certificate", work).await
     }
 
+    async fn issue_s3_certificate(
+        &self,
+        request: Request<wire::IssueS3CertificateRequest>,
+    ) -> Result<Response<wire::BlockCredentials>, Status> {
+        let (caller, request) = (Caller::of(&request)?, request.get_ref());
+        let (action, target) = ("cluster.s3_certificate", request.names.join(","));
+        let work = async { self.certify_s3_names(request) };
+        let work = self
+            .audit
+            .run_as(Privilege::Write, caller, action, target, work);
+        handle_request(&self.metrics, "issue_s3_certificate", work).await
+    }
+
     async fn create_join_token(
         &self,
         request: Request<wire::CreateJoinTokenRequest>,
@@ -112,6 +128,7 @@ impl ClusterService for ClusterHandler {
         let roles = [
             request.metadata.then_some(JoinRole::Metadata),
             request.block.then_some(JoinRole::Block),
+            request.s3.then_some(JoinRole::S3),
         ];
         let roles: Vec<JoinRole> = roles.into_iter().flatten().collect();
         let lifetime: Duration = request.lifetime.map(Into::into).unwrap_or_default();
@@ -199,6 +216,11 @@ impl ClusterHandler {
                 let instance = required(instance, "the instance")?;
                 joining::check_not_removed(node, instance).await?;
                 Granted::Block(self.certify(instance, key)?)
+            }
+            RequestedRole::S3(server) => {
+                verify(JoinRole::S3)?;
+                let instance = required(instance, "the instance")?;
+                Granted::Block(self.add_s3_server(instance, server).await?)
             }
         };
         Ok(wire::JoinResponse {

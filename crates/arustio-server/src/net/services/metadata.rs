@@ -244,7 +244,7 @@ impl MetadataNode {
         };
         Ok(match principal.authority {
             Authority::System => Privilege::Admin,
-            Authority::BlockNode => Privilege::Write,
+            Authority::BlockNode | Authority::S3Endpoint => Privilege::Write,
             Authority::User | Authority::Oidc => granted()?,
             Authority::S3Key => granted()?.min(Privilege::Write),
         })

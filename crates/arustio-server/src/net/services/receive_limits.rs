@@ -64,9 +64,13 @@ impl ReceiveLimitLayer {
         let (used, max_bytes) = match authority {
             None => (&self.anonymous, MAX_ANONYMOUS_BUFFERED_BYTES),
             Some(Authority::System) => (&self.system, MAX_BUFFERED_BYTES),
-            Some(Authority::User | Authority::Oidc | Authority::S3Key | Authority::BlockNode) => {
-                (&self.users, MAX_BUFFERED_BYTES)
-            }
+            Some(
+                Authority::User
+                | Authority::Oidc
+                | Authority::S3Key
+                | Authority::BlockNode
+                | Authority::S3Endpoint,
+            ) => (&self.users, MAX_BUFFERED_BYTES),
         };
         Budget {
             used: used.clone(),

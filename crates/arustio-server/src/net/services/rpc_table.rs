@@ -36,6 +36,8 @@ pub(super) struct Rpc {
     pub(super) state_age: StateAge,
     /// Whether the response is a stream, which ends when the caller loses its access.
     pub(super) streams: bool,
+    /// Whether standalone S3 servers are admitted in addition to `callers`.
+    pub(super) admits_s3_servers: bool,
 }
 
 const fn rpc(name: &'static str, callers: Callers) -> Rpc {
@@ -44,12 +46,18 @@ const fn rpc(name: &'static str, callers: Callers) -> Rpc {
         callers,
         state_age: StateAge::Current,
         streams: false,
+        admits_s3_servers: matches!(callers, Callers::S3Endpoints),
     }
 }
 
 impl Rpc {
     const fn streaming(mut self) -> Self {
         self.streams = true;
+        self
+    }
+
+    const fn and_s3_servers(mut self) -> Self {
+        self.admits_s3_servers = true;
         self
     }
 
@@ -64,7 +72,7 @@ impl Rpc {
 const RPCS: &[Rpc] = &[
     rpc("meta.v1.MetadataService/Query", Callers::Users),
     rpc("meta.v1.MetadataService/Propose", Callers::Authenticated),
-    rpc("meta.v1.MetadataService/Hello", Callers::Authenticated).without_leader(),
+    rpc("meta.v1.MetadataService/Hello", Callers::Authenticated).and_s3_servers().without_leader(),
     rpc("meta.v1.MetadataService/BeginSync", Callers::Users),
     rpc("meta.v1.MetadataService/EndSync", Callers::Users),
     rpc("meta.v1.MetadataService/TellUsed", Callers::Users),
@@ -103,7 +111,8 @@ const RPCS: &[Rpc] = &[
     rpc("admin.v1.Admin/GetSummary", Callers::Admins),
 
     rpc("cluster.v1.Cluster/Join", Callers::Anyone),
-    rpc("cluster.v1.Cluster/RenewCertificate", Callers::BlockNodes),
+    rpc("cluster.v1.Cluster/RenewCertificate", Callers::BlockNodes).and_s3_servers(),
+    rpc("cluster.v1.Cluster/IssueS3Certificate", Callers::S3Endpoints),
     rpc("cluster.v1.Cluster/CreateJoinToken", Callers::Admins),
     rpc("cluster.v1.Cluster/RotateKey", Callers::Admins),
     rpc("cluster.v1.Cluster/RequestPromotion", Callers::Members),

@@ -53,6 +53,8 @@ pub(crate) struct S3KeyHandler {
     pub(crate) public_url: Option<String>,
     /// The port of this server's S3 listener, if it has one.
     pub(crate) listener_port: Option<u16>,
+    /// Whether that listener offers no TLS, as with `--insecure`.
+    pub(crate) is_plaintext: bool,
     pub(crate) audit: Audit,
     pub(crate) metrics: Metrics,
 }
@@ -158,6 +160,7 @@ impl S3KeyService for S3KeyHandler {
             Ok(wire::DescribeS3EndpointResponse {
                 public_url: self.public_url.clone(),
                 port: self.listener_port.map(u32::from),
+                is_plaintext: self.is_plaintext,
                 ca_pem: s3_key::certificate_pem(self.tls.ca_certificate()),
             })
         };

@@ -61,6 +61,7 @@ impl Node {
                 socket: Some(socket.to_str().unwrap().to_owned()),
                 host: Some(HOST.to_owned()),
                 socket_owner: None,
+                is_s3_server: false,
             },
         }
     }

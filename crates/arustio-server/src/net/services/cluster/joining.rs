@@ -50,12 +50,16 @@ impl ClusterHandler {
             .await
     }
 
-    /// Issues a new certificate to the block node `peer`, for the same data directory.
+    /// Issues a new certificate to the block node or S3 server `peer`, for the same data directory.
     pub(super) async fn renew(
         &self,
         peer: Peer,
         public_key: &[u8],
     ) -> Result<wire::BlockCredentials, Failure> {
+        if let Some(instance) = peer.s3_instance {
+            // Authentication has checked that the server is registered and was not removed.
+            return self.certify_s3_server(instance, public_key);
+        }
         let denied = |message| Failure::new(ErrorKind::PermissionDenied, message);
         let not_joined = || denied("only a certificate that a join has issued can be renewed");
         let instance = peer.block_instance.ok_or_else(not_joined)?;
@@ -83,6 +87,7 @@ impl ClusterHandler {
         Ok(wire::BlockCredentials {
             certificate: certificate.map_err(failure)?.to_vec().into(),
             ca_certificate: ca.certificate().to_vec().into(),
+            metadata_servers: Vec::new(),
         })
     }
 }
@@ -105,7 +110,7 @@ pub(super) async fn check_not_removed(
     match entries.iter().find(|entry| entry.instance == instance) {
         Some(entry) if entry.removed => {
             let message = format!(
-                "block node {} was removed; to add this machine again, start it with an empty data \
+                "node {} was removed; to add this machine again, start it with an empty data \
                  directory and a join token",
                 entry.node.id
             );

@@ -1,0 +1,84 @@
+//! Records each S3 request in the audit log and the metrics.
+
+use std::net::SocketAddr;
+
+use arustio_s3::{Observer, RequestRecord};
+use arustio_types::ErrorKind;
+use arustio_types::access::Authority;
+
+use crate::auth::audit::{Audit, Outcome, Privilege};
+use crate::auth::caller::Caller;
+use crate::metrics::S3Metrics;
+
+/// The [`Observer`] of a server's S3 endpoint.
+#[derive(Debug)]
+pub(super) struct RequestObserver {
+    pub(super) audit: Audit,
+    pub(super) metrics: S3Metrics,
+}
+
+impl RequestObserver {
+    /// Records that a connection from another host was rejected because it does not use TLS.
+    pub(super) fn record_plaintext(&self, peer: SocketAddr) {
+        let (caller, reason) = (Caller::anonymous(peer), "TLS is required");
+        self.audit.record_denial(&caller, "s3.connect", "", reason);
+    }
+}
+
+impl Observer for RequestObserver {
+    fn request(&self, record: &RequestRecord) {
+        self.metrics.record(record);
+        let mut caller = Caller::anonymous(record.peer);
+        if let Some(user) = &record.user {
+            caller.principal.user.clone_from(user);
+            caller.principal.authority = Authority::S3Key;
+        }
+        let disconnected = (record.status == 499).then_some("ClientDisconnected");
+        let code = record.error_code.as_deref().or(disconnected);
+        let outcome = match record.status {
+            401 | 403 => Outcome::Denied,
+            // The store may have applied a change whose response was lost.
+            499.. if record.is_mutation => Outcome::Failed(ErrorKind::Unknown),
+            // The record has the S3 error code instead of this kind.
+            400.. => Outcome::Failed(ErrorKind::Internal),
+            _ => Outcome::Ok,
+        };
+        let privilege = privilege(record.operation, outcome, code);
+        let (action, target) = (format!("s3.{}", record.operation), &record.target);
+        self.audit
+            .record_with_error(privilege, &caller, &action, target, outcome, code);
+    }
+}
+
+/// Returns the least privilege with which a caller can cause this result.
+///
+/// A delete of a missing key succeeds without changing anything, so it proves no write grant. The
+/// metadata server records the changes themselves with the writer's privilege.
+fn privilege(operation: &str, outcome: Outcome, error_code: Option<&str>) -> Privilege {
+    match (operation, outcome, error_code) {
+        ("ListBuckets", ..) => Privilege::None,
+        ("PutObject" | "CopyObject" | "CreateMultipartUpload", Outcome::Ok, _) => Privilege::Write,
+        (_, Outcome::Ok, _) | (_, _, Some("NoSuchKey")) => Privilege::Read,
+        _ => Privilege::None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_has_only_the_privilege_that_its_result_proves() {
+        let failed = Outcome::Failed(ErrorKind::Internal);
+        for (operation, outcome, code, expected) in [
+            ("PutObject", Outcome::Ok, None, Privilege::Write),
+            ("PutObject", failed, Some("BadDigest"), Privilege::None),
+            ("DeleteObject", Outcome::Ok, None, Privilege::Read),
+            ("HeadObject", failed, Some("NoSuchKey"), Privilege::Read),
+            ("HeadObject", failed, Some("NoSuchBucket"), Privilege::None),
+            ("ListBuckets", Outcome::Ok, None, Privilege::None),
+        ] {
+            assert_eq!(privilege(operation, outcome, code), expected, "{operation}");
+        }
+    }
+}
