@@ -71,11 +71,11 @@ impl Server {
     ///
     /// Fails if [`open`](Self::open) or [`ready`](Self::ready) fails.
     pub async fn start(checked: CheckedServer, engine: Engine) -> Result<Self, ServerError> {
-        let mut server = Self::open(checked, engine).await?;
-        match server.ready().await {
+        let mut server = Box::pin(Self::open(checked, engine)).await?;
+        match Box::pin(server.ready()).await {
             Ok(()) => Ok(server),
             Err(error) => {
-                server.stop().await;
+                Box::pin(server.stop()).await;
                 Err(error)
             }
         }
