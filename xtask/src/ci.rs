@@ -144,7 +144,7 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         .into_iter()
         .chain(package::docs(metadata))
         .map(|command| command.arg("--quiet"))
-        .chain([test_python(metadata).arg("--no-run")]);
+        .chain(["test-python", "test-s3"].map(|name| pytest(metadata, name).arg("--no-run")));
     Ok(vec![
         Step::commands("format", vec![Cmd::cargo("fmt --all --check")]),
         Step::xtask_command("tidy", "cargo xtask tidy", tidy::run),
@@ -158,7 +158,8 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         Step::phase("doc tests", suite::doc_tests()),
         Step::xtask_command("busy", "cargo xtask busy", busy::run),
         examples(metadata),
-        Step::commands("python", vec![test_python(metadata)]),
+        Step::commands("python", vec![pytest(metadata, "test-python")]),
+        Step::commands("s3 clients", vec![pytest(metadata, "test-s3")]),
         benches(metadata),
         Step::xtask_command("sim, chaos", "cargo xtask chaos", sim_and_chaos),
         demo()?,
@@ -277,10 +278,10 @@ fn examples(metadata: &Metadata) -> Step {
     }
 }
 
-/// Returns the command that tests the Python package with the binaries of the test build. It names
+/// Returns the command that runs a pytest suite with the binaries of the test build. It names
 /// their directory, so that it does not relink them while the tests run.
-fn test_python(metadata: &Metadata) -> Cmd {
-    Cmd::cargo("xtask test-python --profile dev --bin-dir")
+fn pytest(metadata: &Metadata, subcommand: &str) -> Cmd {
+    Cmd::cargo(&format!("xtask {subcommand} --profile dev --bin-dir"))
         .arg(programs::output_dir(metadata, Profile::Dev))
 }
 

@@ -68,6 +68,8 @@ enum Command {
     Test(suite::Test),
     /// Lint the Python package, and test its wheel in a fresh virtual environment
     TestPython(python::TestPython),
+    /// Test the S3 endpoint with boto3, the AWS CLI, pyarrow, Delta Lake and other clients
+    TestS3(python::TestS3),
     /// Regenerate the pages in docs/reference from the code
     Docs,
     /// Install `arustio` and `arustio-server`
@@ -80,6 +82,8 @@ enum Command {
     Wheel(python::Wheel),
     /// Run the benchmarks of docs/performance.md and compare them with their baselines
     Bench(programs::Bench),
+    /// Measure the S3 endpoint against MinIO and against reading a store directly
+    BenchS3(python::BenchS3),
     /// Generate docs/charts/ and the tables of docs/performance.md from docs/results.toml
     Charts,
     /// Run seeded simulations of metadata Raft groups, checking invariants at every step
@@ -127,12 +131,14 @@ fn run(command: Command) -> Result<()> {
         Command::Containers(containers) => containers.run(),
         Command::Test(test) => test.run(),
         Command::TestPython(test) => test.run(),
+        Command::TestS3(test) => test.run(),
         Command::Docs => suite::regenerate_reference(),
         Command::Install(install) => install.run(),
         Command::Uninstall(uninstall) => uninstall.run(),
         Command::Dist(dist) => dist.run(),
         Command::Wheel(wheel) => wheel.run(),
         Command::Bench(bench) => bench.run(),
+        Command::BenchS3(bench) => bench.run(),
         Command::Charts => charts::run(),
         Command::Sim(sim) => sim.run(),
         Command::Busy => busy::run(),

@@ -2,8 +2,11 @@
 //!
 //! Its crate is not a workspace member, so that no other command needs Python or compiles PyO3. It
 //! has its own lock file and its own subdirectory of the target and build directories.
+//!
+//! The tests of the S3 endpoint with third-party clients use the same kind of environments.
 
 mod environment;
+mod s3_clients;
 mod suite;
 mod wheel;
 
@@ -12,6 +15,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 
 pub(crate) use self::environment::find_interpreter;
+pub(crate) use self::s3_clients::{BenchS3, TestS3};
 pub(crate) use self::suite::TestPython;
 pub(crate) use self::wheel::Wheel;
 use crate::shell::Cmd;
@@ -36,11 +40,17 @@ struct Dirs {
 
 impl Dirs {
     fn new() -> Result<Self> {
+        Self::of(PACKAGE_DIR, "python")
+    }
+
+    /// Returns the directories of the Python project in `package`, whose output goes into
+    /// subdirectories called `name`.
+    fn of(package: &str, name: &str) -> Result<Self> {
         let metadata = workspace::members()?;
         Ok(Self {
-            package: workspace::root()?.join(PACKAGE_DIR),
-            target: metadata.target_directory.join("python").into(),
-            build: workspace::build_dir(&metadata).join("python"),
+            package: workspace::root()?.join(package),
+            target: metadata.target_directory.join(name).into(),
+            build: workspace::build_dir(&metadata).join(name),
         })
     }
 

@@ -46,30 +46,33 @@ impl Environment {
     /// Returns a virtual environment with the packages of `requirements/NAME.txt`.
     pub(super) fn with_requirements(dirs: &Dirs, name: &str) -> Result<Self> {
         let python = setup::ensure_python()?;
-        Self::cached(dirs, name, &Cmd::new(python).words("-I -m venv"))
+        let create = Cmd::new(python).words("-I -m venv");
+        Self::cached(dirs, name, &create, Some(requirements(dirs, name)))
     }
 
     /// Returns a conda environment with PyTorch and the packages of `requirements/NAME.txt`.
     pub(super) fn with_pytorch(dirs: &Dirs, name: &str) -> Result<Self> {
-        let micromamba = find_program("micromamba").ok_or_else(|| {
-            Exit::needs_user(
-                "`--all` installs the CPU build of PyTorch from conda-forge; install micromamba \
-                 and retry",
-            )
-        })?;
-        let create = Cmd::new(micromamba)
-            .words("create --yes --quiet --override-channels --channel conda-forge")
-            .words(CONDA_PACKAGES);
-        Self::cached(dirs, name, &create.arg("--prefix"))
+        let create = conda_create(CONDA_PACKAGES)?;
+        Self::cached(dirs, name, &create, Some(requirements(dirs, name)))
+    }
+
+    /// Returns a conda environment with only `packages`, which are separated by spaces.
+    pub(super) fn with_programs(dirs: &Dirs, name: &str, packages: &str) -> Result<Self> {
+        Self::cached(dirs, name, &conda_create(packages)?, None)
     }
 
     /// Returns the environment `name`, and creates it if it is missing or outdated. `create` takes
     /// the directory as its next argument.
-    fn cached(dirs: &Dirs, name: &str, create: &Cmd) -> Result<Self> {
-        let requirements = dirs.package.join(format!("requirements/{name}.txt"));
+    fn cached(
+        dirs: &Dirs,
+        name: &str,
+        create: &Cmd,
+        requirements: Option<PathBuf>,
+    ) -> Result<Self> {
         let dir = dirs.build.join(format!("env-{name}"));
         let create = create.clone().arg(&dir);
-        let specification = format!("{create}\n{}", files::read(&requirements)?);
+        let pinned = requirements.as_deref().map(files::read).transpose()?;
+        let specification = format!("{create}\n{}", pinned.unwrap_or_default());
         let environment = Self { dir };
 
         // Several clones can share the build directory.
@@ -85,9 +88,11 @@ impl Environment {
                 .with_context(|| format!("cannot remove {}", environment.dir.display()))?;
         }
         print_and_run(&create)?;
-        // Compiling all modules to bytecode would double the time, and the tests import few of them.
-        let install = environment.pip_install().words("--no-compile -r");
-        print_and_run(&install.arg(requirements))?;
+        if let Some(requirements) = requirements {
+            // Compiling all modules would double the time, and the tests import few of them.
+            let install = environment.pip_install().words("--no-compile -r");
+            print_and_run(&install.arg(requirements))?;
+        }
         files::write(&stamp, &specification)?;
         Ok(environment)
     }
@@ -103,6 +108,10 @@ impl Environment {
     pub(super) fn add_packages_of(&self, other: &Self) -> Result<()> {
         let line = format!("{}\n", other.site_packages()?.display());
         files::write(&self.site_packages()?.join("dependencies.pth"), &line)
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     pub(super) fn bin_dir(&self) -> PathBuf {
@@ -122,4 +131,20 @@ impl Environment {
         let path = self.python().args(["-I", "-c", script]).read()?;
         Ok(path.trim().into())
     }
+}
+
+fn requirements(dirs: &Dirs, name: &str) -> PathBuf {
+    dirs.package.join(format!("requirements/{name}.txt"))
+}
+
+/// Returns the command that installs `packages` from conda-forge into its next argument.
+fn conda_create(packages: &str) -> Result<Cmd> {
+    let micromamba = find_program("micromamba").ok_or_else(|| {
+        Exit::needs_user(format!(
+            "this command needs `{packages}` from conda-forge; install micromamba and retry"
+        ))
+    })?;
+    let create = Cmd::new(micromamba)
+        .words("create --yes --quiet --override-channels --channel conda-forge");
+    Ok(create.words(packages).arg("--prefix"))
 }
