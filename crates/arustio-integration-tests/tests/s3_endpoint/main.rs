@@ -9,5 +9,7 @@
 
 mod fixture;
 mod http;
+mod objects;
 mod role;
 mod tls;
+mod uploads;

@@ -76,6 +76,10 @@ pub(super) async fn serve(socket: TcpListener, listener: Listener, stop: Cancell
         tracing::warn!("aborting {count} S3 requests that did not finish within the grace period");
     }
     connections.shutdown().await;
+    let cleanup = listener.endpoint.close();
+    if timeout(listener.shutdown_grace, cleanup).await.is_err() {
+        tracing::warn!("the uploads of aborted S3 requests are left to expire");
+    }
 }
 
 impl Listener {
