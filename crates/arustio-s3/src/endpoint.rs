@@ -38,6 +38,9 @@ use crate::settings::Settings;
 /// How long a copy or the completion of an upload runs before the response starts, and the interval
 /// at which it then sends whitespace. The shortest default read timeout among the SDKs is 30 s.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// The largest response document that needs no reservation. A typical listing of 1,000 keys is
+/// smaller, so slow readers cannot make it fail.
+const UNRESERVED_DOCUMENT_BYTES: usize = 512 << 10;
 const XML_DECLARATION: &str = r#"<?xml version="1.0" encoding="UTF-8"?>"#;
 const XML_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/xml");
 
@@ -161,9 +164,27 @@ impl Endpoint {
         call.boxed()
     }
 
+    /// Charges a large document to the read budget until it has been sent. Returns a `SlowDown`
+    /// response if it does not fit.
+    fn reserve_document(&self, mut response: HttpResponse) -> HttpResponse {
+        let document = response.body().bytes().unwrap_or_default();
+        if document.len() <= UNRESERVED_DOCUMENT_BYTES {
+            return response;
+        }
+        let budget = &self.0.resources.read_budget;
+        let Some(reservation) = budget.try_reserve(document.len() as u64) else {
+            return error_response(s3_error!(
+                SlowDown,
+                "the response does not fit into the read buffer; retry later, or with fewer keys"
+            ));
+        };
+        *response.body_mut() = s3s::Body::from(reservation.attach(document));
+        response
+    }
+
     /// Adds what s3s leaves out of a response, and records its outcome.
     fn finish(&self, response: HttpResponse, recorder: &mut Recorder) -> Response<Bytes> {
-        let (mut head, body) = response.into_parts();
+        let (mut head, body) = self.reserve_document(response).into_parts();
         let mut body = body.bytes().unwrap_or_default();
         if head.status == StatusCode::OK && head.headers.contains_key(CONTENT_RANGE) {
             head.status = StatusCode::PARTIAL_CONTENT;

@@ -7,6 +7,7 @@
     reason = "test helpers may panic, but clippy only exempts the test functions themselves"
 )]
 
+mod abuse;
 mod fixture;
 mod http;
 mod objects;
