@@ -133,8 +133,13 @@ impl Endpoint {
         };
 
         let (mut head, document) = self.finish(response, &mut recorder).into_parts();
-        if !exchange.body.has_ended() {
-            // Otherwise a client that waits for `100 Continue` would reuse the connection.
+        // A connection that was once authenticated cannot be evicted, so the holder of a revoked key
+        // must not be able to keep it open with further requests.
+        let has_valid_key = exchange.caller.get().is_some()
+            && recorder.record.error_code.as_deref()
+                != Some(S3ErrorCode::InvalidAccessKeyId.as_str());
+        // If the body is unread, a client that waits for `100 Continue` would reuse the connection.
+        if !has_valid_key || !exchange.body.has_ended() {
             let close = HeaderValue::from_static("close");
             head.headers.insert(CONNECTION, close);
         }

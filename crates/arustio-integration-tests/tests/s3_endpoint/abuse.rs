@@ -3,6 +3,7 @@
 use arustio_types::ByteSize;
 
 use crate::fixture::Fixture;
+use crate::http::{Connection, Request};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn s4_a_large_xml_response_counts_against_the_read_buffer() {
@@ -15,4 +16,17 @@ async fn s4_a_large_xml_response_counts_against_the_read_buffer() {
     };
     delete(10).send().await.success();
     delete(1_000).send().await.assert_error(503, "SlowDown");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s4_a_request_without_a_valid_key_closes_an_authenticated_connection() {
+    let fixture = Fixture::start().await;
+    let mut connection = Connection::open(fixture.address()).await;
+    let signed = connection.send(&fixture.request("GET", "/")).await;
+    assert_eq!(signed.success().header("connection"), None);
+    let anonymous = Request::new(fixture.address(), "GET", "/");
+    let rejected = connection.send(&anonymous).await;
+    rejected.assert_error(403, "AccessDenied");
+    assert_eq!(rejected.header("connection"), Some("close"));
+    assert!(connection.read_until_closed().await.is_empty());
 }
