@@ -66,7 +66,8 @@ impl S3Access for Hooks {
             if operation.name == "CompleteMultipartUpload" {
                 payload.skip_object_checksums();
             }
-            let xml = read_xml(&exchange, payload).await?;
+            let bucket = request.s3_path().get_bucket_name().unwrap_or_default();
+            let xml = read_xml(&exchange, bucket, payload).await?;
             *exchange.xml.lock() = Some(xml);
         }
         Ok(())
@@ -86,7 +87,7 @@ fn target(request: &S3AccessContext<'_>) -> String {
 }
 
 /// Reads and verifies an XML body. s3s would ignore its checksums, and read it without a budget.
-async fn read_xml(exchange: &Exchange, payload: Payload) -> S3Result<Bytes> {
+async fn read_xml(exchange: &Exchange, bucket: &str, payload: Payload) -> S3Result<Bytes> {
     let length = payload.length().unwrap_or_default();
     if length > MAX_XML_BYTES {
         return Err(s3_error!(
@@ -95,6 +96,9 @@ async fn read_xml(exchange: &Exchange, payload: Payload) -> S3Result<Bytes> {
         ));
     }
     let reservation = if length > UNRESERVED_BODY_BYTES {
+        // Otherwise a revoked key, or a user without any grant, could hold the whole budget.
+        let (_, account) = exchange.caller.get().ok_or_else(anonymous)?;
+        crate::bucket::require(account, bucket).await?;
         let reservation = exchange.resources.upload_budget.try_reserve(length);
         reservation.ok_or_else(|| s3_error!(SlowDown, "the upload buffer is full; retry later"))?
     } else {

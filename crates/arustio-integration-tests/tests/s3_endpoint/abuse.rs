@@ -30,3 +30,15 @@ async fn s4_a_request_without_a_valid_key_closes_an_authenticated_connection() {
     assert_eq!(rejected.header("connection"), Some("close"));
     assert!(connection.read_until_closed().await.is_empty());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s4_a_user_without_a_grant_cannot_reserve_the_upload_buffer() {
+    let fixture = Fixture::start().await;
+    let key = fixture.user_key("eve", &[]).await;
+    let delete = Request::new(fixture.address(), "POST", "/bucket").key(&key);
+    let delete = delete.query("delete", "").header("expect", "100-continue");
+    let mut connection = delete.body(vec![b' '; 1 << 20]).start().await;
+    // The response would be `100 Continue` if the endpoint had started to read the body.
+    let status = connection.response().await.status;
+    assert!(matches!(status, 403 | 404), "{status}");
+}
