@@ -186,7 +186,10 @@ fn check_signed_headers(headers: &HeaderMap, signature: Signature<'_>) -> S3Resu
         ));
     }
     for name in headers.keys() {
-        let needs_signature = name == HOST || name.as_str().starts_with("x-amz-");
+        // An `If-Range` that does not match turns a signed range into the whole object.
+        let needs_signature = name == HOST
+            || name.as_str().starts_with("x-amz-")
+            || (name == "if-range" && signed.contains("range"));
         let is_condition = name.as_str().starts_with("if-") || name == "content-md5";
         if !(needs_signature || is_condition || name == AUTHORIZATION) {
             continue;

@@ -42,3 +42,23 @@ async fn s4_a_user_without_a_grant_cannot_reserve_the_upload_buffer() {
     let status = connection.response().await.status;
     assert!(matches!(status, 403 | 404), "{status}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s1_an_unsigned_if_range_cannot_widen_a_signed_range() {
+    let fixture = Fixture::start().await;
+    fixture.put("/bucket/a", "secret").await.success();
+    let mut get = fixture
+        .request("GET", "/bucket/a")
+        .header("range", "bytes=0-1");
+    get.presigned_seconds = Some(3_600);
+    assert_eq!(get.clone().send().await.text(), "se");
+    let head = get
+        .head()
+        .replace("\r\n\r\n", "\r\nif-range: \"other\"\r\n\r\n");
+    let mut connection = Connection::open(fixture.address()).await;
+    connection.write(head.as_bytes()).await;
+    connection
+        .response()
+        .await
+        .assert_error(403, "AccessDenied");
+}
