@@ -13,6 +13,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use percent_encoding::percent_decode_str;
 use s3s::{S3Error, S3Result, s3_error};
 
+use crate::checksum::{self, Hasher};
+
 /// The only signature algorithm that is accepted.
 pub(crate) const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// The longest validity of a presigned URL, which is S3's limit of seven days.
@@ -213,12 +215,21 @@ fn check_signed_headers(headers: &HeaderMap, signature: Signature<'_>) -> S3Resu
     Ok(())
 }
 
+/// Returns whether a query parameter concerns checksums but does not constrain the body. Some SDKs
+/// put the checksum of an empty body into every presigned PUT.
+fn is_placeholder_checksum(name: &str, value: &str) -> bool {
+    match checksum::algorithm_of(name) {
+        Some(algorithm) => Hasher::new(algorithm)
+            .is_ok_and(|hasher| checksum::decode(value) == Some(hasher.finish())),
+        None => name.contains("-checksum-"),
+    }
+}
+
 fn copy_query_to_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
     for (name, value) in query {
         let name = name.to_ascii_lowercase();
-        // Some SDKs put the checksum of an empty body into every presigned PUT.
         if !name.starts_with("x-amz-")
-            || name.contains("-checksum-")
+            || is_placeholder_checksum(&name, value)
             || SIGNATURE_PARAMETERS.contains(&name.as_str())
             || headers.contains_key(&name)
         {

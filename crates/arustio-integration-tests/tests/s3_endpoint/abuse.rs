@@ -62,3 +62,19 @@ async fn s1_an_unsigned_if_range_cannot_widen_a_signed_range() {
         .await
         .assert_error(403, "AccessDenied");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s2_a_checksum_in_a_presigned_url_is_verified() {
+    let fixture = Fixture::start().await;
+    let put = |checksum: &str, body: &'static str| {
+        let mut put = fixture.request("PUT", "/bucket/a").body(body);
+        put.presigned_seconds = Some(3_600);
+        put.query("x-amz-checksum-crc32", checksum).send()
+    };
+    put("y/Q5Jg==", "other")
+        .await
+        .assert_error(400, "BadDigest");
+    put("y/Q5Jg==", "123456789").await.success();
+    // This is the checksum of an empty body, which some SDKs add to every URL.
+    put("AAAAAA==", "other").await.success();
+}
