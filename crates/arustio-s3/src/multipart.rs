@@ -4,8 +4,8 @@
 //! it. This module adds S3's rules and error codes.
 
 use arustio_client::{
-    CreateOptions, ErrorKind, FsError, FsPath, MultipartControl as _, PartInfo, UploadInfo,
-    UploadOptions,
+    CreateOptions, ErrorKind, FileStatus, FsError, FsPath, MultipartControl as _, PartInfo,
+    UploadInfo, UploadOptions,
 };
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, CommonPrefix,
@@ -99,17 +99,20 @@ pub(crate) async fn complete_multipart_upload(
                 ));
             }
             check_object_checksum(context, &listed, &sizes)?;
-            destination.complete(id, &parts).await?
+            match destination.complete(id, &parts).await {
+                Ok(status) => status,
+                // The object that fails the conditions may be the result of a concurrent retry.
+                Err(error) => match client.upload_info(&path, id).await {
+                    Err(closed) if closed.kind() == ErrorKind::NotFound => {
+                        earlier_completion(context, &path, id, parts, closed).await?
+                    }
+                    _ => return Err(error),
+                },
+            }
         }
         // This may be the retry of a completion that succeeded, which returns the same result.
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            match (client.complete_upload(&path, id, parts, CreateOptions::new())).await {
-                Ok(committed) => committed.status,
-                Err(other) if other.kind() == ErrorKind::AlreadyExists => {
-                    return Err(from_upload(error));
-                }
-                Err(other) => return Err(from_upload(other)),
-            }
+            earlier_completion(context, &path, id, parts, error).await?
         }
         Err(error) => return Err(from_fs(error)),
     };
@@ -125,6 +128,23 @@ pub(crate) async fn complete_multipart_upload(
         checksum_sha256: input.checksum_sha256,
         ..CompleteMultipartUploadOutput::default()
     })
+}
+
+/// Returns the result of the request that completed an upload. If none did, fails with `closed`,
+/// the error that reported that the upload is no longer open.
+async fn earlier_completion(
+    context: &Context,
+    path: &FsPath,
+    id: &str,
+    parts: Vec<(u32, String)>,
+    closed: FsError,
+) -> S3Result<FileStatus> {
+    let client = context.client();
+    match (client.complete_upload(path, id, parts, CreateOptions::new())).await {
+        Ok(committed) => Ok(committed.status),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(from_upload(closed)),
+        Err(error) => Err(from_upload(error)),
+    }
 }
 
 pub(crate) async fn abort_multipart_upload(

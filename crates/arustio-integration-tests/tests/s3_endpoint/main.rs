@@ -8,6 +8,7 @@
 )]
 
 mod abuse;
+mod completion_retries;
 mod fixture;
 mod http;
 mod objects;

@@ -1,0 +1,37 @@
+//! S7: a retried `CompleteMultipartUpload` returns the result of the successful one.
+
+use futures::future::join_all;
+
+use crate::fixture::Fixture;
+
+#[tokio::test]
+async fn s7_concurrent_retries_of_a_conditional_completion_all_succeed() {
+    let fixture = Fixture::start().await;
+    let path = "/bucket/key";
+    for round in 0..10 {
+        let old = fixture.put(path, "old").await.success();
+        let create = fixture.request("POST", path).query("uploads", "");
+        let id = create.send().await.success().elements("UploadId").remove(0);
+        let request = |method: &str| fixture.request(method, path).query("uploadId", &id);
+        let content = format!("round {round}");
+        let part = request("PUT")
+            .query("partNumber", "1")
+            .body(content.clone());
+        let part = part.send().await.success();
+        let etag = part.header("etag").unwrap();
+        let complete = request("POST").header("if-match", old.header("etag").unwrap());
+        let complete = complete.body(format!(
+            "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>\
+             </CompleteMultipartUpload>"
+        ));
+
+        let responses = join_all((0..8).map(|_| complete.clone().send())).await;
+
+        let object = fixture.get(path).await.success();
+        assert_eq!(object.text(), content);
+        for response in responses {
+            let etags = response.success().elements("ETag");
+            assert_eq!(etags, [object.header("etag").unwrap()]);
+        }
+    }
+}
