@@ -345,7 +345,6 @@ fn mkdir(path: &FsPath) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-        ensure_marker: false,
     }
 }
 

@@ -620,8 +620,16 @@ fn namespace_command() -> impl Strategy<Value = Command> {
                 attributes: last.1,
                 proofs: last.2,
                 guards: last.3,
-                ensure_marker: false,
             }),
+        (path(), of(write_id()), any::<bool>(), proofs(), guards()).prop_map(
+            |(path, write_id, exclusive, proofs, guards)| Command::SetMarker {
+                path,
+                write_id,
+                exclusive,
+                proofs,
+                guards,
+            }
+        ),
         begin_write().prop_map(Command::BeginWrite),
         begin_write().prop_map(Command::BeginCompletion),
         uploads::change().prop_map(Command::ChangeUpload),

@@ -4,6 +4,7 @@
 //! path to its errors. The one-call methods in `files` are built on the trait methods.
 
 mod files;
+mod markers;
 mod multipart;
 mod s3_keys;
 

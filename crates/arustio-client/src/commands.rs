@@ -19,7 +19,7 @@ use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::ufs_sync::UfsSync;
-use crate::ufs_sync::tree::SyncDepth;
+use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 
 /// Submits namespace changes to the metadata service and retries them as needed. If the service
 /// needs fresh metadata, the runner first fetches it from the object store. If an unfinished
@@ -107,8 +107,12 @@ impl CommandRunner {
                     proofs.count_request(&dir, name.as_deref(), self.max_rounds)?;
                     match name {
                         Some(name) => {
-                            let proof = self.ufs_sync.prove_name(&dir, &name).await;
-                            proofs.extend(proof.map_err(unguarded)?);
+                            match self.ufs_sync.prove_name(&dir, &name).await {
+                                // The directory was removed concurrently. The command decides
+                                // whether to fail or to create it again.
+                                Err(error) if is_not_found(&error) => {}
+                                proof => proofs.extend(proof.map_err(unguarded)?),
+                            }
                         }
                         None => {
                             let loaded = self.ufs_sync.prove_dir(&dir, depth).await;

@@ -4,6 +4,7 @@
 //! returns ([`crate::effects`]).
 
 pub(crate) mod list;
+mod markers;
 mod mount;
 mod usage;
 
@@ -373,7 +374,6 @@ impl NamespaceOps {
             attributes: options.attributes.clone(),
             guards: options.guards.clone(),
             proofs,
-            ensure_marker: options.ensure_marker,
         };
         let mut executed = self.execute_create(path, |_| false, build_command).await?;
         if let (Outcome::DirectoryCreated { status, effects }, _) = &executed

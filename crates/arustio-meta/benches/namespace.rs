@@ -51,7 +51,6 @@ fn mkdir(text: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-        ensure_marker: false,
     }
 }
 

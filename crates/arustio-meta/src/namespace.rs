@@ -38,6 +38,7 @@ mod inode;
 mod intent;
 pub mod limits;
 mod listing;
+mod marker;
 mod merge;
 mod mount_table;
 mod move_conflicts;

@@ -168,7 +168,6 @@ fn mkdir(path: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-        ensure_marker: false,
     }
 }
 

@@ -119,7 +119,6 @@ fn mkdir(text: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-        ensure_marker: false,
     }
 }
 

@@ -229,6 +229,12 @@ fn guarded_commands() -> Vec<(&'static str, Command)> {
         let marker = Some(WriteId::new(9));
         let (name, guards) = match &mut command {
             Command::Mkdir { guards, .. } => ("guarded_mkdir", guards),
+            Command::SetMarker {
+                guards, write_id, ..
+            } => {
+                *write_id = None;
+                ("guarded_delete_marker", guards)
+            }
             Command::SetAttributes { guards, .. } => ("guarded_set_attributes", guards),
             Command::Delete {
                 guards,
@@ -299,7 +305,6 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 attributes: AttributeChange::default(),
                 proofs: proofs(),
                 guards: Vec::new(),
-                ensure_marker: false,
             },
         ),
         (
@@ -363,7 +368,6 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 attributes: sample_attributes(),
                 proofs: Vec::new(),
                 guards: Vec::new(),
-                ensure_marker: false,
             },
         ),
         (
@@ -383,6 +387,16 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
             "abort_write",
             Command::AbortWrite {
                 intent: IntentId::new(4),
+            },
+        ),
+        (
+            "set_marker",
+            Command::SetMarker {
+                path: path("/data/d"),
+                write_id: Some(WriteId::new(11)),
+                exclusive: true,
+                proofs: proofs(),
+                guards: Vec::new(),
             },
         ),
         (

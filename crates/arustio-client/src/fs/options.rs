@@ -154,6 +154,10 @@ pub struct ListOptions {
     /// Returns only entries whose name sorts after this one. Fails with `InvalidArgument` in a
     /// recursive listing.
     pub start_after: Option<String>,
+    /// For a call that continues an earlier listing, the time since that listing started. Metadata
+    /// that was fresh then or later is not synced again, so reading a large directory in several
+    /// calls does not list it in the store for each of them.
+    pub elapsed: Duration,
     /// Paths that must still resolve to given file ids. They are checked for every page, and the
     /// listing ends with `Moved` if a check fails. If there is at least one guard, the listed
     /// directory must also keep its id.
@@ -165,6 +169,7 @@ setters!(ListOptions {
     stale_ok: bool,
     skip_mounts: bool,
     start_after: impl Into<Option<String>>,
+    elapsed: Duration,
     guards: Vec<Guard>,
 });
 
@@ -176,9 +181,6 @@ pub struct MkdirOptions {
     pub parents: bool,
     /// Succeeds if the directory already exists, and leaves it unchanged.
     pub exist_ok: bool,
-    /// With `exist_ok`, writes a directory marker (an empty object) to the store if the existing
-    /// directory has none, so that it continues to exist when it becomes empty.
-    pub ensure_marker: bool,
     /// Attributes that override the defaults of the new directory. Parent directories that are
     /// created get the defaults.
     pub attributes: AttributeChange,
@@ -190,7 +192,6 @@ pub struct MkdirOptions {
 setters!(MkdirOptions {
     parents: bool,
     exist_ok: bool,
-    ensure_marker: bool,
     attributes: AttributeChange,
     guards: Vec<Guard>,
 });

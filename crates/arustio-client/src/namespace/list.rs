@@ -77,6 +77,7 @@ impl NamespaceOps {
                 guards: options.guards,
                 namespace: &namespace,
                 started: Instant::now(),
+                earlier_calls: options.elapsed,
                 sender,
                 paused: Arc::default(),
                 delegated_trees: Mutex::default(),
@@ -113,6 +114,8 @@ type EntryBatch = Box<dyn Iterator<Item = FileStatus> + Send>;
 struct Lister<'a> {
     namespace: &'a Arc<NamespaceOps>,
     started: Instant,
+    /// How long the listing had been running in earlier calls ([`ListOptions::elapsed`]).
+    earlier_calls: Duration,
     sender: mpsc::Sender<Result<EntryBatch>>,
     /// `true` while the listing is blocked on its consumer. Another client may then take over the
     /// refresh of the directory from the store, instead of waiting for this listing (see L4 in
@@ -401,7 +404,9 @@ impl<'a> Lister<'a> {
         let max_age = match self.namespace.ufs_sync.max_age(&dir.path).await? {
             _ if !dir.loaded && parent_synced => elapsed,
             _ if !dir.loaded => Duration::ZERO,
-            Some(age) => age.saturating_add(elapsed),
+            Some(age) => age
+                .saturating_add(elapsed)
+                .saturating_add(self.earlier_calls),
             None => return Ok(None),
         };
         let mounted = self.namespace.mounts.mounted(mount).await?;

@@ -15,6 +15,7 @@ use arustio_types::meta::query::Absent;
 
 use super::UfsSync;
 use super::probe::probe_prefix;
+use super::tree::is_not_found;
 use crate::error::Result;
 
 impl UfsSync {
@@ -34,8 +35,11 @@ impl UfsSync {
             return Ok(Vec::new());
         };
         let missing = absent.dir.join(&absent.name)?;
-        if !self.is_free(path, &missing, &absent).await? {
-            return Ok(Vec::new());
+        match self.is_free(path, &missing, &absent).await {
+            Ok(true) => {}
+            Err(error) if !is_not_found(&error) => return Err(error),
+            // `NotFound` means that the parent directory was removed concurrently.
+            _ => return Ok(Vec::new()),
         }
         // Other clients may create the parent directories concurrently, so prove every missing
         // component.

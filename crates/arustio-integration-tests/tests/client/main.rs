@@ -21,6 +21,7 @@ mod in_doubt;
 mod links;
 mod listing;
 mod load;
+mod markers;
 mod mounts;
 mod multipart;
 mod namespace;

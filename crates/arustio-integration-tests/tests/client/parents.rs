@@ -1,8 +1,7 @@
 //! The parent directories that a write creates, and directory markers (W3, U2).
 
-use arustio_client::{
-    Client, CreateOptions, ErrorKind, FileSystem as _, FileWriter, ListOptions, MkdirOptions,
-};
+use arustio_client::types::meta::command::CreateMode;
+use arustio_client::{Client, CreateOptions, ErrorKind, FileSystem as _, FileWriter, ListOptions};
 use arustio_testkit::test_cluster::{TestCluster, p};
 use futures::TryStreamExt as _;
 
@@ -72,8 +71,8 @@ async fn u2_a_directory_reports_a_marker_only_if_it_has_one() {
 
     fs.create_dir_all("/data/implicit").await.unwrap();
     assert!(!has_marker("/data/implicit").await);
-    let options = MkdirOptions::new().exist_ok(true).ensure_marker(true);
-    fs.mkdir(&p("/data/implicit"), options).await.unwrap();
+    let dir = p("/data/implicit");
+    fs.write_marker(&dir, CreateMode::Exclusive).await.unwrap();
     assert!(has_marker("/data/implicit").await);
     assert_eq!(cluster.object("implicit/").unwrap(), "");
 }

@@ -159,7 +159,6 @@ pub(crate) fn mkdir(path: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-        ensure_marker: false,
     }
 }
 

@@ -126,7 +126,6 @@ impl SteppedGroup {
             attributes: AttributeChange::default(),
             proofs: Vec::new(),
             guards: Vec::new(),
-            ensure_marker: false,
         };
         let id = RequestId {
             session: self.session,

@@ -14,8 +14,8 @@ use super::rename::RenameArgs;
 use super::session::Admission;
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::{
-    authorize, credential, delete, directory, effect, guard, inode, intent, merge, mount_table,
-    nodes, pending_ops, removals, rename, session, settings, tree, uploads, users,
+    authorize, credential, delete, directory, effect, guard, inode, intent, marker, merge,
+    mount_table, nodes, pending_ops, removals, rename, session, settings, tree, uploads, users,
 };
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::Growth;
@@ -70,6 +70,9 @@ pub(crate) fn growth(command: &Command) -> Growth {
     match command {
         Command::Mount(_)
         | Command::Mkdir { .. }
+        | Command::SetMarker {
+            write_id: Some(_), ..
+        }
         | Command::BeginWrite(_)
         | Command::BeginCompletion(_)
         | Command::Rename { .. }
@@ -94,6 +97,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::AbortWrite { .. }
         | Command::NoteInDoubt { .. }
         | Command::Delete { .. }
+        | Command::SetMarker { write_id: None, .. }
         | Command::SetAttributes { .. }
         | Command::Claim { .. }
         | Command::CopyCompleted { .. }
@@ -158,7 +162,6 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             path,
             parents,
             exist_ok,
-            ensure_marker,
             write_id,
             attributes,
             proofs,
@@ -168,13 +171,22 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
                 path,
                 parents: *parents,
                 exist_ok: *exist_ok,
-                ensure_marker: *ensure_marker,
                 write_id: *write_id,
                 attributes,
                 proofs,
             };
             directory::mkdir(txn, ctx, &request)
         }
+        Command::SetMarker {
+            path,
+            write_id,
+            exclusive,
+            proofs,
+            guards: _,
+        } => match write_id {
+            Some(write_id) => marker::write(txn, ctx, path, *write_id, *exclusive, proofs),
+            None => marker::delete(txn, ctx, path),
+        },
         Command::BeginWrite(request) => intent::begin(txn, ctx, request, None),
         Command::BeginCompletion(request) => {
             let upload = uploads::to_complete(txn, ctx, caller, request)?;

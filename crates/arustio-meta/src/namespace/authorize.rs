@@ -71,6 +71,10 @@ fn requirement(command: &Command) -> Requirement<'_> {
         Command::Mkdir { path, .. } | Command::BeginWrite(BeginWrite { path, .. }) => {
             Path(path, PathUse::Create)
         }
+        Command::SetMarker { path, write_id, .. } => match write_id {
+            Some(_) => Path(path, PathUse::Create),
+            None => Path(path, PathUse::Modify),
+        },
         // The upload rules also require that the caller owns the upload.
         Command::BeginCompletion(request) => Path(&request.path, PathUse::Create),
         Command::ChangeUpload(change) => Path(&change.path, PathUse::Create),

@@ -136,7 +136,9 @@ fn delete_file(
     Ok(Outcome::Deleted { effects, names: 1 })
 }
 
-fn record_delete_effect(
+/// Records an effect (pending store operation) that deletes `source`, the object of `resolved`, if
+/// there is one.
+pub(crate) fn record_delete_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
     resolved: &ResolvedPath,

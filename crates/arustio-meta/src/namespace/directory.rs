@@ -8,7 +8,7 @@ use arustio_types::{ErrorKind, FsPath, WriteId};
 use super::proof::first_missing;
 use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, inode, move_conflicts, pending_ops, permission, settings, tree};
+use super::{dentry, inode, move_conflicts, pending_ops, settings, tree};
 use crate::engine::record::{InodeRecord, Loaded};
 
 /// The arguments of a command that creates a directory.
@@ -17,7 +17,6 @@ pub(crate) struct MkdirArgs<'c> {
     pub(crate) path: &'c FsPath,
     pub(crate) parents: bool,
     pub(crate) exist_ok: bool,
-    pub(crate) ensure_marker: bool,
     pub(crate) write_id: WriteId,
     pub(crate) attributes: &'c AttributeChange,
     pub(crate) proofs: &'c [Proof],
@@ -33,7 +32,7 @@ pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, request: &MkdirArgs<'_>) -
 }
 
 fn mkdir_existing(
-    txn: &mut Txn<'_>,
+    txn: &Txn<'_>,
     ctx: &Context,
     request: &MkdirArgs<'_>,
     resolved: &ResolvedPath,
@@ -56,23 +55,7 @@ fn mkdir_existing(
                        directories (library: `create_dir_all`, CLI: --parents)";
         return Err(already_exists(message).into());
     }
-    let mut effects = Vec::new();
-    if let (Some(mount_ctx), Some(dir)) = (&resolved.mount_ctx, resolved.dir())
-        && request.ensure_marker
-        && dir.marker.is_none()
-        && !resolved.is_mount_point()
-    {
-        permission::check_writable(mount_ctx, request.path)?;
-        move_conflicts::await_key_free(txn, ctx, mount_ctx, request.path)?;
-        effects.push(record_marker_effect(
-            txn,
-            ctx,
-            mount_ctx,
-            resolved,
-            request.write_id,
-        )?);
-    }
-    mkdir_outcome(txn, ctx, resolved, effects)
+    mkdir_outcome(txn, ctx, resolved, Vec::new())
 }
 
 fn mkdir_missing(

@@ -144,6 +144,11 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
             "HDAHDUA" "mkdir /a/new proof=/a/new guard=/a@2",
             "DDDDDUA" "mkdir /plain"
         ],
+        Command::SetMarker { .. } => [
+            "HDAHDUA" "put-marker /a/new proof=/a/new",
+            "HDAHDUA" "put-marker /a/d",
+            "HDAHDUA" "rm-marker /a/d"
+        ],
         Command::BeginWrite(_) => ["HDAHDUA" "begin /a/f"],
         Command::BeginCompletion(_) => ["HDAHDUA" "complete /a/u upload=4 proof=/a/u"],
         Command::ChangeUpload(_) => [

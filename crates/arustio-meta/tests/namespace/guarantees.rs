@@ -128,7 +128,6 @@ fn payloads() -> Vec<Vec<u8>> {
             attributes: AttributeChange::default(),
             proofs: Vec::new(),
             guards: Vec::new(),
-            ensure_marker: false,
         };
         all.push(Namespace::encode(&context, &command));
     }

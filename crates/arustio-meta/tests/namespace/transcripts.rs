@@ -96,6 +96,7 @@ transcripts! {
     p2_waiting
     p4_takeover
     s7_uploads
+    u10_markers
     u2_links
     u3_hostile_keys
     u4_completion

@@ -77,6 +77,7 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         Command::Mount(spec) | Command::UpdateMount(spec) => spec.path = path,
         Command::Unmount { path: target, .. }
         | Command::Mkdir { path: target, .. }
+        | Command::SetMarker { path: target, .. }
         | Command::Delete { path: target, .. }
         | Command::SetAttributes { path: target, .. }
         | Command::SetConf { path: target, .. } => *target = path,

@@ -484,7 +484,13 @@ impl World {
                 attributes: attributes(args),
                 proofs,
                 guards,
-                ensure_marker: false,
+            },
+            verb @ ("put-marker" | "rm-marker") => Command::SetMarker {
+                path: path(args.at(2)),
+                write_id: (verb == "put-marker").then(|| self.write_id(args)),
+                exclusive: args.flag("excl"),
+                proofs,
+                guards,
             },
             "begin" | "complete" => {
                 let begin = BeginWrite {

@@ -149,8 +149,6 @@ pub enum Command {
         parents: bool,
         /// Whether to succeed if the directory already exists.
         exist_ok: bool,
-        /// Whether an existing directory without a marker object gets one. Requires `exist_ok`.
-        ensure_marker: bool,
         /// A random ID to store in the metadata of the object that represents the directory. A
         /// retry compares the ID to detect that an earlier attempt already wrote that object.
         write_id: WriteId,
@@ -162,6 +160,19 @@ pub enum Command {
         proofs: Vec<Proof>,
         /// Preconditions of the request: each requires that a path still resolves to a given file
         /// ID.
+        guards: Vec<Guard>,
+    },
+    /// Writes or deletes a directory's marker, whatever the directory contains (guarantee U10).
+    SetMarker {
+        /// The path of the directory.
+        path: FsPath,
+        /// The write ID of the marker to write, or `None` to delete the marker.
+        write_id: Option<WriteId>,
+        /// Whether writing fails with `AlreadyExists` if the directory has a marker.
+        exclusive: bool,
+        /// Evidence that the directories to create do not exist in the store.
+        proofs: Vec<Proof>,
+        /// Paths that must still resolve to given file IDs.
         guards: Vec<Guard>,
     },
     /// Records a write intent (the durable record of a write in progress), before the writer sends
@@ -375,6 +386,7 @@ impl Command {
     pub fn guards(&self) -> &[Guard] {
         match self {
             Self::Mkdir { guards, .. }
+            | Self::SetMarker { guards, .. }
             | Self::BeginWrite(BeginWrite { guards, .. })
             | Self::BeginCompletion(BeginWrite { guards, .. })
             | Self::Delete { guards, .. }

@@ -154,7 +154,6 @@ async fn leader_with_a_full_disk_accepts_only_commands_that_free_space() {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-        ensure_marker: false,
     };
     let remove = Command::Delete {
         path,

@@ -100,6 +100,10 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         Command::ReserveNodeId { at_least, .. } => ("node.reserve", at_least.to_string()),
         Command::Unmount { path, .. } => ("unmount", path.to_string()),
         Command::Mkdir { path, .. } => ("mkdir", path.to_string()),
+        Command::SetMarker { path, write_id, .. } => match write_id {
+            Some(_) => ("marker.write", path.to_string()),
+            None => ("marker.delete", path.to_string()),
+        },
         Command::BeginWrite(write) => ("write.begin", write.path.to_string()),
         Command::BeginCompletion(write) => ("upload.complete", write.path.to_string()),
         Command::ChangeUpload(change) => {

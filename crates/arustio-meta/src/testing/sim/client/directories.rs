@@ -73,7 +73,6 @@ impl Client {
                     attributes: AttributeChange::default(),
                     proofs: Vec::new(),
                     guards: Vec::new(),
-                    ensure_marker: false,
                 }
             }
             Call::Delete(index) => Command::Delete {

@@ -1,0 +1,82 @@
+//! The methods of [`Client`] that treat directories as an object store does.
+
+use std::sync::Arc;
+
+use arustio_types::FsPath;
+use arustio_types::meta::FileStatus;
+use arustio_types::meta::command::CreateMode;
+
+use super::Client;
+use crate::error::Result;
+
+/// # Directory markers
+///
+/// In an object store, a directory exists while it has objects or a *marker*: an empty object whose
+/// key ends in `/`. These methods are for applications that present the namespace as keys. Others
+/// should use [`create_dir`](Self::create_dir) and [`remove_dir`](Self::remove_dir).
+///
+/// In a `file://` store, a directory counts as having a marker exactly while it is empty.
+impl Client {
+    /// Returns whether `status` is of a directory that has a marker.
+    ///
+    /// A listing of the parent does not show a marker that another application wrote. List the
+    /// directory or refresh its status first.
+    ///
+    /// # Errors
+    /// Fails if the mount cannot be opened, and in a `file://` store if the directory cannot be
+    /// listed.
+    pub async fn has_marker(&self, status: &FileStatus) -> Result<bool> {
+        self.check_open()?;
+        self.services.namespace.has_marker(status).await
+    }
+
+    /// Writes the marker of the directory `path` unless the store has it, and returns the
+    /// directory's status from before the write. Missing directories are created, and only the last
+    /// one gets a marker.
+    ///
+    /// # Errors
+    /// Returns `NotADirectory` if the path or an ancestor is a file, and `Unsupported` for a mount
+    /// point or a path outside all mounts. With [`CreateMode::Exclusive`], returns `AlreadyExists`
+    /// if the namespace knows of a marker.
+    pub async fn write_marker(&self, path: &FsPath, mode: CreateMode) -> Result<FileStatus> {
+        self.check_open()?;
+        let (namespace, dir) = (Arc::clone(&self.services.namespace), path.clone());
+        let mut retry = self.services.effects.store_retry();
+        let task = async move { retry.run(|| namespace.write_marker(&dir, mode, &[])).await };
+        let written = self.services.tasks.run_to_completion(task).await;
+        written.map_err(|error| error.at(path).during("write the marker of"))
+    }
+
+    /// Deletes the marker of the directory `path` if it has one, and leaves its entries alone. An
+    /// empty directory stays until it is synced or [pruned](Self::prune_dirs).
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and `NotADirectory` if it or an ancestor is a
+    /// file. In a `file://` store, returns `Moved` if the directory is replaced concurrently.
+    pub async fn delete_marker(&self, path: &FsPath) -> Result<()> {
+        self.check_open()?;
+        let (namespace, dir) = (Arc::clone(&self.services.namespace), path.clone());
+        let mut retry = self.services.effects.store_retry();
+        let task = async move { retry.run(|| namespace.delete_marker(&dir)).await };
+        let deleted = self.services.tasks.run_to_completion(task).await;
+        deleted.map_err(|error| error.at(path).during("delete the marker of"))
+    }
+
+    /// Removes the directory `path` and then its ancestors below `top`, while they are empty and
+    /// have no marker. In a `file://` store, all empty ones are removed. If `top` is then empty, it
+    /// gets a marker, so that a sync does not remove it.
+    ///
+    /// This stops at a directory that has a write in progress, without waiting for it. A directory
+    /// that has entries in the namespace costs no store request.
+    ///
+    /// # Errors
+    /// Fails if the store or the metadata service does. A missing directory is not an error.
+    pub async fn prune_dirs(&self, path: &FsPath, top: &FsPath) -> Result<()> {
+        self.check_open()?;
+        let namespace = Arc::clone(&self.services.namespace);
+        let (dir, top) = (path.clone(), top.clone());
+        let task = async move { namespace.prune_dirs(&dir, &top).await };
+        let pruned = self.services.tasks.run_to_completion(task).await;
+        pruned.map_err(|error| error.at(path).during("prune"))
+    }
+}

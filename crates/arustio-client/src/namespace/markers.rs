@@ -1,0 +1,169 @@
+//! Writes and deletes directory markers, and removes directories that nothing keeps in the store
+//! (U10).
+//!
+//! A `file://` store has no separate markers, and every directory looks as if it had one. Only an
+//! empty directory counts as marked there, because only then can its marker be deleted.
+
+use std::sync::Arc;
+
+use arustio_types::meta::command::CreateMode;
+use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome};
+use arustio_types::{ErrorKind, FsPath};
+use futures::TryStreamExt as _;
+
+use super::{NamespaceOps, SyncPolicy};
+use crate::commands::ExecutedCommand;
+use crate::error::{FsError, Result};
+use crate::fs::{DeleteOptions, ListOptions};
+use crate::metadata::unexpected;
+use crate::ufs_sync::tree::{SyncDepth, is_not_found};
+
+impl NamespaceOps {
+    pub(crate) async fn has_marker(self: &Arc<Self>, dir: &FileStatus) -> Result<bool> {
+        let is_recorded = dir.is_dir() && dir.source.is_some();
+        if !is_recorded || !self.has_real_directories(dir).await? {
+            return Ok(is_recorded);
+        }
+        let mut entries = self.list(dir.path.clone(), ListOptions::new());
+        Ok(entries.try_next().await?.is_none())
+    }
+
+    pub(crate) async fn write_marker(
+        &self,
+        path: &FsPath,
+        mode: CreateMode,
+        guards: &[Guard],
+    ) -> Result<FileStatus> {
+        let write_id = Some(self.entropy.write_id());
+        let build_command = |proofs| Command::SetMarker {
+            path: path.clone(),
+            write_id,
+            exclusive: mode == CreateMode::Exclusive,
+            proofs,
+            guards: guards.to_vec(),
+        };
+        match self.execute_create(path, |_| false, build_command).await? {
+            (Outcome::DirectoryCreated { status, effects }, session) => {
+                self.effects.execute(effects, session).await?;
+                Ok(status)
+            }
+            (other, _) => Err(unexpected("writing a marker", &other)),
+        }
+    }
+
+    pub(crate) async fn delete_marker(self: &Arc<Self>, path: &FsPath) -> Result<()> {
+        // A listing of the parent does not show the marker, so the namespace may not know of it.
+        let dir = self.stat(path, SyncPolicy::Always).await?;
+        if !dir.is_dir() {
+            let message = "it is a file; specify a directory";
+            return Err(FsError::on(ErrorKind::NotADirectory, path, message));
+        }
+        if !dir.mount_point && self.has_real_directories(&dir).await? {
+            let options = DeleteOptions::new().guards(guard_of(&dir));
+            return match self.delete(path, options).await {
+                Err(error) if error.kind() == ErrorKind::NotEmpty => Ok(()),
+                deleted => deleted.map(drop),
+            };
+        }
+        let build_command = |proofs| Command::SetMarker {
+            path: path.clone(),
+            write_id: None,
+            exclusive: false,
+            proofs,
+            guards: Vec::new(),
+        };
+        let deleted = self.commands.execute(SyncDepth::Entries, build_command);
+        let deleted = deleted.await?;
+        let Outcome::Deleted { effects, .. } = deleted.outcome else {
+            return Err(unexpected("deleting a marker", &deleted.outcome));
+        };
+        let executed = self.effects.execute(effects, deleted.session).await;
+        if executed.is_err() {
+            // Sync immediately, so that a marker that the store did not delete reappears.
+            let _ = self.revalidate(path, &[], true).await;
+        }
+        executed
+    }
+
+    pub(crate) async fn prune_dirs(&self, path: &FsPath, top: &FsPath) -> Result<()> {
+        let mut next = Some(path.clone());
+        while let Some(path) = next.filter(|path| path.starts_with(top)) {
+            let page = self
+                .metadata
+                .page(&path, None, 1, Consistency::Linearizable);
+            let is_removed = match page.await {
+                Ok(page) if page.dir.mount.is_none() || page.dir.mount_point => Ok(false),
+                Ok(page) if !page.entries.is_empty() => Ok(false),
+                Ok(page) if path == *top => self.keep_dir(&page.dir).await.map(|()| false),
+                Ok(page) => self.prune_dir(&page.dir).await,
+                Err(error) => Err(error),
+            };
+            match is_removed {
+                Ok(false) => break,
+                Err(error) if !is_not_found(&error) => return Err(error),
+                _ => next = path.parent(),
+            }
+        }
+        Ok(())
+    }
+
+    /// Ensures that a sync does not remove `dir`, which has no entries in the namespace.
+    async fn keep_dir(&self, dir: &FileStatus) -> Result<()> {
+        if dir.source.is_none() {
+            self.write_marker(&dir.path, CreateMode::Overwrite, &guard_of(dir))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Removes `dir`, which has no entries in the namespace, unless it has a marker, entries in the
+    /// store or pending operations. Returns whether it was removed.
+    async fn prune_dir(&self, dir: &FileStatus) -> Result<bool> {
+        if !self.has_real_directories(dir).await? {
+            if dir.source.is_some() {
+                return Ok(false);
+            }
+            // This probes one key, and its merge skips a directory that is being written to.
+            return match self.stat(&dir.path, SyncPolicy::Always).await {
+                Err(error) if is_not_found(&error) => Ok(true),
+                found => found.map(|_| false),
+            };
+        }
+        let build_command = |proofs| Command::Delete {
+            path: dir.path.clone(),
+            recursive: false,
+            arustio_only: false,
+            proofs,
+            guards: guard_of(dir),
+            keep_parent: None,
+        };
+        let commands = &self.commands;
+        let deleted =
+            commands.execute_with_wait_policy(|_| true, SyncDepth::FirstEntry, build_command);
+        match deleted.await {
+            Ok(ExecutedCommand {
+                outcome: Outcome::Deleted { effects, .. },
+                session,
+                ..
+            }) => self.effects.execute(effects, session).await.map(|()| true),
+            Err(error) if !matches!(error.kind(), ErrorKind::NotEmpty | ErrorKind::Moved) => {
+                Err(error)
+            }
+            // Another client is using the directory, or is pruning it.
+            _ => Ok(false),
+        }
+    }
+
+    async fn has_real_directories(&self, dir: &FileStatus) -> Result<bool> {
+        let Some(mount) = dir.mount else {
+            return Ok(false);
+        };
+        let mounted = self.mounts.mounted(mount).await?;
+        Ok(mounted.entry.spec.uri.starts_with("file:"))
+    }
+}
+
+fn guard_of(dir: &FileStatus) -> Vec<Guard> {
+    let (path, id) = (dir.path.clone(), dir.id);
+    vec![Guard { path, id }]
+}
