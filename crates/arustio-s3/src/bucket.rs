@@ -128,6 +128,10 @@ pub(crate) async fn create_bucket(
     if existing.is_ok_and(|status| status.is_dir()) {
         return Ok(output);
     }
+    if !s3s::path::check_bucket_name(&input.bucket) {
+        let rule = "3 to 63 lowercase letters, digits, dots and hyphens";
+        return Err(s3_error!(InvalidBucketName, "the name must have {rule}"));
+    }
     let root = client.stat(&FsPath::root(), StatOptions::new()).await;
     if root.map_err(from_fs)?.mount.is_none() {
         return Err(s3_error!(

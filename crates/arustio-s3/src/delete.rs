@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 
 use arustio_client::{
-    Client, DeleteOptions, ErrorKind, FileStatus, FileSystem as _, FsPath, Guard, Result,
-    StatOptions,
+    Client, DeleteOptions, ErrorKind, FileSystem as _, FsError, FsPath, Guard, Result, StatOptions,
 };
 use futures::{StreamExt as _, stream};
 use s3s::dto::{
@@ -19,18 +18,20 @@ use s3s::{S3Result, s3_error};
 use crate::account::Account;
 use crate::error::from_fs;
 use crate::list::is_missing;
-use crate::{bucket, names};
+use crate::{bucket, names, object};
 
 /// The maximum number of keys in a DeleteObjects request.
 const MAX_KEYS: usize = 1000;
 /// The number of keys of one request that are deleted concurrently.
 const CONCURRENCY: usize = 32;
+/// The number of attempts to delete a file that other clients keep replacing.
+const MAX_ATTEMPTS: usize = 16;
 
 pub(crate) async fn delete_object(
     account: &Account,
     input: DeleteObjectInput,
 ) -> S3Result<DeleteObjectOutput> {
-    let bucket = bucket::require(account, &input.bucket).await?;
+    let bucket = bucket::require(account, &input.bucket).await?.path;
     if input.if_match.is_some_and(|condition| !condition.is_any()) {
         return Err(conditions_not_implemented());
     }
@@ -41,8 +42,8 @@ pub(crate) async fn delete_object(
         last_modified_time: input.if_match_last_modified_time,
         e_tag: None,
     };
-    if let Some(path) = delete_key(&account.client, &bucket, &object).await? {
-        prune_parents(&account.client, &path).await;
+    if let Some(dir) = delete_key(&account.client, &bucket, &object).await? {
+        prune(&account.client, &bucket, dir).await;
     }
     Ok(DeleteObjectOutput::default())
 }
@@ -55,16 +56,16 @@ pub(crate) async fn delete_objects(
     if !(1..=MAX_KEYS).contains(&objects.len()) {
         return Err(s3_error!(MalformedXML, "specify 1 to {MAX_KEYS} keys"));
     }
-    let bucket = &bucket::require(account, &input.bucket).await?;
+    let bucket = &bucket::require(account, &input.bucket).await?.path;
     let delete = |object| async move { (delete_key(client, bucket, &object).await, object) };
     let results = stream::iter(objects).map(delete).buffered(CONCURRENCY);
     let (mut deleted, mut errors) = (Vec::new(), Vec::new());
-    let mut parents = BTreeSet::new();
+    let mut dirs = BTreeSet::new();
     for (result, object) in results.collect::<Vec<_>>().await {
         let (key, version_id) = (Some(object.key), object.version_id);
         match result {
-            Ok(path) => {
-                parents.extend(path.and_then(|path| path.parent()));
+            Ok(dir) => {
+                dirs.extend(dir);
                 deleted.push(DeletedObject {
                     key,
                     version_id,
@@ -79,9 +80,9 @@ pub(crate) async fn delete_objects(
             }),
         }
     }
-    let prune = |dir| prune(client, Some(dir));
-    let parents = stream::iter(parents);
-    parents.for_each_concurrent(CONCURRENCY, prune).await;
+    let prune = |dir| prune(client, bucket, dir);
+    let pruned = stream::iter(dirs).for_each_concurrent(CONCURRENCY, prune);
+    pruned.await;
     Ok(DeleteObjectsOutput {
         deleted: (input.delete.quiet != Some(true)).then_some(deleted),
         errors: Some(errors),
@@ -93,69 +94,66 @@ fn conditions_not_implemented() -> s3s::S3Error {
     s3_error!(NotImplemented, "conditional deletes are not supported")
 }
 
-/// Deletes one key, and returns its path unless it did not exist. As in S3, that is not an error.
+/// Deletes one key. Returns the directory that this may have left empty, or `None` if the key did
+/// not exist. As in S3, that is not an error.
 async fn delete_key(
     client: &Client,
-    bucket: &FileStatus,
+    bucket: &FsPath,
     object: &ObjectIdentifier,
 ) -> S3Result<Option<FsPath>> {
     if object.e_tag.is_some() || object.size.is_some() || object.last_modified_time.is_some() {
         return Err(conditions_not_implemented());
     }
-    if object.version_id.as_ref().is_some_and(|id| id != "null") {
-        return Err(s3_error!(InvalidArgument, "buckets have no versions"));
-    }
-    let path = names::object_path(bucket.path.name().unwrap_or_default(), &object.key)?;
-    if path == bucket.path {
-        return Err(s3_error!(InvalidArgument, "the key is empty"));
-    }
-    match delete_path(client, &path, object.key.ends_with('/')).await {
-        Ok(existed) => Ok(existed.then_some(path)),
-        Err(error) if is_missing(&error) => Ok(None),
-        // The key existed when this request started, and another request has since replaced or
-        // deleted it. That is a valid outcome of deleting it first.
-        Err(error) if error.kind() == ErrorKind::Moved => Ok(None),
-        Err(error) => Err(from_fs(error)),
-    }
-}
-
-/// Deletes the file at `path`, or the directory's marker if `is_marker` is set.
-async fn delete_path(client: &Client, path: &FsPath, is_marker: bool) -> Result<bool> {
-    // The store may have an object that the namespace does not know yet.
-    let status = client.stat(path, StatOptions::new().refresh(true)).await?;
-    if status.is_dir() != is_marker || (is_marker && status.source.is_none()) {
-        return Ok(false);
-    }
-    delete_exactly(client, &status).await.map(|()| true)
-}
-
-/// Deletes a file or an empty directory. Fails with `Moved` if another one has taken its place.
-async fn delete_exactly(client: &Client, status: &FileStatus) -> Result<()> {
-    let guard = Guard {
-        path: status.path.clone(),
-        id: status.id,
+    object::check_version_id(object.version_id.as_deref())?;
+    let path = names::object_path(bucket.name().unwrap_or_default(), &object.key)?;
+    let deleted = if object.key.ends_with('/') {
+        client.delete_marker(&path).await.map(|()| Some(path))
+    } else {
+        let existed = delete_file(client, &path).await;
+        existed.map(|existed| path.parent().filter(|_| existed))
     };
-    let options = DeleteOptions::new().guards(vec![guard]);
-    client.delete(&status.path, options).await.map(drop)
+    match deleted {
+        Err(error) if is_missing(&error) => Ok(None),
+        deleted => deleted.map_err(from_fs),
+    }
 }
 
-/// Removes the empty directories above `path` that have no marker.
-pub(crate) async fn prune_parents(client: &Client, path: &FsPath) {
-    prune(client, path.parent()).await;
-}
-
-/// Removes `dir` and then its ancestors while they are empty and have no marker. A failure is
-/// ignored, because the next sync removes such a directory too (guarantee U2).
-async fn prune(client: &Client, mut dir: Option<FsPath>) {
-    while let Some(path) = dir.filter(|path| path.depth() > 1) {
-        let result = match client.stat(&path, StatOptions::new().refresh(true)).await {
-            Ok(status) if !status.is_dir() || status.source.is_some() => return,
-            Ok(status) => delete_exactly(client, &status).await,
-            Err(error) => Err(error),
-        };
-        if result.is_err_and(|error| !is_missing(&error)) {
-            return;
+/// Deletes the file at `path`, but never a directory. Returns whether there was a file, in the store
+/// or only in the namespace.
+async fn delete_file(client: &Client, path: &FsPath) -> Result<bool> {
+    // A delete checks the store itself, so an outdated status only costs another attempt.
+    let mut options = StatOptions::new().stale_ok(true);
+    let mut existed = false;
+    for _ in 0..MAX_ATTEMPTS {
+        let is_current = options.refresh;
+        match client.stat(path, options).await {
+            Ok(file) if !file.is_dir() => {
+                existed = true;
+                let (path, id) = (file.path, file.id);
+                let guarded = DeleteOptions::new().guards(vec![Guard {
+                    path: path.clone(),
+                    id,
+                }]);
+                match client.delete(&path, guarded).await {
+                    // The file was replaced or removed, possibly long ago and only in the store.
+                    Err(error) if error.kind() == ErrorKind::Moved => {}
+                    deleted => return deleted.map(|_| true),
+                }
+            }
+            Err(error) if !is_missing(&error) => return Err(error),
+            _ if is_current => return Ok(existed),
+            _ => {}
         }
-        dir = path.parent();
+        options = StatOptions::new().refresh(true);
+    }
+    let message = "other clients keep replacing the file; retry the delete";
+    Err(FsError::on(ErrorKind::Conflict, path, message))
+}
+
+/// Removes `dir` and its ancestors in `bucket` while they are empty and have no marker. A failure
+/// is only logged: the key has been deleted, and a sync removes such directories too (U2).
+async fn prune(client: &Client, bucket: &FsPath, dir: FsPath) {
+    if let Err(error) = client.prune_dirs(&dir, bucket).await {
+        tracing::debug!(%error, "cannot remove the empty directories of a deleted key");
     }
 }

@@ -52,8 +52,10 @@ pub(crate) async fn find(
         let options = StatOptions::new().resolve_headers(true).refresh(refresh);
         match context.client().stat(&path, options).await {
             Ok(status) if !key.ends_with('/') && !status.is_dir() => return Ok(status),
-            Ok(status) if key.ends_with('/') && status.is_dir() && status.source.is_some() => {
-                return Ok(status);
+            Ok(status) if key.ends_with('/') => {
+                let has_marker = context.client().has_marker(&status).await;
+                let marker = has_marker.map_err(from_fs)?.then_some(status);
+                return marker.ok_or_else(no_such_key);
             }
             Ok(_) => return Err(no_such_key()),
             Err(error) if is_missing(&error) => {}

@@ -2,7 +2,10 @@
 
 mod walk;
 
+use std::time::Duration;
+
 use arustio_client::FileStatus;
+use arustio_types::{SystemClock, Timestamp, WallClock as _};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use s3s::dto::{
     CommonPrefix, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
@@ -19,6 +22,9 @@ use walk::{Query, Walk};
 
 /// The default and maximum number of keys and common prefixes in a response.
 const MAX_KEYS: i32 = 1000;
+/// How long the pages of one listing share the syncs of their directories. This bounds the age of
+/// the metadata that an old continuation token gets.
+const MAX_LISTING_DURATION: Duration = Duration::from_secs(60 * 60);
 /// The characters that `encoding-type=url` escapes.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
@@ -53,6 +59,29 @@ impl Encoding {
     /// Encodes a parameter that the response omits if it is empty.
     pub(crate) fn optional(self, key: &str) -> Option<String> {
         (!key.is_empty()).then(|| self.key(key))
+    }
+}
+
+/// The contents of a continuation token, with which any endpoint can continue the listing.
+#[derive(Debug)]
+struct Continuation {
+    /// When the first page was requested.
+    started: Timestamp,
+    /// The last key or common prefix that was returned.
+    after: String,
+}
+
+impl Continuation {
+    fn decode(token: &str) -> Option<Self> {
+        let (started, after) = token.split_once('-')?;
+        Some(Self {
+            started: Timestamp::from_millis(started.parse().ok()?),
+            after: String::from_utf8(hex::decode(after).ok()?).ok()?,
+        })
+    }
+
+    fn encode(&self) -> String {
+        format!("{}-{}", self.started.millis(), hex::encode(&self.after))
     }
 }
 
@@ -129,6 +158,7 @@ pub(crate) async fn list_objects(
         prefix: text(input.prefix.as_ref()),
         delimiter: text(input.delimiter.as_ref()),
         after: text(input.marker.as_ref()),
+        elapsed: Duration::ZERO,
     };
     let page = Page::read(account, &input.bucket, query, (input.max_keys, encoding)).await?;
     Ok(ListObjectsOutput {
@@ -151,20 +181,20 @@ pub(crate) async fn list_objects_v2(
     input: ListObjectsV2Input,
 ) -> S3Result<ListObjectsV2Output> {
     let encoding = Encoding::new(input.encoding_type.as_ref())?;
-    // A token is the last key in hexadecimal, so that any endpoint can continue the listing.
-    let token = hex::decode(text(input.continuation_token.as_ref())).ok();
-    let token = token.and_then(|token| String::from_utf8(token).ok());
-    let token =
-        token.ok_or_else(|| s3_error!(InvalidArgument, "the continuation token is not valid"))?;
-    let start_after = text(input.start_after.as_ref());
+    let (now, start_after) = (SystemClock.now(), text(input.start_after.as_ref()));
+    let Continuation { started, after } = match text(input.continuation_token.as_ref()) {
+        "" => Continuation {
+            started: now,
+            after: start_after.to_owned(),
+        },
+        token => Continuation::decode(token)
+            .ok_or_else(|| s3_error!(InvalidArgument, "the continuation token is not valid"))?,
+    };
     let query = Query {
         prefix: text(input.prefix.as_ref()),
         delimiter: text(input.delimiter.as_ref()),
-        after: if token.is_empty() {
-            start_after
-        } else {
-            &token
-        },
+        after: &after,
+        elapsed: now.since(started).min(MAX_LISTING_DURATION),
     };
     let mut page = Page::read(account, &input.bucket, query, (input.max_keys, encoding)).await?;
     if input.fetch_owner != Some(true) {
@@ -177,7 +207,9 @@ pub(crate) async fn list_objects_v2(
         max_keys: input.max_keys.or(Some(MAX_KEYS)),
         key_count: i32::try_from(page.len()).ok(),
         is_truncated: Some(page.next.is_some()),
-        next_continuation_token: page.next.map(hex::encode),
+        next_continuation_token: page
+            .next
+            .map(|after| Continuation { started, after }.encode()),
         continuation_token: input.continuation_token,
         contents: Some(page.objects),
         common_prefixes: Some(page.prefixes),
@@ -197,6 +229,7 @@ pub(crate) async fn list_object_versions(
         prefix: text(input.prefix.as_ref()),
         delimiter: text(input.delimiter.as_ref()),
         after: text(input.key_marker.as_ref()),
+        elapsed: Duration::ZERO,
     };
     let page = Page::read(account, &input.bucket, query, (input.max_keys, encoding)).await?;
     let standard = ObjectVersionStorageClass::from_static(ObjectVersionStorageClass::STANDARD);

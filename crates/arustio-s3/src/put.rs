@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::{
-    CreateOptions, ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, MkdirOptions,
-    MultipartControl as _, PartInfo, StatOptions, UploadOptions,
+    CreateOptions, ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, MultipartControl as _,
+    PartInfo, StatOptions, UploadOptions,
 };
 use arustio_types::ObjectHeaders;
+use arustio_types::meta::command::CreateMode;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
@@ -181,9 +182,11 @@ impl<'a> Destination<'a> {
                 let error = FsError::on(ErrorKind::IsADirectory, &self.path, "it is a directory");
                 return Err(from_fs(error));
             }
-            Ok(status) => Some(status).filter(|status| {
-                !self.is_directory || (status.is_dir() && status.source.is_some())
-            }),
+            Ok(status) if self.is_directory => {
+                let has_marker = self.context.client().has_marker(&status).await;
+                has_marker.map_err(from_fs)?.then_some(status)
+            }
+            Ok(status) => Some(status),
             Err(error) if is_missing(&error) => None,
             Err(error) => return Err(from_fs(error)),
         };
@@ -199,8 +202,12 @@ impl<'a> Destination<'a> {
     async fn create_directory(&self) -> S3Result<FileStatus> {
         let is_exclusive =
             !self.conditions.is_empty() && self.evaluate_conditions().await?.is_none();
-        let options = MkdirOptions::new().parents(true).exist_ok(!is_exclusive);
-        match self.context.client().mkdir(&self.path, options).await {
+        let mode = if is_exclusive {
+            CreateMode::Exclusive
+        } else {
+            CreateMode::Overwrite
+        };
+        match self.context.client().write_marker(&self.path, mode).await {
             Err(error) if is_exclusive && error.kind() == ErrorKind::AlreadyExists => {
                 Err(precondition_failed())
             }

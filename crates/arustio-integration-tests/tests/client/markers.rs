@@ -165,6 +165,6 @@ async fn u10_a_local_directory_has_a_marker_while_it_is_empty() {
     assert_eq!(fs.names("/local/a").await, ["unsynced"]);
     fs.rm("/local/a/unsynced").await.unwrap();
     prune(&fs, "/local/a").await;
-    assert_eq!(std::fs::read_dir(store.path()).unwrap().count(), 0);
+    assert!(!store.path().join("a").exists());
     assert!(fs.names("/local").await.is_empty());
 }

@@ -9,9 +9,12 @@
 
 mod abuse;
 mod completion_retries;
+mod buckets;
+mod deletes;
 mod fixture;
 mod http;
 mod objects;
+mod listing;
 mod role;
 mod tls;
 mod uploads;

@@ -1,4 +1,4 @@
-//! Walks a directory tree in the order of S3 keys.
+//! Walks a directory tree in the order of S3 keys (guarantee S5).
 //!
 //! The namespace sorts a directory by name, but S3 sorts by the whole key, in which a directory's
 //! name is followed by `/`. So `a-b` comes before `a/c`, although `a` comes before `a-b`. The walk
@@ -8,14 +8,17 @@
 
 use std::collections::VecDeque;
 use std::future::ready;
+use std::time::Duration;
 
 use arustio_client::{
     Client, ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, ListOptions, Result,
     StatOptions,
 };
+use arustio_types::path::MAX_NAME;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::task::JoinError;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The number of upcoming entries of a directory that are checked for subdirectories to prefetch.
@@ -24,8 +27,6 @@ const LOOKAHEAD: usize = 16;
 const MAX_PREFETCHES: usize = 32;
 /// The number of entries that are read when a directory is opened.
 const FIRST_ENTRIES: usize = 256;
-/// The maximum length of a name, in bytes (guarantee N6).
-const MAX_NAME_BYTES: usize = 255;
 
 /// Selects the keys of a listing. An empty string means that a parameter is not set.
 #[derive(Debug, Clone, Copy)]
@@ -34,6 +35,8 @@ pub(super) struct Query<'a> {
     pub(super) delimiter: &'a str,
     /// Only keys and common prefixes that sort after this one are returned.
     pub(super) after: &'a str,
+    /// The time since the listing's first page was requested, or zero if that is not known.
+    pub(super) elapsed: Duration,
 }
 
 impl Query<'_> {
@@ -65,7 +68,8 @@ struct Upcoming {
 struct OpenDir {
     /// The directory's key: empty for the bucket, and otherwise with a trailing slash.
     key: String,
-    status: FileStatus,
+    /// The directory's status if it has a marker, until the walk has returned that.
+    marker: Option<FileStatus>,
     /// The remaining entries in name order, or `None` after the last one.
     entries: Option<BoxStream<'static, Result<FileStatus>>>,
     /// Subdirectories whose keys may sort after unread entries. Each one's name is a prefix of the
@@ -77,10 +81,12 @@ struct OpenDir {
 
 impl OpenDir {
     /// Opens the directory `status` for the entries whose names start with `name_prefix` and that
-    /// are, or may contain, keys after `after`. Both are relative to the directory.
+    /// are, or may contain, keys after `after`. Both are relative to the directory. Metadata that
+    /// was fresh at `started` is not synced again.
     async fn open(
         client: Client,
-        (key, mut status): (String, FileStatus),
+        started: Instant,
+        (key, status): (String, FileStatus),
         name_prefix: String,
         after: String,
     ) -> Result<Self> {
@@ -88,11 +94,14 @@ impl OpenDir {
         let after_name = after.split('/').next().unwrap_or_default();
         let first_name = after_name.max(&name_prefix).to_owned();
         let mut earlier = Vec::new();
+        let may_return_marker = first_name.is_empty() && !key.is_empty();
         if !first_name.is_empty() {
-            load(&client, &path).await?;
+            load(&client, &path, started).await?;
             earlier = earlier_directories(&client, &path, after_name, &name_prefix).await?;
         }
-        let options = ListOptions::new().start_after(name_before(&first_name));
+        let options = ListOptions::new()
+            .start_after(name_before(&first_name))
+            .elapsed(started.elapsed());
         // If a file has replaced the directory, the listing returns that file.
         let is_selected = move |entry: &FileStatus| {
             ready(entry.path != path && name_of(entry) >= first_name.as_str())
@@ -103,16 +112,15 @@ impl OpenDir {
             .try_take_while(move |entry| ready(Ok(name_of(entry).starts_with(&name_prefix))))
             .fuse();
         let first: Vec<_> = rest.by_ref().take(FIRST_ENTRIES).try_collect().await?;
-        if !status.loaded && status.source.is_none() && !key.is_empty() {
-            // The namespace learns of a marker only when it has listed the whole directory.
-            let options = StatOptions::new().refresh(first.len() == FIRST_ENTRIES);
-            let current = client.stat(&status.path, options).await?;
-            status = if current.is_dir() { current } else { status };
-        }
+        let marker = if may_return_marker {
+            find_marker(&client, status, first.len() < FIRST_ENTRIES).await?
+        } else {
+            None
+        };
         let first = stream::iter(earlier.into_iter().chain(first).map(Ok));
         Ok(Self {
             key,
-            status,
+            marker,
             entries: Some(first.chain(rest).boxed()),
             deferred: Vec::new(),
             upcoming: VecDeque::new(),
@@ -156,8 +164,8 @@ pub(super) struct Walk<'a> {
     query: Query<'a>,
     /// The open directories, outermost first.
     dirs: Vec<OpenDir>,
-    /// The marker of the directory that was opened last, until it has been returned.
-    marker: Option<Item>,
+    /// When the listing's first page was requested.
+    started: Instant,
     /// The last key or common prefix that was returned, or the start of the walk.
     position: String,
     /// Whether a directory was missing, which may be because the whole bucket is.
@@ -171,11 +179,12 @@ impl<'a> Walk<'a> {
         bucket: &FsPath,
         query: Query<'a>,
     ) -> Result<Self> {
+        let now = Instant::now();
         let mut walk = Self {
             client,
             query,
             dirs: Vec::new(),
-            marker: None,
+            started: now.checked_sub(query.elapsed).unwrap_or(now),
             position: query.after.to_owned(),
             saw_missing_directory: false,
         };
@@ -189,8 +198,9 @@ impl<'a> Walk<'a> {
         match top.zip(walk.start_within(key)) {
             Some((status, after)) => {
                 let dir = (key.to_owned(), status);
-                let opened = OpenDir::open(client.clone(), dir, name_prefix.into(), after).await;
-                walk.enter(opened)?;
+                let opened =
+                    OpenDir::open(client.clone(), walk.started, dir, name_prefix.into(), after);
+                walk.enter(opened.await)?;
             }
             None => walk.saw_missing_directory = true,
         }
@@ -215,9 +225,11 @@ impl<'a> Walk<'a> {
 
     /// Returns the next file, marker, or directory that a common prefix represents.
     async fn next_unfiltered(&mut self) -> Result<Option<Item>> {
-        while self.marker.is_none()
-            && let Some(dir) = self.dirs.last_mut()
-        {
+        while let Some(dir) = self.dirs.last_mut() {
+            if let status @ Some(_) = dir.marker.take() {
+                let key = dir.key.clone();
+                return Ok(Some(Item { key, status }));
+            }
             let entry = match dir.fill().await {
                 Ok(()) => dir.upcoming.pop_front(),
                 Err(error) => self.skip_missing(error).map(|()| None)?,
@@ -236,16 +248,12 @@ impl<'a> Walk<'a> {
                 self.enter(opened)?;
             }
         }
-        Ok(self.marker.take())
+        Ok(None)
     }
 
     fn enter(&mut self, opened: Result<OpenDir>) -> Result<()> {
         match opened {
             Ok(dir) => {
-                self.marker = dir.status.source.as_ref().map(|_| Item {
-                    key: dir.key.clone(),
-                    status: Some(dir.status.clone()),
-                });
                 self.dirs.push(dir);
                 Ok(())
             }
@@ -278,7 +286,7 @@ impl<'a> Walk<'a> {
         }
         let after = self.start_within(&entry.key)?;
         let dir = (entry.key.clone(), entry.status.clone());
-        let open = OpenDir::open(self.client.clone(), dir, String::new(), after);
+        let open = OpenDir::open(self.client.clone(), self.started, dir, String::new(), after);
         Some(AbortOnDropHandle::new(tokio::spawn(open)))
     }
 
@@ -306,11 +314,26 @@ impl<'a> Walk<'a> {
 /// this, every page of a large directory would list the store from the start again. The sync
 /// continues if the request is canceled, so that a client that times out succeeds on a retry. It
 /// ends when the client is closed.
-async fn load(client: &Client, dir: &FsPath) -> Result<()> {
+async fn load(client: &Client, dir: &FsPath, started: Instant) -> Result<()> {
     let last_name = char::MAX.to_string();
-    let entries = client.list(dir, ListOptions::new().start_after(last_name));
+    let options = ListOptions::new().start_after(last_name);
+    let entries = client.list(dir, options.elapsed(started.elapsed()));
     let task = tokio::spawn(entries.try_for_each(|_| ready(Ok(()))));
     task.await.map_err(task_failed)?
+}
+
+/// Returns the status of `dir` if it has a marker. The namespace learns of a marker only at the end
+/// of a listing of the directory, and `is_listed` is whether the caller has read one to its end.
+async fn find_marker(
+    client: &Client,
+    mut dir: FileStatus,
+    is_listed: bool,
+) -> Result<Option<FileStatus>> {
+    if dir.source.is_none() {
+        let options = StatOptions::new().refresh(!is_listed && !dir.loaded);
+        dir = client.stat(&dir.path, options).await?;
+    }
+    Ok(client.has_marker(&dir).await?.then_some(dir))
 }
 
 /// Returns the subdirectories whose names sort before `name` but whose keys sort after it, such as
@@ -322,7 +345,7 @@ async fn earlier_directories(
     name_prefix: &str,
 ) -> Result<Vec<FileStatus>> {
     let mut found = Vec::new();
-    for (end, next) in name.char_indices().take(MAX_NAME_BYTES + 1) {
+    for (end, next) in name.char_indices().take(MAX_NAME + 1) {
         let (earlier, _) = name.split_at(end);
         if next < '/'
             && earlier.starts_with(name_prefix)
@@ -336,7 +359,7 @@ async fn earlier_directories(
 
 /// Returns a string that sorts shortly before `name`, to start a listing that includes `name`.
 fn name_before(name: &str) -> Option<String> {
-    let (name, _) = name.split_at(name.floor_char_boundary(MAX_NAME_BYTES));
+    let (name, _) = name.split_at(name.floor_char_boundary(MAX_NAME));
     let mut before = name.to_owned();
     if let Some(previous) = ('\0'..before.pop()?).next_back() {
         before.extend([previous, char::MAX]);
