@@ -15,6 +15,7 @@ mod fixture;
 mod http;
 mod objects;
 mod listing;
+mod objects;
 mod role;
 mod tls;
 mod uploads;
