@@ -11,6 +11,7 @@ mod abuse;
 mod completion_retries;
 mod buckets;
 mod deletes;
+mod conformance;
 mod fixture;
 mod http;
 mod objects;
