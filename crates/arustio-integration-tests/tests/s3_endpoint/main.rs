@@ -8,10 +8,10 @@
 )]
 
 mod abuse;
-mod completion_retries;
 mod buckets;
-mod deletes;
+mod completion_retries;
 mod conformance;
+mod deletes;
 mod fixture;
 mod http;
 mod objects;
