@@ -15,7 +15,7 @@ use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODI
 use http::{HeaderMap, HeaderName, HeaderValue};
 use s3s::dto::{
     self, GetObjectInput, GetObjectOutput, GetObjectTaggingInput, GetObjectTaggingOutput,
-    HeadObjectInput, HeadObjectOutput, Metadata, TimestampFormat,
+    HeadObjectInput, HeadObjectOutput, TimestampFormat,
 };
 use s3s::{S3Error, S3Response, S3Result, s3_error};
 
@@ -126,7 +126,7 @@ pub(crate) async fn get_object(
     }
     headers.insert(CACHE_HEADER, HeaderValue::from_static(cache));
     let output = GetObjectOutput {
-        metadata: metadata(&object.status),
+        metadata: object::metadata(&object.status),
         ..GetObjectOutput::default()
     };
     Ok(S3Response::with_headers(output, headers))
@@ -140,7 +140,7 @@ pub(crate) async fn head_object(
     let status = find(context, (&input.bucket, &input.key), false).await?;
     let (_, headers) = describe(context, &status, input.range, input.part_number)?;
     let output = HeadObjectOutput {
-        metadata: metadata(&status),
+        metadata: object::metadata(&status),
         ..HeadObjectOutput::default()
     };
     Ok(S3Response::with_headers(output, headers))
@@ -233,11 +233,6 @@ fn object_headers(context: &Context, status: &FileStatus) -> S3Result<HeaderMap>
         }
     }
     Ok(headers)
-}
-
-fn metadata(status: &FileStatus) -> Option<Metadata> {
-    let metadata = &status.headers.as_ref()?.metadata;
-    Some(metadata.clone().into_iter().collect())
 }
 
 fn header_value(bytes: &[u8]) -> S3Result<HeaderValue> {

@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use arustio_client::FileStatus;
-use arustio_types::headers::{InvalidHeaders, STANDARD_HEADERS};
+use arustio_types::headers::{InvalidHeaders, STANDARD_HEADERS, is_link_mode};
 use arustio_types::{ObjectHeaders, Timestamp};
 use http::HeaderMap;
 use s3s::dto::{self, ETag, Metadata};
@@ -15,6 +15,27 @@ use crate::screen::header;
 const EMPTY_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
 /// The last millisecond of the year 9999. s3s panics on later times.
 const MAX_TIMESTAMP_MILLIS: i64 = 253_402_300_799_999;
+/// The prefix under which a metadata key is stored if Arustio reserves it.
+const ESCAPE: &str = "escaped-";
+
+/// Returns whether a metadata entry is stored under an escaped key.
+///
+/// A write omits the entries that Arustio uses itself (S8), but a client must get back what it has
+/// sent. Another cluster that mounts this endpoint recognizes its own writes by such an entry (W2).
+fn is_escaped(key: &str, value: &str) -> bool {
+    let key = key.trim_start_matches(ESCAPE);
+    key.starts_with("arustio-") || (key == "mode" && is_link_mode(value))
+}
+
+/// Returns the `x-amz-meta-*` entries of an object.
+pub(crate) fn metadata(status: &FileStatus) -> Option<Metadata> {
+    let entries = status.headers.as_ref()?.metadata.iter();
+    let entries = entries.map(|(key, value)| {
+        let original = key.strip_prefix(ESCAPE).filter(|_| is_escaped(key, value));
+        (original.unwrap_or(key).to_owned(), value.clone())
+    });
+    Some(entries.collect())
+}
 
 /// Returns the ETag of a file or directory.
 pub(crate) fn etag(status: &FileStatus) -> ETag {
@@ -34,8 +55,12 @@ pub(crate) fn requested_headers(
     request: &HeaderMap,
     metadata: Option<Metadata>,
 ) -> S3Result<ObjectHeaders> {
+    let escape = |(key, value): (String, String)| {
+        let prefix = if is_escaped(&key, &value) { ESCAPE } else { "" };
+        (format!("{prefix}{key}"), value)
+    };
     let mut headers = ObjectHeaders {
-        metadata: metadata.into_iter().flatten().collect(),
+        metadata: metadata.into_iter().flatten().map(escape).collect(),
         ..ObjectHeaders::default()
     };
     for (name, value) in STANDARD_HEADERS.into_iter().zip(headers.standard_mut()) {
@@ -70,6 +95,21 @@ mod tests {
     use s3s::dto::TimestampFormat;
 
     use super::*;
+
+    #[test]
+    fn reserved_metadata_keys_are_escaped() {
+        for (key, value, stored) in [
+            ("arustio-write-id", "1", "escaped-arustio-write-id"),
+            ("escaped-arustio-a", "1", "escaped-escaped-arustio-a"),
+            ("mode", "41471", "escaped-mode"),
+            ("mode", "33188", "mode"),
+            ("escaped-other", "1", "escaped-other"),
+        ] {
+            let sent = Metadata::from_iter([(key.to_owned(), value.to_owned())]);
+            let headers = requested_headers(&HeaderMap::new(), Some(sent)).unwrap();
+            assert_eq!(Vec::from_iter(headers.metadata.keys()), [stored]);
+        }
+    }
 
     #[test]
     fn every_mtime_can_be_formatted() {
