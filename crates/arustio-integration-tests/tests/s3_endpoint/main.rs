@@ -16,7 +16,6 @@ mod fixture;
 mod http;
 mod listing;
 mod objects;
-mod objects;
 mod role;
 mod tls;
 mod uploads;
