@@ -118,7 +118,8 @@ async fn read_xml(exchange: &Exchange, bucket: &str, payload: Payload) -> S3Resu
     Ok(xml)
 }
 
-fn unknown_key() -> S3Error {
+/// Returns the error for a key that does not exist, has expired or was revoked.
+pub(crate) fn unknown_key() -> S3Error {
     s3_error!(
         InvalidAccessKeyId,
         "the access key does not exist, has expired or was revoked; get one with `arustio s3 \

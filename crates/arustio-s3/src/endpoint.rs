@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
 use crate::account::Accounts;
-use crate::auth::Hooks;
+use crate::auth::{Hooks, unknown_key};
 use crate::budget::Budget;
 use crate::context::{DataStream, Exchange, Peer, Resources};
 use crate::incoming::IncomingBody;
@@ -129,6 +129,10 @@ impl Endpoint {
                     Err(_) if may_fail_late() => return self.respond_early(call, recorder),
                     Err(_) => {}
                 }
+                // Otherwise a revoked key could hold its connections by sending bodies slowly.
+                if !exchange.body.has_ended() && self.is_key_revoked(&exchange).await {
+                    break error_response(unknown_key());
+                }
             }
         };
 
@@ -158,6 +162,14 @@ impl Endpoint {
         let cleanup = &self.0.resources.cleanup;
         cleanup.close();
         cleanup.wait().await;
+    }
+
+    /// Returns whether the key that signed a running request is known to be no longer valid.
+    async fn is_key_revoked(&self, exchange: &Exchange) -> bool {
+        let Some((key_id, _)) = exchange.caller.get() else {
+            return false;
+        };
+        matches!(self.0.accounts.secret(key_id).await, Ok(None))
     }
 
     fn call(&self, request: s3s::HttpRequest) -> BoxFuture<'static, HttpResponse> {

@@ -1,5 +1,6 @@
 //! Attempts to exhaust the endpoint's resources, or to get more from a presigned URL than it allows.
 
+use arustio_client::S3KeyControl as _;
 use arustio_types::ByteSize;
 
 use crate::fixture::Fixture;
@@ -29,6 +30,21 @@ async fn s4_a_request_without_a_valid_key_closes_an_authenticated_connection() {
     rejected.assert_error(403, "AccessDenied");
     assert_eq!(rejected.header("connection"), Some("close"));
     assert!(connection.read_until_closed().await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s4_a_request_that_is_receiving_its_body_fails_after_its_key_is_revoked() {
+    let fixture = Fixture::start().await;
+    let put = fixture.request("PUT", "/bucket/a").body("data");
+    let mut connection = put.header("expect", "100-continue").start().await;
+    assert_eq!(connection.response().await.status, 100);
+    fixture.fs.revoke_s3_key(&fixture.key.id).await.unwrap();
+    // This removes the key from the endpoint's cache, which otherwise takes a minute.
+    let rejected = fixture.get("/bucket/a").await;
+    rejected.assert_error(403, "InvalidAccessKeyId");
+    let response = connection.response().await;
+    response.assert_error(403, "InvalidAccessKeyId");
+    assert_eq!(response.header("connection"), Some("close"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
