@@ -24,7 +24,7 @@ use crate::{bucket, names, object};
 const MAX_KEYS: usize = 1000;
 /// The number of keys of one request that are deleted concurrently.
 const CONCURRENCY: usize = 32;
-/// The number of attempts to delete a file that other clients keep replacing.
+/// The number of attempts to delete a key that other clients keep replacing.
 const MAX_ATTEMPTS: usize = 16;
 
 pub(crate) async fn delete_object(
@@ -107,7 +107,7 @@ async fn delete_key(
     object::check_version_id(object.version_id.as_deref())?;
     let path = names::object_path(bucket.name().unwrap_or_default(), &object.key)?;
     let deleted = if object.key.ends_with('/') {
-        client.delete_marker(&path).await.map(|()| Some(path))
+        delete_marker(client, &path).await.map(|()| Some(path))
     } else {
         let existed = delete_file(client, &path).await;
         existed.map(|existed| path.parent().filter(|_| existed))
@@ -116,6 +116,18 @@ async fn delete_key(
         Err(error) if is_missing(&error) => Ok(None),
         deleted => deleted.map_err(from_fs),
     }
+}
+
+/// Deletes the marker of the directory `path`, and retries if the directory is removed or replaced
+/// concurrently.
+async fn delete_marker(client: &Client, path: &FsPath) -> Result<()> {
+    for _ in 1..MAX_ATTEMPTS {
+        match client.delete_marker(path).await {
+            Err(error) if error.kind() == ErrorKind::Moved => {}
+            deleted => return deleted,
+        }
+    }
+    client.delete_marker(path).await
 }
 
 /// Deletes the file at `path`, but never a directory. Returns whether there was a file, in the store

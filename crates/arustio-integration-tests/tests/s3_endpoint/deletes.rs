@@ -205,3 +205,23 @@ async fn deletes_cost_three_store_requests_per_key_and_do_not_sync_the_directory
     assert_eq!(requests(), 3 * 1000 + 2);
     assert_eq!(list(&fixture, "big", "/").await, ["other"]);
 }
+
+#[tokio::test]
+async fn deleting_a_marker_in_a_local_store_succeeds_while_its_directory_is_pruned() {
+    let fixture = &Fixture::without_mounts(|_| ()).await;
+    let store = tempfile::tempdir().unwrap();
+    let uri = format!("file://{}", store.path().display());
+    let request = arustio_client::MountRequest::new(p("/local"), uri);
+    fixture.fs.mount(request).await.unwrap();
+    for round in 0..40 {
+        fixture.put("/local/d/f", "").await.success();
+        let marker = async {
+            // The delay varies which step of the other delete this one overlaps.
+            tokio::time::sleep(std::time::Duration::from_millis(round / 2)).await;
+            delete(fixture, "/local/d/").await
+        };
+        let (file, marker) = tokio::join!(delete(fixture, "/local/d/f"), marker);
+        file.success();
+        marker.success();
+    }
+}
