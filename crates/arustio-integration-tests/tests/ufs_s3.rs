@@ -422,7 +422,7 @@ async fn digests_are_sent_to_a_bucket_that_requires_them() {
     let found = probe(&*open(&server, "s3://bucket"), 0xabc, DEADLINE).await;
     let measured = found.unwrap().to_mount();
     let ufs = open_measured(&server, "s3://bucket", measured);
-    conformance::all(&StoreUnderTest::new(ufs, "measured/")).await;
+    conformance::all_except_streamed_parts(&StoreUnderTest::new(ufs, "measured/")).await;
     server.stop().await;
 }
 

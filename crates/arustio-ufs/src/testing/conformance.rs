@@ -117,6 +117,14 @@ impl StoreUnderTest {
 
 /// Runs all the checks that apply to every store. Panics on the first failure.
 pub async fn all(fixture: &StoreUnderTest) {
+    all_except_streamed_parts(fixture).await;
+    resumed_uploads_complete_the_selected_parts(fixture).await;
+    failed_part_bodies_store_nothing(fixture).await;
+}
+
+/// Runs the checks of [`all`] that apply to a bucket that requires a digest of each request body. A
+/// streamed part has none (ADR 0058). Panics on the first failure.
+pub async fn all_except_streamed_parts(fixture: &StoreUnderTest) {
     written_objects_round_trip(fixture).await;
     range_reads_return_the_requested_bytes(fixture).await;
     reads_never_mix_versions(fixture).await;
@@ -125,8 +133,6 @@ pub async fn all(fixture: &StoreUnderTest) {
     uploads_appear_atomically(fixture).await;
     uploads_enforce_preconditions(fixture).await;
     orphaned_uploads_can_be_listed_and_aborted(fixture).await;
-    resumed_uploads_complete_the_selected_parts(fixture).await;
-    failed_part_bodies_store_nothing(fixture).await;
     copies_enforce_both_preconditions(fixture).await;
     link_flag_is_stored_and_copied(fixture).await;
     renames_enforce_both_preconditions(fixture).await;
