@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_client::FileStatus;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -12,7 +13,7 @@ use s3s::dto::{
     self, CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopyPartResult, CopySource, ETag,
     MetadataDirective, UploadPartCopyInput, UploadPartCopyOutput,
 };
-use s3s::{S3Result, s3_error};
+use s3s::{S3Error, S3Result, s3_error};
 
 use crate::conditions::{Conditions, Evaluation, precondition_failed};
 use crate::context::{Context, DataStream, collect};
@@ -26,6 +27,12 @@ use crate::put::{self, Destination};
 const PART_BYTES: u64 = 64 << 20;
 /// The number of parts of one copy that are transferred concurrently.
 const PART_CONCURRENCY: usize = 4;
+/// The delays before the retries of one part. The client library cannot resend a streamed part.
+const PART_RETRY_DELAYS: [Duration; 3] = [
+    Duration::from_millis(100),
+    Duration::from_millis(500),
+    Duration::from_secs(2),
+];
 
 pub(crate) async fn copy_object(
     context: &Context,
@@ -66,18 +73,26 @@ pub(crate) async fn copy_object(
         let upload = destination.start_upload(headers).await?;
         let (source, mut first) = (&source, Some(first));
         let copy_part = |number: u32| {
-            let (first, upload) = (first.take(), &upload);
+            let (mut first, upload) = (first.take(), &upload);
             let start = u64::from(number - 1) * first_length;
             let length = first_length.min(source.size - start);
             async move {
-                let data = match first {
-                    Some(data) => data,
-                    None => {
-                        let read = get::read(context, source, start..start + length).await;
-                        read.map_err(from_fs)?.1.into_stream()
+                let mut delays = PART_RETRY_DELAYS.into_iter();
+                loop {
+                    let data = match first.take() {
+                        Some(data) => data,
+                        None => {
+                            let read = get::read(context, source, start..start + length).await;
+                            read.map_err(from_fs)?.1.into_stream()
+                        }
+                    };
+                    match (upload.add_part(number, length, data).await, delays.next()) {
+                        (Err(error), Some(delay)) if is_transient(&error) => {
+                            tokio::time::sleep(delay).await;
+                        }
+                        (part, _) => return part,
                     }
-                };
-                upload.add_part(number, length, data).await
+                }
             }
         };
         let count = u32::try_from(source.size.div_ceil(first_length)).unwrap_or(MAX_PARTS);
@@ -169,6 +184,11 @@ async fn open_source(
     } = get::open(context, (bucket, key), select).await?;
     let data = data.map_or_else(|| stream::empty().boxed(), |(_, data)| data.into_stream());
     Ok((status, length, data))
+}
+
+fn is_transient(error: &S3Error) -> bool {
+    let status = error.status_code();
+    status.is_some_and(|status| matches!(status.as_u16(), 500 | 503))
 }
 
 fn part_bytes(size: u64) -> u64 {

@@ -593,8 +593,10 @@ async fn a_copy_keeps_or_replaces_the_headers() {
 }
 
 #[tokio::test]
-async fn a_large_copy_has_several_parts() {
+async fn a_large_copy_has_several_parts_and_retries_each() {
     let s3 = Fixture::start().await;
+    let error = FaultRule::new(FaultAction::InternalError).on(S3Operation::UploadPart);
+    s3.cluster.fault(error.times(2));
     let data = pattern((64 << 20) + 1000);
     s3.cluster.put("bucket/key", data.clone());
     let copy = s3.request("PUT", "/bucket/copy");
