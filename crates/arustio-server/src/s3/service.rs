@@ -37,8 +37,9 @@ pub(crate) struct S3Dependencies {
     pub(crate) advertised: String,
     pub(crate) audit: Audit,
     pub(crate) metrics: S3Metrics,
-    /// Whether this is a secured metadata server that only its own host can reach. The keys of the
-    /// system principal then belong to the server's user, and may use its files and credentials.
+    /// Whether this is a secured metadata server that only its own host can reach. If the S3 port
+    /// is also on loopback, the keys of the system principal belong to the server's user, and may
+    /// use its files and credentials.
     pub(crate) is_private: bool,
 }
 
@@ -67,7 +68,8 @@ impl S3Service {
             Arc::clone(&cluster),
         );
         let certificate = certificate.await?;
-        let accounts = accounts(settings, &cluster, &metrics, dependencies.is_private);
+        let is_private = dependencies.is_private && local_address(&socket)?.ip().is_loopback();
+        let accounts = accounts(settings, &cluster, &metrics, is_private);
         let observer = Arc::new(RequestObserver {
             audit: dependencies.audit,
             metrics: metrics.clone(),
