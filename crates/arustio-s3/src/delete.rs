@@ -32,9 +32,6 @@ pub(crate) async fn delete_object(
     input: DeleteObjectInput,
 ) -> S3Result<DeleteObjectOutput> {
     let bucket = bucket::require(account, &input.bucket).await?.path;
-    if input.if_match.is_some_and(|condition| !condition.is_any()) {
-        return Err(conditions_not_implemented());
-    }
     let object = ObjectIdentifier {
         key: input.key,
         version_id: input.version_id,
@@ -42,6 +39,9 @@ pub(crate) async fn delete_object(
         last_modified_time: input.if_match_last_modified_time,
         e_tag: None,
     };
+    if has_condition(&object) || input.if_match.is_some_and(|condition| !condition.is_any()) {
+        return Err(conditions_not_implemented());
+    }
     if let Some(dir) = delete_key(&account.client, &bucket, &object).await? {
         prune(&account.client, &bucket, dir).await;
     }
@@ -55,6 +55,10 @@ pub(crate) async fn delete_objects(
     let (client, objects) = (&account.client, input.delete.objects);
     if !(1..=MAX_KEYS).contains(&objects.len()) {
         return Err(s3_error!(MalformedXML, "specify 1 to {MAX_KEYS} keys"));
+    }
+    // Fail the whole request, so that a client can fall back to deletes without conditions.
+    if objects.iter().any(has_condition) {
+        return Err(conditions_not_implemented());
     }
     let bucket = &bucket::require(account, &input.bucket).await?.path;
     let delete = |object| async move { (delete_key(client, bucket, &object).await, object) };
@@ -90,6 +94,10 @@ pub(crate) async fn delete_objects(
     })
 }
 
+fn has_condition(object: &ObjectIdentifier) -> bool {
+    object.e_tag.is_some() || object.size.is_some() || object.last_modified_time.is_some()
+}
+
 fn conditions_not_implemented() -> s3s::S3Error {
     s3_error!(NotImplemented, "conditional deletes are not supported")
 }
@@ -101,9 +109,6 @@ async fn delete_key(
     bucket: &FsPath,
     object: &ObjectIdentifier,
 ) -> S3Result<Option<FsPath>> {
-    if object.e_tag.is_some() || object.size.is_some() || object.last_modified_time.is_some() {
-        return Err(conditions_not_implemented());
-    }
     object::check_version_id(object.version_id.as_deref())?;
     let path = names::object_path(bucket.name().unwrap_or_default(), &object.key)?;
     let deleted = if object.key.ends_with('/') {
@@ -153,8 +158,14 @@ async fn delete_file(client: &Client, path: &FsPath) -> Result<bool> {
                 }
             }
             Err(error) if !is_missing(&error) => return Err(error),
-            _ if is_current => return Ok(existed),
-            _ => {}
+            _ if !is_current => {}
+            found => {
+                // The object of an earlier, failed delete can still be in the store.
+                let is_not_found = found.is_err_and(|error| error.kind() == ErrorKind::NotFound);
+                if !is_not_found || client.confirm_absent(path).await? {
+                    return Ok(existed);
+                }
+            }
         }
         options = StatOptions::new().refresh(true);
     }

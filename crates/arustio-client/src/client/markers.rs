@@ -47,6 +47,24 @@ impl Client {
         written.map_err(|error| error.at(path).during("write the marker of"))
     }
 
+    /// Returns whether `path` is absent from both the namespace and the store.
+    ///
+    /// A lookup already reports `NotFound` while the delete of an object is pending, for example
+    /// after a store error. This method first waits for such an operation, or completes it. It does
+    /// not wait for a writer that is creating the path.
+    ///
+    /// # Errors
+    /// Returns `PermissionDenied` or `ReadOnly` if the caller cannot write to the mount, and
+    /// `Unsupported` for a mount point or a directory that contains one. Also fails if a pending
+    /// operation cannot be completed within `pending_wait`.
+    pub async fn confirm_absent(&self, path: &FsPath) -> Result<bool> {
+        self.check_open()?;
+        let (namespace, target) = (Arc::clone(&self.services.namespace), path.clone());
+        let task = async move { namespace.confirm_absent(&target).await };
+        let confirmed = self.services.tasks.run_to_completion(task).await;
+        confirmed.map_err(|error| error.at(path).during("confirm the absence of"))
+    }
+
     /// Deletes the marker of the directory `path` if it has one, and leaves its entries alone. An
     /// empty directory stays until it is synced or [pruned](Self::prune_dirs).
     ///

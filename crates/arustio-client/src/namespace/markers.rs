@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use arustio_types::meta::command::CreateMode;
+use arustio_types::meta::command::{CreateMode, PendingOn, PendingOp};
 use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
@@ -53,7 +53,12 @@ impl NamespaceOps {
 
     pub(crate) async fn delete_marker(self: &Arc<Self>, path: &FsPath) -> Result<()> {
         // A listing of the parent does not show the marker, so the namespace may not know of it.
-        let dir = self.stat(path, SyncPolicy::Always).await?;
+        let dir = match self.stat(path, SyncPolicy::Always).await {
+            Err(error) if is_not_found(&error) && !self.confirm_absent(path).await? => {
+                self.stat(path, SyncPolicy::Always).await?
+            }
+            dir => dir?,
+        };
         if !dir.is_dir() {
             let message = "it is a file; specify a directory";
             return Err(FsError::on(ErrorKind::NotADirectory, path, message));
@@ -83,6 +88,30 @@ impl NamespaceOps {
             let _ = self.revalidate(path, &[], true).await;
         }
         executed
+    }
+
+    pub(crate) async fn confirm_absent(&self, path: &FsPath) -> Result<bool> {
+        // Renaming a path to itself changes nothing. Before it reports that the path is missing,
+        // it waits for the pending operations on its keys and has the store checked (P2, L3).
+        let write_id = self.entropy.write_id();
+        let build_command = |proofs| Command::Rename {
+            from: path.clone(),
+            to: path.clone(),
+            replace: false,
+            write_id,
+            proofs,
+            keep_parent: None,
+            guards: Vec::new(),
+        };
+        let is_write = |blocker: &PendingOn| matches!(blocker.pending_op, PendingOp::Intent(_));
+        let commands = &self.commands;
+        let renamed =
+            commands.execute_with_wait_policy(is_write, SyncDepth::Entries, build_command);
+        match renamed.await {
+            Ok(renamed) => Ok(matches!(renamed.outcome, Outcome::Pending(_))),
+            Err(error) if is_not_found(&error) => Ok(true),
+            Err(error) => Err(error),
+        }
     }
 
     pub(crate) async fn prune_dirs(&self, path: &FsPath, top: &FsPath) -> Result<()> {

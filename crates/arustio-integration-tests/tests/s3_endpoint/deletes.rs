@@ -1,6 +1,8 @@
 //! S5: deleting keys and markers, and the prefixes that disappear with them.
 
-use arustio_client::{CreateOptions, FileSystem as _, MountControl as _, SyncOptions};
+use arustio_client::{
+    CreateOptions, DeleteOptions, FileSystem as _, MountControl as _, SyncOptions,
+};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::p;
 use arustio_types::access::Access;
@@ -125,6 +127,27 @@ async fn a_key_that_is_not_deleted_is_reported_as_an_error() {
     assert_eq!(response.elements("Deleted"), ["<Key>free</Key>"]);
     assert_eq!(response.elements("Code"), ["AccessDenied"; 2]);
     assert_eq!(list(&fixture, "bucket", "").await, keys[1..]);
+}
+
+#[tokio::test]
+async fn s5_a_retried_delete_succeeds_only_once_the_store_has_deleted_the_object() {
+    let fixture = Fixture::start().await;
+    for key in ["bucket/file", "bucket/marker/"] {
+        let path = format!("/{key}");
+        fixture.put(&path, "").await.success();
+        // Another client's delete has changed the namespace, and its store request is in flight.
+        let hang = FaultRule::new(FaultAction::Delay(std::time::Duration::from_secs(2)));
+        let hang = hang.on(S3Operation::DeleteObject).times(1);
+        let hang = fixture.cluster.fault(hang);
+        let target = p(path.trim_end_matches('/'));
+        let first = fixture.fs.delete(&target, DeleteOptions::new());
+        let retry = async {
+            fixture.cluster.wait_for_fault(hang).await;
+            delete(&fixture, &path).await.success();
+            assert_eq!(fixture.cluster.keys(), ["bucket/"]);
+        };
+        tokio::join!(first, retry).0.unwrap();
+    }
 }
 
 #[tokio::test]
