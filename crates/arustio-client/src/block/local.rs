@@ -33,6 +33,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use memmap2::Mmap;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -64,6 +65,8 @@ struct Shared {
     inner: Box<dyn BlockClient>,
     host: String,
     fd_cache: Mutex<FdCache>,
+    /// Notified whenever a descriptor request ends.
+    request_finished: Notify,
     buffers: BufferPool,
 }
 
@@ -110,6 +113,7 @@ impl LocalBlocks {
                 inner,
                 host,
                 fd_cache: Mutex::new(FdCache::new(config.descriptors, config.bytes.get())),
+                request_finished: Notify::new(),
                 buffers,
             }),
             prefetches: Mutex::default(),
@@ -172,18 +176,28 @@ impl Shared {
         timeout: Duration,
     ) -> Option<Vec<BlockPart>> {
         let may_request = self.is_local(node);
-        let now = Instant::now();
-        let lookup = self
-            .fd_cache
-            .lock()
-            .lookup(request.key, node.id, may_request, now);
-        let cached = match lookup {
-            Lookup::Hit(cached) => cached,
-            Lookup::Request => {
-                let guard = FdRequestGuard(Arc::clone(self), request.key);
-                guard.request_fd_or_back_off(node, timeout).await?
+        let started = Instant::now();
+        let mut now = started;
+        let cached = loop {
+            let finished = self.request_finished.notified();
+            let lookup = self
+                .fd_cache
+                .lock()
+                .lookup(request.key, node.id, may_request, now);
+            match lookup {
+                Lookup::Hit(cached) => break cached,
+                Lookup::Request => {
+                    let guard = FdRequestGuard(Arc::clone(self), request.key);
+                    break guard.request_fd_or_back_off(node, timeout).await?;
+                }
+                // Waiting for the descriptor is much cheaper than copying the data from the socket.
+                Lookup::InFlight => {
+                    let deadline = started + fd_request_timeout(timeout);
+                    tokio::time::timeout_at(deadline, finished).await.ok()?;
+                    now = Instant::now();
+                }
+                Lookup::Skip => return None,
             }
-            Lookup::Skip => return None,
         };
         match cached.read(request.range.clone(), &self.buffers).await {
             Ok(parts) => Some(parts),
@@ -263,6 +277,7 @@ impl FdRequestGuard {
 impl Drop for FdRequestGuard {
     fn drop(&mut self) {
         self.0.fd_cache.lock().finish_request(self.1);
+        self.0.request_finished.notify_waiters();
     }
 }
 

@@ -48,6 +48,8 @@ pub(super) enum Lookup {
     /// The caller must request the descriptor from the node, and then call
     /// [`FdCache::finish_request`].
     Request,
+    /// Another caller is requesting the descriptor.
+    InFlight,
     /// The descriptor must not be requested now. The caller falls back to the socket.
     Skip,
 }
@@ -90,10 +92,12 @@ impl FdCache {
         if in_backoff(self.miss_backoff.peek(&key)) || in_backoff(self.node_backoff.peek(&node)) {
             return Lookup::Skip;
         }
-        if may_request && self.in_flight.insert(key) {
+        if !may_request {
+            Lookup::Skip
+        } else if self.in_flight.insert(key) {
             Lookup::Request
         } else {
-            Lookup::Skip
+            Lookup::InFlight
         }
     }
 

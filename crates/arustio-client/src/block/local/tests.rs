@@ -206,6 +206,22 @@ async fn descriptor_is_requested_once_and_reused_for_later_reads() {
 }
 
 #[tokio::test]
+async fn concurrent_reads_of_a_block_share_one_descriptor_request() {
+    let (node, client) = (Node::start(), client(8));
+    let info = node.info();
+    // The node answers no other request, so a read through the socket would fail.
+    let server_side = async {
+        let mut peer = node.accept().await;
+        let request = peer.receiver.next_request().await;
+        peer.pass(pass_response(&request, 0), &sealed());
+        peer
+    };
+    let reads = [0..10, 10..20].map(|range| client.read(&info, read(0, range), TEST_TIMEOUT));
+    let (_peer, results) = tokio::join!(server_side, futures::future::try_join_all(reads));
+    assert!(results.unwrap()[1][0].bytes[..] == bytes()[10..20]);
+}
+
+#[tokio::test]
 async fn evicted_block_is_released_when_its_last_reader_drops_it() {
     let one_block_config = LocalConfig {
         bytes: ByteSize(LENGTH),
