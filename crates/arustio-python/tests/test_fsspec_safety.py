@@ -224,6 +224,24 @@ def test_mv_between_mounts_keeps_a_source_that_changed(fs, client, root, tmp_pat
     client.unmount(f"{root}/mount")
 
 
+def test_mv_keeps_a_file_if_two_mounts_lead_to_its_directory(fs, client, root, tmp_path):
+    real, other, link = tmp_path / "real", tmp_path / "other", tmp_path / "link"
+    real.mkdir()
+    other.mkdir()
+    link.symlink_to(other)
+    client.mount(f"{root}/real", f"file://{real}")
+    client.mount(f"{root}/link", f"file://{link}")
+    # Mounts are checked for overlap only when they are created.
+    link.unlink()
+    link.symlink_to(real)
+    fs.pipe(f"{root}/real/a", b"data")
+    with pytest.raises(OSError, match="changed while it was copied"):
+        fs.mv(f"{root}/real/a", f"{root}/link/a")
+    assert (real / "a").read_bytes() == b"data"
+    client.unmount(f"{root}/link")
+    client.unmount(f"{root}/real")
+
+
 def test_a_pickle_omits_the_token_of_the_environment(server, monkeypatch):
     with open(server._local_token_file()) as file:
         token = file.read().strip()

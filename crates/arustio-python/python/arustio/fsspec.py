@@ -372,6 +372,10 @@ class ArustioFileSystem(AbstractFileSystem):
             elif not self._rename(source, target):
                 version = self.info(source)["etag"]
                 self._copy_file(source, target, autocommit=True)
+                # Renaming a file to itself refreshes its metadata from the store. The copy itself
+                # has replaced the source if both mounts lead to the same directory.
+                client, absolute = self._resolve(source)
+                client.rename(absolute, absolute)
                 if self.info(source)["etag"] != version:
                     message = "the file changed while it was copied, so it was not removed"
                     raise OSError(errno.ESTALE, message, source)
