@@ -27,7 +27,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 use tokio::task::JoinHandle;
 
 use crate::process::Process;
@@ -227,6 +227,9 @@ struct MetadataLink {
     /// The sequence number of the RPC at which to pause. The client is disconnected from the
     /// metadata service just before it sends that RPC.
     pause_at: Arc<AtomicU64>,
+    /// Held for reading while a guarded command is in flight, so that a background RPC such as a
+    /// heartbeat does not start a pause that the command has already passed.
+    guarded_commands: Arc<RwLock<()>>,
 }
 
 impl Default for MetadataLink {
@@ -235,15 +238,25 @@ impl Default for MetadataLink {
             up: watch::Sender::new(true),
             sent: Arc::default(),
             pause_at: Arc::new(AtomicU64::new(u64::MAX)),
+            guarded_commands: Arc::default(),
         }
     }
 }
 
 impl MetadataLink {
     async fn wait_until_up(&self) {
-        if self.sent.fetch_add(1, Ordering::Relaxed) == self.pause_at.load(Ordering::Relaxed) {
-            self.up.send_replace(false);
+        let number = self.sent.fetch_add(1, Ordering::Relaxed);
+        let should_pause = || number == self.pause_at.load(Ordering::Relaxed);
+        if should_pause() {
+            let _idle = self.guarded_commands.write().await;
+            if should_pause() {
+                self.up.send_replace(false);
+            }
         }
+        self.wait_without_counting().await;
+    }
+
+    async fn wait_without_counting(&self) {
         let mut state = self.up.subscribe();
         // This cannot fail, because `self` owns the sender.
         let _ = state.wait_for(|up| *up).await;
@@ -297,6 +310,11 @@ impl MetadataClient for InterceptedMetadata {
 
     async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply> {
         self.link.wait_until_up().await;
+        let mut _in_flight = None;
+        if !command.guards().is_empty() {
+            _in_flight = Some(self.link.guarded_commands.read().await);
+            self.link.wait_without_counting().await;
+        }
         let loss = self.loss.lock().take_if(|loss| (loss.matches)(command));
         if let Some(loss) = loss {
             if !loss.applied {
