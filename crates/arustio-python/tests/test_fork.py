@@ -192,10 +192,13 @@ def test_y2_child_keeps_the_views_of_a_stream_but_cannot_continue_it(server, roo
         first = next(views)
 
         def child():
-            assert first == data[: len(first)]
+            # The views that arrived together with the first one are still returned.
+            received = [first]
             try:
-                next(views)
+                for view in views:
+                    received.append(view)
             except OSError:
+                assert data.startswith(b"".join(received))
                 return
             raise AssertionError("the stream continued")
 
