@@ -209,7 +209,7 @@ async fn descriptor_is_requested_once_and_reused_for_later_reads() {
 async fn concurrent_reads_of_a_block_share_one_descriptor_request() {
     let (node, client) = (Node::start(), client(8));
     let info = node.info();
-    // The node answers no other request, so a read through the socket would fail.
+    // The fake node responds only to the descriptor request, so a socket read would time out.
     let server_side = async {
         let mut peer = node.accept().await;
         let request = peer.receiver.next_request().await;
