@@ -766,7 +766,17 @@ pub enum AdminCommand {
     /// List all grants
     #[command(after_help = examples(&["arustio admin grants"]))]
     Grants,
-    /// Show the cluster's status and cache usage
+    /// List the clients with their user, host, kind and traffic
+    ///
+    /// Clients report every 5 seconds and stay listed for 10 minutes. Those that cannot reach a
+    /// block node come first, then those that send the most store requests. At most 1,000 are shown.
+    #[command(after_help = examples(&["arustio admin clients", "arustio admin clients --watch"]))]
+    Clients {
+        /// Refresh the list every 2 seconds until interrupted
+        #[arg(short, long)]
+        watch: bool,
+    },
+    /// Show the cluster's health and cache usage
     Report {
         /// The report to show; defaults to the summary.
         #[command(subcommand)]
@@ -815,8 +825,10 @@ pub enum NodeCommand {
 pub enum ReportCommand {
     /// Show an overview of the cluster (the default)
     ///
-    /// The overview covers the metadata servers and their leader, block nodes, cache usage, the
-    /// share of reads served from the cache, store requests and pending operations.
+    /// The overview covers the health status and its reasons, the metadata servers, block nodes,
+    /// cache usage, the share of reads served from the cache, store requests, clients and pending
+    /// operations. The exit code is 0 if the cluster is healthy, 12 if it is degraded and 7 if it is
+    /// unavailable.
     #[command(after_help = examples(&["arustio admin report summary"]))]
     Summary,
     /// Show cache capacity, usage and hit ratio by node and tier

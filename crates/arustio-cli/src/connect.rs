@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use arustio_client::{Builder, Client, ClientConfig, FsError};
+use arustio_client::{Builder, Client, ClientConfig, ClientKind, FsError};
 use arustio_types::meta::command::Principal;
 
 use crate::args::Global;
@@ -18,7 +18,16 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects to the metadata servers in `config`.
     pub(crate) async fn open(global: &Global, config: ClientConfig) -> Result<Self, FsError> {
-        let fs = connect(config.clone(), global.quiet).await?;
+        Self::open_as(ClientKind::Cli, global, config).await
+    }
+
+    /// Connects like [`open`](Self::open), and reports the client to the cluster as `kind`.
+    pub(crate) async fn open_as(
+        kind: ClientKind,
+        global: &Global,
+        config: ClientConfig,
+    ) -> Result<Self, FsError> {
+        let fs = connect(kind, config.clone(), global.quiet).await?;
         Ok(Self {
             fs,
             config,
@@ -48,7 +57,7 @@ impl Connection {
     ) -> Result<Client, FsError> {
         let mut config = self.config.clone();
         change(&mut config);
-        connect(config, true).await
+        connect(ClientKind::Cli, config, true).await
     }
 
     /// Closes the client and shuts down its background tasks gracefully.
@@ -62,8 +71,11 @@ impl Connection {
     }
 }
 
-async fn connect(config: ClientConfig, quiet: bool) -> Result<Client, FsError> {
-    let mut builder = Builder::new().config(config).principal(principal());
+async fn connect(kind: ClientKind, config: ClientConfig, quiet: bool) -> Result<Client, FsError> {
+    let mut builder = Builder::new()
+        .config(config)
+        .principal(principal())
+        .kind(kind);
     if !quiet {
         builder = builder.notice(Arc::new(|line| eprintln!("{line}")));
     }

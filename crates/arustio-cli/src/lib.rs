@@ -18,5 +18,6 @@ mod progress;
 mod run;
 mod saved_login;
 
+pub use command::admin::report::EXIT_DEGRADED;
 pub use command::batch::EXIT_PARTIAL_FAILURE;
 pub use run::{EXIT_INTERRUPTED, main};

@@ -237,6 +237,8 @@ fn init_logging(cli: &Cli) {
         Targets::new()
             .with_default(default_level)
             .with_target("arustio_fuse", default_level.max(LevelFilter::WARN))
+            // An unreachable block node causes no error, so only this warning reveals it.
+            .with_target("arustio_client::cache::selection", default_level.max(LevelFilter::WARN))
             // The verifier logs a rejected certificate on every attempt, and the error repeats it.
             .with_target("rustls_platform_verifier", LevelFilter::OFF)
     });

@@ -19,6 +19,7 @@
 //! # Ok(()) }
 //! ```
 
+mod health;
 mod keys;
 mod nodes;
 mod state;
@@ -44,10 +45,13 @@ use crate::metadata::leader_router::{
     CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request,
 };
 
+pub use health::{ClusterHealth, ClusterOverview, HealthReason, HealthStatus};
 pub use keys::{IssuedJoinToken, JoinRoles, RotatedKey};
 pub use nodes::{BlockNode, BlockNodes, NodeTier};
 pub use state::{BackupStream, CompletedBackup, DumpStream};
-pub use summary::ClusterSummary;
+pub use summary::{
+    ClientList, ClusterSummary, MountTraffic, ReportedClient, TrafficHistory, TrafficSample,
+};
 pub use users::{IssuedToken, NewUser, TokenSummary, UserSummary};
 pub use verify::{MemberCheck, StateHashes, StateReport, Verification};
 

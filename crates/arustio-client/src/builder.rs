@@ -20,6 +20,7 @@ use crate::block::tokens::{BlockTokens, CacheAccess};
 use crate::block::{BlockClient, FramedBlocks, LocalBlocks};
 use crate::cache::BlockCache;
 use crate::client::{Client, Services};
+use crate::client_kind::ClientKind;
 use crate::commands::CommandRunner;
 use crate::config::{ClientConfig, Verify, env_var};
 use crate::credentials::Credentials;
@@ -34,7 +35,8 @@ use crate::read::ReadPath;
 use crate::shared_buffers::SharedBuffers;
 use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
-use crate::usage_reporter::{UsageCounters, report_usage};
+use crate::usage_counters::UsageCounters;
+use crate::usage_reporter::UsageReporter;
 use crate::write::{WriteDependencies, WritePath};
 
 /// Connects to the metadata service at `host:port` and returns a client with default settings.
@@ -78,6 +80,7 @@ pub struct Builder {
     /// Returns the environment variables that supply the credentials if `config` has none.
     variable: fn(&str) -> Option<String>,
     principal: Principal,
+    kind: ClientKind,
     notice: WaitNotifier,
     metadata: Option<Arc<dyn MetadataClient>>,
     blocks: Option<Arc<dyn BlockClient>>,
@@ -126,6 +129,7 @@ impl Builder {
             credentials: None,
             variable: |_| None,
             principal: Principal::default(),
+            kind: ClientKind::default(),
             notice: Arc::new(|line| tracing::info!("{line}")),
             metadata: None,
             blocks: None,
@@ -162,6 +166,14 @@ impl Builder {
     pub fn principal(mut self, mut principal: Principal) -> Self {
         principal.groups.truncate(1);
         self.principal = principal;
+        self
+    }
+
+    /// Sets the kind of program that `arustio admin clients` shows for the client. The default is
+    /// [`ClientKind::Library`].
+    #[must_use]
+    pub fn kind(mut self, kind: ClientKind) -> Self {
+        self.kind = kind;
         self
     }
 
@@ -310,10 +322,6 @@ impl Builder {
             late_request: config.late_request,
         });
         let usage = Arc::new(UsageCounters::default());
-        tasks.background(report_usage(
-            Arc::downgrade(&usage),
-            Arc::downgrade(&metadata),
-        ));
         let cache = Arc::new(BlockCache::new(
             blocks,
             cache_access,
@@ -323,6 +331,13 @@ impl Builder {
             &config.read,
             &buffers,
         ));
+        let reporter = Arc::new(UsageReporter::new(
+            self.kind,
+            Arc::clone(&usage),
+            Arc::clone(&cache),
+            Arc::clone(&metadata),
+        ));
+        tasks.background(UsageReporter::run(Arc::downgrade(&reporter)));
         let mounts = Arc::new(MountTable::new(
             Arc::clone(&metadata),
             config.session_ttl,
@@ -400,6 +415,7 @@ impl Builder {
             ufs_sync,
             effects,
             usage,
+            reporter,
             tasks,
             fill_linger: config.read.fill_linger,
         }))

@@ -32,7 +32,7 @@ use crate::error::{FsError, Result};
 use crate::metadata::MetadataClient;
 use crate::shared_buffers::SharedBuffers;
 use crate::tasks::ClientTasks;
-use crate::usage_reporter::UsageCounters;
+use crate::usage_counters::{MountCounters, UsageCounters};
 use fill::{Filler, Lease};
 use hedge::{HedgeStats, Hedges};
 use selection::NodeSelector;
@@ -180,9 +180,14 @@ impl BlockCache {
         self.prefetch_budget.try_acquire(bytes)
     }
 
-    /// Counts `bytes` that were read from the cache, for this client's usage reports.
-    pub(crate) fn record_hit(&self, bytes: u64) {
-        self.usage.record_cache_read(bytes);
+    /// Returns the counters of `mount` for this client's usage reports.
+    pub(crate) fn usage_of(&self, mount: MountId) -> Arc<MountCounters> {
+        self.usage.mount(mount)
+    }
+
+    /// Returns the nodes that this client has recently failed to reach, ordered by ID.
+    pub(crate) fn unreachable_nodes(&self) -> Vec<NodeId> {
+        self.selection.unreachable_nodes(Instant::now())
     }
 
     /// Returns the cumulative counters of block requests and hedged reads.

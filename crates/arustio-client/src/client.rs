@@ -8,6 +8,8 @@ mod markers;
 mod multipart;
 mod s3_keys;
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::store_access::{RefreshReport, RefreshRequest};
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::redact::redact_url;
-use arustio_types::{FsPath, InodeId};
+use arustio_types::{FsPath, InodeId, MountId, NodeId};
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -44,7 +46,8 @@ use crate::namespace::{NamespaceOps, SyncPolicy};
 use crate::read::{ReadPath, load};
 use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
-use crate::usage_reporter::UsageCounters;
+use crate::usage_counters::UsageCounters;
+use crate::usage_reporter::UsageReporter;
 use crate::write::WritePath;
 
 /// The maximum number of files per cache usage query to the block nodes, when `free` evicts files
@@ -87,6 +90,7 @@ pub(crate) struct Services {
     pub(crate) ufs_sync: Arc<UfsSync>,
     pub(crate) effects: Arc<EffectRunner>,
     pub(crate) usage: Arc<UsageCounters>,
+    pub(crate) reporter: Arc<UsageReporter>,
     pub(crate) tasks: ClientTasks,
     /// How long `close` waits for data that is still being sent to the cache.
     pub(crate) fill_linger: Duration,
@@ -118,10 +122,7 @@ impl Client {
         self.services.tasks.wait_for_required().await;
         self.services.tasks.stop(self.services.fill_linger).await;
         self.services.sessions.close().await;
-        self.services
-            .usage
-            .report_final(&*self.services.metadata)
-            .await;
+        self.services.reporter.report_final().await;
         Ok(())
     }
 
@@ -171,9 +172,21 @@ impl Client {
     }
 
     /// Returns the requests that this client has sent to stores, and the bytes that it has read from
-    /// the cache, since it connected.
+    /// each source, since it connected.
     pub fn traffic(&self) -> ClientUsage {
         self.services.usage.total()
+    }
+
+    /// Returns [`traffic`](Self::traffic) by mount. The probes of a store before it is mounted have
+    /// the mount ID 0.
+    pub fn traffic_by_mount(&self) -> BTreeMap<MountId, ClientUsage> {
+        self.services.usage.by_mount()
+    }
+
+    /// Returns the block nodes that this client has failed to reach in the last two minutes and has
+    /// not reached since, ordered by ID.
+    pub fn unreachable_nodes(&self) -> Vec<NodeId> {
+        self.services.cache.unreachable_nodes()
     }
 
     /// Returns the counters of block node requests and hedged reads, summed over all readers of
@@ -185,6 +198,17 @@ impl Client {
 
 #[async_trait]
 impl FileSystem for Client {
+    fn record_local_read(&self, file: &FileStatus, range: Range<u64>) {
+        let Some(mount) = file.mount.filter(|_| !range.is_empty()) else {
+            return;
+        };
+        // Each block that starts in the range would have taken one request.
+        let block = file.block_size.bytes();
+        let requests = range.end.div_ceil(block) - range.start.div_ceil(block);
+        let counters = self.services.usage.mount(mount);
+        counters.record_local_read(range.end - range.start, requests);
+    }
+
     async fn open_with(&self, path: &FsPath, options: OpenOptions) -> Result<Box<dyn FileReader>> {
         self.check_open()?;
         let opened = self.services.read.open(path, options).await;

@@ -76,6 +76,10 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Returns `NotFound` if the path does not exist, and `IsADirectory` if it is a directory.
     async fn open_with(&self, path: &FsPath, options: OpenOptions) -> Result<Box<dyn FileReader>>;
 
+    /// Counts a read of `range` of `file` that the caller served from its own cache, such as the
+    /// page cache. This only affects the reported hit ratio.
+    fn record_local_read(&self, _file: &FileStatus, _range: Range<u64>) {}
+
     /// Opens a file for writing. The file appears atomically when [`FileWriter::commit`] is called.
     ///
     /// # Errors

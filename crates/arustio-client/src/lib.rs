@@ -59,6 +59,7 @@ mod budget;
 mod builder;
 mod cache;
 mod client;
+mod client_kind;
 mod commands;
 pub mod config;
 mod credentials;
@@ -92,6 +93,7 @@ mod token;
 #[cfg(all(feature = "tree", target_os = "linux"))]
 pub mod tree;
 mod ufs_sync;
+mod usage_counters;
 mod usage_reporter;
 #[cfg(feature = "user-settings")]
 mod user_settings;
@@ -109,6 +111,7 @@ pub use builder::{Builder, connect};
 pub use bytes::Bytes;
 pub use cache::hedge::HedgeStats;
 pub use client::{Client, ReadDir};
+pub use client_kind::ClientKind;
 pub use config::{ClientConfig, Verify};
 pub use effects::WaitNotifier;
 pub use effects::pending::RecoveryScanState;

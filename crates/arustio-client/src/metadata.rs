@@ -16,6 +16,7 @@ mod s3_keys;
 mod server_directory;
 pub(crate) mod session;
 mod store_access;
+mod usage_report;
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,7 +24,6 @@ use std::time::Duration;
 
 use arustio_types::LogIndex;
 use arustio_types::access::Permissions;
-use arustio_types::client_usage::ClientUsage;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::store_access::{
@@ -40,6 +40,7 @@ use crate::error::{FsError, Result};
 use crate::identity::CallerIdentity;
 use crate::s3_keys::S3KeyControl;
 pub use remote::RemoteMetadata;
+pub use usage_report::UsageReport;
 
 /// A client of the metadata service.
 ///
@@ -131,9 +132,9 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
         Err(no_store_access())
     }
 
-    /// Reports this client's store and cache usage since its last report. If a response is lost,
-    /// the usage may be counted twice.
-    async fn report_usage(&self, _usage: &ClientUsage) -> Result<()> {
+    /// Reports this client's store and cache usage since its last report. It is safe to send the
+    /// same report again.
+    async fn report_usage(&self, _report: &UsageReport) -> Result<()> {
         Ok(())
     }
 

@@ -37,7 +37,7 @@ use crate::config::UfsConfig;
 use crate::error::{FsError, Result};
 use crate::metadata::{MetadataClient, unexpected};
 use crate::tasks::ClientTasks;
-use crate::usage_reporter::UsageCounters;
+use crate::usage_counters::{MountCounters, NO_MOUNT, UsageCounters};
 
 /// The name of the mount option that holds the store's endpoint URL.
 pub(crate) const ENDPOINT: &str = "endpoint";
@@ -81,6 +81,8 @@ pub(crate) struct MountTable {
 pub(crate) struct OpenedMount {
     pub(crate) entry: MountEntry,
     pub(crate) ufs: Arc<dyn UnderFileSystem>,
+    /// The mount's counters for this client's usage reports.
+    pub(crate) usage: Arc<MountCounters>,
     /// The latency of the most recent `HEAD` request to the store, or `None` if there was none yet.
     pub(crate) round_trip: Mutex<Option<Duration>>,
     /// Limits the bytes of upload parts in flight, and is created with the first part. Each mount
@@ -203,16 +205,16 @@ impl MountTable {
         Ok(())
     }
 
-    /// Opens a store without caching it.
+    /// Opens a store for probing, without caching it.
     pub(crate) fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
-        self.open_store(request).map_err(FsError::caused_by)
+        let mut request = request.clone();
+        request.metrics = Arc::clone(&self.usage_counters.mount(NO_MOUNT).ufs);
+        self.open_store(&request).map_err(FsError::caused_by)
     }
 
     fn open_store(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>, UfsError> {
         let mapped_request = self.with_mapped_endpoint(request);
-        let opened = self.registry.open(mapped_request.as_ref())?;
-        self.usage_counters.register_store(opened.metrics);
-        Ok(opened.ufs)
+        Ok(self.registry.open(mapped_request.as_ref())?.ufs)
     }
 
     /// Returns `request` with its endpoint replaced according to `ufs.endpoint_map`. The result is
@@ -290,6 +292,8 @@ impl MountTable {
         let mut request = request.map_err(|error| FsError::caused_by(error).at(&spec.path))?;
         self.check_host_binding(&request.uri, spec)?;
         request.mount_credentials_only = !self.may_use_own_credentials(&request.uri);
+        let usage = self.usage_counters.mount(entry.id);
+        request.metrics = Arc::clone(&usage.ufs);
         let mut issued = None;
         match mode {
             StoreAccessMode::Direct => {
@@ -313,6 +317,7 @@ impl MountTable {
         Ok(OpenedMount {
             ufs: self.open_store(&request).map_err(FsError::from_store)?,
             entry,
+            usage,
             round_trip: Mutex::default(),
             upload_budget: OnceLock::new(),
             secrets,

@@ -2,119 +2,179 @@
 //!
 //! The reports feed status output and metrics. They let a cluster show how many requests its stores
 //! received and how much the cache saved, although that traffic bypasses the metadata servers.
-//! Reporting is best effort: no operation waits for it, a failed report is dropped, and the last
-//! seconds of a client that crashes are lost.
+//!
+//! No operation waits for a report. A report that fails is sent again unchanged, so that the leader
+//! can recognize it (guarantee O2). The last seconds of a client that crashes are lost.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arustio_types::client_usage::ClientUsage;
-use arustio_ufs::layer::{Operation, UfsMetrics};
+use arustio_types::{MountId, NodeId};
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::metadata::MetadataClient;
+use crate::cache::BlockCache;
+use crate::client_kind::ClientKind;
+use crate::metadata::{MetadataClient, UsageReport};
+use crate::usage_counters::UsageCounters;
 
-/// The interval between usage reports.
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between the reports of a client that has traffic.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between the reports of an idle client, which show that it is still connected.
+const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of mounts in one report, which keeps it within the server's limits on lists.
+const MAX_MOUNTS_PER_REPORT: usize = 64;
+/// The maximum number of unreachable nodes in one report. The server stores no more.
+const MAX_UNREACHABLE_NODES: usize = 16;
 
-/// Counts one client's store requests and the bytes that it read from the cache.
-#[derive(Debug, Default)]
-pub(crate) struct UsageCounters {
-    cache_bytes: AtomicU64,
-    stores: Mutex<Stores>,
+/// Sends the usage reports of one client.
+#[derive(Debug)]
+pub(crate) struct UsageReporter {
+    counters: Arc<UsageCounters>,
+    cache: Arc<BlockCache>,
+    metadata: Arc<dyn MetadataClient>,
+    outbox: Mutex<Outbox>,
 }
 
-#[derive(Debug, Default)]
-struct Stores {
-    open: Vec<Arc<UfsMetrics>>,
-    /// The accumulated usage of stores that have been closed.
-    closed_total: ClientUsage,
-    /// The totals as of the last report.
-    reported: ClientUsage,
-}
-
-impl UsageCounters {
-    /// Counts `bytes` that were read from a block node.
-    pub(crate) fn record_cache_read(&self, bytes: u64) {
-        self.cache_bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    /// Includes a store's request metrics in future reports.
-    pub(crate) fn register_store(&self, store: Arc<UfsMetrics>) {
-        self.stores.lock().open.push(store);
-    }
-
-    /// Reports the usage since the last report. If the request fails, that usage is lost.
-    async fn report(&self, metadata: &dyn MetadataClient) {
-        let delta = self.take_unreported();
-        if delta.is_zero() {
-            return;
+impl UsageReporter {
+    pub(crate) fn new(
+        kind: ClientKind,
+        counters: Arc<UsageCounters>,
+        cache: Arc<BlockCache>,
+        metadata: Arc<dyn MetadataClient>,
+    ) -> Self {
+        Self {
+            counters,
+            cache,
+            metadata,
+            outbox: Mutex::new(Outbox::new(kind, Instant::now())),
         }
-        if let Err(error) = metadata.report_usage(&delta).await {
-            tracing::debug!(%error, "failed to report this client's usage");
+    }
+
+    /// Reports every [`REPORT_INTERVAL`] until the client is dropped.
+    pub(crate) async fn run(reporter: Weak<Self>) {
+        loop {
+            sleep(REPORT_INTERVAL).await;
+            let Some(reporter) = reporter.upgrade() else {
+                return;
+            };
+            reporter.report(false).await;
         }
     }
 
     /// Sends the last report when the client closes, waiting at most [`FINAL_REPORT_TIMEOUT`].
-    pub(crate) async fn report_final(&self, metadata: &dyn MetadataClient) {
+    pub(crate) async fn report_final(&self) {
         // Best effort: a timeout is not an error.
-        let _ = timeout(FINAL_REPORT_TIMEOUT, self.report(metadata)).await;
+        let _ = timeout(FINAL_REPORT_TIMEOUT, self.report(true)).await;
     }
 
-    /// Returns the usage since the client was created.
-    pub(crate) fn total(&self) -> ClientUsage {
-        self.sum(&mut self.stores.lock())
-    }
-
-    /// Returns the usage since the last call, and marks it as reported.
-    fn take_unreported(&self) -> ClientUsage {
-        let mut stores = self.stores.lock();
-        let total = self.sum(&mut stores);
-        let delta = total.since(&stores.reported);
-        stores.reported = total;
-        delta
-    }
-
-    fn sum(&self, stores: &mut Stores) -> ClientUsage {
-        // An open store holds a second reference to its metrics.
-        let closed = stores
-            .open
-            .extract_if(.., |store| Arc::strong_count(store) == 1);
-        let closed: Vec<_> = closed.collect();
-        for store in closed {
-            stores.closed_total = stores.closed_total.plus(&store_usage(&store));
+    /// Sends any report that failed earlier, and then the new usage. Cancel safe.
+    async fn report(&self, is_final: bool) {
+        let usage = self.counters.by_mount();
+        let mut unreachable = self.cache.unreachable_nodes();
+        unreachable.truncate(MAX_UNREACHABLE_NODES);
+        loop {
+            let now = Instant::now();
+            let next = self.outbox.lock().next(&usage, &unreachable, is_final, now);
+            let Some(report) = next else {
+                return;
+            };
+            if let Err(error) = self.metadata.report_usage(&report).await {
+                tracing::debug!(%error, "failed to report this client's usage; will retry");
+                return;
+            }
+            self.outbox
+                .lock()
+                .acknowledge(report.sequence, Instant::now());
         }
-        let mut total = stores.closed_total.clone();
-        total.cache_bytes = self.cache_bytes.load(Ordering::Relaxed);
-        for store in &stores.open {
-            total = total.plus(&store_usage(store));
-        }
-        total
     }
 }
 
-fn store_usage(store: &UfsMetrics) -> ClientUsage {
-    let mut usage = ClientUsage::default();
-    for operation in Operation::ALL {
-        usage.ufs[ClientUsage::operation_index(operation.name())] = store.usage(operation);
-    }
-    usage
+/// Decides what to report, and retains a report until it is acknowledged.
+#[derive(Debug)]
+struct Outbox {
+    kind: ClientKind,
+    /// The usage that all reports so far include.
+    reported: BTreeMap<MountId, ClientUsage>,
+    last: Option<UsageReport>,
+    /// When `last` was acknowledged, or `None` if it has not been.
+    acknowledged_at: Option<Instant>,
+    /// The end of the last period that was reported or had no traffic.
+    period_start: Instant,
 }
 
-/// Reports usage every [`REPORT_INTERVAL`] until the client is dropped.
-pub(crate) async fn report_usage(
-    counters: Weak<UsageCounters>,
-    metadata: Weak<dyn MetadataClient>,
-) {
-    loop {
-        sleep(REPORT_INTERVAL).await;
-        let Some((counters, metadata)) = counters.upgrade().zip(metadata.upgrade()) else {
-            return;
+impl Outbox {
+    fn new(kind: ClientKind, now: Instant) -> Self {
+        Self {
+            kind,
+            reported: BTreeMap::new(),
+            last: None,
+            acknowledged_at: None,
+            period_start: now,
+        }
+    }
+
+    /// Returns the report to send, given the client's cumulative `usage`, or `None` if none is due.
+    fn next(
+        &mut self,
+        usage: &BTreeMap<MountId, ClientUsage>,
+        unreachable: &[NodeId],
+        is_final: bool,
+        now: Instant,
+    ) -> Option<UsageReport> {
+        if self.last.is_some() && self.acknowledged_at.is_none() {
+            return self.last.clone();
+        }
+        let mut mounts = Vec::new();
+        for (mount, current) in usage {
+            let reported = self.reported.entry(*mount).or_default();
+            let delta = current.since(reported);
+            if !delta.is_zero() && mounts.len() < MAX_MOUNTS_PER_REPORT {
+                *reported = reported.plus(&delta);
+                mounts.push((*mount, delta));
+            }
+        }
+        let period = now.duration_since(std::mem::replace(&mut self.period_start, now));
+        if mounts.is_empty() && !self.is_status_due(unreachable, is_final, now) {
+            return None;
+        }
+        let add = |sum: ClientUsage, usage| sum.plus(usage);
+        self.acknowledged_at = None;
+        self.last = Some(UsageReport {
+            sequence: self.last.as_ref().map_or(1, |last| last.sequence + 1),
+            kind: self.kind,
+            mounts,
+            period,
+            total: usage.values().fold(ClientUsage::default(), add),
+            unreachable_nodes: unreachable.to_vec(),
+            is_final,
+        });
+        self.last.clone()
+    }
+
+    /// Returns whether a report is due although there is no new usage.
+    fn is_status_due(&self, unreachable: &[NodeId], is_final: bool, now: Instant) -> bool {
+        // The idle clients of a server would only clutter the list of clients.
+        let shows_when_idle = !is_final && self.kind != ClientKind::Server;
+        let Some((last, acknowledged_at)) = self.last.as_ref().zip(self.acknowledged_at) else {
+            return shows_when_idle || !unreachable.is_empty();
         };
-        counters.report(&*metadata).await;
+        last.is_final != is_final
+            || last.unreachable_nodes != unreachable
+            || shows_when_idle && now.duration_since(acknowledged_at) >= IDLE_REPORT_INTERVAL
+    }
+
+    fn acknowledge(&mut self, sequence: u64, now: Instant) {
+        if self
+            .last
+            .as_ref()
+            .is_some_and(|last| last.sequence == sequence)
+        {
+            self.acknowledged_at = Some(now);
+        }
     }
 }
 
@@ -122,28 +182,62 @@ pub(crate) async fn report_usage(
 mod tests {
     use super::*;
 
-    #[test]
-    fn operations_have_distinct_counters_and_usage_is_reported_once() {
-        let counters = UsageCounters::default();
-        let indexes =
-            Operation::ALL.map(|operation| ClientUsage::operation_index(operation.name()));
-        let mut sorted = indexes.to_vec();
-        sorted.sort_unstable();
-        sorted.dedup();
-        assert_eq!(sorted.len(), Operation::ALL.len());
-        assert!(!indexes.contains(&ClientUsage::operation_index("other")));
-        counters.record_cache_read(7);
-        assert_eq!(counters.take_unreported().cache_bytes, 7);
-        assert!(counters.take_unreported().is_zero());
-        counters.record_cache_read(1);
-        assert_eq!(counters.take_unreported().cache_bytes, 1);
+    fn usage(mounts: u64, cache_bytes: u64) -> BTreeMap<MountId, ClientUsage> {
+        let usage = ClientUsage {
+            cache_bytes,
+            ..ClientUsage::default()
+        };
+        (1..=mounts)
+            .map(|id| (MountId::new(id), usage.clone()))
+            .collect()
     }
 
     #[test]
-    fn closed_stores_are_unregistered() {
-        let counters = UsageCounters::default();
-        counters.register_store(Arc::default());
-        assert!(counters.take_unreported().is_zero());
-        assert!(counters.stores.lock().open.is_empty());
+    fn o2_a_failed_report_is_resent_unchanged_before_new_usage() {
+        let now = Instant::now();
+        let mut outbox = Outbox::new(ClientKind::Cli, now);
+        let first = outbox.next(&usage(1, 7), &[], false, now).unwrap();
+        assert_eq!(outbox.next(&usage(1, 9), &[], true, now), Some(first));
+        outbox.acknowledge(1, now);
+        let second = outbox.next(&usage(1, 9), &[], true, now).unwrap();
+        assert_eq!((second.sequence, second.is_final), (2, true));
+        assert_eq!(second.mounts[0].1.cache_bytes, 2);
+        assert_eq!(second.total.cache_bytes, 9);
+        outbox.acknowledge(2, now);
+        assert_eq!(outbox.next(&usage(1, 9), &[], true, now), None);
+    }
+
+    #[test]
+    fn many_mounts_are_split_over_several_reports() {
+        let now = Instant::now();
+        let (mut outbox, mut sizes) = (Outbox::new(ClientKind::Cli, now), Vec::new());
+        while let Some(report) = outbox.next(&usage(100, 1), &[], true, now) {
+            outbox.acknowledge(report.sequence, now);
+            sizes.push(report.mounts.len());
+        }
+        assert_eq!(sizes, [64, 36]);
+    }
+
+    #[test]
+    fn an_idle_client_reports_rarely_or_when_its_state_changes() {
+        let (start, idle) = (Instant::now(), usage(0, 0));
+        assert_eq!(
+            Outbox::new(ClientKind::Cli, start).next(&idle, &[], true, start),
+            None
+        );
+        let mut outbox = Outbox::new(ClientKind::Fuse, start);
+        let mut sends = |seconds, unreachable: &[NodeId], is_final| {
+            let now = start + Duration::from_secs(seconds);
+            let report = outbox.next(&idle, unreachable, is_final, now);
+            report
+                .map(|report| outbox.acknowledge(report.sequence, now))
+                .is_some()
+        };
+        assert!(sends(5, &[], false));
+        assert!(!sends(10, &[], false));
+        assert!(sends(35, &[], false));
+        assert!(sends(40, &[NodeId::new(1)], false));
+        assert!(sends(45, &[], false));
+        assert!(sends(46, &[], true));
     }
 }

@@ -73,6 +73,7 @@ impl Contents {
         let mut retry = self.namespace.retry();
         loop {
             if let Some(bytes) = read_cached(inode, version, &range) {
+                self.namespace.fs.record_local_read(version, range);
                 return Ok(vec![bytes]);
             }
             let reader = self.reader(inode, version).await?;

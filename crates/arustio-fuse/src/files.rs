@@ -366,11 +366,11 @@ impl Files {
                 Ok(mut buffers) => {
                     let mut io = inode.io();
                     io.was_read = true;
-                    io.pattern.record(
-                        stored.end.min(version.size).saturating_sub(stored.start),
-                        version.size,
-                        for_page_cache,
-                    );
+                    let length = stored.end.min(version.size).saturating_sub(stored.start);
+                    io.pattern.record(length, version.size, for_page_cache);
+                    if for_page_cache {
+                        io.page_cache_bytes = io.page_cache_bytes.saturating_add(length);
+                    }
                     buffers.extend((!local.is_empty()).then_some(local));
                     return Ok(buffers);
                 }
@@ -432,9 +432,25 @@ impl Files {
 
     /// Closes a handle after its last descriptor and mapping are gone.
     pub(crate) async fn release(&self, handle: &FileHandle) {
+        self.record_kernel_reads(handle);
         let _open = handle.inode.open_lock.lock().await;
         handle.release();
         self.writes.finish(&handle.inode).await;
+    }
+
+    /// Counts the reads of a closed handle that the kernel has served itself.
+    fn record_kernel_reads(&self, handle: &FileHandle) {
+        let is_cached_reader = handle.mode.is_none() && !handle.direct;
+        let Some(version) = handle.inode.version().filter(|_| is_cached_reader) else {
+            return;
+        };
+        let available = match &*handle.inode.io() {
+            io if io.backing.is_some() => version.size,
+            io => io.page_cache_bytes.min(version.size),
+        };
+        let bytes = handle.kernel_reads.estimate(available, Instant::now());
+        let fs = &self.contents.namespace.fs;
+        fs.record_local_read(&version, 0..bytes);
     }
 
     /// Sets the size of a file. `handle` is given for `ftruncate`. Without it, the call is

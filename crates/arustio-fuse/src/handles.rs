@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
+use tokio::time::Instant;
 
 use crate::attributes::Grant;
 use crate::descriptors;
 use crate::errno::Result;
 use crate::inode::Inode;
+use crate::kernel_reads::KernelReads;
 use crate::staging::state::WriteMode;
 
 /// The maximum number of FUSE lock owners (descriptor tables) whose writes one handle tracks.
@@ -75,6 +77,7 @@ pub(crate) struct FileHandle {
     pub(crate) grant: Grant,
     /// Whether the handle bypasses the page cache.
     pub(crate) direct: bool,
+    pub(crate) kernel_reads: KernelReads,
     /// The value of the inode's counter of appends by other hosts at the time this handle was
     /// opened.
     remote_appends: u64,
@@ -105,6 +108,7 @@ impl FileHandle {
             mode,
             grant,
             direct,
+            kernel_reads: KernelReads::new(Instant::now()),
             opener: process.flatten().map(|process| (thread, process)),
             unflushed_owners: Mutex::default(),
             remote_appends,

@@ -180,6 +180,8 @@ pub(crate) struct IoState {
     pub(crate) failed_write: Option<Errno>,
     /// `true` if the kernel has read the file, and so may have all of its pages cached.
     pub(crate) was_read: bool,
+    /// The number of stored bytes that the kernel has read into its page cache.
+    pub(crate) page_cache_bytes: u64,
     pub(crate) pattern: ReadPattern,
     /// The number of times that the file was opened, appended to and closed.
     pub(crate) append_closes: u32,

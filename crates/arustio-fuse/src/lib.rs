@@ -35,6 +35,7 @@ mod files;
 mod handles;
 mod inode;
 mod kernel;
+mod kernel_reads;
 mod locks;
 mod namespace;
 mod owner;

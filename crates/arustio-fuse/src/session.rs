@@ -476,8 +476,10 @@ impl Filesystem for Session {
         let (files, handle) = (Arc::clone(&self.files), self.files.handles.get(handle.0));
         self.run(async move {
             match async {
+                let handle = handle?;
+                handle.kernel_reads.record_request();
                 files
-                    .read(&handle?.inode, offset, size.into(), for_page_cache)
+                    .read(&handle.inode, offset, size.into(), for_page_cache)
                     .await
             }
             .await

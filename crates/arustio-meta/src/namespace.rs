@@ -240,6 +240,12 @@ impl Namespace {
         Ok(tree::first_discarded(&Txn::new(&*self.engine))?.is_some())
     }
 
+    /// Returns the bytes of the last [`Command::SaveUsage`], or `None` if there was none. Backups
+    /// do not include them.
+    pub fn usage_totals(&self) -> Result<Option<Vec<u8>>, StateMachineError> {
+        Txn::new(&*self.engine).raw(Family::Meta, key::USAGE_TOTALS)
+    }
+
     /// Returns the hash of all records. Equal states have equal hashes, regardless of their
     /// history.
     pub fn state_hash(&self) -> StateHash {

@@ -170,6 +170,7 @@ impl Connection {
         principal.user = user.unwrap_or_default();
         // Python changes the environment only with the GIL, so read it before releasing that.
         let builder = Builder::new().principal(principal);
+        let builder = builder.kind(arustio_client::ClientKind::Python);
         let runtime = Runtime::get(py)?;
         let client = runtime.run(py, None, async move {
             // The settings are final: a variable that was set since then must not add a token.

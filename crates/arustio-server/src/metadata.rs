@@ -10,3 +10,4 @@ pub(crate) mod raft_transport;
 pub(crate) mod reader_refresh;
 pub(crate) mod recovery;
 pub(crate) mod store_issuers;
+pub(crate) mod usage;

@@ -1,10 +1,11 @@
 //! The server's Prometheus metrics and their text encoding.
 //!
 //! Metric names follow `arustio_<crate>_<thing>_<unit>`. Labels have low cardinality (method, error
-//! kind, tier, transport, state) and never contain a path. `cargo xtask docs` generates
+//! kind, tier, transport, state, mount ID) and never contain a path. `cargo xtask docs` generates
 //! `docs/reference/metrics.md` from the names, labels and help texts.
 
 mod clients;
+mod cluster;
 mod s3;
 mod traffic;
 
@@ -27,6 +28,7 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::watch;
 
 use self::clients::ClientMetrics;
+pub(crate) use self::cluster::ClusterGauges;
 pub(crate) use self::s3::S3Metrics;
 use self::traffic::BlockTraffic;
 pub(crate) use self::traffic::{FrameTransport, OpenConnection, TrafficMetrics};
@@ -45,6 +47,7 @@ pub struct Metrics {
     audit_dropped: Counter,
     traffic: BlockTraffic,
     clients: ClientMetrics,
+    cluster: Arc<Mutex<Option<ClusterGauges>>>,
 }
 
 impl fmt::Debug for Metrics {
@@ -86,6 +89,7 @@ impl Metrics {
             audit_dropped,
             traffic,
             clients,
+            cluster: Arc::default(),
             requests,
             latency,
         }
@@ -124,6 +128,17 @@ impl Metrics {
     /// Returns the usage counters that clients report.
     pub(crate) fn clients(&self) -> &ClientMetrics {
         &self.clients
+    }
+
+    /// Stores the leader's latest observation of the cluster, or `None` if there is none.
+    pub(crate) fn set_cluster(&self, gauges: Option<ClusterGauges>) {
+        *self.cluster.lock() = gauges;
+    }
+
+    /// Exports the cluster's health and the other values of [`set_cluster`](Self::set_cluster).
+    pub(crate) fn watch_cluster(&self, status: watch::Receiver<StoreStatus>) {
+        let gauges = Arc::clone(&self.cluster);
+        self.register_collector(move || cluster::samples(*gauges.lock(), *status.borrow()));
     }
 
     /// Exports a gauge with the total size of the cached blocks for which local clients hold file

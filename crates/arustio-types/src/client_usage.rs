@@ -1,19 +1,36 @@
 //! Usage counters that clients report. They feed reports and metrics, and never affect behavior.
 
+use std::array::from_fn;
+
 /// The names of the store operations that are counted separately. All other operations are counted
 /// as `other`.
 pub const UFS_OPERATIONS: [&str; 9] = [
     "head", "read", "write", "upload", "part", "list", "delete", "copy", "other",
 ];
 
-/// Counters for the requests that clients sent to stores and the bytes that they read from the
-/// cache.
+/// The upper bounds of the buckets of [`ClientUsage::ufs_latency`], in milliseconds.
+pub const UFS_LATENCY_BOUNDS_MILLIS: [u64; 12] =
+    [1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 10_000, 30_000];
+
+/// Counters for the bytes that clients read, by source, and the requests that they sent to stores.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClientUsage {
+    /// The number of bytes that a FUSE mount served from the page cache or its local file cache.
+    /// This is an estimate, because the kernel does not report these reads.
+    pub local_bytes: u64,
     /// The number of bytes that were read from block nodes.
     pub cache_bytes: u64,
+    /// The number of bytes that readers got from stores. It excludes cache loads.
+    pub store_bytes: u64,
+    /// An estimate of the store requests that cache hits made unnecessary.
+    pub saved_requests: u64,
     /// The store counters for each operation, in the order of [`UFS_OPERATIONS`].
     pub ufs: [StoreUsage; UFS_OPERATIONS.len()],
+    /// The number of completed store requests by latency: one bucket for each of
+    /// [`UFS_LATENCY_BOUNDS_MILLIS`], and one for slower requests. The counts are not cumulative.
+    pub ufs_latency: [u64; UFS_LATENCY_BOUNDS_MILLIS.len() + 1],
+    /// The sum of the latencies in `ufs_latency`, in microseconds.
+    pub ufs_latency_micros: u64,
 }
 
 /// Request and byte counters for one kind of store operation.
@@ -21,7 +38,8 @@ pub struct ClientUsage {
 pub struct StoreUsage {
     /// The number of requests, including retries.
     pub requests: u64,
-    /// The number of requests that failed or were rejected.
+    /// The number of requests that failed. Expected responses, such as a missing object or a failed
+    /// precondition, are not errors.
     pub errors: u64,
     /// The number of bytes received from stores.
     pub bytes_in: u64,
@@ -39,6 +57,22 @@ impl ClientUsage {
     /// Returns `true` if all counters are zero.
     pub fn is_zero(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Returns the number of bytes that were read from a local cache or from block nodes.
+    pub fn hit_bytes(&self) -> u64 {
+        self.local_bytes.saturating_add(self.cache_bytes)
+    }
+
+    /// Returns the number of bytes that were read from all sources.
+    pub fn read_bytes(&self) -> u64 {
+        self.hit_bytes().saturating_add(self.store_bytes)
+    }
+
+    /// Returns the share of the read bytes that came from a cache, from 0 to 1, or `None` if
+    /// nothing was read.
+    pub fn hit_ratio(&self) -> Option<f64> {
+        (self.read_bytes() > 0).then(|| self.hit_bytes() as f64 / self.read_bytes() as f64)
     }
 
     /// Returns the store counters summed over all operations.
@@ -62,8 +96,13 @@ impl ClientUsage {
 
     fn combined(&self, other: &Self, combine: fn(u64, u64) -> u64) -> Self {
         Self {
+            local_bytes: combine(self.local_bytes, other.local_bytes),
             cache_bytes: combine(self.cache_bytes, other.cache_bytes),
-            ufs: std::array::from_fn(|at| self.ufs[at].combined(&other.ufs[at], combine)),
+            store_bytes: combine(self.store_bytes, other.store_bytes),
+            saved_requests: combine(self.saved_requests, other.saved_requests),
+            ufs_latency: from_fn(|at| combine(self.ufs_latency[at], other.ufs_latency[at])),
+            ufs_latency_micros: combine(self.ufs_latency_micros, other.ufs_latency_micros),
+            ufs: from_fn(|at| self.ufs[at].combined(&other.ufs[at], combine)),
         }
     }
 }

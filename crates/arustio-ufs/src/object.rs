@@ -21,6 +21,7 @@ mod s3_headers;
 mod s3_issuer;
 mod s3_list;
 mod s3_metadata;
+mod s3_metrics;
 mod s3_permissions;
 mod s3_policy;
 mod s3_presign;

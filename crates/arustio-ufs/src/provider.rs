@@ -9,6 +9,7 @@ use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 
 use crate::config::UfsOptions;
 use crate::error::{ConfigError, Result};
+use crate::layer::UfsMetrics;
 use crate::read_signer::ReadSigner;
 use crate::secrets::Secrets;
 use crate::ufs::UnderFileSystem;
@@ -58,6 +59,8 @@ pub struct OpenRequest {
     /// If set, reads of a given version use presigned URLs from this callback. Stores that need no
     /// signature ignore it.
     pub read_signer: Option<ReadSigner>,
+    /// The counters in which the store records its requests. Several stores can share them.
+    pub metrics: Arc<UfsMetrics>,
 }
 
 impl OpenRequest {
@@ -77,6 +80,7 @@ impl OpenRequest {
             secrets: None,
             mount_credentials_only: false,
             read_signer: None,
+            metrics: Arc::default(),
         })
     }
 
@@ -126,6 +130,7 @@ impl OpenRequest {
             secrets: None,
             mount_credentials_only: false,
             read_signer: None,
+            metrics: Arc::default(),
         })
     }
 

@@ -102,7 +102,8 @@ impl UfsRegistry {
         let store = provider.open(request)?;
         let secrets = request.secrets.clone();
         let managed = ManagedUfs::new(store, LimitConfig::default(), self.seed, secrets);
-        let metrics = Arc::clone(managed.metrics());
+        let metrics = Arc::clone(&request.metrics);
+        let managed = managed.with_metrics(Arc::clone(&metrics), scheme == Scheme::S3);
         let prefix = match scheme {
             Scheme::File => String::new(),
             Scheme::S3 | Scheme::Gcs | Scheme::Azure | Scheme::Mem => request.uri.key_prefix(),

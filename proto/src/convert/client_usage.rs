@@ -1,6 +1,7 @@
 //! Protobuf conversions for client usage reports.
 
 use arustio_types::client_usage::{ClientUsage, StoreUsage, UFS_OPERATIONS};
+use prost::Message as _;
 
 use super::ConvertError;
 use crate::meta::v1 as wire;
@@ -9,12 +10,29 @@ use crate::meta::v1 as wire;
 /// ones are ignored. The limit leaves space for store operations that newer clients might add.
 const MAX_OPERATIONS: usize = 64;
 
+/// Encodes usage totals for `Command::SaveUsage`.
+pub fn encode_usage_totals(totals: &wire::UsageTotals) -> Vec<u8> {
+    totals.encode_to_vec()
+}
+
+/// Decodes the result of [`encode_usage_totals`]. Fails if `bytes` is malformed.
+pub fn decode_usage_totals(bytes: &[u8]) -> Result<wire::UsageTotals, ConvertError> {
+    let what = "the usage totals";
+    wire::UsageTotals::decode(bytes).map_err(|source| ConvertError::Decode { what, source })
+}
+
 impl From<&ClientUsage> for wire::ClientUsage {
     fn from(usage: &ClientUsage) -> Self {
         let by_operation = UFS_OPERATIONS.iter().zip(&usage.ufs);
         let nonzero = by_operation.filter(|(_, counters)| **counters != StoreUsage::default());
+        let last_bucket = usage.ufs_latency.iter().rposition(|count| *count > 0);
         Self {
+            local_bytes: usage.local_bytes,
             cache_bytes: usage.cache_bytes,
+            store_bytes: usage.store_bytes,
+            saved_requests: usage.saved_requests,
+            ufs_latency: usage.ufs_latency[..last_bucket.map_or(0, |last| last + 1)].to_vec(),
+            ufs_latency_micros: usage.ufs_latency_micros,
             ufs: nonzero
                 .map(|(operation, counters)| wire::UfsUsage {
                     operation: (*operation).to_owned(),
@@ -28,11 +46,16 @@ impl From<&ClientUsage> for wire::ClientUsage {
     }
 }
 
-impl TryFrom<wire::ClientUsage> for ClientUsage {
-    type Error = ConvertError;
-    fn try_from(usage: wire::ClientUsage) -> Result<Self, ConvertError> {
+impl From<wire::ClientUsage> for ClientUsage {
+    fn from(usage: wire::ClientUsage) -> Self {
+        let bucket = |index: usize| usage.ufs_latency.get(index).copied().unwrap_or_default();
         let mut total = Self {
+            local_bytes: usage.local_bytes,
             cache_bytes: usage.cache_bytes,
+            store_bytes: usage.store_bytes,
+            saved_requests: usage.saved_requests,
+            ufs_latency: std::array::from_fn(bucket),
+            ufs_latency_micros: usage.ufs_latency_micros,
             ..Self::default()
         };
         for counters in usage.ufs.into_iter().take(MAX_OPERATIONS) {
@@ -44,7 +67,7 @@ impl TryFrom<wire::ClientUsage> for ClientUsage {
                 bytes_out: counters.bytes_out,
             });
         }
-        Ok(total)
+        total
     }
 }
 
@@ -55,14 +78,19 @@ mod tests {
     #[test]
     fn usage_round_trips_and_unknown_operations_count_as_other() {
         let mut usage = ClientUsage {
+            local_bytes: 4,
             cache_bytes: 5,
+            store_bytes: 6,
+            saved_requests: 7,
+            ufs_latency_micros: 8,
             ..ClientUsage::default()
         };
+        usage.ufs_latency[2] = 9;
         usage.ufs[ClientUsage::operation_index("read")].bytes_in = 3;
         usage.ufs[ClientUsage::operation_index("list")].requests = 1;
         let mut sent = wire::ClientUsage::from(&usage);
         assert_eq!(sent.ufs.len(), 2);
-        assert_eq!(ClientUsage::try_from(sent.clone()).unwrap(), usage);
+        assert_eq!(ClientUsage::from(sent.clone()), usage);
         for operation in ["truncate", "append"] {
             sent.ufs.push(wire::UfsUsage {
                 operation: operation.to_owned(),
@@ -70,7 +98,7 @@ mod tests {
                 ..wire::UfsUsage::default()
             });
         }
-        let decoded = ClientUsage::try_from(sent).unwrap();
+        let decoded = ClientUsage::from(sent);
         assert_eq!(
             decoded.ufs[ClientUsage::operation_index("other")].requests,
             4

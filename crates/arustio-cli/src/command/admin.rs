@@ -4,10 +4,11 @@
 //! must work while there is no leader. Backup, verify and dump are in `metadata`, block node
 //! commands in `nodes`, users and grants in `users`, and the cluster overview in `report`.
 
+mod clients;
 mod keys;
 mod metadata;
 mod nodes;
-mod report;
+pub(crate) mod report;
 pub(super) mod users;
 
 use arustio_client::FsError;
@@ -43,8 +44,9 @@ pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsErr
         AdminCommand::Grant(args) => users::grant(&admin, &mut out, args).await,
         AdminCommand::Revoke { name, path } => users::revoke(&admin, &mut out, &name, &path).await,
         AdminCommand::Grants => users::list_grants(&admin, &mut out).await,
+        AdminCommand::Clients { watch } => clients::run(&admin, &mut out, watch).await,
         AdminCommand::Report { verb } => match verb.unwrap_or(ReportCommand::Summary) {
-            ReportCommand::Summary => report::summary(&admin, &mut out).await,
+            ReportCommand::Summary => return report::summary(&admin, &mut out).await,
             ReportCommand::Capacity => nodes::report(&admin, &mut out).await,
         },
         AdminCommand::Metadata { verb } => metadata::run(&admin, &mut out, global, verb).await,

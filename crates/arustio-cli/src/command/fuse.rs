@@ -145,7 +145,7 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
     config.configure_client(&mut client);
     // Short waits for other clients are routine in a mount, and a wait that fails is logged.
     global.quiet = true;
-    let connection = Connection::open(global, client).await?;
+    let connection = Connection::open_as(arustio_client::ClientKind::Fuse, global, client).await?;
     let served = serve(&connection, (&dir, point), config, args.detached).await;
     connection.close().await?;
     served.map(|()| 0)

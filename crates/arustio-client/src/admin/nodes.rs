@@ -154,7 +154,7 @@ fn operation_name(change: NodeChange) -> &'static str {
     }
 }
 
-fn nodes_from_wire(wire_nodes: wire::ListNodesResponse) -> Result<BlockNodes> {
+pub(super) fn nodes_from_wire(wire_nodes: wire::ListNodesResponse) -> Result<BlockNodes> {
     let nodes = wire_nodes
         .nodes
         .into_iter()

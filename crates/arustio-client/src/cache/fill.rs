@@ -363,7 +363,7 @@ impl Filler {
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to cache a block");
-                self.selector.record_failure(node.id, Instant::now());
+                self.selector.record_error(node.id, &error, Instant::now());
                 None
             }
         }

@@ -190,7 +190,7 @@ impl BlockCache {
             Ok(_) => self.selection.record_success(node.id),
             Err(error) => {
                 tracing::debug!(%error, "a request to a block node failed");
-                self.selection.record_failure(node.id, Instant::now());
+                self.selection.record_error(node.id, error, Instant::now());
             }
         }
         result

@@ -17,6 +17,8 @@ use arustio_types::{Backoff, BlockKey, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::block::NodeError;
+
 const NODE_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(500),
     max: Duration::from_secs(30),
@@ -28,12 +30,20 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node is avoided as slow after it loses this many races in a row. It loses a race when a backup
 /// (hedged) request finishes before the node responds.
 const MAX_LOST_HEDGES: u32 = 3;
+/// The minimum time between two warnings about the same unreachable node.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a node counts as unreachable after its last failure. An idle client does not notice
+/// that the node is reachable again.
+const UNREACHABLE_TTL: Duration = Duration::from_secs(120);
 
-/// Tracks node health and selects the nodes for a block. The lock is held briefly and never across
-/// an await.
+/// Tracks node health and selects the nodes for a block. The locks are held briefly, never
+/// together and never across an await.
 #[derive(Debug, Default)]
 pub(crate) struct NodeSelector {
     nodes: Mutex<HashMap<NodeId, Health>>,
+    /// When each node was last logged as unreachable. A success does not reset it, so that a
+    /// flapping node does not flood the log.
+    warned_at: Mutex<HashMap<NodeId, Instant>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +57,8 @@ struct Health {
     avoid_until: Instant,
     /// Whether a probe request is in flight to check if the node has recovered.
     probe_in_flight: bool,
+    /// The time of the last failure, if the node has been unreachable since its last response.
+    unreachable_at: Option<Instant>,
 }
 
 impl NodeSelector {
@@ -127,8 +139,46 @@ impl NodeSelector {
         self.nodes.lock().remove(&node);
     }
 
+    /// Records that a request to `node` failed with `error`, and logs a warning if the node is
+    /// unreachable (guarantee O4). Returns whether it has logged one.
+    pub(crate) fn record_error(&self, node: NodeId, error: &NodeError, now: Instant) -> bool {
+        self.record_failure(node, now);
+        if !matches!(
+            error,
+            NodeError::Unreachable { .. } | NodeError::Timeout { .. }
+        ) {
+            return false;
+        }
+        self.update_health(node, now, |health| health.unreachable_at = Some(now));
+        let mut warned_at = self.warned_at.lock();
+        warned_at.retain(|_, at| now.duration_since(*at) < WARNING_INTERVAL);
+        if warned_at.contains_key(&node) {
+            return false;
+        }
+        warned_at.insert(node, now);
+        drop(warned_at);
+        tracing::warn!(
+            "{error}; reading from other nodes or the store instead; check that node {node} is \
+             running and that no firewall blocks its port"
+        );
+        true
+    }
+
+    /// Returns the nodes that were unreachable shortly before `now` and have not responded since,
+    /// ordered by ID.
+    pub(crate) fn unreachable_nodes(&self, now: Instant) -> Vec<NodeId> {
+        let is_recent = |at: Instant| now.duration_since(at) < UNREACHABLE_TTL;
+        let nodes = self.nodes.lock();
+        let unreachable = nodes
+            .iter()
+            .filter(|(_, health)| health.unreachable_at.is_some_and(is_recent));
+        let mut unreachable: Vec<_> = unreachable.map(|(node, _)| *node).collect();
+        unreachable.sort_unstable();
+        unreachable
+    }
+
     /// Records that a request to `node` failed or timed out.
-    pub(crate) fn record_failure(&self, node: NodeId, now: Instant) {
+    fn record_failure(&self, node: NodeId, now: Instant) {
         self.update_health(node, now, |health| health.fail(now));
     }
 
@@ -150,12 +200,15 @@ impl NodeSelector {
             lost_hedges: 0,
             avoid_until: now,
             probe_in_flight: false,
+            unreachable_at: None,
         }));
     }
 }
 
 impl Health {
     fn fail(&mut self, now: Instant) {
+        // Hedged reads cancel their requests to a node that drops packets before these time out.
+        self.unreachable_at = self.unreachable_at.map(|_| now);
         if self.avoid_until > now && !self.probe_in_flight {
             return;
         }

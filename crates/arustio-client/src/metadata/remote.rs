@@ -19,7 +19,6 @@ use arustio_proto::node::v1::block_token_service_client::BlockTokenServiceClient
 use arustio_proto::users::v1::WhoAmIRequest;
 use arustio_proto::users::v1::user_service_client::UserServiceClient;
 use arustio_types::access::{Access, Permissions};
-use arustio_types::client_usage::ClientUsage;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::query::Page;
@@ -516,15 +515,12 @@ impl MetadataClient for RemoteMetadata {
             .map_err(RequestFailure::into_query_error)
     }
 
-    async fn report_usage(&self, usage: &ClientUsage) -> Result<()> {
+    async fn report_usage(&self, report: &super::UsageReport) -> Result<()> {
         let caller = self.caller();
         let result = self
             .router
             .call(self.leader_call(), |channel, time_left| async move {
-                let message = wire::TellUsedRequest {
-                    caller: Some(caller),
-                    used: Some(usage.into()),
-                };
+                let message = report.to_request(caller);
                 service(channel)
                     .tell_used(request(message, time_left))
                     .await

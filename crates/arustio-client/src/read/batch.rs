@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use arustio_proto::frame::MAX_BATCH_BLOCKS;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::{FileStatus, QueryResponse};
-use arustio_types::{BlockKey, FsPath, NodeId};
+use arustio_types::{BlockKey, FsPath, MountId, NodeId};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
@@ -24,6 +24,7 @@ use crate::block::WholeBlock;
 use crate::error::{FsError, Result};
 use crate::namespace::SyncPolicy;
 use crate::read::ReadPath;
+use crate::usage_counters::MountCounters;
 
 /// The maximum number of batches in flight for one call. With several, the metadata server, the
 /// block nodes and the client work concurrently.
@@ -215,14 +216,17 @@ impl ReadPath {
     ) -> Vec<(usize, Option<Bytes>)> {
         let contents = self.cache.read_many(batch.node, &batch.blocks, epoch).await;
         let contents = contents.unwrap_or_default();
-        let cached_bytes: u64 = contents
-            .iter()
-            .flatten()
-            .map(|bytes| bytes.len() as u64)
-            .sum();
-        if cached_bytes > 0 {
+        let hits = batch.blocks.iter().zip(&contents);
+        let hits = hits.filter_map(|(block, bytes)| Some((block.key, bytes.as_ref()?.len())));
+        let mut usage: Option<(MountId, Arc<MountCounters>)> = None;
+        for (key, length) in hits {
+            let mount = key.content.mount();
+            usage.take_if(|(previous, _)| *previous != mount);
+            let (_, counters) = usage.get_or_insert_with(|| (mount, self.cache.usage_of(mount)));
+            counters.record_node_read(length as u64);
+        }
+        if usage.is_some() {
             self.consecutive_misses.store(0, Ordering::Relaxed);
-            self.cache.record_hit(cached_bytes);
         }
         batch.positions.into_iter().zip(contents).collect()
     }

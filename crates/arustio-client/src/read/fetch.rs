@@ -263,7 +263,7 @@ impl Fetcher {
                 .store(0, Ordering::Relaxed);
         }
         Counters::add(&self.counters.cache_bytes, bytes);
-        self.read_path.cache.record_hit(bytes);
+        self.content.mounted.usage.record_node_read(bytes);
     }
 
     /// Streams `range` from the store without a fill lease, so without coordinating with other
@@ -324,6 +324,7 @@ impl Fetcher {
         }
         Ok(StoreRangeReader {
             cacheable: self.read_path.config.cache && !read.entry.recently_modified,
+            is_load: false,
             position: range.start,
             range,
             body: read.body,
@@ -433,6 +434,8 @@ pub(super) struct StoreRangeReader {
     /// further change might not produce a different version identifier (see U8 in
     /// `docs/semantics.md`).
     pub(super) cacheable: bool,
+    /// Whether the data is for a cache load, which does not count toward the hit ratio.
+    pub(super) is_load: bool,
     position: u64,
     range: Range<u64>,
     body: BoxStream<'static, Result<Bytes, UfsError>>,
@@ -460,6 +463,13 @@ impl StoreRangeReader {
             return Err(fetcher.wrong_length_error(&self.range, offset + bytes.len() as u64));
         }
         Counters::add(&fetcher.counters.ufs_bytes, bytes.len() as u64);
+        if !self.is_load {
+            fetcher
+                .content
+                .mounted
+                .usage
+                .record_store_read(bytes.len() as u64);
+        }
         self.position += bytes.len() as u64;
         Ok(Some(Piece { offset, bytes }))
     }

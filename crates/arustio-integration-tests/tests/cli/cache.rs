@@ -317,13 +317,12 @@ async fn block_bytes_are_counted_by_transport_and_direction() {
 #[tokio::test]
 async fn report_shows_the_cache_hit_ratio_and_store_requests() {
     let env = env_with_uncached_files().await;
-    let before = env.s3.stats().snapshot().total().requests;
     // The first read is a cache miss and the second is a cache hit.
     for _ in 0..2 {
         let output = fs(&env, &["cat", "/data/d/c"]).await;
         assert_eq!(output.ok().len(), 5 * MIB);
     }
-    let observed = env.s3.stats().snapshot().total().requests - before;
+    let observed = env.s3.stats().snapshot().total().requests;
     let report = env.run(&["--json", "admin", "report"]).await.ok();
     let report = parse_json_lines(&report);
     assert_eq!(report[0]["read_bytes"], 10 * MIB, "{report:?}");
@@ -331,12 +330,12 @@ async fn report_shows_the_cache_hit_ratio_and_store_requests() {
     assert_eq!(report[0]["members"], 1);
     assert_eq!(report[0]["nodes_living"], 1);
     assert_eq!(report[0]["pending"], 0);
-    let reported = report[0]["ufs_requests"].as_u64().unwrap();
-    // The report also counts the requests that `fs mount` made.
-    assert!(
-        reported >= observed && observed >= 2,
-        "{reported} requests reported, {observed} observed by the store"
-    );
+    assert_eq!(report[0]["health"], "healthy");
+    assert_eq!(report[0]["mounts"][0]["path"], "/data");
+    assert_eq!(report[0]["mounts"][0]["hit_ratio"], 0.5);
+    // The report also counts the probes of `fs mount`, whose rejections are not errors.
+    assert_eq!(report[0]["ufs_requests"], observed);
+    assert_eq!(report[0]["ufs_errors"], 0);
     let stdout = env.run(&["admin", "report", "summary"]).await.ok();
     assert!(
         stdout.contains("\nreads     50% of 10 MiB from the cache"),

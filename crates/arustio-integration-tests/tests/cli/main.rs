@@ -22,6 +22,7 @@ mod nodes;
 mod reader;
 mod restarts;
 mod s3_keys;
+mod traffic;
 mod trees;
 mod untrusted_peers;
 mod users;

@@ -22,7 +22,7 @@ async fn a_stopped_member_is_listed_as_not_responding_and_causes_a_warning() {
     };
     eventually(async || {
         let report = run(&["admin", "report"]).await;
-        let is_healthy = report.contains("3 servers") && !report.contains("warning");
+        let is_healthy = report.contains("3 servers") && !report.contains("not responding");
         is_healthy.then_some(()).ok_or(report)
     })
     .await;

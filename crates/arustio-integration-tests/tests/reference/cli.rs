@@ -1,7 +1,7 @@
 //! The command line reference, and the examples in the help of both binaries.
 
 use arustio_cli::args::Cli;
-use arustio_cli::{EXIT_INTERRUPTED, EXIT_PARTIAL_FAILURE};
+use arustio_cli::{EXIT_DEGRADED, EXIT_INTERRUPTED, EXIT_PARTIAL_FAILURE};
 use arustio_types::ErrorKind;
 use clap::{Arg, Command, CommandFactory as _};
 
@@ -150,6 +150,11 @@ fn exit_codes(page: &mut Page) {
             EXIT_PARTIAL_FAILURE,
             String::new(),
             "The command succeeded for only some of its paths.",
+        ),
+        (
+            EXIT_DEGRADED,
+            String::new(),
+            "`arustio admin report` found the cluster degraded.",
         ),
         (
             EXIT_INTERRUPTED,

@@ -96,8 +96,7 @@ async fn queries(m: &Matrix, file: &FileStatus) {
     let rpc = "meta.v1.MetadataService/Hello";
     m.row(rpc, "UUU A AAAA AA", async |c| c.call(hello.clone()).await)
         .await;
-    let used = Some(meta::ClientUsage::default());
-    let usage = meta::TellUsedRequest { caller: None, used };
+    let usage = meta::TellUsedRequest::default();
     let rpc = "meta.v1.MetadataService/TellUsed";
     m.row(rpc, USERS, async |c| c.call(usage.clone()).await)
         .await;
@@ -353,6 +352,8 @@ async fn administration(m: &Matrix) {
         "users.v1.UserService/ListGrants",
         "admin.v1.Admin/GetGroup",
         "admin.v1.Admin/GetSummary",
+        "admin.v1.Admin/ListClients",
+        "admin.v1.Admin/GetHistory",
         "admin.v1.Admin/ListNodes",
         "admin.v1.Admin/TakeMark",
         "admin.v1.Admin/TakeSnapshot",

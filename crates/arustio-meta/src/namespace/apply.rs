@@ -17,6 +17,7 @@ use super::{
     authorize, credential, delete, directory, effect, guard, inode, intent, marker, merge,
     mount_table, nodes, pending_ops, removals, rename, session, settings, tree, uploads, users,
 };
+use crate::engine::{Family, key};
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::Growth;
 
@@ -90,6 +91,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::UpdateMount(_)
         | Command::ResealCredential { .. }
         | Command::ReserveNodeId { .. }
+        | Command::SaveUsage(_)
         | Command::Unmount { .. }
         | Command::ChangeUpload(_)
         | Command::RecordUpload { .. }
@@ -156,6 +158,10 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
         Command::Mount(spec) => mount_table::mount(txn, ctx, spec),
         Command::UpdateMount(spec) => mount_table::update(txn, spec),
         Command::ResealCredential { mount, old, new } => credential::reseal(txn, *mount, old, new),
+        Command::SaveUsage(totals) => {
+            txn.put_raw(Family::Meta, key::USAGE_TOTALS.to_vec(), totals.clone());
+            Ok(Outcome::Done)
+        }
         Command::ReserveNodeId { instance, at_least } => nodes::reserve(txn, *instance, *at_least),
         Command::Unmount { path, force } => mount_table::unmount(txn, ctx, path, *force),
         Command::Mkdir {

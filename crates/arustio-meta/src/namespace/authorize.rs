@@ -61,6 +61,7 @@ fn requirement(command: &Command) -> Requirement<'_> {
         Command::Mount(_) => Admin("mount a store"),
         Command::UpdateMount(_) => Admin("update a mount"),
         Command::ResealCredential { .. } => Admin("rotate the cluster key"),
+        Command::SaveUsage(_) => Server,
         Command::ReserveNodeId { .. } => Admin("add a server"),
         Command::Unmount { .. } => Admin("unmount a store"),
         Command::ChangeNode { .. } => Admin("change a block node"),
@@ -107,7 +108,9 @@ pub(crate) fn denial_by_role(caller: &Caller, command: &Command) -> Option<Outco
         let denied = |message| Some(Rejection::new(ErrorKind::PermissionDenied, message));
         let action = match requirement {
             Requirement::Server if caller.role != Role::System => {
-                return denied("only a metadata server can send this command; use: arustio s3");
+                return denied(
+                    "only a metadata server can send this command; for S3 keys, use: arustio s3",
+                );
             }
             Requirement::Path(_, PathUse::Configure) if caller.is_delegated => {
                 return denied("an S3 key cannot change settings; use an access token");

@@ -78,6 +78,7 @@ pub(crate) fn admit(
         | Command::RegisterNode { .. }
         | Command::ChangeNode { .. }
         | Command::ReserveNodeId { .. }
+        | Command::SaveUsage(_)
         | Command::ResealCredential { .. }
             if id.sequence == 0 =>
         {

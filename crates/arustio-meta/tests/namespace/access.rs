@@ -135,6 +135,7 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
             "DDDDDUD" "access remove-s3-key 1"
         ],
         Command::RegisterNode { .. } => ["DDDDAUA" "register 78 host:2"],
+        Command::SaveUsage(_) => ["DDDDDUD" "save-usage"],
         Command::ReserveNodeId { .. } => ["DDDDDUA" "reserve 79"],
         Command::ResealCredential { .. } => ["DDDDDUA" "reseal"],
         Command::ChangeNode { .. } => ["DDDDDUA" "remove-node 1"],

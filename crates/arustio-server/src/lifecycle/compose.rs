@@ -517,6 +517,9 @@ impl Server {
         let Some(metadata) = &self.metadata else {
             return Ok(());
         };
+        let (deferred, stop) = (Arc::clone(&metadata.deferred), self.jobs.stop_token());
+        let job = admin::monitor(deferred, self.metrics.clone(), stop);
+        self.jobs.spawn("monitor", job);
         if !self.settings.recovery.enabled {
             return Ok(());
         }

@@ -148,6 +148,7 @@ impl Server {
         self.close("heartbeat tasks", &self.registration).await;
         let node = self.metadata.as_ref().and_then(|part| part.deferred.get());
         if let Some(node) = node {
+            node.usage.save(&node.store).await;
             transfer_leadership(&node.store).await;
         }
         self.close("requests", &self.serving).await;

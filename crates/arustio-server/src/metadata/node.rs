@@ -25,6 +25,7 @@ use crate::auth::seal::Sealer;
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::liveness::Liveness;
 use crate::metadata::raft_transport::GrpcTransport;
+use crate::metadata::usage::ClusterUsage;
 
 /// How long a leader that is shutting down waits for another member to take over.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,6 +47,8 @@ pub(crate) struct MetadataNode {
     pub(crate) syncs: SyncTable,
     pub(crate) monotonic: SystemMonotonic,
     pub(crate) liveness: Arc<Liveness>,
+    /// The traffic that clients have reported.
+    pub(crate) usage: ClusterUsage,
     pub(crate) transport: GrpcTransport,
     /// The stores that this server may access with its own identity: `recovery.stores`.
     pub(crate) recovery_stores: Vec<UfsUri>,

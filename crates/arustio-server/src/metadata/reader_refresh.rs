@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arustio_client::internal::credentials::Credentials;
-use arustio_client::{Builder, Client, FsError};
+use arustio_client::{Builder, Client, ClientKind, FsError};
 use arustio_types::FsPath;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::{RefreshReport, RefreshRequest, RefreshScope};
@@ -186,7 +186,8 @@ impl ReaderRefresher {
 
     async fn execute(&self, request: &RefreshRequest) -> Result<RefreshReport, FsError> {
         let connect = || {
-            let builder = Builder::new().credentials(self.credentials.clone());
+            let builder = Builder::new().kind(ClientKind::Server);
+            let builder = builder.credentials(self.credentials.clone());
             let builder = builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());
             builder.addresses([&self.address]).connect()
         };

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use arustio_client::internal::credentials::Credentials;
-use arustio_client::{Builder, Client, FsError, PendingReport, RecoveryScanState};
+use arustio_client::{Builder, Client, ClientKind, FsError, PendingReport, RecoveryScanState};
 use arustio_ufs::uri::UfsUri;
 use tokio_util::sync::CancellationToken;
 
@@ -83,7 +83,8 @@ impl Recovery {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                let builder = Builder::new().credentials(self.credentials.clone());
+                let builder = Builder::new().kind(ClientKind::Server);
+                let builder = builder.credentials(self.credentials.clone());
                 let builder =
                     builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());
                 builder.addresses([self.address.clone()]).connect().await?

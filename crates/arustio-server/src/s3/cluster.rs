@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::shared_buffers::SharedBuffers;
-use arustio_client::{Builder, Client, ClientConfig, FsError, ResolvedS3Key, S3KeyControl as _};
+use arustio_client::{
+    Builder, Client, ClientConfig, ClientKind, FsError, ResolvedS3Key, S3KeyControl as _,
+};
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::failure::Failure;
@@ -99,6 +101,7 @@ impl ClusterLink {
     /// the system principal may use the server's credentials and files for every store.
     pub(super) fn builder_for(&self, key: &ResolvedS3Key, is_private: bool) -> Builder {
         let builder = Builder::new()
+            .kind(ClientKind::S3)
             .config(self.config.clone().token(key.token.reveal()))
             .addresses(self.servers())
             .shared_buffers(self.buffers.clone());
@@ -142,6 +145,7 @@ impl ClusterLink {
     async fn try_resolve(&self, id: &str) -> Result<Option<ResolvedS3Key>, FsError> {
         let client = self.own_client.get_or_try_init(|| {
             let builder = Builder::isolated().config(self.config.clone());
+            let builder = builder.kind(ClientKind::Server);
             let builder = builder.credentials(self.credentials.clone());
             builder.addresses(self.servers()).connect()
         });

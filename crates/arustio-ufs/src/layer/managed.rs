@@ -21,7 +21,7 @@ use futures::stream::{BoxStream, try_unfold};
 use futures::{StreamExt, TryStreamExt};
 
 use super::limit::{ConcurrencyLimiter, LimitConfig};
-use super::metrics::{Operation, UfsMetrics};
+use super::metrics::{CallRecorder, Operation, UfsMetrics};
 use super::retry::{RetryPolicy, RetryState};
 use crate::capability::Capabilities;
 use crate::error::{Result, UfsError};
@@ -40,7 +40,7 @@ pub struct ManagedUfs {
     inner: Arc<dyn UnderFileSystem>,
     retry: Arc<RetryPolicy>,
     limiter: Arc<ConcurrencyLimiter>,
-    metrics: Arc<UfsMetrics>,
+    metrics: Arc<CallRecorder>,
 }
 
 impl ManagedUfs {
@@ -60,9 +60,22 @@ impl ManagedUfs {
         }
     }
 
+    /// Records into `metrics`. With `backend_counts_requests`, this layer records only bytes.
+    pub(crate) fn with_metrics(
+        mut self,
+        metrics: Arc<UfsMetrics>,
+        backend_counts_requests: bool,
+    ) -> Self {
+        self.metrics = Arc::new(CallRecorder {
+            metrics,
+            backend_counts_requests,
+        });
+        self
+    }
+
     /// Returns the request and byte counters of this store.
     pub fn metrics(&self) -> &Arc<UfsMetrics> {
-        &self.metrics
+        &self.metrics.metrics
     }
 
     /// Runs a read-only request under the concurrency limit, retrying transient failures.
@@ -94,11 +107,7 @@ impl ManagedUfs {
         let read = || self.inner.read(key, options.clone());
         let mut read = self.retry_read(retry_state, Operation::Read, read).await?;
         let metrics = Arc::clone(&self.metrics);
-        let body = read.body.map(move |chunk| {
-            let bytes = chunk.as_ref().map_or(0, Bytes::len);
-            metrics.record_bytes_received(Operation::Read, bytes as u64);
-            metrics.record_result(Operation::Read, chunk)
-        });
+        let body = read.body.inspect(move |chunk| metrics.record_chunk(chunk));
         read.body = body.boxed();
         Ok(read)
     }

@@ -18,12 +18,14 @@ use object_store::client::{
 use rustls::ClientConfig;
 
 use super::fault::{ErrorResponse, Fault, sanitize_message};
+use super::s3_metrics::CountedRequest;
 use super::s3_permissions::required_permission;
 use super::s3_xml::ErrorBody;
 use super::tls_verifier::LazyVerifier;
 use super::transfer::{
     IdleTimeoutBody, StreamedBody, TrackedRequestBody, TransferTimeouts, map_reqwest_error,
 };
+use crate::layer::UfsMetrics;
 
 /// Maximum size of a response body that is buffered in memory, in bytes.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -54,13 +56,17 @@ pub(super) enum ClientBuildError {
 }
 
 /// Builds an HTTP client that converts error responses from `authority`, the store's host and port,
-/// to [`ErrorResponse`].
-pub(super) fn client(authority: &str) -> Result<HttpClient, ClientBuildError> {
-    client_with_timeouts(authority, TRANSFER_TIMEOUTS)
+/// to [`ErrorResponse`], and counts the requests to it in `metrics`.
+pub(super) fn client(
+    authority: &str,
+    metrics: Arc<UfsMetrics>,
+) -> Result<HttpClient, ClientBuildError> {
+    client_with_timeouts(authority, metrics, TRANSFER_TIMEOUTS)
 }
 
 fn client_with_timeouts(
     authority: &str,
+    metrics: Arc<UfsMetrics>,
     timeouts: TransferTimeouts,
 ) -> Result<HttpClient, ClientBuildError> {
     let builder = reqwest::Client::builder();
@@ -80,6 +86,7 @@ fn client_with_timeouts(
         inner: client,
         timeouts,
         authority: authority.to_owned(),
+        metrics,
     }))
 }
 
@@ -117,6 +124,7 @@ struct StoreHttpService {
     inner: reqwest::Client,
     timeouts: TransferTimeouts,
     authority: String,
+    metrics: Arc<UfsMetrics>,
 }
 
 impl StoreHttpService {
@@ -160,7 +168,12 @@ impl HttpService for StoreHttpService {
         // unchanged, except for server errors, which this crate has to classify.
         let is_store_request = authority == Some(self.authority.as_str());
         let permission = required_permission(&request);
-        let response = self.send(request).await?;
+        let counted = is_store_request.then(|| CountedRequest::start(&self.metrics, &request));
+        let response = self.send(request).await;
+        if let Some(counted) = counted {
+            counted.finish(response.as_ref().ok().map(|response| response.status()));
+        }
+        let response = response?;
         if response.status().is_success()
             || !(is_store_request || response.status().is_server_error())
         {
@@ -323,7 +336,7 @@ mod tests {
             response: idle_timeout,
         };
         let (address, release_tx) = stalling_store().await;
-        let client = client_with_timeouts(&address, timeouts).unwrap();
+        let client = client_with_timeouts(&address, Arc::default(), timeouts).unwrap();
         let request = http::Request::get(format!("http://{address}/"));
         let request = request.body(Bytes::new().into()).unwrap();
         let request_task = tokio::spawn(async move { client.execute(request).await });

@@ -122,7 +122,7 @@ impl S3Ufs {
             key: "endpoint",
             reason: what,
         };
-        let http = client(&settings.authority());
+        let http = client(&settings.authority(), Arc::clone(&request.metrics));
         let http = http
             .map_err(|error| config_error(format!("failed to create the HTTP client: {error}")))?;
         let (service, is_configured) = credential_provider_builder(&settings, request);

@@ -89,7 +89,7 @@ impl S3Issuer {
     /// # Errors
     /// Fails if the options are invalid.
     pub fn open(request: &OpenRequest) -> Result<Self> {
-        let http = client("").map_err(|error| ConfigError::InvalidOption {
+        let http = client("", Default::default()).map_err(|error| ConfigError::InvalidOption {
             key: "sts_endpoint",
             reason: format!("failed to create the HTTP client: {error}"),
         })?;

@@ -1,57 +1,85 @@
 //! `arustio admin report`: an overview of the cluster.
 
-use arustio_client::FsError;
-use arustio_client::admin::{Admin, BlockNodes, ClusterSummary, GroupMember, MetadataGroup};
+use std::time::Duration;
+
+use arustio_client::admin::{
+    Admin, BlockNodes, ClusterOverview, ClusterSummary, GroupMember, HealthReason, HealthStatus,
+    MetadataGroup, MountTraffic,
+};
 use arustio_client::types::client_usage::{ClientUsage, UFS_OPERATIONS};
-use arustio_client::types::unit::format_duration;
+use arustio_client::{ErrorKind, FsError};
 use serde_json::{Map, Value, json};
 
 use super::nodes::{percent, tiers};
-use crate::output::{Output, counted, printable, size};
+use crate::output::{Output, age, counted, printable, size};
 
-/// Prints a short overview of the metadata servers, block nodes, cache, store traffic and pending
-/// operations.
-pub(super) async fn summary(admin: &Admin, out: &mut Output) -> Result<(), FsError> {
-    let (group, nodes, summary) = tokio::try_join!(admin.group(), admin.nodes(), admin.summary())?;
+/// The exit code of `arustio admin report` for a degraded cluster.
+pub const EXIT_DEGRADED: u8 = 12;
+
+/// Prints the cluster's health and a short overview of its servers, cache, traffic and pending
+/// operations. Returns the exit code for the health status.
+pub(super) async fn summary(admin: &Admin, out: &mut Output) -> Result<u8, FsError> {
+    let overview = admin.overview().await?;
     if out.is_json() {
-        return out.object(&summary_json(&group, &nodes, &summary));
+        out.object(&overview_json(&overview))?;
+    } else {
+        for (name, text) in lines(&overview) {
+            out.line(&format!("{name:<10}{}", printable(&text)))?;
+        }
     }
-    let mut lines = lines(&group, &nodes, &summary).into_iter();
-    lines.try_for_each(|(name, text)| out.line(&format!("{name:<10}{text}")))
+    out.flush()?;
+    Ok(match overview.health.status {
+        HealthStatus::Healthy => 0,
+        HealthStatus::Degraded => EXIT_DEGRADED,
+        HealthStatus::Unavailable => ErrorKind::Unavailable.exit_code(),
+    })
 }
 
-fn lines(
-    group: &MetadataGroup,
-    nodes: &BlockNodes,
-    summary: &ClusterSummary,
-) -> Vec<(&'static str, String)> {
-    let since = std::time::Duration::from_secs(summary.leader_uptime.as_secs().max(1));
-    let since = format!(
-        "as reported by clients in the last {}",
-        format_duration(since)
+fn lines(overview: &ClusterOverview) -> Vec<(&'static str, String)> {
+    let mut lines = vec![("health", overview.health.status.name().to_owned())];
+    for reason in &overview.health.reasons {
+        let name = match reason.status {
+            HealthStatus::Unavailable => "error",
+            HealthStatus::Healthy | HealthStatus::Degraded => "warning",
+        };
+        lines.push((name, format!("{}; {}", reason.message, reason.fix)));
+    }
+    lines.extend(
+        overview
+            .group
+            .as_ref()
+            .map(|group| ("metadata", metadata(group))),
     );
-    let mut lines = vec![
-        ("metadata", metadata(group)),
-        ("blocks", states(nodes)),
-        ("cache", cache(nodes)),
+    if let Some(nodes) = &overview.nodes {
+        lines.extend([("blocks", states(nodes)), ("cache", cache(nodes))]);
+    }
+    let Some(summary) = &overview.summary else {
+        return lines;
+    };
+    let usage = &summary.client_usage;
+    let period = age(summary.period.max(Duration::from_secs(1)));
+    let saved = counted(usage.saved_requests, "request");
+    lines.extend([
+        ("reads", format!("{}, in the last {period}", reads(usage))),
+        ("stores", stores(usage)),
         (
-            "reads",
-            format!("{}, {since}", reads(&summary.client_usage)),
+            "saved",
+            format!("about {saved} and {}", size(usage.hit_bytes(), true)),
         ),
-        (
-            "stores",
-            format!("{}, {since}", stores(&summary.client_usage)),
-        ),
-        ("pending", pending(summary)),
-    ];
-    lines.extend(unresponsive(group).map(|member| {
-        let (id, address) = (member.id, printable(&member.address));
-        let text = format!(
-            "member {id} at {address} is not responding; check that it is running and that the \
-             leader can reach it"
-        );
-        ("warning", text)
-    }));
+    ]);
+    for mount in summary.mounts.iter().filter(|mount| !mount.usage.is_zero()) {
+        let requests = counted(mount.usage.ufs_total().requests, "store request");
+        let reads = reads(&mount.usage);
+        lines.push((
+            "mount",
+            format!("{}: reads {reads}, {requests}", mount.path),
+        ));
+    }
+    let clients = format!(
+        "{} connected (arustio admin clients)",
+        summary.active_clients
+    );
+    lines.extend([("clients", clients), ("pending", pending(summary))]);
     lines
 }
 
@@ -115,19 +143,19 @@ fn used_and_capacity(nodes: &BlockNodes) -> (u64, u64) {
 }
 
 fn reads(used: &ClientUsage) -> String {
-    let cached = used.cache_bytes;
-    let all = read_bytes(used);
+    let all = used.read_bytes();
     if all == 0 {
         return "none".to_owned();
     }
-    let part = percent(cached, all);
-    format!("{part} of {} from the cache", size(all, true))
-}
-
-/// Returns the total bytes that clients read, from both the cache and the stores.
-fn read_bytes(used: &ClientUsage) -> u64 {
-    let read = used.ufs[ClientUsage::operation_index("read")].bytes_in;
-    used.cache_bytes.saturating_add(read)
+    let part = percent(used.hit_bytes(), all);
+    let local = match used.local_bytes {
+        0 => String::new(),
+        bytes => format!(
+            " (about {} from the clients' own caches)",
+            percent(bytes, all)
+        ),
+    };
+    format!("{part} of {} from the cache{local}", size(all, true))
 }
 
 fn stores(used: &ClientUsage) -> String {
@@ -144,9 +172,7 @@ fn stores(used: &ClientUsage) -> String {
     };
     let failed = match total.errors {
         0 => String::new(),
-        // The count includes failed preconditions, which is how a store reports a concurrent
-        // writer.
-        errors => format!(", {errors} failed or rejected"),
+        errors => format!(", {errors} failed"),
     };
     format!(
         "{}{breakdown}{failed}, {} read, {} written",
@@ -164,42 +190,92 @@ fn pending(summary: &ClusterSummary) -> String {
     }
 }
 
-fn summary_json(group: &MetadataGroup, nodes: &BlockNodes, summary: &ClusterSummary) -> Value {
+/// Returns the JSON report. It omits the fields that are unknown without a leader.
+fn overview_json(overview: &ClusterOverview) -> Value {
+    let reason = |reason: &HealthReason| json!({"code": reason.code, "message": reason.message, "fix": reason.fix});
+    let mut report = json!({
+        "health": overview.health.status.name(),
+        "reasons": overview.health.reasons.iter().map(reason).collect::<Value>(),
+    });
+    if let Some(group) = &overview.group {
+        report["members"] = group.members.len().into();
+        report["leader"] = group.leader.map(|leader| leader.get()).into();
+        report["term"] = group.term.into();
+    }
+    let (Some(group), Some(nodes), Some(summary)) =
+        (&overview.group, &overview.nodes, &overview.summary)
+    else {
+        return report;
+    };
+    report["members_down"] = unresponsive(group).map(|member| member.id.get()).collect();
+    let count = |states: &[&str]| {
+        nodes
+            .nodes
+            .iter()
+            .filter(|node| states.contains(&node.state()))
+            .count()
+    };
+    report["nodes"] = count(&["serves", "draining", "down"]).into();
+    report["nodes_living"] = nodes
+        .nodes
+        .iter()
+        .filter(|node| node.is_alive)
+        .count()
+        .into();
     let (used, capacity) = used_and_capacity(nodes);
-    let operations = UFS_OPERATIONS.iter().zip(&summary.client_usage.ufs);
+    report["cache_used"] = used.into();
+    report["cache_capacity"] = capacity.into();
+    report["since_seconds"] = summary.period.as_secs().into();
+    report["clients"] = summary.active_clients.into();
+    report["clients_cache_unreachable"] = summary.cache_unreachable_clients.into();
+    report["pending"] = summary.pending.into();
+    report["pending_more"] = summary.has_more_pending.into();
+    let mount = |mount: &MountTraffic| {
+        usage_json(
+            &mount.usage,
+            json!({"id": mount.mount.get(), "path": mount.path}),
+        )
+    };
+    report["mounts"] = summary.mounts.iter().map(mount).collect();
+    usage_json(&summary.client_usage, report)
+}
+
+/// Adds the counters in `usage` to a JSON object, and returns it.
+pub(super) fn usage_json(usage: &ClientUsage, mut object: Value) -> Value {
+    let operations = UFS_OPERATIONS.iter().zip(&usage.ufs);
     let operations: Map<String, Value> = operations
         .map(|(name, one)| ((*name).to_owned(), one.requests.into()))
         .collect();
-    let total = summary.client_usage.ufs_total();
-    json!({
-        "members": group.members.len(),
-        "leader": group.leader.map(|leader| leader.get()),
-        "term": group.term,
-        "nodes": nodes.nodes.iter().filter(|node| !node.entry.removed && !node.entry.node.data.is_s3_server).count(),
-        "nodes_living": nodes.nodes.iter().filter(|node| node.is_alive).count(),
-        "cache_used": used,
-        "cache_capacity": capacity,
-        "read_bytes": read_bytes(&summary.client_usage),
-        "read_bytes_from_cache": summary.client_usage.cache_bytes,
-        "ufs_requests": total.requests,
-        "ufs_errors": total.errors,
-        "ufs_bytes_read": total.bytes_in,
-        "ufs_bytes_written": total.bytes_out,
-        "ufs_requests_by_operation": operations,
-        "since_seconds": summary.leader_uptime.as_secs(),
-        "pending": summary.pending,
-        "pending_more": summary.has_more_pending,
-    })
+    let total = usage.ufs_total();
+    for (name, value) in [
+        ("read_bytes", usage.read_bytes()),
+        ("read_bytes_from_cache", usage.hit_bytes()),
+        ("saved_requests", usage.saved_requests),
+        ("ufs_requests", total.requests),
+        ("ufs_errors", total.errors),
+        ("ufs_bytes_read", total.bytes_in),
+        ("ufs_bytes_written", total.bytes_out),
+    ] {
+        object[name] = value.into();
+    }
+    object["read_bytes_by_source"] = json!({
+        "local": usage.local_bytes,
+        "nodes": usage.cache_bytes,
+        "store": usage.store_bytes,
+    });
+    object["hit_ratio"] = usage.hit_ratio().into();
+    object["ufs_requests_by_operation"] = operations.into();
+    object
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     fn summary() -> ClusterSummary {
         let mut used = ClientUsage {
             cache_bytes: 3 << 20,
+            store_bytes: 1 << 20,
             ..ClientUsage::default()
         };
         let read = &mut used.ufs[ClientUsage::operation_index("read")];
@@ -207,9 +283,7 @@ mod tests {
         used.ufs[ClientUsage::operation_index("list")].requests = 2;
         ClusterSummary {
             client_usage: used,
-            leader_uptime: Duration::from_secs(90),
-            pending: 0,
-            has_more_pending: false,
+            ..ClusterSummary::default()
         }
     }
 
@@ -219,7 +293,7 @@ mod tests {
         assert_eq!(reads(&summary.client_usage), "75% of 4 MiB from the cache");
         assert_eq!(
             stores(&summary.client_usage),
-            "6 requests (4 read, 2 list), 1 failed or rejected, 1 MiB read, 0 B written"
+            "6 requests (4 read, 2 list), 1 failed, 1 MiB read, 0 B written"
         );
         assert_eq!(reads(&ClientUsage::default()), "none");
         assert_eq!(pending(&summary), "none");

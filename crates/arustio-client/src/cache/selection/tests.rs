@@ -152,3 +152,17 @@ fn draining_node_is_a_fallback_for_the_blocks_it_owned() {
         [drained]
     );
 }
+
+#[test]
+fn o4_an_unreachable_node_is_logged_once_a_minute_and_listed_until_it_responds() {
+    let (selector, node, start) = (NodeSelector::default(), NodeId::new(1), Instant::now());
+    let (address, cause) = ("node:7412".to_owned(), "refused".to_owned());
+    let error = NodeError::Unreachable { address, cause };
+    assert!(selector.record_error(node, &error, start));
+    assert_eq!(selector.unreachable_nodes(start), [node]);
+    assert_eq!(selector.unreachable_nodes(start + UNREACHABLE_TTL), []);
+    selector.record_success(node);
+    assert_eq!(selector.unreachable_nodes(start), []);
+    assert!(!selector.record_error(node, &error, start + WARNING_INTERVAL / 2));
+    assert!(selector.record_error(node, &error, start + WARNING_INTERVAL));
+}

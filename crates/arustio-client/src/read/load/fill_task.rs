@@ -338,6 +338,7 @@ impl Loader<'_> {
             return Ok(Some(Vec::new()));
         }
         let mut source = self.fetcher.open_store_range(range.clone()).await?;
+        source.is_load = true;
         if !source.cacheable {
             tasks
                 .iter()

@@ -101,6 +101,7 @@ pub(super) fn node_or_session_command(args: &ScriptLine<'_>) -> Option<Command> 
             weight: 100,
             data: DataEndpoints::default(),
         },
+        "save-usage" => Command::SaveUsage(Vec::new()),
         "reserve" => Command::ReserveNodeId {
             instance: args.at(2).parse().unwrap(),
             at_least: arustio_types::NodeId::new(1),

@@ -209,6 +209,7 @@ impl MetadataNodeStarter {
             store.report_removed();
         }
         self.metrics.watch_metadata(store.watch());
+        self.metrics.watch_cluster(store.watch());
         let liveness = Arc::new(Liveness::new(nodes.expiry, Arc::new(SystemClock)));
         self.metrics
             .watch_nodes(Arc::clone(&liveness), store.watch());
@@ -222,6 +223,7 @@ impl MetadataNodeStarter {
             syncs: SyncTable::new(SyncLimits::default(), first_ticket),
             monotonic: SystemMonotonic::new(),
             liveness,
+            usage: Default::default(),
             transport,
             recovery_stores: self.settings.recovery.parsed_stores()?,
         })

@@ -8,6 +8,7 @@
 //! Backup, dump and verification of the metadata are in `state`. They read a copy of the state, so
 //! that they do not block the server.
 
+mod monitor;
 mod nodes;
 mod state;
 mod state_scan;
@@ -28,6 +29,7 @@ use arustio_types::{ErrorKind, NodeId};
 use async_trait::async_trait;
 use tonic::{Request, Response, Status};
 
+pub(crate) use monitor::monitor;
 pub(crate) use state_scan::StateScanner;
 
 use super::forward::{Destination, Forwarder};
@@ -130,6 +132,7 @@ impl AdminService for AdminHandler {
         let work = async {
             let deadline = request_timeout(request.deadline_millis);
             let store = self.store()?;
+            self.node.get_or_unavailable()?.usage.save(store).await;
             let transferred = store
                 .transfer_leadership(optional_member_id(request.to), deadline)
                 .await;
@@ -296,6 +299,38 @@ impl AdminService for AdminHandler {
             return result;
         }
         handle_request(&self.metrics, "get_summary", self.summary()).await
+    }
+
+    async fn list_clients(
+        &self,
+        request: Request<wire::ListClientsRequest>,
+    ) -> Result<Response<wire::ListClientsResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).list_clients(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        handle_request(&self.metrics, "list_clients", self.clients()).await
+    }
+
+    async fn get_history(
+        &self,
+        request: Request<wire::GetHistoryRequest>,
+    ) -> Result<Response<wire::GetHistoryResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).get_history(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        handle_request(&self.metrics, "get_history", self.history()).await
     }
 }
 

@@ -28,10 +28,11 @@ use arustio_types::meta::command::Principal;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::query::Page;
+use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::meta::{
     Command, Consistency, FileKind, FileStatus, Outcome, Query, QueryResponse, RequestContext,
 };
-use arustio_types::{ErrorKind, InodeId, LogIndex, SystemClock, WallClock};
+use arustio_types::{ErrorKind, InodeId, LogIndex, MountId, SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, OpenRequest};
 use async_trait::async_trait;
 use futures::future::join_all;
@@ -181,11 +182,10 @@ impl MetadataService for MetadataHandler {
             return result;
         }
         let work = async {
-            // Only the leader accepts usage reports, so that the totals are in one place.
-            require_leader(&self.node.get_or_unavailable()?.store)?;
-            let usage: ClientUsage =
-                decode_required(request.into_inner().used, "the usage report")?;
-            self.metrics.clients().record(&usage);
+            let (caller, report) = Caller::take(request)?;
+            let node = self.node.get_or_unavailable()?;
+            let counted = node.record_usage(&caller.principal, report).await?;
+            self.metrics.clients().record(&counted);
             Ok(wire::TellUsedResponse {})
         };
         handle_request(&self.metrics, "tell_used", work).await
@@ -208,6 +208,24 @@ impl MetadataNode {
             is_leader: status.role == RaftRole::Leader,
             leader: leader.unwrap_or_default().to_owned(),
         }
+    }
+
+    /// Adds a client's report to the leader's ledger, and returns the usage that was counted.
+    async fn record_usage(
+        &self,
+        principal: &Principal,
+        report: wire::TellUsedRequest,
+    ) -> Result<Vec<(MountId, ClientUsage)>, Failure> {
+        let permissions = self.store.with_state(|state| state.permissions(principal));
+        let permissions = permissions.map_err(failure)?;
+        let user = match principal.user.as_str() {
+            "" => SYSTEM_USER,
+            user => user,
+        };
+        let recorded = self.usage.with_ledger(&self.store, |ledger| {
+            ledger.record(user, &permissions, report, tokio::time::Instant::now())
+        });
+        map_store_result(&self.store, recorded.await)
     }
 
     /// Proposes all commands in a batched request concurrently, so that they can share one Raft log

@@ -109,6 +109,8 @@ const RPCS: &[Rpc] = &[
     rpc("admin.v1.Admin/ListNodes", Callers::Admins),
     rpc("admin.v1.Admin/ChangeNode", Callers::Admins),
     rpc("admin.v1.Admin/GetSummary", Callers::Admins),
+    rpc("admin.v1.Admin/ListClients", Callers::Admins),
+    rpc("admin.v1.Admin/GetHistory", Callers::Admins),
 
     rpc("cluster.v1.Cluster/Join", Callers::Anyone),
     rpc("cluster.v1.Cluster/RenewCertificate", Callers::BlockNodes).and_s3_servers(),

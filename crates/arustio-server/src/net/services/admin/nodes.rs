@@ -25,9 +25,15 @@ use crate::net::services::{map_store_result, node, require_leader, required};
 
 impl AdminHandler {
     pub(super) async fn node_list(&self) -> Result<wire::ListNodesResponse, Failure> {
+        Self::list_nodes_of(self.node.get_or_unavailable()?).await
+    }
+
+    pub(super) async fn list_nodes_of(
+        metadata: &MetadataNode,
+    ) -> Result<wire::ListNodesResponse, Failure> {
         let MetadataNode {
             store, liveness, ..
-        } = self.node.get_or_unavailable()?;
+        } = metadata;
         let term = require_leader(store)?.term;
         let latest = store.query(Query::Nodes, Consistency::Linearizable.into());
         let QueryResponse::Nodes(entries) = map_store_result(store, latest.await)? else {

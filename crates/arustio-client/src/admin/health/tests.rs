@@ -1,0 +1,123 @@
+//! Tests of the rules that determine a cluster's health.
+
+use arustio_types::NodeId;
+use arustio_types::cluster::{DataEndpoints, NodeEntry, NodeInfo};
+
+use super::*;
+use crate::admin::{BlockNode, NodeTier};
+
+type State = (MetadataGroup, BlockNodes, ClusterSummary);
+
+/// Returns the status and the reason codes of a healthy cluster after `change`.
+fn assess(change: impl FnOnce(&mut State)) -> (HealthStatus, Vec<&'static str>) {
+    let member = |id| wire::GroupMember {
+        id,
+        voter: true,
+        progress: Some(wire::GroupProgress {
+            active: true,
+            ..wire::GroupProgress::default()
+        }),
+        ..wire::GroupMember::default()
+    };
+    let group = wire::GetGroupResponse {
+        leader: 1,
+        members: (1..=3).map(member).collect(),
+        ..wire::GetGroupResponse::default()
+    };
+    let nodes = BlockNodes {
+        nodes: vec![node(1), node(2)],
+        epoch: 1,
+    };
+    let mut state = (
+        group_from_wire(String::new(), group),
+        nodes,
+        ClusterSummary::default(),
+    );
+    change(&mut state);
+    let health = ClusterHealth::assess(&state.0, &state.1, &state.2);
+    (
+        health.status,
+        health.reasons.iter().map(|reason| reason.code).collect(),
+    )
+}
+
+fn node(id: u64) -> BlockNode {
+    let node = NodeInfo {
+        id: NodeId::new(id),
+        address: format!("node{id}:7411"),
+        weight: 100,
+        draining: false,
+        data: DataEndpoints::default(),
+    };
+    let tier = NodeTier {
+        name: "disk".to_owned(),
+        capacity: 1,
+        used: 0,
+        blocks: 0,
+        pinned: 0,
+        writable: true,
+        hits: 0,
+        partial_hits: 0,
+        misses: 0,
+    };
+    BlockNode {
+        entry: NodeEntry {
+            node,
+            instance: id.into(),
+            removed: false,
+        },
+        is_alive: true,
+        since_heartbeat: None,
+        tiers: vec![tier],
+    }
+}
+
+fn fail_requests(state: &mut State, errors: u64, requests: u64) {
+    let usage = &mut state.2.recent_usage.ufs[0];
+    (usage.errors, usage.requests) = (errors, requests);
+}
+
+#[test]
+fn o3_each_problem_has_its_status_and_code() {
+    type Change = fn(&mut State);
+    let problems: [(&str, Change); 7] = [
+        ("member_down", |state| {
+            state.0.members[2].progress.as_mut().unwrap().active = false
+        }),
+        ("no_block_nodes", |state| state.1.nodes.clear()),
+        ("node_down", |state| state.1.nodes[1].is_alive = false),
+        ("cache_not_writable", |state| {
+            state.1.nodes[0].tiers[0].writable = false
+        }),
+        ("cache_unreachable", |state| {
+            state.2.cache_unreachable_clients = 1
+        }),
+        ("store_errors", |state| fail_requests(state, 10, 200)),
+        ("operations_failing", |state| state.2.failing_pending = 1),
+    ];
+    for (code, change) in problems {
+        assert_eq!(assess(change), (HealthStatus::Degraded, vec![code]));
+    }
+    let worst = assess(|state| (state.0.leader, state.1.nodes[1].is_alive) = (None, false));
+    assert_eq!(
+        worst,
+        (HealthStatus::Unavailable, vec!["no_leader", "node_down"])
+    );
+}
+
+#[test]
+fn rare_errors_and_retired_nodes_are_healthy() {
+    let healthy = (HealthStatus::Healthy, Vec::new());
+    assert_eq!(assess(|_| ()), healthy);
+    assert_eq!(assess(|state| fail_requests(state, 9, 9)), healthy);
+    assert_eq!(assess(|state| fail_requests(state, 10, 201)), healthy);
+    assert_eq!(assess(|state| state.2.pending = 100), healthy);
+    for (removed, draining) in [(true, false), (false, true)] {
+        let retire = |state: &mut State| {
+            let node = &mut state.1.nodes[1];
+            (node.entry.removed, node.entry.node.draining, node.is_alive) =
+                (removed, draining, false);
+        };
+        assert_eq!(assess(retire), healthy);
+    }
+}

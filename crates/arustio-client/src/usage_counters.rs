@@ -1,0 +1,87 @@
+//! Counts one client's reads and store requests, by mount.
+//!
+//! An open mount holds its [`MountCounters`], so counting a read takes only atomic additions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use arustio_types::MountId;
+use arustio_types::client_usage::ClientUsage;
+use arustio_ufs::layer::UfsMetrics;
+use parking_lot::Mutex;
+
+/// The ID under which the probes of a store are counted before it is mounted. No mount has it.
+pub(crate) const NO_MOUNT: MountId = MountId::new(0);
+
+/// The counters of all mounts that a client has opened.
+#[derive(Debug, Default)]
+pub(crate) struct UsageCounters {
+    mounts: Mutex<BTreeMap<MountId, Arc<MountCounters>>>,
+}
+
+/// The counters of one mount. See [`ClientUsage`] for their meaning.
+#[derive(Debug, Default)]
+pub(crate) struct MountCounters {
+    local_bytes: AtomicU64,
+    cache_bytes: AtomicU64,
+    store_bytes: AtomicU64,
+    saved_requests: AtomicU64,
+    pub(crate) ufs: Arc<UfsMetrics>,
+}
+
+impl UsageCounters {
+    /// Returns the counters of `mount`.
+    pub(crate) fn mount(&self, mount: MountId) -> Arc<MountCounters> {
+        Arc::clone(self.mounts.lock().entry(mount).or_default())
+    }
+
+    /// Returns the usage of each mount since the client was created.
+    pub(crate) fn by_mount(&self) -> BTreeMap<MountId, ClientUsage> {
+        let mounts = self.mounts.lock();
+        let snapshots = mounts.iter().map(|(id, mount)| (*id, mount.snapshot()));
+        let mut snapshots: BTreeMap<_, _> = snapshots.collect();
+        if let Some(probes) = snapshots.get_mut(&NO_MOUNT) {
+            // A probe provokes errors to find out what a store supports and permits.
+            probes.ufs.iter_mut().for_each(|usage| usage.errors = 0);
+        }
+        snapshots
+    }
+
+    /// Returns the usage of all mounts since the client was created.
+    pub(crate) fn total(&self) -> ClientUsage {
+        let mounts = self.by_mount().into_values();
+        mounts.fold(ClientUsage::default(), |sum, usage| sum.plus(&usage))
+    }
+}
+
+impl MountCounters {
+    /// Counts `bytes` from a cache on this host, which replace `requests` store requests.
+    pub(crate) fn record_local_read(&self, bytes: u64, requests: u64) {
+        self.local_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.saved_requests.fetch_add(requests, Ordering::Relaxed);
+    }
+
+    /// Counts one read of `bytes` from a block node, which replaces one store request.
+    pub(crate) fn record_node_read(&self, bytes: u64) {
+        if bytes > 0 {
+            self.cache_bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.saved_requests.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Counts `bytes` that a reader got from the store.
+    pub(crate) fn record_store_read(&self, bytes: u64) {
+        self.store_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    fn snapshot(&self) -> ClientUsage {
+        ClientUsage {
+            local_bytes: self.local_bytes.load(Ordering::Relaxed),
+            cache_bytes: self.cache_bytes.load(Ordering::Relaxed),
+            store_bytes: self.store_bytes.load(Ordering::Relaxed),
+            saved_requests: self.saved_requests.load(Ordering::Relaxed),
+            ..self.ufs.snapshot()
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Tests of the traffic, the clients and the health that a cluster reports.
+
+use std::process::Stdio;
+
+use arustio_client::admin::HealthStatus;
+use arustio_client::{CacheControl as _, Client, ClientKind, LoadOptions};
+use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
+use arustio_types::access::Access;
+use futures::TryStreamExt as _;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+use super::env::{TestEnv, can_mount};
+
+const MIB: usize = 1 << 20;
+
+/// Returns the exit code and the result of `admin report --json`.
+async fn report(env: &TestEnv) -> (i32, Value) {
+    let output = env.run(&["admin", "report", "--json"]).await;
+    (output.code, serde_json::from_str(&output.stdout).unwrap())
+}
+
+/// Closes `fs`, and waits until the leader has received its last report.
+async fn close(cluster: &TestCluster, fs: Client) {
+    fs.close().await.unwrap();
+    let (admin, usage) = (cluster.admin(), fs.traffic());
+    eventually(async || {
+        let clients = admin.clients().await.unwrap().clients;
+        let is_reported = clients
+            .iter()
+            .any(|client| !client.is_active && client.usage == usage);
+        is_reported.then_some(()).ok_or(format!("{clients:?}"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o1_reported_store_requests_equal_the_count_of_the_store() {
+    // The second store ignores preconditions, so a write also sends a `HEAD`.
+    for profile in [Profile::Aws, Profile::NoPreconditions] {
+        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        cluster.put("external/file", "text");
+        let slow_down = FaultRule::new(FaultAction::SlowDown);
+        cluster.fault(slow_down.on(S3Operation::GetObject).times(2));
+        fs.read("/data/external/file").await.unwrap();
+        assert!(!fs.exists("/data/missing").await.unwrap());
+        fs.create_dir_all("/data/dir").await.unwrap();
+        fs.write("/data/dir/small", "one").await.unwrap();
+        fs.write("/data/dir/small", "two").await.unwrap();
+        fs.write("/data/dir/multipart", vec![7; 9 * MIB])
+            .await
+            .unwrap();
+        fs.rename("/data/dir/small", "/data/dir/moved")
+            .await
+            .unwrap();
+        fs.remove_dir_all("/data/dir").await.unwrap();
+        close(&cluster, fs).await;
+
+        let summary = cluster.admin().summary().await.unwrap();
+        let (reported, store) = (
+            summary.client_usage.ufs_total(),
+            cluster.s3.stats().snapshot(),
+        );
+        assert_eq!(reported.requests, store.total().requests, "{profile:?}");
+        assert_eq!(reported.errors, 2, "{profile:?}: {summary:?}");
+        let mount = &summary.mounts[0];
+        let requests = mount.usage.ufs_total().requests;
+        assert!(
+            0 < requests && requests < reported.requests,
+            "probes have no mount"
+        );
+        assert!(mount.usage.ufs_latency.iter().sum::<u64>() > 0);
+        let errors = format!(
+            "arustio_clients_ufs_errors_total{{mount=\"{}\",operation=\"read\"}}",
+            mount.mount
+        );
+        assert_eq!(cluster.servers[0].metric(&errors).await, 2.0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o1_traffic_is_attributed_to_its_user_and_mount_and_loads_are_not_misses() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    cluster.put("file", vec![7; MIB]);
+    let load = fs.load(vec![p("/data/file")], LoadOptions::default());
+    with_timeout(load.try_collect::<Vec<_>>()).await.unwrap();
+    close(&cluster, fs).await;
+    let token = cluster.add_user("ann", false, &[]).await;
+    cluster.grant("ann", "/data", Access::Read).await;
+    let ann = cluster.connect_as(&token).await;
+    ann.read("/data/file").await.unwrap();
+    close(&cluster, ann).await;
+
+    let admin = cluster.admin();
+    let usage = admin.summary().await.unwrap().mounts.remove(0).usage;
+    assert_eq!(
+        (usage.cache_bytes, usage.hit_ratio()),
+        (MIB as u64, Some(1.0))
+    );
+    assert_eq!(usage.ufs_total().bytes_in, MIB as u64);
+    assert!(usage.saved_requests > 0);
+    let clients = admin.clients().await.unwrap().clients;
+    let ann = clients.iter().find(|client| client.user == "ann").unwrap();
+    assert_eq!(
+        (ann.kind, ann.pid),
+        (ClientKind::Library, std::process::id())
+    );
+    assert_eq!(ann.usage.cache_bytes, MIB as u64);
+    let samples = admin.history().await.unwrap().samples;
+    let in_history: u64 = samples.iter().map(|sample| sample.usage.cache_bytes).sum();
+    assert_eq!(in_history, MIB as u64);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o1_reads_from_the_page_cache_of_a_fuse_mount_count_as_hits() {
+    if !can_mount() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    env.s3.backdoor().put(BUCKET, "file", vec![7; 12_000]);
+    let mount = env.fuse_as(None, "mount", &[]).await;
+    mount
+        .stdout_of("for epoch in 1 2 3 4; do cat file > /dev/null; done")
+        .await;
+    let dir = env.path("mount");
+    env.run(&["fuse", "unmount", dir.to_str().unwrap()])
+        .await
+        .ok();
+    eventually(async || {
+        let (_, report) = report(&env).await;
+        (report["hit_ratio"] == 0.75).then_some(()).ok_or(report)
+    })
+    .await;
+    let clients = env.run(&["admin", "clients"]).await.ok();
+    assert!(clients.contains(" fuse "), "{clients}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o2_totals_survive_a_change_of_leader_and_a_restart() {
+    let mut cluster = TestCluster::bootstrapped(3).await;
+    let fs = cluster.client().await;
+    cluster
+        .mount(&fs, "/data", "s3://test-bucket")
+        .await
+        .unwrap();
+    fs.write("/data/file", "text").await.unwrap();
+    close(&cluster, fs).await;
+    let (admin, requests) = (
+        cluster.admin(),
+        cluster.s3.stats().snapshot().total().requests,
+    );
+    let reported = async || {
+        admin
+            .summary()
+            .await
+            .unwrap()
+            .client_usage
+            .ufs_total()
+            .requests
+    };
+
+    admin.transfer(None).await.unwrap();
+    assert_eq!(reported().await, requests);
+    let commit = admin.group().await.unwrap().commit;
+    assert_eq!(reported().await, requests);
+    assert_eq!(
+        admin.group().await.unwrap().commit,
+        commit,
+        "unchanged totals are not saved"
+    );
+
+    cluster.stop_all().await;
+    cluster.start_all().await;
+    let summary = cluster.admin().summary().await.unwrap();
+    assert_eq!(summary.client_usage.ufs_total().requests, requests);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o2_totals_that_were_shown_survive_a_crash() {
+    let mut env = TestEnv::mounted().await;
+    env.put("/data/file", b"text").await;
+    let (_, before) = report(&env).await;
+    assert!(before["ufs_bytes_written"].as_u64() >= Some(4), "{before}");
+    env.crash().await;
+    assert_eq!(report(&env).await.1["mounts"], before["mounts"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o3_the_report_and_the_metrics_show_lost_members_and_a_lost_quorum() {
+    let (env, mut cluster) = tokio::join!(TestEnv::start(), TestCluster::bootstrapped(3));
+    let (leader, first) = (cluster.leader().await, cluster.follower().await);
+    let config = env.file("short.toml", b"request_timeout = \"2s\"\n");
+    let address = cluster.servers[leader].address();
+    let expect = async |exit_code: i32, status: HealthStatus, reason: &str| {
+        eventually(async || {
+            let mut command = env.command();
+            command.env("ARUSTIO_SERVER", &address);
+            command.args(["--config", &config, "admin", "report", "--json"]);
+            let output = env.finish(command).await;
+            let report: Value = serde_json::from_str(&output.stdout).unwrap();
+            let found = (
+                output.code,
+                &report["health"],
+                &report["reasons"][0]["code"],
+            );
+            let is_expected = found == (exit_code, &json!(status.name()), &json!(reason));
+            is_expected.then_some(()).ok_or(format!("{output:?}"))
+        })
+        .await;
+    };
+    let expect_metric = async |cluster: &TestCluster, name: &str| {
+        eventually(async || {
+            let mut sum = 0.0;
+            for server in cluster
+                .servers
+                .iter()
+                .filter(|server| server.running.is_some())
+            {
+                sum += server.metric(name).await;
+            }
+            (sum == 1.0).then_some(()).ok_or(format!("{name} is {sum}"))
+        })
+        .await;
+    };
+
+    cluster.servers[first].stop().await;
+    expect(12, HealthStatus::Degraded, "member_down").await;
+    expect_metric(&cluster, "arustio_meta_members{state=\"down\"}").await;
+    expect_metric(&cluster, "arustio_cluster_health{status=\"degraded\"}").await;
+
+    cluster.servers[3 - leader - first].stop().await;
+    expect_metric(&cluster, "arustio_cluster_health{status=\"unavailable\"}").await;
+    expect(7, HealthStatus::Unavailable, "no_leader").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o4_a_client_that_cannot_reach_a_block_node_logs_it_and_is_flagged() {
+    // Nothing listens on port 1.
+    let env = TestEnv::mounted_with(&[("ARUSTIO_FRAMES__ADVERTISE", "127.0.0.1:1")]).await;
+    assert_eq!(report(&env).await.0, 0);
+    env.s3.backdoor().put(BUCKET, "file", "text");
+    let config = env.file("remote.toml", b"[local]\nenabled = false\n");
+    let read = env
+        .run(&["--config", &config, "fs", "cat", "/data/file"])
+        .await;
+    assert_eq!(read.stderr.matches("is unreachable").count(), 1, "{read:?}");
+    assert_eq!(read.ok(), "text");
+
+    let (code, report) = report(&env).await;
+    assert_eq!(
+        (code, &report["reasons"][0]["code"]),
+        (12, &json!("cache_unreachable"))
+    );
+    let clients = env.run(&["admin", "clients"]).await.ok();
+    let first = clients.lines().nth(1).unwrap();
+    assert!(
+        first.contains(" cli ") && first.ends_with("cannot reach node 1"),
+        "{clients}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watching_the_clients_shows_new_traffic() {
+    let env = TestEnv::mounted().await;
+    let mut command = env.command();
+    command.args(["admin", "clients", "--watch", "--json"]);
+    let mut watch = command
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    let mut next = async || -> Value {
+        let line = with_timeout(lines.next_line()).await.unwrap().unwrap();
+        serde_json::from_str(&line).unwrap()
+    };
+    let first = next().await;
+    assert_eq!(
+        (&first["user"], &first["kind"]),
+        (&json!("system"), &json!("cli"))
+    );
+    env.put("/data/file", &[7; 12_345]).await;
+    with_timeout(async { while next().await["ufs_bytes_written"] != 12_345 {} }).await;
+}

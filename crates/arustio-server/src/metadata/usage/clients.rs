@@ -1,0 +1,197 @@
+//! The table of the clients that have reported recently, with a bounded size (guarantee O5).
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use arustio_client::ClientKind;
+use arustio_proto::admin::v1 as admin;
+use arustio_proto::meta::v1 as wire;
+use arustio_types::client_usage::ClientUsage;
+use tokio::time::Instant;
+
+/// The maximum number of clients in the table. Each takes at most about 1.5 KiB.
+pub(super) const MAX_CLIENTS: usize = 16_384;
+/// The maximum number of clients in a response, which keeps it below gRPC's limit of 4 MiB.
+pub(super) const MAX_LISTED_CLIENTS: usize = 1_000;
+/// The maximum length of a host name or version that is stored, in bytes. It is Linux's limit for
+/// host names.
+const MAX_TEXT_BYTES: usize = 64;
+/// The maximum number of unreachable nodes that are stored for a client.
+const MAX_UNREACHABLE_NODES: usize = 16;
+/// How long a report describes a client's state. An idle client reports every 30 s.
+const ACTIVE_TTL: Duration = Duration::from_secs(90);
+/// How long the rates of a report are shown. A busy client reports every 5 s.
+const RATE_TTL: Duration = Duration::from_secs(12);
+/// How long a client stays in the table after its last report.
+const RETENTION: Duration = Duration::from_secs(600);
+
+/// The last report of each client, by user and client ID. The user is part of the key so that a
+/// client cannot replace the entry of another user's client.
+#[derive(Debug, Default)]
+pub(crate) struct ClientTable(HashMap<(String, u128), Box<Client>>);
+
+#[derive(Debug)]
+struct Client {
+    sequence: u64,
+    reported_at: Instant,
+    is_closed: bool,
+    host: String,
+    pid: u32,
+    kind: ClientKind,
+    version: String,
+    total: ClientUsage,
+    read_bytes_per_second: u64,
+    ufs_requests_per_second: u64,
+    unreachable_nodes: Vec<u64>,
+}
+
+impl ClientTable {
+    /// Stores a report whose mounts add up to `delta`. Returns `false` if it is a repeated one.
+    pub(super) fn record(
+        &mut self,
+        user: &str,
+        report: wire::TellUsedRequest,
+        delta: &ClientUsage,
+        now: Instant,
+    ) -> bool {
+        let id = report.caller.and_then(|caller| caller.client);
+        let key = (user.to_owned(), id.map(u128::from).unwrap_or_default());
+        match self.0.get(&key) {
+            Some(known) if report.sequence <= known.sequence => return false,
+            None if self.0.len() >= MAX_CLIENTS => self.evict(),
+            _ => {}
+        }
+        let description = report.description.unwrap_or_default();
+        let period = report.period.map(Duration::from).unwrap_or_default();
+        let per_second = |count: u64| {
+            let rate = (u128::from(count) * 1_000).div_ceil(period.as_millis().max(1));
+            u64::try_from(rate).unwrap_or(u64::MAX)
+        };
+        let unreachable_nodes = report.unreachable_nodes.iter().copied();
+        let client = Client {
+            sequence: report.sequence,
+            reported_at: now,
+            is_closed: report.closed,
+            host: truncated(&description.host),
+            pid: description.pid,
+            kind: ClientKind::from_name(&description.kind),
+            version: truncated(&description.version),
+            total: report.total.map(Into::into).unwrap_or_default(),
+            read_bytes_per_second: per_second(delta.read_bytes()),
+            ufs_requests_per_second: per_second(delta.ufs_total().requests),
+            unreachable_nodes: unreachable_nodes.take(MAX_UNREACHABLE_NODES).collect(),
+        };
+        self.0.insert(key, Box::new(client));
+        true
+    }
+
+    /// Removes the clients that have not reported for ten minutes.
+    pub(crate) fn expire(&mut self, now: Instant) {
+        self.0.retain(|_, client| client.age(now) < RETENTION);
+    }
+
+    /// Returns the number of connected clients of each kind, in the order of [`ClientKind::ALL`].
+    pub(crate) fn active_by_kind(&self, now: Instant) -> [u64; ClientKind::ALL.len()] {
+        let mut counts = [0; ClientKind::ALL.len()];
+        for client in self.0.values().filter(|client| client.is_active(now)) {
+            counts[client.kind as usize] += 1;
+        }
+        counts
+    }
+
+    /// Returns the number of clients that cannot reach one of `live_nodes`.
+    pub(crate) fn count_cut_off(&self, live_nodes: &BTreeSet<u64>, now: Instant) -> u64 {
+        let clients = self.0.values();
+        clients
+            .filter(|client| client.is_cut_off(live_nodes, now))
+            .count() as u64
+    }
+
+    /// Returns the clients that matter most to an operator, in descending order.
+    pub(crate) fn list(
+        &self,
+        live_nodes: &BTreeSet<u64>,
+        now: Instant,
+    ) -> admin::ListClientsResponse {
+        let mut clients: Vec<_> = self.0.iter().collect();
+        clients.sort_by_cached_key(|((_, id), client)| {
+            let state = (client.is_cut_off(live_nodes, now), client.is_active(now));
+            let load = (client.rates(now).1, client.total.ufs_total().requests);
+            Reverse((state, load, *id))
+        });
+        let listed = clients.into_iter().take(MAX_LISTED_CLIENTS);
+        let listed = listed.map(|((user, id), client)| admin::ReportedClient {
+            id: Some((*id).into()),
+            user: user.clone(),
+            description: Some(wire::ClientDescription {
+                host: client.host.clone(),
+                pid: client.pid,
+                kind: client.kind.name().to_owned(),
+                version: client.version.clone(),
+            }),
+            active: client.is_active(now),
+            report_age: Some(client.age(now).into()),
+            usage: Some((&client.total).into()),
+            read_bytes_per_second: client.rates(now).0,
+            ufs_requests_per_second: client.rates(now).1,
+            unreachable_nodes: client.unreachable(live_nodes, now).collect(),
+        });
+        admin::ListClientsResponse {
+            clients: listed.collect(),
+            total: self.0.len() as u64,
+        }
+    }
+
+    /// Removes 10% of the clients, so that the sort is rare: first closed ones, then those whose
+    /// last report is the oldest.
+    fn evict(&mut self) {
+        let ranked = self
+            .0
+            .iter()
+            .map(|(key, client)| (!client.is_closed, client.reported_at, key.clone()));
+        let mut ranked: Vec<_> = ranked.collect();
+        ranked.sort_unstable();
+        for (.., key) in ranked.into_iter().take(MAX_CLIENTS / 10) {
+            self.0.remove(&key);
+        }
+    }
+}
+
+impl Client {
+    fn age(&self, now: Instant) -> Duration {
+        now.duration_since(self.reported_at)
+    }
+
+    fn is_active(&self, now: Instant) -> bool {
+        !self.is_closed && self.age(now) < ACTIVE_TTL
+    }
+
+    /// Returns the bytes read and the store requests per second, or zeros if they are outdated.
+    fn rates(&self, now: Instant) -> (u64, u64) {
+        if self.is_closed || self.age(now) >= RATE_TTL {
+            return (0, 0);
+        }
+        (self.read_bytes_per_second, self.ufs_requests_per_second)
+    }
+
+    /// Returns the nodes that the client cannot reach although they are alive. A closed client
+    /// counts too, because short commands would otherwise never be flagged.
+    fn unreachable(&self, live_nodes: &BTreeSet<u64>, now: Instant) -> impl Iterator<Item = u64> {
+        let is_current = self.age(now) < ACTIVE_TTL;
+        let nodes = self.unreachable_nodes.iter().copied();
+        nodes.filter(move |node| is_current && live_nodes.contains(node))
+    }
+
+    fn is_cut_off(&self, live_nodes: &BTreeSet<u64>, now: Instant) -> bool {
+        self.unreachable(live_nodes, now).next().is_some()
+    }
+}
+
+fn truncated(text: &str) -> String {
+    let fits = |(start, c): &(usize, char)| start + c.len_utf8() <= MAX_TEXT_BYTES;
+    text.char_indices()
+        .take_while(fits)
+        .map(|(_, c)| c)
+        .collect()
+}

@@ -1,0 +1,212 @@
+//! Adds up usage reports: by mount, by client and over time. It does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use arustio_proto::admin::v1 as admin;
+use arustio_proto::meta::v1 as wire;
+use arustio_types::access::{Access, Permissions};
+use arustio_types::client_usage::{ClientUsage, StoreUsage};
+use arustio_types::{MountId, Timestamp};
+use tokio::time::Instant;
+
+use super::clients::ClientTable;
+
+/// The time that one sample of the history covers. It is twice the clients' report interval.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// The length of the history: one hour.
+const MAX_SAMPLES: usize = 360;
+/// The number of samples that count as recent: five minutes.
+const RECENT_SAMPLES: usize = 30;
+/// The maximum number of mounts with their own totals, which bounds the size of a save to about
+/// 500 KiB.
+const MAX_MOUNTS: usize = 1_000;
+/// The key of the totals that belong to no current mount. No mount has this ID.
+const OTHER_MOUNTS: MountId = MountId::new(0);
+/// The largest value that a counter in a report can plausibly have. Without a limit, one false
+/// report could saturate the totals permanently.
+const MAX_REPORTED_COUNT: u64 = 1 << 48;
+
+/// The totals, the history and the clients, as known to one leader.
+#[derive(Debug)]
+pub(crate) struct Ledger {
+    /// When counting started, which may be before this leader was elected.
+    start: Timestamp,
+    mounts: BTreeMap<MountId, ClientUsage>,
+    /// Increases with every change of `mounts`.
+    revision: u64,
+    saved_revision: u64,
+    /// The history, oldest first. It is never empty.
+    samples: VecDeque<ClientUsage>,
+    /// The start of the last sample.
+    sample_start: Instant,
+    pub(crate) clients: ClientTable,
+}
+
+impl Ledger {
+    /// Creates a ledger that continues from the `saved` totals, if there are any.
+    pub(super) fn new(saved: Option<wire::UsageTotals>, now: Instant, wall: Timestamp) -> Self {
+        let saved = saved.unwrap_or_else(|| wire::UsageTotals {
+            start_millis: wall.millis(),
+            mounts: Vec::new(),
+        });
+        Self {
+            start: Timestamp::from_millis(saved.start_millis),
+            mounts: saved.mounts.into_iter().map(decode_mount).collect(),
+            revision: 0,
+            saved_revision: 0,
+            samples: [ClientUsage::default()].into(),
+            sample_start: now,
+            clients: ClientTable::default(),
+        }
+    }
+
+    /// Adds a report of `user`, and returns the usage that it has counted. That excludes a repeated
+    /// report, and the mounts that `permissions` do not allow the user to read.
+    pub(crate) fn record(
+        &mut self,
+        user: &str,
+        permissions: &Permissions,
+        mut report: wire::TellUsedRequest,
+        now: Instant,
+    ) -> Vec<(MountId, ClientUsage)> {
+        let mounts = std::mem::take(&mut report.mounts)
+            .into_iter()
+            .map(decode_mount);
+        let is_accepted = |(mount, usage): &(MountId, ClientUsage)| {
+            permissions.allows(*mount, Access::Read) && is_plausible(usage)
+        };
+        let mounts: Vec<_> = mounts.filter(is_accepted).collect();
+        let delta = sum(mounts.iter().map(|(_, usage)| usage));
+        if !self.clients.record(user, report, &delta, now) || delta.is_zero() {
+            return Vec::new();
+        }
+        for (mount, usage) in &mounts {
+            self.add(*mount, usage);
+        }
+        self.advance(now);
+        if let Some(sample) = self.samples.back_mut() {
+            *sample = sample.plus(&delta);
+        }
+        self.revision += 1;
+        mounts
+    }
+
+    /// Moves the totals of removed mounts to [`OTHER_MOUNTS`]. A mount whose ID is above all of
+    /// `current` may have been created since that list was read, and is retained.
+    pub(crate) fn retain_mounts(&mut self, current: &BTreeSet<MountId>) {
+        let is_removed = |id: &MountId| !current.contains(id) && Some(id) < current.last();
+        let removed: Vec<_> = self.mounts.keys().copied().filter(is_removed).collect();
+        for mount in removed {
+            let usage = self.mounts.remove(&mount).unwrap_or_default();
+            self.add(OTHER_MOUNTS, &usage);
+        }
+    }
+
+    /// Returns when counting started.
+    pub(crate) fn start(&self) -> Timestamp {
+        self.start
+    }
+
+    /// Returns the total usage of all mounts.
+    pub(crate) fn total(&self) -> ClientUsage {
+        sum(self.mounts.values())
+    }
+
+    /// Returns the total usage of `mount`.
+    pub(crate) fn total_of(&self, mount: MountId) -> ClientUsage {
+        self.mounts.get(&mount).cloned().unwrap_or_default()
+    }
+
+    /// Returns the usage of the last five minutes.
+    pub(crate) fn recent(&mut self, now: Instant) -> ClientUsage {
+        self.advance(now);
+        sum(self.samples.iter().rev().take(RECENT_SAMPLES))
+    }
+
+    /// Returns the history. `wall` is the wall-clock time at `now`.
+    pub(crate) fn history(&mut self, now: Instant, wall: Timestamp) -> admin::GetHistoryResponse {
+        self.advance(now);
+        let last_age = now.duration_since(self.sample_start);
+        let sample = |(usage, index): (&ClientUsage, u32)| {
+            let age = (last_age + SAMPLE_INTERVAL * index).as_millis();
+            admin::TrafficSample {
+                start_millis: wall.millis() - i64::try_from(age).unwrap_or_default(),
+                usage: Some(usage.into()),
+            }
+        };
+        let mut samples: Vec<_> = self.samples.iter().rev().zip(0..).map(sample).collect();
+        samples.reverse();
+        admin::GetHistoryResponse {
+            interval: Some(SAMPLE_INTERVAL.into()),
+            samples,
+        }
+    }
+
+    /// Returns the totals and their revision, or `None` if they have not changed since
+    /// [`mark_saved`](Self::mark_saved).
+    pub(super) fn unsaved_totals(&self) -> Option<(u64, wire::UsageTotals)> {
+        let mount = |(mount, usage): (&MountId, &ClientUsage)| wire::MountUsage {
+            mount: mount.get(),
+            usage: Some(usage.into()),
+        };
+        (self.revision > self.saved_revision).then(|| {
+            let totals = wire::UsageTotals {
+                start_millis: self.start.millis(),
+                mounts: self.mounts.iter().map(mount).collect(),
+            };
+            (self.revision, totals)
+        })
+    }
+
+    pub(super) fn mark_saved(&mut self, revision: u64) {
+        self.saved_revision = revision;
+    }
+
+    fn add(&mut self, mount: MountId, usage: &ClientUsage) {
+        let fits = self.mounts.len() < MAX_MOUNTS || self.mounts.contains_key(&mount);
+        let mount = if fits { mount } else { OTHER_MOUNTS };
+        let total = self.mounts.entry(mount).or_default();
+        *total = total.plus(usage);
+    }
+
+    /// Appends empty samples until the last one covers `now`.
+    fn advance(&mut self, now: Instant) {
+        while now.duration_since(self.sample_start) >= SAMPLE_INTERVAL {
+            self.sample_start += SAMPLE_INTERVAL;
+            if self.samples.len() >= MAX_SAMPLES {
+                self.samples.pop_front();
+            }
+            self.samples.push_back(ClientUsage::default());
+        }
+    }
+}
+
+fn decode_mount(mount: wire::MountUsage) -> (MountId, ClientUsage) {
+    let usage = mount.usage.map(Into::into).unwrap_or_default();
+    (MountId::new(mount.mount), usage)
+}
+
+fn sum<'a>(all: impl Iterator<Item = &'a ClientUsage>) -> ClientUsage {
+    all.fold(ClientUsage::default(), |sum, usage| sum.plus(usage))
+}
+
+fn is_plausible(usage: &ClientUsage) -> bool {
+    let StoreUsage {
+        requests,
+        errors,
+        bytes_in,
+        bytes_out,
+    } = usage.ufs_total();
+    let others = [
+        usage.read_bytes(),
+        usage.saved_requests,
+        usage.ufs_latency_micros,
+    ];
+    let counts = [requests, errors, bytes_in, bytes_out].into_iter();
+    let mut counts = counts.chain(others).chain(usage.ufs_latency);
+    counts.all(|count| count <= MAX_REPORTED_COUNT)
+}
+
+#[cfg(test)]
+mod tests;

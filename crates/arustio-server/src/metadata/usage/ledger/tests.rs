@@ -1,0 +1,140 @@
+//! Tests of how the ledger counts reports and bounds its memory.
+
+use arustio_proto::common::v1::Caller;
+
+use super::*;
+use crate::metadata::usage::clients::{MAX_CLIENTS, MAX_LISTED_CLIENTS};
+
+fn ledger() -> (Ledger, Instant) {
+    let now = Instant::now();
+    (Ledger::new(None, now, Timestamp::from_millis(7)), now)
+}
+
+/// Returns a report that `client` has read `cache_bytes` from `mount` in five seconds.
+fn report(client: u128, sequence: u64, mount: u64, cache_bytes: u64) -> wire::TellUsedRequest {
+    let usage = Some(wire::ClientUsage {
+        cache_bytes,
+        ..wire::ClientUsage::default()
+    });
+    wire::TellUsedRequest {
+        caller: Some(Caller {
+            client: Some(client.into()),
+            request: 0,
+        }),
+        sequence,
+        mounts: vec![wire::MountUsage { mount, usage }],
+        period: Some(Duration::from_secs(5).into()),
+        ..wire::TellUsedRequest::default()
+    }
+}
+
+#[test]
+fn o2_a_repeated_report_is_counted_once() {
+    let (mut ledger, now) = ledger();
+    for (user, sequence) in [("ann", 1), ("ann", 1), ("ann", 2), ("ann", 1), ("bob", 1)] {
+        ledger.record(user, &Permissions::Admin, report(1, sequence, 1, 10), now);
+    }
+    assert_eq!(ledger.total().cache_bytes, 30);
+}
+
+#[test]
+fn unreadable_mounts_and_implausible_counts_are_ignored() {
+    let (mut ledger, now) = ledger();
+    let reader = Permissions::Mounts([(MountId::new(1), Access::Read)].into());
+    for (sequence, mount, bytes) in [(1, 1, 5), (2, 2, 5), (3, 0, 5), (4, 1, u64::MAX)] {
+        ledger.record("ann", &reader, report(1, sequence, mount, bytes), now);
+    }
+    assert_eq!(ledger.total().cache_bytes, 5);
+}
+
+#[test]
+fn totals_are_saved_only_after_a_change_and_include_removed_mounts() {
+    let (mut ledger, now) = ledger();
+    ledger.record("ann", &Permissions::Admin, report(9, 1, 1, 0), now);
+    assert_eq!(ledger.unsaved_totals(), None);
+    for mount in 1..=3 {
+        ledger.record("ann", &Permissions::Admin, report(1, mount, mount, 10), now);
+    }
+    ledger.retain_mounts(&[MountId::new(2)].into());
+    let (revision, totals) = ledger.unsaved_totals().unwrap();
+    ledger.mark_saved(revision);
+    assert_eq!(ledger.unsaved_totals(), None);
+
+    let loaded = Ledger::new(Some(totals), now, Timestamp::from_millis(99));
+    assert_eq!(
+        (loaded.start().millis(), loaded.total().cache_bytes),
+        (7, 30)
+    );
+    let bytes = [1, 2, 3].map(|mount| loaded.total_of(MountId::new(mount)).cache_bytes);
+    assert_eq!(bytes, [0, 10, 10]);
+}
+
+#[test]
+fn history_covers_the_last_hour() {
+    let (mut ledger, start) = ledger();
+    let at = |seconds| start + Duration::from_secs(seconds);
+    for (sequence, seconds) in [(1, 0), (2, 3_000), (3, 3_701), (4, 3_702)] {
+        ledger.record(
+            "ann",
+            &Permissions::Admin,
+            report(1, sequence, 1, 10),
+            at(seconds),
+        );
+    }
+    assert_eq!(ledger.recent(at(3_705)).cache_bytes, 20);
+    let samples = ledger
+        .history(at(3_705), Timestamp::from_millis(3_705_000))
+        .samples;
+    assert_eq!((samples.len(), samples[0].start_millis), (360, 110_000));
+    let bytes =
+        |sample: admin::TrafficSample| (sample.start_millis, sample.usage.unwrap().cache_bytes);
+    let nonzero: Vec<_> = samples
+        .into_iter()
+        .map(bytes)
+        .filter(|(_, bytes)| *bytes > 0)
+        .collect();
+    assert_eq!(nonzero, [(3_000_000, 10), (3_700_000, 20)]);
+}
+
+#[test]
+fn only_live_nodes_flag_a_client_and_its_state_expires() {
+    let (mut ledger, start) = ledger();
+    let mut cut_off = report(1, 1, 1, 50);
+    cut_off.unreachable_nodes = vec![4, 5];
+    ledger.record("ann", &Permissions::Admin, cut_off, start);
+    ledger.record("bob", &Permissions::Admin, report(2, 1, 1, 0), start);
+    let (clients, live) = (&mut ledger.clients, BTreeSet::from([4]));
+    let first = clients.list(&live, start).clients.remove(0);
+    assert_eq!((&*first.user, first.read_bytes_per_second), ("ann", 10));
+    assert_eq!(first.unreachable_nodes, [4]);
+    assert_eq!(clients.count_cut_off(&live, start), 1);
+    assert_eq!(clients.count_cut_off(&[6].into(), start), 0);
+
+    let later = start + Duration::from_secs(90);
+    assert_eq!(clients.count_cut_off(&live, later), 0);
+    assert_eq!(clients.active_by_kind(later).iter().sum::<u64>(), 0);
+    clients.expire(start + Duration::from_secs(600));
+    assert_eq!(clients.list(&live, later).total, 0);
+}
+
+#[test]
+fn o5_memory_is_bounded_for_any_number_of_clients_and_mounts() {
+    let (mut ledger, now) = ledger();
+    for id in 1..=20_000_u64 {
+        let mut report = report(id.into(), 1, id, 1);
+        report.description = Some(wire::ClientDescription {
+            host: "é".repeat(1_000),
+            ..wire::ClientDescription::default()
+        });
+        ledger.record("ann", &Permissions::Admin, report, now);
+        if id == 10_000 {
+            assert_eq!(ledger.clients.active_by_kind(now).iter().sum::<u64>(), id);
+        }
+    }
+    assert_eq!(ledger.total().cache_bytes, 20_000);
+    assert!(ledger.mounts.len() <= MAX_MOUNTS + 1);
+    let list = ledger.clients.list(&BTreeSet::new(), now);
+    assert!(list.total <= MAX_CLIENTS as u64);
+    assert_eq!(list.clients.len(), MAX_LISTED_CLIENTS);
+    assert_eq!(list.clients[0].description.as_ref().unwrap().host.len(), 64);
+}
