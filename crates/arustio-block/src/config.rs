@@ -11,6 +11,7 @@ use arustio_types::ByteSize;
 use serde::{Deserialize, Serialize};
 
 use crate::error::BlockError;
+use crate::pinned::PinnedContents;
 
 mod machine;
 
@@ -194,6 +195,7 @@ pub struct CheckedMemory {
 pub struct CheckedDisk {
     pub(crate) capacity: u64,
     pub(crate) settings: DiskConfig,
+    pub(crate) pinned: PinnedContents,
 }
 
 impl CheckedMemory {
@@ -204,6 +206,12 @@ impl CheckedMemory {
 }
 
 impl CheckedDisk {
+    /// Sets the contents that are protected from the start, before the startup scan can evict them.
+    #[must_use]
+    pub fn with_pinned(self, pinned: PinnedContents) -> Self {
+        Self { pinned, ..self }
+    }
+
     /// Returns the capacity of the disk tier, summed over all its directories.
     pub fn capacity(&self) -> ByteSize {
         ByteSize(self.capacity)
@@ -233,6 +241,7 @@ impl BlockConfig {
         let disk = (disk.get() > 0).then(|| CheckedDisk {
             capacity: disk.get(),
             settings: self.disk,
+            pinned: PinnedContents::default(),
         });
         Ok(CheckedBlockConfig {
             memory: CheckedMemory {

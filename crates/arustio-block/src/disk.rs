@@ -117,7 +117,7 @@ impl DiskTier {
         let writers = BlockingPool::new(config.settings.write_threads);
         let files = Arc::new(BlockFiles {
             backend,
-            catalog: Catalog::new(config.capacity),
+            catalog: Catalog::new(config.capacity, &config.pinned),
             gate: WriteGate::new(config.settings.retry_after, name),
             config,
             clock,
@@ -268,6 +268,7 @@ impl DiskTier {
             used: usage.used,
             blocks: usage.blocks,
             pinned: usage.pinned,
+            protected: usage.protected,
             writable: open && accepts_writes,
             off: u64::from(!accepts_writes),
         }

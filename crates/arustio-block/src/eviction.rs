@@ -18,6 +18,11 @@ pub use s3fifo::S3Fifo;
 pub struct Slot(u32);
 
 impl Slot {
+    /// Returns the slot whose [`index`](Self::index) is `index`.
+    pub(crate) fn at(index: usize) -> Self {
+        Self(index as u32)
+    }
+
     /// Returns the slot as an index into the owner's vector of entries.
     pub fn index(self) -> usize {
         self.0 as usize

@@ -14,8 +14,13 @@ use std::ops::{Deref, DerefMut, Range};
 
 use arustio_types::{BlockKey, EvictionHint};
 use hashbrown::HashTable;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::eviction::{KeyFingerprint, S3Fifo, Slot, push_with_small_growth};
+use crate::pinned::PinnedContents;
+
+/// The number of entries whose protection is updated before other threads get the tier's lock.
+const PROTECTED_PER_LOCK: usize = 1024;
 
 /// A map from block keys to entries that selects eviction victims by S3-FIFO.
 #[derive(Debug)]
@@ -23,6 +28,7 @@ pub struct EvictionMap<E> {
     table: HashTable<Slot>,
     slots: Vec<Option<(BlockKey, E)>>,
     policy: S3Fifo,
+    protected: PinnedContents,
     /// The hasher for block keys. It is randomly seeded to resist hash flooding, because clients
     /// choose the keys.
     hasher: RandomState,
@@ -41,6 +47,7 @@ impl<E> Default for EvictionMap<E> {
             table: HashTable::new(),
             slots: Vec::new(),
             policy: S3Fifo::default(),
+            protected: PinnedContents::default(),
             hasher: RandomState::new(),
         }
     }
@@ -82,6 +89,8 @@ impl<E> EvictionMap<E> {
             "the key is already in the map"
         );
         let slot = self.policy.insert(fingerprint(hash), weight);
+        self.policy
+            .set_protected(slot, self.protected.contains(key.content));
         if slot.index() == self.slots.len() {
             push_with_small_growth(&mut self.slots, None);
         }
@@ -150,6 +159,56 @@ impl<E> EvictionMap<E> {
     /// Returns the total weight of the pinned entries, in bytes.
     pub fn pinned_weight(&self) -> u64 {
         self.policy.pinned_weight()
+    }
+
+    /// Returns whether an entry for `key` is, or would be, protected from eviction.
+    pub fn protects(&self, key: BlockKey) -> bool {
+        self.protected.contains(key.content)
+    }
+
+    /// Returns the total weight of the protected entries, in bytes.
+    pub fn protected_weight(&self) -> u64 {
+        self.policy.protected_weight()
+    }
+
+    /// Protects the present and future entries of exactly `contents` from eviction, up to a total
+    /// of `max_weight` bytes. `select` finds the map in the state that `lock` guards.
+    ///
+    /// This visits every entry, and lets other threads take the lock in between.
+    pub(crate) fn protect<S>(
+        lock: &Mutex<S>,
+        select: impl Fn(&mut S) -> Option<&mut Self>,
+        contents: &PinnedContents,
+        max_weight: u64,
+    ) {
+        let mut state = lock.lock();
+        let mut start = 0;
+        while let Some(map) = select(&mut *state) {
+            map.protected = contents.clone();
+            map.policy.set_max_protected(max_weight);
+            let end = map.slots.len().min(start + PROTECTED_PER_LOCK);
+            for index in start..end {
+                if let Some((key, _)) = &map.slots[index] {
+                    let is_protected = contents.contains(key.content);
+                    map.policy.set_protected(Slot::at(index), is_protected);
+                }
+            }
+            if end == map.slots.len() {
+                return;
+            }
+            start = end;
+            MutexGuard::bump(&mut state);
+        }
+    }
+
+    /// Creates an empty map that protects the entries of `contents`, up to `max_weight` bytes.
+    pub(crate) fn protecting(contents: &PinnedContents, max_weight: u64) -> Self {
+        let mut map = Self {
+            protected: contents.clone(),
+            ..Self::default()
+        };
+        map.policy.set_max_protected(max_weight);
+        map
     }
 
     /// Returns the memory used by the map in bytes, excluding allocations that the entries own.

@@ -10,6 +10,7 @@
 //! - [`fills`]: single-flight fills. When several clients miss the same bytes, only one fetches
 //!   them.
 //! - [`eviction_map`]: the per-tier block index, and [`eviction`]: the eviction policy.
+//! - [`PinnedContents`] and [`QuotaStore`]: the pins and quotas that an operator sets.
 //! - [`config`], [`metrics`], [`error`]: settings, counters and errors.
 //!
 //! # Limits are exact
@@ -37,6 +38,8 @@ pub mod fills;
 pub mod memory;
 pub mod metrics;
 mod outcome;
+mod pinned;
+mod quota;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -55,6 +58,8 @@ pub use fills::lease::{
 pub use fills::{FillCoordinator, FillLookup, FillOffer, FillOutcome, FillQuery, FillWaiter};
 pub use memory::MemoryTier;
 pub use metrics::TierMetrics;
+pub use pinned::PinnedContents;
+pub use quota::{QuotaStore, QuotaUsage};
 pub use sealed::{MemfdSealError, SealedMemfd};
 pub use store::{
     BlockPin, BlockStore, BlockSummary, BlockWrite, Part, Parts, Presence, Removed, SharedFile,

@@ -33,6 +33,7 @@ use crate::error::BlockError;
 use crate::eviction_map::{EvictionEntry, EvictionMap, is_sequential_read};
 use crate::image::{BlockImage, CachedRun, clip};
 use crate::metrics::{Counters, TierMetrics};
+use crate::pinned::{PinnedContents, max_protected_bytes};
 use crate::store::{
     BlockStore, BlockSummary, BlockWrite, Parts, Presence, Removed, SharedFile, SharedRange, Tier,
     TierUsage, WriteOutcome, WriteRejection,
@@ -582,6 +583,16 @@ impl BlockStore for MemoryTier {
         entry.dirty &= entry.wanted;
     }
 
+    fn protect(&self, contents: &PinnedContents) {
+        let max_bytes = max_protected_bytes(self.budget.total);
+        EvictionMap::protect(
+            &*self.state,
+            |state| Some(&mut state.blocks),
+            contents,
+            max_bytes,
+        );
+    }
+
     fn usage(&self) -> Vec<TierUsage> {
         let state = self.state.lock();
         vec![TierUsage {
@@ -590,6 +601,7 @@ impl BlockStore for MemoryTier {
             used: self.budget.used() + self.budget.external.load(Ordering::Relaxed),
             blocks: state.blocks.len() as u64,
             pinned: state.blocks.pinned_weight(),
+            protected: state.blocks.protected_weight(),
             writable: !state.closed && self.budget.total > 0,
             off: 0,
         }]

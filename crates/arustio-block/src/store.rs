@@ -19,6 +19,7 @@ use bytes::Bytes;
 
 use crate::error::BlockError;
 use crate::metrics::TierMetrics;
+use crate::pinned::PinnedContents;
 use crate::sealed::SealedMemfd;
 
 pub use crate::outcome::{Tier, WriteOutcome, WriteRejection};
@@ -78,6 +79,12 @@ pub trait BlockStore: Send + Sync + fmt::Debug {
 
     /// Applies an eviction hint to a cached block. A hint affects only the eviction order.
     fn hint(&self, key: BlockKey, hint: EvictionHint);
+
+    /// Protects the blocks of exactly `contents` from eviction, including those that are written
+    /// later, as long as they take at most 90% of the slowest tier. They can still be removed.
+    ///
+    /// This visits every cached block, so call it on a thread that may block, and not concurrently.
+    fn protect(&self, contents: &PinnedContents);
 
     /// Returns the space usage of each tier, fastest tier first.
     fn usage(&self) -> Vec<TierUsage>;
@@ -297,6 +304,8 @@ pub struct TierUsage {
     pub blocks: u64,
     /// Bytes that are pinned and cannot currently be evicted.
     pub pinned: u64,
+    /// Bytes that [`BlockStore::protect`] protects from eviction.
+    pub protected: u64,
     /// Whether the tier currently accepts writes.
     pub writable: bool,
     /// Number of the disk tier's directories that are offline or have writes suspended.

@@ -42,6 +42,7 @@ use crate::error::BlockError;
 use crate::image::BlockImage;
 use crate::memory::{DirtyBlock, MemoryTier, WriteBack};
 use crate::metrics::TierMetrics;
+use crate::pinned::PinnedContents;
 use crate::store::{
     BlockStore, BlockSummary, BlockWrite, Parts, Presence, Removed, SharedRange, TierUsage,
     WriteOutcome, WriteRejection,
@@ -176,7 +177,8 @@ impl Inner {
 
     /// Writes a block from memory to disk in the background, unless that would exceed the limit on
     /// bytes in flight to disk.
-    fn spill(self: &Arc<Self>, block: DirtyBlock, cause: SpillCause) {
+    fn spill(self: &Arc<Self>, mut block: DirtyBlock, cause: SpillCause) {
+        block.wanted |= self.disk.protects(block.image.key);
         if !self.admit_spill(&block, cause) {
             return;
         }
@@ -554,11 +556,20 @@ impl BlockStore for TieredStore {
     /// Applies an eviction hint to both tiers. For a block hinted as unwanted (its file was deleted
     /// or replaced), also cancels its in-flight write to disk.
     fn hint(&self, key: BlockKey, hint: EvictionHint) {
+        if hint == EvictionHint::Unwanted && self.inner.disk.protects(key) {
+            return;
+        }
         self.inner.memory.hint(key, hint);
         self.inner.disk.hint(key, hint);
         if hint == EvictionHint::Unwanted {
             self.inner.cancel(BlockSelector::Block(key));
         }
+    }
+
+    /// Protects blocks on disk. In memory, they are evicted like others, but never dropped before
+    /// they are on disk.
+    fn protect(&self, contents: &PinnedContents) {
+        self.inner.disk.protect(contents);
     }
 
     fn usage(&self) -> Vec<TierUsage> {

@@ -23,6 +23,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::format;
 use crate::eviction_map::{EvictionMap, is_sequential_read};
+use crate::pinned::{PinnedContents, max_protected_bytes};
 use crate::store::Presence;
 
 /// A callback that removes an eviction victim's file, given its key and its size on disk in bytes.
@@ -105,13 +106,14 @@ pub(crate) struct CatalogUsage {
     pub(crate) used: u64,
     pub(crate) blocks: u64,
     pub(crate) pinned: u64,
+    pub(crate) protected: u64,
 }
 
 impl Catalog {
-    pub(crate) fn new(capacity: u64) -> Self {
+    pub(crate) fn new(capacity: u64, pinned: &PinnedContents) -> Self {
         Self {
             index: Mutex::new(Index {
-                blocks: EvictionMap::default(),
+                blocks: EvictionMap::protecting(pinned, max_protected_bytes(capacity)),
                 claimed: HashSet::new(),
                 holds: HashMap::new(),
                 used: 0,
@@ -137,6 +139,17 @@ impl Catalog {
         if let Some(mut entry) = self.index.lock().blocks.entry_mut(key) {
             entry.hint(hint);
         }
+    }
+
+    /// Protects the blocks of exactly `contents` from eviction.
+    pub(crate) fn protect(&self, contents: &PinnedContents) {
+        let max_bytes = max_protected_bytes(self.capacity);
+        EvictionMap::protect(
+            &self.index,
+            |index| Some(&mut index.blocks),
+            contents,
+            max_bytes,
+        );
     }
 
     /// Returns whether the block was recently evicted.
@@ -165,6 +178,7 @@ impl Catalog {
             used: index.used,
             blocks: index.blocks.len() as u64,
             pinned: index.blocks.pinned_weight(),
+            protected: index.blocks.protected_weight(),
         }
     }
 
@@ -436,7 +450,7 @@ mod tests {
     }
 
     fn catalog(capacity: u64) -> Catalog {
-        Catalog::new(capacity)
+        Catalog::new(capacity, &PinnedContents::default())
     }
 
     fn put(catalog: &Catalog, index: u64) -> u64 {

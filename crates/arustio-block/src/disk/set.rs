@@ -32,6 +32,7 @@ use crate::config::CheckedDisk;
 use crate::error::BlockError;
 use crate::image::BlockImage;
 use crate::metrics::{Counters, TierMetrics};
+use crate::pinned::PinnedContents;
 use crate::store::{
     BlockSummary, Presence, Removed, SharedRange, Tier, TierUsage, WriteOutcome, WriteRejection,
 };
@@ -53,6 +54,8 @@ struct Inner {
     members: Vec<Member>,
     clock: Arc<dyn WallClock>,
     write_behind: u64,
+    /// The contents that every directory protects from eviction.
+    pinned: RwLock<PinnedContents>,
     /// Counters for events that belong to no single directory.
     shared_counters: Counters,
     /// The accumulated metrics of directories that were taken offline.
@@ -78,7 +81,11 @@ struct Directory {
 }
 
 impl Directory {
-    async fn open(&self, clock: Arc<dyn WallClock>) -> Result<DiskTier, BlockError> {
+    async fn open(
+        &self,
+        clock: Arc<dyn WallClock>,
+        pinned: PinnedContents,
+    ) -> Result<DiskTier, BlockError> {
         // Checking the path may block, but no longer than opening it would.
         if !self.is_default
             && !tokio::fs::metadata(&self.path)
@@ -91,7 +98,7 @@ impl Directory {
                 source: std::io::ErrorKind::NotFound.into(),
             });
         }
-        DiskTier::open(&self.path, self.config.clone(), clock).await
+        DiskTier::open(&self.path, self.config.clone().with_pinned(pinned), clock).await
     }
 }
 
@@ -109,7 +116,10 @@ impl Disks {
     ) -> Result<Self, BlockError> {
         let mut members = Vec::new();
         for directory in directories(default, &config) {
-            let tier = match directory.open(Arc::clone(&clock)).await {
+            let tier = match directory
+                .open(Arc::clone(&clock), config.pinned.clone())
+                .await
+            {
                 Ok(tier) => Some(tier),
                 Err(error @ BlockError::Locked { .. }) => return Err(error),
                 Err(error) if directory.is_default => return Err(error),
@@ -132,6 +142,7 @@ impl Disks {
             members,
             clock,
             write_behind: config.settings.write_behind.get(),
+            pinned: RwLock::new(config.pinned.clone()),
             shared_counters: Counters::default(),
             offline_metrics: Mutex::new(Counters::default().snapshot(Tier::Disk)),
             tasks: TaskTracker::new(),
@@ -233,6 +244,19 @@ impl Disks {
         }
     }
 
+    /// Protects the blocks of exactly `contents` from eviction, in every directory.
+    pub(crate) fn protect(&self, contents: &PinnedContents) {
+        *self.inner.pinned.write() = contents.clone();
+        for tier in self.serving() {
+            tier.files.catalog.protect(contents);
+        }
+    }
+
+    /// Returns whether the block will be protected from eviction once it is on disk.
+    pub(crate) fn protects(&self, key: BlockKey) -> bool {
+        self.inner.pinned.read().contains(key.content)
+    }
+
     /// Returns how much of the block is cached, in the directory that has the most of it. Reads
     /// file headers where the startup scan has not indexed the block yet.
     pub(crate) async fn presence(&self, key: BlockKey) -> Option<Presence> {
@@ -293,6 +317,7 @@ impl Disks {
             used: 0,
             blocks: 0,
             pinned: 0,
+            protected: 0,
             writable: false,
             off: missing as u64,
         };
@@ -303,6 +328,7 @@ impl Disks {
                 used: total.used + usage.used,
                 blocks: total.blocks + usage.blocks,
                 pinned: total.pinned + usage.pinned,
+                protected: total.protected + usage.protected,
                 writable: total.writable || usage.writable,
                 off: total.off + usage.off,
                 ..total
@@ -372,9 +398,18 @@ impl Inner {
 
     async fn try_reopen(&self, member: &Member) {
         let Member { directory, .. } = member;
-        match directory.open(Arc::clone(&self.clock)).await {
+        let pinned = self.pinned.read().clone();
+        match directory
+            .open(Arc::clone(&self.clock), pinned.clone())
+            .await
+        {
             Ok(tier) => {
                 tracing::info!(directory = %directory.path.display(), "a cache directory is back online");
+                // `Disks::protect` cannot update this directory until it is a member again.
+                let current = self.pinned.read();
+                if *current != pinned {
+                    tier.files.catalog.protect(&current);
+                }
                 *member.tier.write() = Some(Arc::new(tier));
             }
             Err(error) => tracing::debug!(%error, "failed to reopen a cache directory"),
@@ -409,7 +444,7 @@ fn directories(default: &Path, config: &CheckedDisk) -> Vec<Directory> {
         path: listed.path.clone(),
         config: CheckedDisk {
             capacity: listed.capacity.get(),
-            settings: config.settings.clone(),
+            ..config.clone()
         },
         is_default: false,
     };

@@ -8,7 +8,7 @@ use super::{KeyFingerprint, Slot, push_with_small_growth};
 
 const NONE: u32 = u32::MAX;
 
-const QUEUE_COUNT: usize = 3;
+const QUEUE_COUNT: usize = 4;
 
 /// A cached key's node in one of the eviction policy's linked FIFO queues.
 #[derive(Debug)]

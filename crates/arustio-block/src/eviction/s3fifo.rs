@@ -24,6 +24,8 @@
 //! - There are as many ghosts as keys.
 //! - An additional queue holds demoted keys, which are not expected to be read again. They are
 //!   evicted first, but a demoted key that is read moves to the main queue.
+//! - Another queue holds protected keys. They are evicted only while they exceed a limit, and hints
+//!   do not apply to them.
 
 use super::ghosts::Ghosts;
 use super::list::QueueSet;
@@ -32,6 +34,7 @@ use super::{KeyFingerprint, Slot};
 const SMALL: u8 = 0;
 const MAIN: u8 = 1;
 const DEMOTED: u8 = 2;
+const PROTECTED: u8 = 3;
 /// Sets the target size of S3-FIFO's small queue, which receives new keys. The target is the total
 /// size of all entries divided by this number.
 const SMALL_QUEUE_DIVISOR: u64 = 10;
@@ -54,6 +57,8 @@ const MAX_USES: u8 = 3;
 pub struct S3Fifo {
     queues: QueueSet,
     ghosts: Ghosts,
+    /// The total weight above which protected keys are evicted, in bytes.
+    max_protected: u64,
 }
 
 impl S3Fifo {
@@ -62,6 +67,11 @@ impl S3Fifo {
     fn candidate(&mut self) -> Option<(u8, Slot)> {
         if let Some(slot) = self.queues.oldest(DEMOTED) {
             return Some((DEMOTED, slot));
+        }
+        if self.protected_weight() > self.max_protected
+            && let Some(slot) = self.queues.oldest(PROTECTED)
+        {
+            return Some((PROTECTED, slot));
         }
         let (small, main) = (self.queues.weight_of(SMALL), self.queues.weight_of(MAIN));
         let first = if small * SMALL_QUEUE_DIVISOR >= small + main {
@@ -127,6 +137,9 @@ impl S3Fifo {
     /// moves directly to the main queue, because normal promotion from the small queue would reset
     /// the count.
     pub fn promote(&mut self, slot: Slot) {
+        if self.queues.node(slot).queue == PROTECTED {
+            return;
+        }
         self.queues.node(slot).uses = MAX_USES;
         self.queues.move_to_back(slot, MAIN);
     }
@@ -134,8 +147,32 @@ impl S3Fifo {
     /// Marks the key for early eviction: it is evicted before all unmarked keys, unless it is used
     /// again first.
     pub fn demote(&mut self, slot: Slot) {
+        if self.queues.node(slot).queue == PROTECTED {
+            return;
+        }
         self.queues.node(slot).uses = 0;
         self.queues.move_to_back(slot, DEMOTED);
+    }
+
+    /// Starts or stops protecting the key from eviction. When its protection ends, it is treated
+    /// like a new key.
+    pub fn set_protected(&mut self, slot: Slot, is_protected: bool) {
+        let node = self.queues.node(slot);
+        if is_protected != (node.queue == PROTECTED) {
+            node.uses = 0;
+            let queue = if is_protected { PROTECTED } else { SMALL };
+            self.queues.move_to_back(slot, queue);
+        }
+    }
+
+    /// Sets the total weight, in bytes, above which the oldest protected keys are evicted.
+    pub fn set_max_protected(&mut self, weight: u64) {
+        self.max_protected = weight;
+    }
+
+    /// Returns the total weight of the protected keys, in bytes.
+    pub fn protected_weight(&self) -> u64 {
+        self.queues.weight_of(PROTECTED)
     }
 
     /// Sets the key's weight, in bytes.
@@ -148,8 +185,8 @@ impl S3Fifo {
         self.queues.remove(slot);
     }
 
-    /// Removes the next key to evict and returns its slot and weight. Returns `None` if there is no
-    /// unpinned key.
+    /// Removes the next key to evict and returns its slot and weight. Returns `None` if every key
+    /// is pinned or protected.
     pub fn pop_victim(&mut self) -> Option<(Slot, u64)> {
         loop {
             let (queue, slot) = self.candidate()?;

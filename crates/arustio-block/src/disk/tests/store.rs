@@ -58,6 +58,10 @@ impl BlockStore for DiskTier {
         self.hint(key, hint);
     }
 
+    fn protect(&self, contents: &crate::PinnedContents) {
+        self.files.catalog.protect(contents);
+    }
+
     fn usage(&self) -> Vec<TierUsage> {
         vec![self.tier_usage()]
     }

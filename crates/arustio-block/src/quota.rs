@@ -1,0 +1,422 @@
+//! Limits how many bytes of each mount a node caches (Q5).
+//!
+//! A quota covers all tiers and directories together, so it is enforced on top of them. Each mount
+//! with a quota has a *ledger* of its cached blocks, with its own eviction order. A write first
+//! removes enough of the mount's own blocks.
+//!
+//! The tiers also evict and recover blocks without notifying this layer.
+//! [`QuotaStore::enforce`] corrects the ledgers for that.
+//!
+//! The lock of the ledgers is never held during a call to the tiers.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use arustio_types::{BlockKey, BlockSelector, EvictionHint, MountId};
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::task::coop::consume_budget;
+use tokio_util::task::TaskTracker;
+
+use crate::error::BlockError;
+use crate::eviction_map::{EvictionMap, is_sequential_read};
+use crate::metrics::{Counter, TierMetrics};
+use crate::pinned::PinnedContents;
+use crate::store::{
+    BlockStore, BlockSummary, BlockWrite, Parts, Presence, Removed, SharedRange, TierUsage,
+    WriteOutcome, WriteRejection,
+};
+
+/// The maximum number of blocks that are selected at a time from a mount that exceeds its quota.
+const EVICTION_BATCH_BLOCKS: usize = 64;
+
+/// A [`BlockStore`] that enforces per-mount quotas on another one.
+///
+/// A quota counts the cached bytes of file data once, whichever tiers hold them. Protected blocks
+/// count, but are not evicted. A write that cannot fit is rejected with
+/// [`WriteRejection::NoSpace`]. Each block of a mount with a quota takes about 80 bytes of memory
+/// in addition to the memory tier's capacity.
+#[derive(Debug)]
+pub struct QuotaStore {
+    tiers: Arc<dyn BlockStore>,
+    state: Mutex<State>,
+    /// Lets requests skip the lock while no mount has a quota.
+    has_quotas: AtomicBool,
+    evictions: Counter,
+    evicted_bytes: Counter,
+    removals: TaskTracker,
+}
+
+/// A mount's quota on one node, and how much of it is in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QuotaUsage {
+    /// The mount that the quota applies to.
+    pub mount: MountId,
+    /// The quota in bytes.
+    pub quota: u64,
+    /// The cached bytes of the mount.
+    pub used: u64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    ledgers: BTreeMap<MountId, Ledger>,
+    pinned: PinnedContents,
+}
+
+#[derive(Debug)]
+struct Ledger {
+    quota: u64,
+    blocks: EvictionMap<Entry>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    bytes: u64,
+    /// Offset in the block at which the last read ended, used to detect sequential reads.
+    last_read_end: u32,
+}
+
+/// Blocks that have left a ledger and must be removed from the tiers, with their sizes in bytes.
+type Victims = Vec<(BlockKey, u64)>;
+
+impl QuotaStore {
+    /// Wraps `tiers`, without any quotas. `pinned` has the contents that `tiers` protects.
+    pub fn new(tiers: Arc<dyn BlockStore>, pinned: PinnedContents) -> Self {
+        Self {
+            tiers,
+            state: Mutex::new(State {
+                pinned,
+                ..State::default()
+            }),
+            has_quotas: AtomicBool::new(false),
+            evictions: Counter::default(),
+            evicted_bytes: Counter::default(),
+            removals: TaskTracker::new(),
+        }
+    }
+
+    /// Replaces all quotas, in bytes. Returns `true` if they have changed, in which case the caller
+    /// must call [`enforce`](Self::enforce).
+    pub fn set_quotas(&self, quotas: &BTreeMap<MountId, u64>) -> bool {
+        let mut state = self.state.lock();
+        let State { ledgers, pinned } = &mut *state;
+        let current = ledgers.iter().map(|(mount, ledger)| (mount, &ledger.quota));
+        if current.eq(quotas) {
+            return false;
+        }
+        ledgers.retain(|mount, _| quotas.contains_key(mount));
+        for (&mount, &quota) in quotas {
+            let new_ledger = || Ledger {
+                quota,
+                blocks: EvictionMap::protecting(pinned, u64::MAX),
+            };
+            ledgers.entry(mount).or_insert_with(new_ledger).quota = quota;
+        }
+        self.has_quotas.store(!quotas.is_empty(), Ordering::Release);
+        true
+    }
+
+    /// Returns the usage of each mount that has a quota, sorted by mount.
+    pub fn quota_usage(&self) -> Vec<QuotaUsage> {
+        let usage = |(&mount, ledger): (&MountId, &Ledger)| QuotaUsage {
+            mount,
+            quota: ledger.quota,
+            used: ledger.blocks.weight(),
+        };
+        self.state.lock().ledgers.iter().map(usage).collect()
+    }
+
+    /// Recounts the cached blocks of each mount with a quota, and evicts what exceeds it. Cancel
+    /// safe.
+    ///
+    /// Call this periodically while the cache is in use. If any mount has a quota, it lists all
+    /// cached blocks.
+    pub async fn enforce(&self) {
+        let mounts = self.mounts();
+        if mounts.is_empty() {
+            return;
+        }
+        let (tiers, runtime) = (Arc::clone(&self.tiers), Handle::current());
+        let scan = move || runtime.block_on(tiers.scan(None, usize::MAX));
+        let Ok(Ok(cached)) = tokio::task::spawn_blocking(scan).await else {
+            return;
+        };
+        // The listing is outdated by now, so each difference is checked again.
+        for block in &cached {
+            let counted =
+                self.with_ledger(block.key.content.mount(), |ledger| ledger.bytes(block.key));
+            if counted.is_some_and(|bytes| bytes != block.presence.present) {
+                self.recount(block.key).await;
+            }
+            consume_budget().await;
+        }
+        for mount in mounts {
+            let keys = self.with_ledger(mount, |ledger| ledger.keys(|_| true));
+            for key in keys.unwrap_or_default() {
+                if cached
+                    .binary_search_by_key(&key, |block| block.key)
+                    .is_err()
+                {
+                    self.recount(key).await;
+                }
+                consume_budget().await;
+            }
+            while self.evict_excess(mount).await {}
+        }
+    }
+
+    fn mounts(&self) -> Vec<MountId> {
+        self.state.lock().ledgers.keys().copied().collect()
+    }
+
+    /// Calls `access` with the ledger of `mount`. Returns `None` if the mount has no quota.
+    fn with_ledger<T>(&self, mount: MountId, access: impl FnOnce(&mut Ledger) -> T) -> Option<T> {
+        if !self.has_quotas.load(Ordering::Acquire) {
+            return None;
+        }
+        self.state.lock().ledgers.get_mut(&mount).map(access)
+    }
+
+    fn record_read(&self, key: BlockKey, range: &Range<u64>) {
+        self.with_ledger(key.content.mount(), |ledger| {
+            if let Some(mut entry) = ledger.blocks.entry_mut(key)
+                && !is_sequential_read(&mut entry.last_read_end, range)
+            {
+                entry.touch();
+            }
+        });
+    }
+
+    /// Sets the block's size in its ledger to what the tiers hold.
+    async fn recount(&self, key: BlockKey) {
+        let presence = self.tiers.contains(key).await.ok().flatten();
+        let bytes = presence.map_or(0, |presence| presence.present);
+        self.with_ledger(key.content.mount(), |ledger| ledger.set_bytes(key, bytes));
+    }
+
+    /// Evicts one batch of blocks if `mount` exceeds its quota. Returns whether it evicted any.
+    async fn evict_excess(&self, mount: MountId) -> bool {
+        let select = |ledger: &mut Ledger| ledger.shrink_to(ledger.quota, EVICTION_BATCH_BLOCKS);
+        let victims = self.with_ledger(mount, select).unwrap_or_default();
+        let has_victims = !victims.is_empty();
+        self.evict(victims).await;
+        has_victims
+    }
+
+    async fn evict(&self, victims: Victims) {
+        if victims.is_empty() {
+            return;
+        }
+        self.evictions.add(victims.len() as u64);
+        self.evicted_bytes
+            .add(victims.iter().map(|(_, bytes)| bytes).sum());
+        let tiers = Arc::clone(&self.tiers);
+        // A task completes the removals even if the caller is canceled. A block that cannot be
+        // removed returns to its ledger with the next recount.
+        let removals = self.removals.spawn(async move {
+            for (key, _) in victims {
+                let _ = tiers.remove(BlockSelector::Block(key)).await;
+            }
+        });
+        let _ = removals.await;
+    }
+}
+
+impl Ledger {
+    fn bytes(&self, key: BlockKey) -> u64 {
+        self.blocks.get(key).map_or(0, |entry| entry.bytes)
+    }
+
+    fn keys(&self, is_selected: impl Fn(&BlockKey) -> bool) -> Vec<BlockKey> {
+        self.blocks
+            .iter()
+            .map(|(key, _)| *key)
+            .filter(is_selected)
+            .collect()
+    }
+
+    fn set_bytes(&mut self, key: BlockKey, bytes: u64) {
+        if bytes == 0 {
+            self.blocks.remove(key);
+        } else if let Some(mut entry) = self.blocks.entry_mut(key) {
+            entry.bytes = bytes;
+            entry.set_weight(bytes);
+        } else {
+            self.blocks.insert(
+                key,
+                Entry {
+                    bytes,
+                    last_read_end: 0,
+                },
+                bytes,
+            );
+        }
+    }
+
+    /// Counts the bytes of `write` in advance, and returns the blocks to evict for them. Returns
+    /// `None` if the block cannot fit.
+    fn reserve(&mut self, write: &BlockWrite) -> Option<Victims> {
+        let key = write.key;
+        let block_len = write.block_len.min(key.size.bytes());
+        let bytes = block_len.min(self.bytes(key) + write.payload.len() as u64);
+        let evictable_quota = self.quota.saturating_sub(self.blocks.protected_weight());
+        if bytes > evictable_quota && !self.blocks.protects(key) {
+            return None;
+        }
+        // After a quota was lowered, a write does not wait until all of the excess is evicted.
+        let limit = self.quota.max(self.blocks.weight());
+        self.set_bytes(key, bytes);
+        let Some(mut entry) = self.blocks.entry_mut(key) else {
+            return Some(Victims::new());
+        };
+        if write.wanted {
+            entry.hint(EvictionHint::Wanted);
+        }
+        entry.pin();
+        let victims = self.shrink_to(limit, usize::MAX);
+        self.blocks.entry_mut(key)?.unpin();
+        Some(victims)
+    }
+
+    /// Drops up to `max_blocks` blocks from the ledger, until it has at most `limit` bytes.
+    fn shrink_to(&mut self, limit: u64, max_blocks: usize) -> Victims {
+        let mut victims = Victims::new();
+        while self.blocks.weight() > limit
+            && victims.len() < max_blocks
+            && let Some((key, _, bytes)) = self.blocks.pop_victim()
+        {
+            victims.push((key, bytes));
+        }
+        victims
+    }
+}
+
+#[async_trait]
+impl BlockStore for QuotaStore {
+    fn try_read_memory(&self, key: BlockKey, range: Range<u64>) -> Option<Parts> {
+        let parts = self.tiers.try_read_memory(key, range.clone())?;
+        self.record_read(key, &range);
+        Some(parts)
+    }
+
+    async fn read(&self, key: BlockKey, range: Range<u64>) -> Result<Parts, BlockError> {
+        let parts = self.tiers.read(key, range.clone()).await?;
+        if !parts.is_empty() {
+            self.record_read(key, &range);
+        }
+        Ok(parts)
+    }
+
+    async fn share(
+        &self,
+        key: BlockKey,
+        range: Range<u64>,
+    ) -> Result<Option<SharedRange>, BlockError> {
+        let shared = self.tiers.share(key, range.clone()).await?;
+        if shared.is_some() {
+            self.record_read(key, &range);
+        }
+        Ok(shared)
+    }
+
+    async fn write(&self, write: BlockWrite) -> Result<WriteOutcome, BlockError> {
+        let (key, mount) = (write.key, write.key.content.mount());
+        let Some(reserved) = self.with_ledger(mount, |ledger| ledger.reserve(&write)) else {
+            return self.tiers.write(write).await;
+        };
+        let Some(victims) = reserved else {
+            return Ok(WriteOutcome::Rejected(WriteRejection::NoSpace));
+        };
+        self.evict(victims).await;
+        let outcome = self.tiers.write(write).await;
+        // The write may have stored less, or another write may have evicted its reservation.
+        self.recount(key).await;
+        self.evict_excess(mount).await;
+        outcome
+    }
+
+    async fn contains(&self, key: BlockKey) -> Result<Option<Presence>, BlockError> {
+        self.tiers.contains(key).await
+    }
+
+    async fn remove(&self, selector: BlockSelector) -> Result<Removed, BlockError> {
+        let removed = self.tiers.remove(selector).await?;
+        let mount = match selector {
+            BlockSelector::Block(key) => key.content.mount(),
+            BlockSelector::Content(content) => content.mount(),
+            BlockSelector::Mount(mount) => mount,
+        };
+        self.with_ledger(mount, |ledger| {
+            let keys = match selector {
+                BlockSelector::Block(key) => vec![key],
+                _ => ledger.keys(|key| selector.matches(key, mount)),
+            };
+            for key in keys {
+                ledger.blocks.remove(key);
+            }
+        });
+        Ok(removed)
+    }
+
+    fn hint(&self, key: BlockKey, hint: EvictionHint) {
+        self.tiers.hint(key, hint);
+        self.with_ledger(key.content.mount(), |ledger| {
+            if let Some(mut entry) = ledger.blocks.entry_mut(key) {
+                entry.hint(hint);
+            }
+        });
+    }
+
+    fn protect(&self, contents: &PinnedContents) {
+        self.tiers.protect(contents);
+        self.state.lock().pinned = contents.clone();
+        for mount in self.mounts() {
+            EvictionMap::protect(
+                &self.state,
+                |state| {
+                    state
+                        .ledgers
+                        .get_mut(&mount)
+                        .map(|ledger| &mut ledger.blocks)
+                },
+                contents,
+                u64::MAX,
+            );
+        }
+    }
+
+    fn usage(&self) -> Vec<TierUsage> {
+        self.tiers.usage()
+    }
+
+    /// Counts the evictions for quotas in the slowest tier.
+    fn metrics(&self) -> Vec<TierMetrics> {
+        let mut metrics = self.tiers.metrics();
+        if let Some(slowest) = metrics.last_mut() {
+            slowest.evictions += self.evictions.get();
+            slowest.evicted_bytes += self.evicted_bytes.get();
+        }
+        metrics
+    }
+
+    async fn scan(
+        &self,
+        after: Option<BlockKey>,
+        limit: usize,
+    ) -> Result<Vec<BlockSummary>, BlockError> {
+        self.tiers.scan(after, limit).await
+    }
+
+    async fn close(&self) {
+        self.removals.close();
+        self.removals.wait().await;
+        self.tiers.close().await;
+    }
+}

@@ -1,0 +1,176 @@
+//! Tests of quotas and protected blocks, with and without a disk tier.
+
+use arustio_types::{BlockSize, ContentId, SystemClock};
+
+use super::*;
+use crate::testing::{MemDisk, config, conformance, content_bytes};
+use crate::{DiskTier, MemoryTier, TieredStore};
+
+const BLOCK: u64 = 64 << 10;
+const CAPACITY_BLOCKS: u64 = 40;
+const LIMITED: MountId = MountId::new(1);
+const OTHER: MountId = MountId::new(2);
+
+async fn tiered(disk: MemDisk, blocks: u64, pinned: PinnedContents) -> QuotaStore {
+    let config = config(4 * BLOCK, blocks * BLOCK);
+    let settings = config.disk.unwrap().with_pinned(pinned.clone());
+    let disk = DiskTier::with_backend(Arc::new(disk), settings, Arc::new(SystemClock));
+    disk.recovered().await;
+    let tiers = TieredStore::new(MemoryTier::new(&config.memory), disk.into());
+    QuotaStore::new(Arc::new(tiers), pinned)
+}
+
+fn memory_only() -> QuotaStore {
+    let memory = MemoryTier::new(&config(CAPACITY_BLOCKS * BLOCK, 0).memory);
+    QuotaStore::new(Arc::new(memory), PinnedContents::default())
+}
+
+async fn both_kinds() -> [QuotaStore; 2] {
+    let tiered = tiered(MemDisk::new(), CAPACITY_BLOCKS, PinnedContents::default());
+    [memory_only(), tiered.await]
+}
+
+fn content(mount: MountId, number: u128) -> ContentId {
+    ContentId::new(number).in_mount(mount)
+}
+
+/// Writes a block as a load does, so that a slow disk does not drop it.
+async fn write(store: &QuotaStore, content: ContentId, index: u64) -> WriteOutcome {
+    let key = BlockKey {
+        content,
+        size: BlockSize::MIN,
+        index,
+    };
+    let mut write = BlockWrite::whole(key, content.mount(), content_bytes(content, 0, BLOCK));
+    write.wanted = true;
+    let outcome = store.write(write).await.unwrap();
+    store.hint(key, EvictionHint::Wanted);
+    outcome
+}
+
+async fn load(store: &QuotaStore, content: ContentId, blocks: u64) {
+    for index in 0..blocks {
+        assert_eq!(write(store, content, index).await, WriteOutcome::Stored);
+    }
+}
+
+async fn cached_blocks(store: &QuotaStore, content: ContentId) -> u64 {
+    let mut count = 0;
+    for index in 0..3 * CAPACITY_BLOCKS {
+        let key = BlockKey {
+            content,
+            size: BlockSize::MIN,
+            index,
+        };
+        count += u64::from(store.contains(key).await.unwrap().is_some());
+    }
+    count
+}
+
+async fn set_quota(store: &QuotaStore, blocks: u64) {
+    assert!(store.set_quotas(&BTreeMap::from([(LIMITED, blocks * BLOCK)])));
+    store.enforce().await;
+}
+
+#[tokio::test]
+async fn conforms() {
+    conformance::run(|| async {
+        let store = memory_only();
+        store.set_quotas(
+            &(0..4)
+                .map(|mount| (MountId::new(mount), u64::MAX))
+                .collect(),
+        );
+        Arc::new(store) as Arc<dyn BlockStore>
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn q1_protected_blocks_survive_a_scan_until_they_are_released() {
+    let (before, after) = (content(OTHER, 1), content(OTHER, 2));
+    for store in both_kinds().await {
+        load(&store, before, 8).await;
+        store.protect(&PinnedContents::new(vec![after, before]));
+        load(&store, after, 8).await;
+        let key = BlockKey {
+            content: after,
+            size: BlockSize::MIN,
+            index: 7,
+        };
+        store.hint(key, EvictionHint::Unwanted);
+        load(&store, content(OTHER, 3), 3 * CAPACITY_BLOCKS).await;
+        assert_eq!(cached_blocks(&store, before).await, 8);
+        assert_eq!(cached_blocks(&store, after).await, 8);
+
+        store.protect(&PinnedContents::new(vec![after]));
+        load(&store, content(OTHER, 4), 3 * CAPACITY_BLOCKS).await;
+        assert!(cached_blocks(&store, before).await < 8);
+        assert_eq!(cached_blocks(&store, after).await, 8);
+    }
+}
+
+#[tokio::test]
+async fn q1_the_startup_scan_of_a_smaller_disk_keeps_protected_blocks() {
+    let (disk, pinned) = (MemDisk::new(), PinnedContents::new(vec![content(OTHER, 1)]));
+    let store = tiered(disk.clone(), CAPACITY_BLOCKS, pinned.clone()).await;
+    load(&store, content(OTHER, 1), 8).await;
+    load(&store, content(OTHER, 2), 24).await;
+    store.close().await;
+    let store = tiered(disk.after_kill(), 12, pinned).await;
+    assert_eq!(cached_blocks(&store, content(OTHER, 1)).await, 8);
+}
+
+#[tokio::test]
+async fn q2_protected_blocks_never_fill_a_node() {
+    let (pinned, other) = (content(OTHER, 1), content(OTHER, 2));
+    let store = memory_only();
+    store.protect(&PinnedContents::new(vec![pinned]));
+    load(&store, pinned, 2 * CAPACITY_BLOCKS).await;
+    load(&store, other, 10).await;
+    assert!(cached_blocks(&store, other).await >= 2);
+    let usage = store.usage()[0];
+    let percent = 100 * usage.protected / usage.capacity;
+    assert!((85..=90).contains(&percent), "{usage:?}");
+}
+
+#[tokio::test]
+async fn q5_a_mount_at_its_quota_evicts_only_its_own_unprotected_blocks() {
+    let (pinned, scanned, other) = (content(LIMITED, 1), content(LIMITED, 2), content(OTHER, 1));
+    for store in both_kinds().await {
+        store.protect(&PinnedContents::new(vec![pinned]));
+        load(&store, other, 10).await;
+        load(&store, pinned, 4).await;
+        set_quota(&store, 20).await;
+        load(&store, scanned, 3 * CAPACITY_BLOCKS).await;
+        assert_eq!(cached_blocks(&store, other).await, 10);
+        assert_eq!(cached_blocks(&store, pinned).await, 4);
+        assert_eq!(cached_blocks(&store, scanned).await, 16);
+        assert_eq!(
+            store.metrics().last().unwrap().evictions,
+            3 * CAPACITY_BLOCKS - 16
+        );
+
+        set_quota(&store, 4).await;
+        assert_eq!(cached_blocks(&store, pinned).await, 4);
+        assert_eq!(cached_blocks(&store, scanned).await, 0);
+        let rejected = WriteOutcome::Rejected(WriteRejection::NoSpace);
+        assert_eq!(write(&store, scanned, 0).await, rejected);
+    }
+}
+
+#[tokio::test]
+async fn blocks_that_were_evicted_or_removed_stop_counting() {
+    let store = memory_only();
+    set_quota(&store, 20).await;
+    load(&store, content(LIMITED, 1), 5).await;
+    load(&store, content(LIMITED, 2), 5).await;
+    store
+        .remove(BlockSelector::Content(content(LIMITED, 1)))
+        .await
+        .unwrap();
+    assert_eq!(store.quota_usage()[0].used, 5 * BLOCK);
+    load(&store, content(OTHER, 1), 3 * CAPACITY_BLOCKS).await;
+    store.enforce().await;
+    assert_eq!(store.quota_usage()[0].used, 0);
+}
