@@ -27,6 +27,7 @@ mod mount;
 mod node;
 mod outcome;
 mod page;
+mod pin;
 mod query;
 mod response;
 mod status;

@@ -4,6 +4,7 @@
 //! Durations are whole milliseconds, as on the wire. Large strategies are boxed, because their
 //! value trees would otherwise overflow the stack of a test thread.
 
+mod pins;
 mod queries;
 mod uploads;
 mod users;
@@ -211,8 +212,9 @@ fn path_conf() -> impl Strategy<Value = PathConf> {
         Just(SyncInterval::Never),
     ];
     let settings = (of(block_size()), of(duration()), of(duration()));
-    (of(write_type()), of(interval), settings).prop_map(
-        |(write_type, sync_interval, (block_size, names_ttl, append_delay))| PathConf {
+    (of(write_type()), of(interval), settings, of(any::<u64>())).prop_map(
+        |(write_type, sync_interval, (block_size, names_ttl, append_delay), quota)| PathConf {
+            cache_quota: quota.map(arustio_types::ByteSize),
             write_type,
             sync_interval,
             block_size,
@@ -527,6 +529,7 @@ fn session_command() -> impl Strategy<Value = Command> {
             in_doubt_for: at_most
         }),
         users::access_change().prop_map(Command::ChangeAccess),
+        pins::command(),
         mount_spec().prop_map(Command::Mount),
         mount_spec().prop_map(Command::UpdateMount),
         any::<Vec<u8>>().prop_map(Command::SaveUsage),

@@ -15,7 +15,10 @@ mod users;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
+use arustio_client::{FsError, Shard};
+use arustio_types::unit::parse_duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
@@ -210,8 +213,25 @@ pub enum FsCommand {
     #[command(after_help = examples(&[
         "arustio fs load --require-cached /data/train",
         "arustio fs load --replicas 2 --bandwidth 100MiB /data/model.pt",
+        "arustio fs load --shard 0/8 /data/train",
     ]))]
     Load(LoadArgs),
+    /// Load a file or directory into the cache and protect it from eviction (administrators only)
+    ///
+    /// The pin reserves space for the files that exist now, and fails with NoSpace (exit code 8) if
+    /// they do not fit. Run the command again to renew the pin, to include new files, or to reload
+    /// data that a failed block node held.
+    #[command(after_help = examples(&["arustio fs pin /data/train --for 7d"]))]
+    Pin(PinArgs),
+    /// Remove a pin; its data stays cached until it is evicted (administrators only)
+    #[command(after_help = examples(&["arustio fs unpin /data/train"]))]
+    Unpin {
+        /// Path that was pinned
+        path: OsString,
+    },
+    /// List the pins, with their size, expiry and cached percentage (administrators only)
+    #[command(after_help = examples(&["arustio fs pins"]))]
+    Pins,
     /// Evict files or directories from the cache without deleting them
     #[command(after_help = examples(&["arustio fs free /data/train"]))]
     Free {
@@ -547,9 +567,33 @@ pub struct LoadArgs {
     /// Maximum bytes per second to read from the store, such as 100MiB [default: unlimited]
     #[arg(long, value_name = "SIZE")]
     pub bandwidth: Option<String>,
+    /// Load only part I of N, where I is from 0 to N - 1 [default: all files]
+    ///
+    /// Each file belongs to one part, by a hash of its path. Run all N parts, on any machines and in
+    /// any order, to load everything.
+    #[arg(long, value_name = "I/N", value_parser = parse_shard)]
+    pub shard: Option<Shard>,
     /// Files, directories or mount points to load
     #[arg(required = true)]
     pub paths: Vec<OsString>,
+}
+
+fn parse_shard(text: &str) -> Result<Shard, String> {
+    text.parse()
+        .map_err(|error: FsError| error.message().to_owned())
+}
+
+/// The arguments of `arustio fs pin`.
+#[derive(Debug, Args)]
+pub struct PinArgs {
+    /// Remove the pin after this time, such as 12h or 7d [default: never]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
+    pub ttl: Option<Duration>,
+    /// Only create the pin, for example to load the data afterward with `fs load --shard`
+    #[arg(long)]
+    pub no_load: bool,
+    /// File, directory or mount point to pin
+    pub path: OsString,
 }
 
 /// The arguments of `arustio fs ls`.

@@ -18,6 +18,7 @@ mod load;
 mod location;
 pub(crate) mod login;
 mod mounts;
+mod pins;
 pub(crate) mod s3;
 mod sync;
 mod usage;
@@ -52,6 +53,9 @@ pub(crate) async fn fs(
         FsCommand::Ls(args) => entries::ls(fs, &mut out, args).await,
         FsCommand::Stat { stale_ok, paths } => entries::stat(fs, &mut out, &paths, stale_ok).await,
         FsCommand::Load(args) => load::load(fs, &mut out, global, args).await,
+        FsCommand::Pin(args) => pins::pin(fs, &mut out, global, args).await,
+        FsCommand::Unpin { path } => pins::unpin(fs, &path).await,
+        FsCommand::Pins => pins::list(fs, &mut out).await,
         FsCommand::Free { paths } => entries::free(fs, &mut out, &paths).await,
         FsCommand::Mkdir { parents, paths } => entries::mkdir(fs, &paths, parents).await,
         FsCommand::Touch { paths } => entries::touch(fs, &paths).await,

@@ -14,7 +14,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::args::Cli;
 
 /// Subcommands of other tools and their Arustio equivalents.
-const FOREIGN_COMMANDS: [(&str, &str); 24] = [
+const FOREIGN_COMMANDS: [(&str, &str); 22] = [
     ("put", "fs copy-from-local"),
     ("upload", "fs copy-from-local"),
     ("moveFromLocal", "fs copy-from-local"),
@@ -30,9 +30,7 @@ const FOREIGN_COMMANDS: [(&str, &str); 24] = [
     ("md5sum", "fs checksum"),
     ("sha256sum", "fs checksum"),
     ("wc", "fs count"),
-    ("pin", "fs load"),
     ("distributedLoad", "fs load"),
-    ("unpin", "fs free"),
     ("df", "admin report capacity"),
     ("status", "admin report"),
     ("info", "admin report"),

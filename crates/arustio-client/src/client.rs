@@ -16,6 +16,7 @@ use std::time::Duration;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
+use arustio_types::meta::pin::PinStatus;
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::store_access::{RefreshReport, RefreshRequest};
 use arustio_types::meta::{FileStatus, Guard};
@@ -36,8 +37,8 @@ use crate::fs::{
     CacheControl, CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader,
     FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions,
     MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest, OpenOptions, PathConfView,
-    PendingItem, PendingReport, RecoveryControl, RenameOptions, RenameSummary, StatOptions,
-    SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
+    PendingItem, PendingReport, PinOptions, RecoveryControl, RenameOptions, RenameSummary,
+    StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
 };
 use crate::identity::CallerIdentity;
 use crate::metadata::MetadataClient;
@@ -63,7 +64,7 @@ const MAX_FILES_PER_BATCH: usize = 256;
 /// |---|---|
 /// | [`FileSystem`] | files and directories |
 /// | [`MountControl`] | mounts, path settings, and refreshing metadata from stores |
-/// | [`CacheControl`] | loading, evicting and locating cached data |
+/// | [`CacheControl`] | loading, pinning, evicting and locating cached data |
 /// | [`MultipartControl`](crate::MultipartControl) | multipart uploads that other clients can continue |
 /// | [`RecoveryControl`] | unfinished operations |
 /// | [`S3KeyControl`](crate::S3KeyControl) | keys for the S3 endpoint |
@@ -423,6 +424,24 @@ impl CacheControl for Client {
             return stream::iter([Err(error)]).boxed();
         }
         load::load(Arc::clone(&self.services.read), paths, options)
+    }
+
+    async fn pin(&self, path: &FsPath, options: PinOptions) -> Result<PinStatus> {
+        self.check_open()?;
+        let pinned = self.services.namespace.pin(path, options).await;
+        pinned.map_err(|error| error.at(path).during("pin"))
+    }
+
+    async fn unpin(&self, path: &FsPath) -> Result<()> {
+        self.check_open()?;
+        let unpinned = self.services.namespace.unpin(path).await;
+        unpinned.map_err(|error| error.at(path).during("unpin"))
+    }
+
+    async fn pins(&self) -> Result<Vec<PinStatus>> {
+        self.check_open()?;
+        let pins = self.services.namespace.pins().await;
+        pins.map_err(|error| error.during("list pins"))
     }
 
     async fn free(&self, path: &FsPath) -> Result<FreeSummary> {

@@ -12,6 +12,7 @@ mod control;
 mod location;
 mod multipart;
 mod options;
+mod shard;
 
 use std::fmt;
 use std::ops::Range;
@@ -30,10 +31,11 @@ pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
 pub use options::{
     CreateOptions, DeleteOptions, DeleteSummary, FreeSummary, LeaseHolder, ListOptions, LoadEvent,
     LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome, MountRequest, ObjectsMove,
-    OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, ReadStats, RenameOptions,
-    RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage,
-    UsageOptions, WriteStats,
+    OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, PinOptions, ReadStats,
+    RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
+    UnmountSummary, Usage, UsageOptions, WriteStats,
 };
+pub use shard::Shard;
 
 use crate::error::Result;
 

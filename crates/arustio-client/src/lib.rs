@@ -102,6 +102,7 @@ mod write;
 /// The core types that appear in this crate's signatures, such as paths, IDs and file statuses.
 pub use arustio_types as types;
 pub use arustio_types::meta::command::{AttributeChange, Principal};
+pub use arustio_types::meta::pin::{Pin, PinStatus};
 pub use arustio_types::meta::{FileKind, FileStatus, Guard};
 pub use arustio_types::{ByteSize, ErrorKind, FsPath, InvalidHeaders, InvalidPath, ObjectHeaders};
 pub use arustio_ufs::PartInfo;
@@ -121,9 +122,9 @@ pub use fs::{
     FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions,
     LoadedFile, MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest,
     MultipartControl, NodeShare, ObjectsMove, OpenOptions, PathConfView, PendingItem, PendingKind,
-    PendingReport, ReadStats, RecoveryControl, RenameOptions, RenameSummary, StatOptions,
-    SyncFinding, SyncOptions, SyncSummary, UnmountSummary, UploadInfo, UploadOptions, Usage,
-    UsageOptions, WriteStats,
+    PendingReport, PinOptions, ReadStats, RecoveryControl, RenameOptions, RenameSummary, Shard,
+    StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, UploadInfo, UploadOptions,
+    Usage, UsageOptions, WriteStats,
 };
 pub use identity::CallerIdentity;
 pub use read::sequential::SequentialReader;

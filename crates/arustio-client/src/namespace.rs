@@ -6,6 +6,7 @@
 pub(crate) mod list;
 mod markers;
 mod mount;
+mod pins;
 mod usage;
 
 use std::sync::Arc;

@@ -56,7 +56,7 @@ pub enum Family {
     Nodes,
     /// Client sessions and the recorded outcomes of their requests (guarantee N2).
     Sessions,
-    /// Records of server-side jobs, tombstones, and the records of multipart uploads.
+    /// Records of server-side jobs, tombstones, multipart uploads and pins.
     Jobs,
     /// Users, the index of their access tokens, and grants.
     Access,

@@ -47,6 +47,7 @@ mod object_owner;
 mod parents;
 mod pending_ops;
 mod permission;
+mod pins;
 mod proof;
 mod query;
 mod removals;
@@ -70,7 +71,9 @@ use arustio_proto::convert::{self, ConvertError};
 use arustio_types::meta::command::{Command, Outcome, Rejection};
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::{Query, QueryResponse, RequestContext};
-use arustio_types::{ClusterId, ErrorKind, Incarnation, InodeId, LogIndex, MountId, Timestamp};
+use arustio_types::{
+    ByteSize, ClusterId, ErrorKind, Incarnation, InodeId, LogIndex, MountId, Timestamp,
+};
 
 use crate::engine::gaps::GapCachingEngine;
 use crate::engine::record::{IdentityRecord, InodeRecord, Loaded, Record};
@@ -244,6 +247,11 @@ impl Namespace {
     /// do not include them.
     pub fn usage_totals(&self) -> Result<Option<Vec<u8>>, StateMachineError> {
         Txn::new(&*self.engine).raw(Family::Meta, key::USAGE_TOTALS)
+    }
+
+    /// Returns the `cache.quota` of each mount that has one.
+    pub fn cache_quotas(&self) -> Result<Vec<(MountId, ByteSize)>, StateMachineError> {
+        pins::quotas(&self.query_view().txn)
     }
 
     /// Returns the hash of all records. Equal states have equal hashes, regardless of their

@@ -10,6 +10,7 @@
 //! DATA/meta/log       the Raft log engine
 //! DATA/meta/state     the state engine
 //! DATA/meta/snapshots Raft snapshots being created or received; emptied at each start
+//! DATA/pinned-contents the content IDs whose blocks the cache protects from eviction
 //! DATA/cache          the block cache
 //! ```
 //!

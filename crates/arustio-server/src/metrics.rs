@@ -6,6 +6,7 @@
 
 mod clients;
 mod cluster;
+mod quotas;
 mod s3;
 mod traffic;
 
@@ -13,7 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_block::{BlockStore, FillCoordinator, Tier, TierMetrics, TierUsage};
+use arustio_block::{BlockStore, FillCoordinator, QuotaStore, Tier, TierMetrics, TierUsage};
 use arustio_meta::store::{RaftRole, StoreStatus};
 use arustio_types::ErrorKind;
 use parking_lot::Mutex;
@@ -212,6 +213,12 @@ impl Metrics {
         });
     }
 
+    /// Exports the quota and the cached bytes of each mount that has a quota.
+    pub(crate) fn watch_quotas(&self, store: Arc<QuotaStore>) {
+        let collector = Box::new(quotas::QuotaCollector(store));
+        self.registry.lock().register_collector(collector);
+    }
+
     /// Exports the counters for fill leases (rights to fetch a missing range from the store into
     /// the cache).
     pub(crate) fn watch_fills(&self, fills: Arc<FillCoordinator>) {
@@ -277,7 +284,7 @@ impl Default for Metrics {
 /// A per-tier gauge: its name, its help text, and a function that extracts its value.
 type TierGauge = (&'static str, &'static str, fn(&TierUsage) -> u64);
 
-const TIER_GAUGES: [TierGauge; 5] = [
+const TIER_GAUGES: [TierGauge; 6] = [
     (
         "arustio_block_capacity_bytes",
         "Capacity of the cache tier in bytes",
@@ -295,8 +302,14 @@ const TIER_GAUGES: [TierGauge; 5] = [
     ),
     (
         "arustio_block_pinned_bytes",
-        "Bytes in the cache tier that are pinned and cannot be evicted",
+        "Bytes in the cache tier that readers or writers hold, and that cannot be evicted now",
         |tier| tier.pinned,
+    ),
+    (
+        "arustio_block_protected_bytes",
+        "Bytes in the cache tier that pins protect from eviction; on a node with a disk tier, only \
+         that tier counts them",
+        |tier| tier.protected,
     ),
     (
         "arustio_block_directories_off",

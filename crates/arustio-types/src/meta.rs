@@ -12,6 +12,7 @@ pub mod guard;
 pub mod intent;
 pub mod merge;
 pub mod mount;
+pub mod pin;
 pub mod query;
 pub mod s3_keys;
 pub mod setting;

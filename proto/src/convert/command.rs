@@ -186,6 +186,10 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             effect: effect.get(),
             inodes: inodes.iter().map(|inode| inode.get()).collect(),
         }),
+        Command::Pin(request) => Kind::Pin(request.into()),
+        Command::Unpin { path } => Kind::Unpin(wire::Unpin {
+            path: path.as_str().to_owned(),
+        }),
         Command::ExpandRename { effect } => Kind::ExpandRename(wire::ExpandRename {
             effect: effect.get(),
         }),
@@ -245,6 +249,10 @@ impl TryFrom<wire::Command> for Command {
                 mount: MountId::new(reseal.mount),
                 old: message(reseal.old, "reseal_credential.old")?,
                 new: message(reseal.new, "reseal_credential.new")?,
+            },
+            Kind::Pin(request) => Self::Pin(request.try_into()?),
+            Kind::Unpin(unpin) => Self::Unpin {
+                path: path(&unpin.path, "unpin.path")?,
             },
             Kind::Unmount(unmount) => Self::Unmount {
                 path: path(&unmount.path, "unmount.path")?,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf, SyncInterval};
-use arustio_types::{InodeId, MountId};
+use arustio_types::{ByteSize, InodeId, MountId};
 use bytes::Bytes;
 
 use super::ConvertError;
@@ -182,6 +182,7 @@ impl From<&PathConf> for wire::PathConf {
             block_size_log2: conf.block_size.map(|size| u32::from(size.log2())),
             names_ttl: conf.names_ttl.and_then(millis),
             append_delay: conf.append_delay.and_then(millis),
+            cache_quota: conf.cache_quota.map(ByteSize::get),
         }
     }
 }
@@ -195,6 +196,7 @@ impl TryFrom<wire::PathConf> for PathConf {
             block_size: optional_block_size(conf.block_size_log2, "conf.block_size")?,
             names_ttl: conf.names_ttl.map(Into::into),
             append_delay: conf.append_delay.map(Into::into),
+            cache_quota: conf.cache_quota.map(ByteSize),
         })
     }
 }

@@ -38,6 +38,7 @@ impl From<&Query> for wire::Query {
                 directory: directory.get(),
             }),
             Query::Uploads(query) => Kind::Uploads(query.into()),
+            Query::Pins => Kind::Pins(wire::QueryPins {}),
             Query::Mounts => Kind::Mounts(wire::QueryMounts {}),
             Query::OpenMount { mount } => {
                 Kind::OpenMount(wire::QueryOpenMount { mount: mount.get() })
@@ -86,6 +87,7 @@ impl TryFrom<wire::Query> for Query {
                 directory: InodeId::new(locate.directory),
             },
             Kind::Uploads(query) => Self::Uploads(query.try_into()?),
+            Kind::Pins(_) => Self::Pins,
             Kind::Mounts(_) => Self::Mounts,
             Kind::OpenMount(open) => Self::OpenMount {
                 mount: MountId::new(open.mount),

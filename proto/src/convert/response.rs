@@ -60,6 +60,9 @@ impl From<&QueryResponse> for wire::QueryResult {
                 next: next.map(InodeId::get),
                 incarnation: incarnation.get(),
             }),
+            QueryResponse::Pins(pins) => Kind::Pins(wire::PinList {
+                pins: messages(pins),
+            }),
             QueryResponse::Uploads(found) => Kind::Uploads(found.into()),
             QueryResponse::Usage(part) => Kind::Usage(part.into()),
             QueryResponse::ClusterView(view) => Kind::ClusterView(view.into()),
@@ -112,6 +115,7 @@ impl TryFrom<wire::QueryResult> for QueryResponse {
                 next: detached.next.map(InodeId::new),
                 incarnation: Incarnation::new(detached.incarnation),
             },
+            Kind::Pins(found) => Self::Pins(list(found.pins, MAX_LIST_LEN, "pins")?),
             Kind::Uploads(found) => Self::Uploads(found.try_into()?),
             Kind::Usage(part) => Self::Usage(part.try_into()?),
             Kind::ClusterView(view) => Self::ClusterView(view.try_into()?),

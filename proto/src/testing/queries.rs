@@ -57,6 +57,7 @@ pub fn query() -> impl Strategy<Value = Query> {
         (path(), of(path())).prop_map(|(path, after)| Query::Usage { path, after }),
         Just(Query::ClusterView),
         Just(Query::Nodes),
+        Just(Query::Pins),
         Just(Query::Identity),
     ]
 }
@@ -201,6 +202,7 @@ fn table_response() -> impl Strategy<Value = QueryResponse> {
             .prop_map(|(epoch, nodes)| QueryResponse::ClusterView(ClusterView { epoch, nodes })),
         super::uploads::list().prop_map(QueryResponse::Uploads),
         vec(node_entry(), 0..3).prop_map(QueryResponse::Nodes),
+        vec(super::pins::status(), 0..3).prop_map(QueryResponse::Pins),
         (any::<u128>(), any::<u64>(), index()).prop_map(|(cluster, incarnation, applied)| {
             QueryResponse::Identity {
                 cluster: ClusterId::new(cluster),

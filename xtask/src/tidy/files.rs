@@ -7,7 +7,7 @@ use crate::source::{Line, Source};
 const MAX_FILE_LINES: usize = 800;
 /// The maximum number of code lines in `arustio-types`, which every package compiles and every
 /// contributor has to know.
-const MAX_TYPES_CRATE_LINES: usize = 3900;
+const MAX_TYPES_CRATE_LINES: usize = 4100;
 
 /// The library packages, whose public traits are interfaces between components. The other packages
 /// only combine them.

@@ -88,7 +88,7 @@ pub const IGNORED_OPTIONS: [&str; 15] = [
 ];
 
 /// The settings of `fs set-conf`, as pairs of key and description.
-pub const PATH_SETTINGS: [(&str, &str); 5] = [
+pub const PATH_SETTINGS: [(&str, &str); 6] = [
     (
         "append.delay",
         "How long a FUSE mount may buffer appended data after `close` has returned, such \
@@ -98,6 +98,11 @@ pub const PATH_SETTINGS: [(&str, &str); 5] = [
         "block.size",
         "The size of the blocks into which files are split for caching: a power of two \
       from 64KiB to 256MiB.",
+    ),
+    (
+        "cache.quota",
+        "How much of the cache a mount may use, such as 100GiB. Only an administrator can set \
+      it, and only on a mount point.",
     ),
     (
         "names.ttl",

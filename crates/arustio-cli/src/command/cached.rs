@@ -1,6 +1,6 @@
 //! Computes how much of the data under a path is cached on block nodes.
 
-use arustio_client::{CacheControl as _, Client, FileSystem as _, FsError, ListOptions};
+use arustio_client::{CacheControl as _, Client, FileSystem as _, FsError, ListOptions, Shard};
 use arustio_types::FsPath;
 use arustio_types::meta::status::FileStatus;
 use futures::StreamExt;
@@ -47,6 +47,19 @@ pub(crate) async fn cache_usage(
     path: &FsPath,
     stale_ok: bool,
 ) -> Result<CacheUsage, FsError> {
+    shard_cache_usage(fs, path, stale_ok, None).await
+}
+
+/// Returns the sizes like [`cache_usage`], but only of the files in `shard` if there is one.
+pub(crate) async fn shard_cache_usage(
+    fs: &Client,
+    path: &FsPath,
+    stale_ok: bool,
+    shard: Option<Shard>,
+) -> Result<CacheUsage, FsError> {
+    let is_counted = |entry: &FileStatus| {
+        !entry.is_dir() && shard.is_none_or(|shard| shard.contains(&entry.path))
+    };
     let options = ListOptions::new().recursive(true).stale_ok(stale_ok);
     let mut batches = fs.list(path, options).ready_chunks(MAX_FILES_PER_BATCH);
     let mut total = CacheUsage {
@@ -55,7 +68,7 @@ pub(crate) async fn cache_usage(
     };
     while let Some(entries) = batches.next().await {
         let entries = entries.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let files: Vec<FileStatus> = entries.into_iter().filter(|e| !e.is_dir()).collect();
+        let files: Vec<FileStatus> = entries.into_iter().filter(is_counted).collect();
         let counts = fs.cached_bytes(&files).await?;
         total.size += files.iter().map(|file| file.size).sum::<u64>();
         for count in counts {

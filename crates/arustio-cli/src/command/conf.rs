@@ -79,8 +79,13 @@ pub(crate) async fn get(
         block_size: Some(view.effective.effective_block_size()),
         names_ttl: Some(view.effective.names_ttl.unwrap_or_default()),
         append_delay: Some(view.effective.append_delay.unwrap_or_default()),
+        cache_quota: view.effective.cache_quota,
     };
-    for (key, value) in defaults.entries() {
+    let mut entries = defaults.entries();
+    if wanted == Some("cache.quota") && defaults.cache_quota.is_none() {
+        entries.push(("cache.quota", "none".to_owned()));
+    }
+    for (key, value) in entries {
         if wanted.is_some_and(|wanted| wanted != key) {
             continue;
         }

@@ -8,8 +8,8 @@
 use std::num::NonZeroU64;
 
 use arustio_client::{
-    CacheControl as _, Client, FileSystem as _, FsError, LoadEvent, LoadOptions, LoadedFile, Usage,
-    UsageOptions,
+    CacheControl as _, Client, FileSystem as _, FsError, ListOptions, LoadEvent, LoadOptions,
+    LoadedFile, Shard, Usage, UsageOptions,
 };
 use arustio_types::{ByteSize, ErrorKind, FsPath};
 use futures::TryStreamExt;
@@ -36,12 +36,15 @@ pub(crate) async fn load(
     let options = LoadOptions::new()
         .replicas(args.replicas.map(usize::from))
         .verify(args.verify)
+        .shard(args.shard)
         .bandwidth(args.bandwidth.as_deref().map(bandwidth).transpose()?);
     let paths = args.paths.iter().map(|path| fs_path(path));
     let paths = paths.collect::<Result<Vec<_>, _>>()?;
-    let total = usage(fs, &paths).await?;
+    let mut total = usage(fs, &paths).await?;
     if total.files == 0 {
         eprintln!("nothing to load: the given paths contain no files");
+    } else if let Some(shard) = args.shard {
+        total = shard_usage(fs, &paths, shard).await?;
     }
     let mut run = LoadRun::new(global, total);
     let mut events = fs.load(paths.clone(), options);
@@ -49,7 +52,7 @@ pub(crate) async fn load(
         run.on_event(out, options, event)?;
     }
     run.progress.finish();
-    let cache_usage = cached_now(fs, &paths).await?;
+    let cache_usage = cached_now(fs, &paths, args.shard).await?;
     run.finish(out, cache_usage, args.require_cached)
 }
 
@@ -76,13 +79,32 @@ async fn usage(fs: &Client, paths: &[FsPath]) -> Result<Usage, FsError> {
     Ok(total)
 }
 
-async fn cached_now(fs: &Client, paths: &[FsPath]) -> Result<CacheUsage, FsError> {
+/// Returns the number of files and bytes in `shard`.
+async fn shard_usage(fs: &Client, paths: &[FsPath], shard: Shard) -> Result<Usage, FsError> {
+    let mut total = Usage::default();
+    for path in paths {
+        let mut entries = fs.list(path, ListOptions::new().recursive(true));
+        while let Some(entry) = entries.try_next().await? {
+            if !entry.is_dir() && shard.contains(&entry.path) {
+                total.files += 1;
+                total.bytes += entry.size;
+            }
+        }
+    }
+    Ok(total)
+}
+
+async fn cached_now(
+    fs: &Client,
+    paths: &[FsPath],
+    shard: Option<Shard>,
+) -> Result<CacheUsage, FsError> {
     let mut total = CacheUsage {
         size: 0,
         bytes: Some(0),
     };
     for path in paths {
-        let usage = cached::cache_usage(fs, path, true).await?;
+        let usage = cached::shard_cache_usage(fs, path, true, shard).await?;
         total.size += usage.size;
         total.bytes = total.bytes.zip(usage.bytes).map(|(sum, more)| sum + more);
     }

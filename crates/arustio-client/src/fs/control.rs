@@ -6,14 +6,15 @@ use std::fmt;
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::mount::MountEntry;
+use arustio_types::meta::pin::PinStatus;
 use arustio_types::meta::setting::PathConf;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 
 use super::{
     FileLocation, FreeSummary, LeaseHolder, LoadEvent, LoadOptions, MountCheck, MountOutcome,
-    MountRequest, PathConfView, PendingItem, PendingReport, SyncFinding, SyncOptions, SyncSummary,
-    UnmountSummary,
+    MountRequest, PathConfView, PendingItem, PendingReport, PinOptions, SyncFinding, SyncOptions,
+    SyncSummary, UnmountSummary,
 };
 use crate::error::Result;
 
@@ -108,7 +109,7 @@ pub trait MountControl: Send + Sync + fmt::Debug {
     fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>>;
 }
 
-/// Loads files into the block cache, evicts them, and reports what is cached.
+/// Loads files into the block cache, pins and evicts them, and reports what is cached.
 ///
 /// # Contract
 ///
@@ -152,6 +153,33 @@ pub trait CacheControl: Send + Sync + fmt::Debug {
         paths: Vec<FsPath>,
         options: LoadOptions,
     ) -> BoxStream<'static, Result<LoadEvent>>;
+
+    /// Protects the cached blocks of all files at and below `path` from eviction, and returns the
+    /// pin when every live block node enforces it. Call [`load`](Self::load) afterward to fill the
+    /// cache.
+    ///
+    /// The pin reserves space for the files that exist now, and replaces any pin on the same path.
+    /// It protects the files that are at the path later too, as far as they fit in that space.
+    ///
+    /// # Errors
+    /// Returns `PermissionDenied` unless the caller is an administrator, and `InvalidArgument`
+    /// unless the tree is within one mount. Returns `NoSpace` if it exceeds the mount's
+    /// `cache.quota` or the share of the cache that pins may take. After `Timeout`, the pin may
+    /// exist.
+    async fn pin(&self, path: &FsPath, options: PinOptions) -> Result<PinStatus>;
+
+    /// Removes the pin on exactly `path`. Its blocks stay cached until they are evicted.
+    ///
+    /// # Errors
+    /// Returns `PermissionDenied` unless the caller is an administrator, and `NotFound` if there is
+    /// no such pin.
+    async fn unpin(&self, path: &FsPath) -> Result<()>;
+
+    /// Returns the pins that have not expired, sorted by path.
+    ///
+    /// # Errors
+    /// Returns `PermissionDenied` unless the caller is an administrator.
+    async fn pins(&self) -> Result<Vec<PinStatus>>;
 
     /// Evicts the cached blocks of all files at and below `path`. The files themselves are not
     /// changed.

@@ -11,6 +11,7 @@ use arustio_types::meta::setting::{Origin, PathConf};
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{BlockSize, ContentId, FileId, FsPath, ObjectHeaders, Timestamp};
 
+use super::shard::Shard;
 use crate::error::FsError;
 use crate::setters::setters;
 
@@ -563,12 +564,27 @@ pub struct LoadOptions {
     /// The maximum rate of reads from stores, in bytes per second. The default, `None`, is
     /// unlimited.
     pub bandwidth: Option<NonZeroU64>,
+    /// Loads only the files of this shard. The default, `None`, loads all files.
+    pub shard: Option<Shard>,
 }
 
 setters!(LoadOptions {
     replicas: impl Into<Option<usize>>,
     verify: bool,
     bandwidth: impl Into<Option<NonZeroU64>>,
+    shard: impl Into<Option<Shard>>,
+});
+
+/// Options for [`CacheControl::pin`](crate::CacheControl::pin).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PinOptions {
+    /// How long the pin lasts. With the default, `None`, it lasts until it is removed.
+    pub ttl: Option<Duration>,
+}
+
+setters!(PinOptions {
+    ttl: impl Into<Option<Duration>>,
 });
 
 /// A progress event of [`CacheControl::load`](crate::CacheControl::load).

@@ -87,7 +87,12 @@ async fn run(
         .into_iter()
         .map(move |path| read_path.namespace.list(path, list_options.clone()));
     let entries = futures::stream::iter(listings).flatten();
-    let files = entries.try_filter(|entry| std::future::ready(!entry.is_dir()));
+    let files = entries.try_filter(move |entry| {
+        let is_in_shard = options
+            .shard
+            .is_none_or(|shard| shard.contains(&entry.path));
+        std::future::ready(is_in_shard && !entry.is_dir())
+    });
     let loads = files.map_ok(|file| {
         let job = Arc::clone(&job);
         async move {

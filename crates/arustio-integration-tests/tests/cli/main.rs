@@ -12,6 +12,7 @@ mod access_changes;
 mod bad_input;
 mod basic_usage;
 mod cache;
+mod cache_control;
 mod env;
 mod fuse;
 mod getting_started;

@@ -11,6 +11,7 @@
 )]
 
 mod blocking;
+mod cache_control;
 mod clients;
 mod deep_trees;
 mod errors;

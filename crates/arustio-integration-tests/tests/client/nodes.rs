@@ -69,6 +69,7 @@ async fn mark_down(cluster: &TestCluster, node: &BlockNode) {
         instance: Some(entry.instance.into()),
         address: entry.node.address.clone(),
         leaving: true,
+        pins: None,
         tiers: Vec::new(),
     };
     let metadata = format!("http://{}", cluster.client_config().addresses[0]);

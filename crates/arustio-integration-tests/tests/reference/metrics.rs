@@ -2,15 +2,31 @@
 
 use std::collections::BTreeSet;
 
+use arustio_client::MountControl as _;
 use arustio_server::http_client::http_get;
-use arustio_testkit::test_cluster::TestCluster;
+use arustio_testkit::test_cluster::{TestCluster, eventually, p};
+use arustio_types::meta::setting::PathConf;
 
 use crate::page::{Page, code_list};
 
 #[tokio::test]
 async fn metrics_page_is_up_to_date() {
     // Mounting sends requests, and the request metrics have no labels before the first one.
-    let (cluster, _client) = TestCluster::mounted().await;
+    let (cluster, client) = TestCluster::mounted().await;
+    let mut quota = PathConf::default();
+    quota.set("cache.quota", "1GiB").unwrap();
+    client
+        .set_conf(&p("/data"), quota, Vec::new())
+        .await
+        .unwrap();
+    eventually(async || {
+        let quota =
+            cluster.servers[0].metric_or_zero("arustio_block_mount_quota_bytes{mount=\"1\"}");
+        (quota.await > 0.0)
+            .then_some(())
+            .ok_or("the node has no quota")
+    })
+    .await;
     let address = cluster.servers[0].server().addresses().http.to_string();
     let text = http_get(&address, "/metrics").await.unwrap().text;
     let mut rows: Vec<_> = text.split("# HELP ").skip(1).map(row).collect();

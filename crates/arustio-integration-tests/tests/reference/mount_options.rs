@@ -74,6 +74,8 @@ fn path_defaults() -> BTreeMap<&'static str, String> {
         block_size: Some(unset.effective_block_size()),
         names_ttl: Some(Duration::ZERO),
         append_delay: Some(Duration::ZERO),
+        cache_quota: None,
     };
-    defaults.entries().into_iter().collect()
+    let no_quota = ("cache.quota", "none".to_owned());
+    defaults.entries().into_iter().chain([no_quota]).collect()
 }

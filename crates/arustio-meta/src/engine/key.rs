@@ -50,6 +50,9 @@ const COMPLETED_UPLOAD_BY_EXPIRY: u8 = 7;
 pub const COMPLETED_UPLOADS_BY_EXPIRY: &[u8] = &[COMPLETED_UPLOAD_BY_EXPIRY];
 const USER_UPLOAD_COUNT: u8 = 8;
 const MOUNT_UPLOAD_COUNT: u8 = 9;
+const PIN: u8 = 16;
+/// Key prefix, in the `jobs` column family, of the records of all pins.
+pub const ALL_PINS: &[u8] = &[PIN];
 
 /// Key in the `meta` column family that holds the position and time of the last applied log entry.
 pub const APPLIED: &[u8] = b"applied";
@@ -459,6 +462,11 @@ pub fn mount_upload_count(mount: MountId) -> Vec<u8> {
     tagged(MOUNT_UPLOAD_COUNT, &[&mount.get().to_be_bytes()])
 }
 
+/// Returns the key, in the `jobs` column family, of the record of the pin on `path`.
+pub fn pin(path: &str) -> Vec<u8> {
+    tagged(PIN, &[path.as_bytes()])
+}
+
 /// A parsed key of the `jobs` column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobEntry {
@@ -469,6 +477,8 @@ pub enum JobEntry {
     /// The record that tracks how far an unlinked directory tree has been freed. Holds the tree's
     /// root.
     Detached(InodeId),
+    /// The record of a pin.
+    Pin,
     /// The record of an unfinished or completed multipart upload.
     Upload,
     /// An index entry or a counter of multipart uploads.
@@ -482,6 +492,7 @@ pub fn job_entry(key: &[u8]) -> Option<JobEntry> {
     Some(match *tag {
         RECORD => JobEntry::Garbage(first?),
         REMOVAL | REMOVAL_BY_INDEX => JobEntry::Removal,
+        PIN => JobEntry::Pin,
         DETACHED => JobEntry::Detached(first?),
         UPLOAD | COMPLETED_UPLOAD => JobEntry::Upload,
         UPLOAD_BY_EXPIRY | COMPLETED_UPLOAD_BY_EXPIRY | USER_UPLOAD_COUNT | MOUNT_UPLOAD_COUNT => {

@@ -11,6 +11,7 @@ use arustio_types::meta::FileKind;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::mount::MountEntry;
+use arustio_types::meta::pin::Pin;
 use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::upload::UploadRecord;
@@ -156,6 +157,7 @@ fn record_to_json(
                 JobEntry::Garbage(root) => ("free a tree that no name leads to", root),
                 JobEntry::Detached(root) => ("how far such a tree is freed", root),
                 JobEntry::Upload => return UploadRecord::decode(value).map(|found| upload(&found)),
+                JobEntry::Pin => return Pin::decode(value).map(|found| pin(&found)),
                 JobEntry::UploadIndex => {
                     return Ok(json!({"job": "an index of uploads", "key": hex(record_key)}));
                 }
@@ -168,6 +170,17 @@ fn record_to_json(
         Family::Meta => meta(record_key, value),
         Family::Log => Ok(json!({"key": hex(record_key), "bytes": value.len()})),
     }
+}
+
+fn pin(pin: &Pin) -> Value {
+    json!({
+        "job": "a pin",
+        "path": pin.path.as_str(),
+        "mount": pin.mount.get(),
+        "files": pin.files,
+        "bytes": pin.bytes,
+        "expires": pin.expires.map(|at| at.millis()),
+    })
 }
 
 fn upload(upload: &UploadRecord) -> Value {

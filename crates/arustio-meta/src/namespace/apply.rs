@@ -15,7 +15,8 @@ use super::session::Admission;
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::{
     authorize, credential, delete, directory, effect, guard, inode, intent, marker, merge,
-    mount_table, nodes, pending_ops, removals, rename, session, settings, tree, uploads, users,
+    mount_table, nodes, pending_ops, pins, removals, rename, session, settings, tree, uploads,
+    users,
 };
 use crate::engine::{Family, key};
 use crate::mutation::{Mutation, Mutations};
@@ -77,6 +78,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::BeginWrite(_)
         | Command::BeginCompletion(_)
         | Command::Rename { .. }
+        | Command::Pin(_)
         | Command::SetConf { .. } => Growth::New,
         Command::ChangeUpload(change) if matches!(change.step, UploadStep::Create { .. }) => {
             Growth::New
@@ -92,6 +94,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::ResealCredential { .. }
         | Command::ReserveNodeId { .. }
         | Command::SaveUsage(_)
+        | Command::Unpin { .. }
         | Command::Unmount { .. }
         | Command::ChangeUpload(_)
         | Command::RecordUpload { .. }
@@ -251,7 +254,14 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             expected,
             ..
         } => inode::set_attributes(txn, ctx, path, change, expected),
-        Command::SetConf { path, set, unset } => settings::change(txn, path, set, unset),
+        Command::SetConf { path, set, unset } => {
+            if let Some(quota) = set.cache_quota {
+                pins::check_quota(txn, ctx.now, path, quota)?;
+            }
+            settings::change(txn, path, set, unset)
+        }
+        Command::Pin(request) => pins::pin(txn, ctx, request),
+        Command::Unpin { path } => pins::unpin(txn, path),
         Command::Merge(request) => merge::merge(txn, ctx, request),
         Command::Claim { pending_op } => pending_ops::claim(txn, ctx, *pending_op),
         Command::CopyCompleted { effect, version } => {

@@ -7,6 +7,7 @@
 
 use arustio_types::meta::command::{BeginWrite, CommitWrite, PendingOp};
 use arustio_types::meta::merge::MergeReport;
+use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::users::AccessChange;
 use arustio_types::meta::{Command, Outcome, Rejection};
 use arustio_types::{ErrorKind, FsPath, MountId};
@@ -81,6 +82,10 @@ fn requirement(command: &Command) -> Requirement<'_> {
         Command::ChangeUpload(change) => Path(&change.path, PathUse::Create),
         Command::SetAttributes { path, .. } => Path(path, PathUse::Modify),
         Command::Delete { path, .. } => Path(path, PathUse::Remove),
+        Command::Pin(_) | Command::Unpin { .. } => Admin("pin and unpin files"),
+        Command::SetConf { set, unset, .. } if changes_quota(set, unset) => {
+            Admin("change a cache quota")
+        }
         Command::SetConf { path, .. } => Path(path, PathUse::Configure),
         Command::Rename { from, to, .. } => Rename(from, to),
         Command::Merge(merge) => Listing(merge.mount),
@@ -98,6 +103,11 @@ fn requirement(command: &Command) -> Requirement<'_> {
         | Command::DropRename { effect, .. }
         | Command::EffectFailed { effect, .. } => Pending(PendingOp::Effect(*effect)),
     }
+}
+
+fn changes_quota(set: &PathConf, unset: &[String]) -> bool {
+    let is_quota = |key: &String| PathConf::canonical(key) == Some("cache.quota");
+    set.cache_quota.is_some() || unset.iter().any(is_quota)
 }
 
 /// Returns the denial for a command that the caller could not run on any target.

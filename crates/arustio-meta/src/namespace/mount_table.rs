@@ -4,11 +4,14 @@ use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
+use arustio_types::meta::setting::PathConf;
 use arustio_types::{ContentId, ErrorKind, FsPath, InodeId, MountId};
 
 use super::resolve::{self, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{credential, dentry, directory, inode, pending_ops, settings, tree, uploads, users};
+use super::{
+    credential, dentry, directory, inode, pending_ops, pins, settings, tree, uploads, users,
+};
 use crate::engine::record::{DirRecord, InodeRecord, Loaded};
 use crate::engine::{Family, key};
 
@@ -260,6 +263,10 @@ pub(crate) fn unmount(
     credential::delete(txn, entry.id);
     users::delete_grants_on(txn, entry.id)?;
     settings::delete_below(txn, path)?;
+    if settings::own(txn, path)?.cache_quota.is_some() {
+        settings::change(txn, path, &PathConf::default(), &["cache.quota".to_owned()])?;
+    }
+    pins::delete_if(txn, |pin| pin.mount == entry.id)?;
     empty_mount_point(txn, ctx, path)?;
     Ok(Outcome::Unmounted {
         mount: entry.id,

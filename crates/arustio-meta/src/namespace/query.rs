@@ -21,7 +21,7 @@ use super::proof::first_missing;
 use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{Read, Txn};
 use super::{
-    effect, guard, inode, listing, mount_table, nodes, parents, pending_ops, settings, tree,
+    effect, guard, inode, listing, mount_table, nodes, parents, pending_ops, pins, settings, tree,
     uploads, usage,
 };
 use crate::engine::record::{IdentityRecord, InodeRecord, Record as _};
@@ -82,6 +82,8 @@ pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> 
         Query::Pending { after, limit } => list_pending(view, *after, *limit),
         Query::Uploads(query) => uploads::query(txn, caller, view.applied.time.millis(), query),
         Query::Detached { root, after, limit } => list_detached(view, *root, *after, *limit),
+        Query::Pins if caller.can_administer() => Ok(QueryResponse::Pins(pins::list(txn)?)),
+        Query::Pins => Ok(QueryResponse::Rejected(admins_only("list pins")).denied()),
         Query::Nodes if caller.can_administer() => Ok(QueryResponse::Nodes(nodes::entries(txn)?)),
         Query::Nodes => Ok(QueryResponse::Rejected(admins_only("list block nodes")).denied()),
         Query::ClusterView => Ok(QueryResponse::ClusterView(nodes::view(txn)?)),

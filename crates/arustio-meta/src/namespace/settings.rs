@@ -27,6 +27,8 @@ pub(crate) fn effective(txn: &Txn<'_>, path: &FsPath) -> Read<PathConf> {
     for ancestor in path.ancestors() {
         conf = own(txn, &ancestor)?.inherit_from(&conf);
     }
+    // A quota belongs to one mount, and does not apply to the mounts under it.
+    conf.cache_quota = None;
     Ok(own(txn, path)?.inherit_from(&conf))
 }
 
@@ -36,8 +38,10 @@ pub(crate) fn origins(txn: &Txn<'_>, path: &FsPath) -> Read<Vec<Origin>> {
     let mut paths = path.ancestors();
     paths.push(path.clone());
     // The setting on the nearest path takes precedence.
-    for path in paths.into_iter().rev() {
-        for (key, _) in own(txn, &path)?.entries() {
+    for (distance, path) in paths.into_iter().rev().enumerate() {
+        let mut conf = own(txn, &path)?;
+        conf.cache_quota = conf.cache_quota.filter(|_| distance == 0);
+        for (key, _) in conf.entries() {
             if !found.iter().any(|origin| origin.key == key) {
                 let (key, path) = (key.to_owned(), path.clone());
                 found.push(Origin { key, path });

@@ -38,6 +38,7 @@ const SETUP: &str = "
     c1 rm /a/t r proof=/a/t
     c1 mv /a/big /a/moved proof=/a/big proof=/a/moved
     c1 conf /a/d set=block.size:1MiB
+    c1 pin /a/d
     c1 register 77 host:1
     c1 multipart create /a/u 1
     c1 multipart activate /a/u 1
@@ -136,6 +137,8 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
         ],
         Command::RegisterNode { .. } => ["DDDDAUA" "register 78 host:2"],
         Command::SaveUsage(_) => ["DDDDDUD" "save-usage"],
+        Command::Pin(_) => ["DDDDDUA" "pin /a/f", "DDDDDUA" "pin /a/d"],
+        Command::Unpin { .. } => ["DDDDDUA" "unpin /a/d"],
         Command::ReserveNodeId { .. } => ["DDDDDUA" "reserve 79"],
         Command::ResealCredential { .. } => ["DDDDDUA" "reseal"],
         Command::ChangeNode { .. } => ["DDDDDUA" "remove-node 1"],
@@ -166,6 +169,8 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
         Command::SetAttributes { .. } => ["HDAHDUA" "chmod /a/f 600", "DDDDDUA" "chmod / 700"],
         Command::SetConf { .. } => [
             "HDAHDUA" "conf /a/d set=block.size:2MiB",
+            "DDDDDUA" "conf /a set=cache.quota:1GiB",
+            "DDDDDUA" "conf /a unset=Cache_Quota",
             "DDDDDUA" "conf / set=block.size:2MiB"
         ],
         Command::Merge(_) => ["HDAHDUA" "merge /a/d x=X"],
@@ -241,6 +246,7 @@ fn a5_every_query_hides_a_mount_without_a_grant() {
         Query::Detached { .. } => ["HHAHDUA" "detached 9"],
         Query::Usage { .. } => ["HAAHDUA" "du /a", "FAAFDUA" "du /", "FAAFDUA" "du / after=/a"],
         Query::ClusterView => ["FFFFDUF" "nodes"],
+        Query::Pins => ["DDDDDUA" "pins"],
         Query::Nodes => ["DDDDDUF" "all-nodes"],
         Query::Identity => ["FFFFFUF" "identity"],
     });

@@ -95,6 +95,7 @@ transcripts! {
     p1_deletes
     p2_waiting
     p4_takeover
+    q2_pins_and_quotas
     s7_uploads
     u10_markers
     u2_links

@@ -80,8 +80,10 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         | Command::SetMarker { path: target, .. }
         | Command::Delete { path: target, .. }
         | Command::SetAttributes { path: target, .. }
+        | Command::Unpin { path: target }
         | Command::SetConf { path: target, .. } => *target = path,
         Command::BeginWrite(request) | Command::BeginCompletion(request) => request.path = path,
+        Command::Pin(request) => request.path = path,
         Command::ChangeUpload(change) => change.path = path,
         Command::Rename {
             from, to: target, ..

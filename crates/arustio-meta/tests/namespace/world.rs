@@ -248,8 +248,8 @@ impl World {
                 let query = Self::parse_query(line.trim().splitn(3, ' ').last().unwrap());
                 render_response(&self.query_as(args.at(1), &query))
             }
-            "stat" | "ls" | "du" | "mounts" | "pending" | "detached" | "get-conf" | "nodes"
-            | "all-nodes" | "uploads" => {
+            "stat" | "ls" | "du" | "mounts" | "pending" | "detached" | "get-conf" | "pins"
+            | "nodes" | "all-nodes" | "uploads" => {
                 render_response(&self.namespace.query(Self::parse_query(line)).unwrap())
             }
             client => self.command(client, line),
@@ -653,6 +653,7 @@ impl World {
                 path: path(args.at(1)),
             },
             "all-nodes" => Query::Nodes,
+            "pins" => Query::Pins,
             "locate" => Query::Locate {
                 directory: args.at(1).parse().unwrap(),
             },

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use arustio_block::{
-    BlockStore, Disks, FillCoordinator, MachineResources, MemoryTier, TieredStore,
+    BlockStore, Disks, FillCoordinator, MachineResources, MemoryTier, QuotaStore, TieredStore,
 };
 use arustio_client::internal::block::local::boot_id;
 use arustio_frames::BufferPool;
@@ -20,6 +20,7 @@ use crate::auth::audit::Audit;
 use crate::auth::random::random;
 use crate::auth::tls::ServerTls;
 use crate::auth::token::Token;
+use crate::block::cache_policy::{PIN_FILE, PinList, PolicyReceiver};
 use crate::block::frames::socket::Socket;
 use crate::block::frames::{Endpoint, Listeners};
 use crate::block::registration;
@@ -28,6 +29,7 @@ use crate::config::{CheckedServer, FramesConfig, Passing, SOCKET_NAME, ServerCon
 use crate::data_dir::DataDir;
 use crate::error::ServerError;
 use crate::lifecycle::deferred::Deferred;
+use crate::lifecycle::tasks::blocking;
 use crate::metadata::node::MetadataNode;
 use crate::metrics::Metrics;
 use crate::net::listen::{self, Addresses};
@@ -39,6 +41,7 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct BlockNode {
     pub(crate) store: Arc<dyn BlockStore>,
     pub(crate) fills: Arc<FillCoordinator>,
+    pub(crate) policy: Arc<PolicyReceiver>,
     pub(crate) identity: BlockNodeIdentity,
     pub(crate) memory: ByteSize,
     pub(crate) disk: ByteSize,
@@ -100,14 +103,25 @@ pub(crate) async fn open(
     let config = settings.block.clone().validate(&machine)?;
     let memory = MemoryTier::new(&config.memory);
     let memory_size = config.memory.capacity();
-    let (store, disk_size): (Arc<dyn BlockStore>, _) = match config.disk {
-        None => (Arc::new(memory), ByteSize::default()),
+    let pin_file = data.path().join(PIN_FILE);
+    let path = pin_file.clone();
+    let pins = blocking(move || Ok::<_, ServerError>(PinList::load(&path))).await?;
+    let (tiers, disk_size): (Arc<dyn BlockStore>, _) = match config.disk {
+        None => {
+            memory.protect(&pins.contents);
+            (Arc::new(memory), ByteSize::default())
+        }
         Some(disk) => {
             let size = disk.capacity();
+            let disk = disk.with_pinned(pins.contents.clone());
             let disk = Disks::open(&dir, disk, Arc::new(SystemClock)).await?;
             (Arc::new(TieredStore::new(memory, disk)), size)
         }
     };
+    let store = Arc::new(QuotaStore::new(tiers, pins.contents.clone()));
+    metrics.watch_quotas(Arc::clone(&store));
+    let policy = Arc::new(PolicyReceiver::new(Arc::clone(&store), pin_file, pins));
+    let store: Arc<dyn BlockStore> = store;
     metrics.watch_blocks(Arc::clone(&store));
     // Start at a random lease ID, so that leases from an earlier run are not mistaken for current
     // ones.
@@ -117,6 +131,7 @@ pub(crate) async fn open(
     Ok(BlockNode {
         store,
         fills,
+        policy,
         identity: BlockNodeIdentity {
             instance: data.instance()?,
             ..BlockNodeIdentity::default()

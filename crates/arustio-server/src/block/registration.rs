@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::block::cache_policy::PolicyReceiver;
 use crate::block::resources::{self, BlockNodeIdentity};
 use crate::config::is_address;
 use crate::error::{ServerError, failure};
@@ -65,6 +66,8 @@ pub(crate) struct Registrar {
     pub(crate) heartbeat: Duration,
     /// The block cache, whose usage is reported in each heartbeat.
     pub(crate) store: Arc<dyn BlockStore>,
+    /// Receives the pins and quotas from each heartbeat response.
+    pub(crate) policy: Arc<PolicyReceiver>,
     /// Set once if the cluster permanently rejects the node because it was removed.
     pub(crate) rejection: watch::Sender<Option<Arc<ServerError>>>,
 }
@@ -160,6 +163,7 @@ pub(crate) async fn run_heartbeats(registrar: Registrar, stop: CancellationToken
         tokio::select! {
             () = tokio::time::sleep(if starting { startup_interval } else { registrar.heartbeat }) => {}
             () = token_verifier.heartbeat_needed() => {}
+            () = registrar.policy.heartbeat_needed.notified() => {}
             () = stop.cancelled() => break,
         }
     }
@@ -253,6 +257,7 @@ impl Registrar {
             address: self.address.clone(),
             leaving,
             tiers: resources::usage(&*self.store),
+            pins: Some(self.policy.progress()),
         };
         let mut request = tonic::Request::new(heartbeat);
         request.set_timeout(RPC_TIMEOUT);
@@ -264,6 +269,9 @@ impl Registrar {
         self.identity.set_epoch(response.epoch);
         if let Some(issuer) = &response.token_issuer {
             self.identity.token_verifier.record_issuer(issuer, sent);
+        }
+        if let Some(policy) = &response.cache_policy {
+            self.policy.receive(policy);
         }
         let mut servers = response.metadata_servers;
         servers.retain(|server| is_address(server));

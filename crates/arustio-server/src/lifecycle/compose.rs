@@ -37,6 +37,7 @@ use crate::metadata::engines::Engine;
 use crate::metadata::garbage_collection;
 use crate::metadata::node::start::MetadataNodeStarter;
 use crate::metadata::node::{is_leader, metadata_servers, wait_for_leader};
+use crate::metadata::pin_resolver;
 use crate::metadata::reader_refresh::ReaderRefresher;
 use crate::metadata::recovery;
 use crate::metadata::store_issuers::StoreIssuers;
@@ -493,11 +494,14 @@ impl Server {
             },
             heartbeat: self.settings.metadata.nodes.heartbeat,
             store: Arc::clone(&blocks.store),
+            policy: Arc::clone(&blocks.policy),
             rejection: blocks.rejection.clone(),
         };
         let stop = self.registration.stop_token();
         self.registration
             .spawn("announce", registration::run_heartbeats(registrar, stop));
+        let policy = Arc::clone(&blocks.policy).run(self.registration.stop_token());
+        self.registration.spawn("cache policy", policy);
         Ok(())
     }
 
@@ -520,6 +524,8 @@ impl Server {
         let (deferred, stop) = (Arc::clone(&metadata.deferred), self.jobs.stop_token());
         let job = admin::monitor(deferred, self.metrics.clone(), stop);
         self.jobs.spawn("monitor", job);
+        let job = pin_resolver::run(Arc::clone(&metadata.deferred), self.jobs.stop_token());
+        self.jobs.spawn("pins", job);
         if !self.settings.recovery.enabled {
             return Ok(());
         }

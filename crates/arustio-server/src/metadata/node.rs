@@ -23,6 +23,7 @@ use arustio_ufs::uri::UfsUri;
 use crate::auth::key_store::KeyStore;
 use crate::auth::seal::Sealer;
 use crate::lifecycle::deferred::Deferred;
+use crate::metadata::cache_policy::PolicyPublisher;
 use crate::metadata::liveness::Liveness;
 use crate::metadata::raft_transport::GrpcTransport;
 use crate::metadata::usage::ClusterUsage;
@@ -42,6 +43,7 @@ pub(crate) struct MetadataNode {
     /// takes it exclusively, to wait for the commands that use the old key.
     pub(crate) sealing: tokio::sync::RwLock<()>,
     pub(crate) key_store: Arc<KeyStore>,
+    pub(crate) cache_policy: PolicyPublisher,
     /// The per-path locks that determine which client refreshes a path's metadata from the object
     /// store.
     pub(crate) syncs: SyncTable,

@@ -13,6 +13,7 @@ pub(crate) mod cluster;
 pub(crate) mod forward;
 pub(crate) mod metadata;
 pub(crate) mod node;
+mod pins;
 pub(crate) mod raft;
 pub(crate) mod receive_limits;
 mod rpc_table;

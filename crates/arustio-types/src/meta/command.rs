@@ -24,6 +24,7 @@ use crate::meta::guard::Guard;
 use crate::meta::intent::Intent;
 use crate::meta::merge::{Merge, MergeReport};
 use crate::meta::mount::{MountEntry, MountSpec, WriteType};
+use crate::meta::pin::PinRequest;
 use crate::meta::setting::PathConf;
 use crate::meta::status::FileStatus;
 use crate::meta::upload::UploadChange;
@@ -278,6 +279,14 @@ pub enum Command {
         set: PathConf,
         /// The keys of the settings to reset to their inherited values.
         unset: Vec<String>,
+    },
+    /// Pins a tree, replacing any pin on the same path. Fails with `NoSpace` if it does not fit
+    /// (guarantee Q2).
+    Pin(PinRequest),
+    /// Removes a pin.
+    Unpin {
+        /// The path that was pinned.
+        path: FsPath,
     },
 
     /// Updates the namespace with the result of listing a key range in a store (guarantees L1, L2).

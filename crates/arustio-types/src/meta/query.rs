@@ -11,6 +11,7 @@ use crate::meta::entries::Entries;
 use crate::meta::guard::Guard;
 use crate::meta::intent::Intent;
 use crate::meta::mount::MountEntry;
+use crate::meta::pin::PinStatus;
 use crate::meta::setting::{Origin, PathConf, SyncInterval};
 use crate::meta::status::FileStatus;
 use crate::meta::store_access::StoreAccessMode;
@@ -111,6 +112,8 @@ pub enum Query {
     ClusterView,
     /// Requests the records of all block nodes, including removed ones.
     Nodes,
+    /// Requests all pins.
+    Pins,
     /// Requests the cluster's ID, its incarnation (which changes when it is restored from a
     /// backup), and the responding server's applied log index.
     Identity,
@@ -179,6 +182,8 @@ pub enum QueryResponse {
     ClusterView(ClusterView),
     /// The records of all block nodes, sorted by ID.
     Nodes(Vec<NodeEntry>),
+    /// All pins, sorted by path.
+    Pins(Vec<PinStatus>),
     /// The identity of the cluster and the progress of the responding server.
     Identity {
         /// The cluster's ID.

@@ -50,6 +50,9 @@ pub struct PathConf {
     pub names_ttl: Option<Duration>,
     /// `append.delay`: how long a FUSE mount may buffer appended data after `close` has returned.
     pub append_delay: Option<Duration>,
+    /// `cache.quota`: how much of the cache a mount may use (guarantee Q5). It is set on the mount
+    /// point, and the paths under it do not report it.
+    pub cache_quota: Option<ByteSize>,
 }
 
 /// The path on which an effective setting was set.
@@ -63,9 +66,10 @@ pub struct Origin {
 
 impl PathConf {
     /// The canonical keys of all settings, in alphabetical order.
-    pub const KEYS: [&'static str; 5] = [
+    pub const KEYS: [&'static str; 6] = [
         "append.delay",
         "block.size",
+        "cache.quota",
         "names.ttl",
         "sync.interval",
         "write.type",
@@ -80,6 +84,7 @@ impl PathConf {
             "block.size" | "blocksize" | "block_size" => Some("block.size"),
             "append.delay" | "appenddelay" | "append_delay" => Some("append.delay"),
             "names.ttl" | "namesttl" | "names_ttl" => Some("names.ttl"),
+            "cache.quota" | "cachequota" | "cache_quota" => Some("cache.quota"),
             _ => None,
         }
     }
@@ -108,6 +113,10 @@ impl PathConf {
                 self.block_size =
                     Some(parsed.ok_or_else(|| reject("a power of two from 64KiB to 256MiB"))?);
             }
+            Some("cache.quota") => {
+                let parsed = value.parse();
+                self.cache_quota = Some(parsed.map_err(|_| reject("a size such as 100GiB"))?);
+            }
             Some("append.delay") => {
                 let parsed = parse_duration(value);
                 self.append_delay =
@@ -130,6 +139,7 @@ impl PathConf {
             Some("block.size") => self.block_size = None,
             Some("append.delay") => self.append_delay = None,
             Some("names.ttl") => self.names_ttl = None,
+            Some("cache.quota") => self.cache_quota = None,
             _ => return Err(SettingError::Key(key.to_owned())),
         }
         Ok(())
@@ -143,6 +153,9 @@ impl PathConf {
         }
         if let Some(size) = self.block_size {
             entries.push(("block.size", ByteSize(size.bytes()).to_string()));
+        }
+        if let Some(quota) = self.cache_quota {
+            entries.push(("cache.quota", quota.to_string()));
         }
         if let Some(ttl) = self.names_ttl {
             entries.push(("names.ttl", SyncInterval::Every(ttl).to_string()));
@@ -169,6 +182,7 @@ impl PathConf {
             block_size: self.block_size.or(parent.block_size),
             names_ttl: self.names_ttl.or(parent.names_ttl),
             append_delay: self.append_delay.or(parent.append_delay),
+            cache_quota: self.cache_quota.or(parent.cache_quota),
         }
     }
 
@@ -202,8 +216,8 @@ fn parse_interval(text: &str) -> Result<SyncInterval, InvalidUnit> {
 pub enum SettingError {
     /// No setting has this key.
     #[error(
-        "unknown setting {0:?}; valid settings are append.delay, block.size, names.ttl, \
-         sync.interval and write.type"
+        "unknown setting {0:?}; valid settings are append.delay, block.size, cache.quota, \
+         names.ttl, sync.interval and write.type"
     )]
     Key(String),
     /// The value is not valid for the setting.

@@ -282,8 +282,7 @@ fn auxiliary_records_match_their_golden_files() {
             write_type: Some(WriteType::Through),
             sync_interval: Some(SyncInterval::Never),
             block_size: Some(BlockSize::MIN),
-            names_ttl: None,
-            append_delay: None,
+            ..PathConf::default()
         },
     );
     golden(
@@ -448,6 +447,15 @@ fn records_with_ids_ctimes_and_parent_pointers_match_their_golden_files() {
         ..PathConf::default()
     };
     golden("conf-with-delay", &conf);
+    let pin = Pin {
+        path: FsPath::new("/a").unwrap(),
+        mount: MountId::new(1),
+        files: 2,
+        bytes: 3,
+        expires: Some(Timestamp::from_millis(4)),
+        changed_at: LogIndex::new(5),
+    };
+    golden("pin", &pin);
 }
 
 #[test]

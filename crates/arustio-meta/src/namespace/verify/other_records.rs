@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use arustio_types::meta::pin::Pin;
 use arustio_types::meta::setting::PathConf;
 use arustio_types::{FsPath, MountId, NodeId, SessionId};
 
@@ -52,6 +53,16 @@ impl Verifier<'_> {
                 Ok(())
             },
         )
+    }
+
+    pub(super) fn check_pin(&mut self, record: &[u8]) -> Read<()> {
+        let Pin { path, mount, .. } = Pin::decode(record)?;
+        if self.txn.mount(mount)?.is_none() {
+            let description =
+                format!("the pin on {path} is in mount {mount}, which does not exist");
+            self.report.add_problem(description);
+        }
+        Ok(())
     }
 
     pub(super) fn check_settings(&mut self) -> Read<()> {

@@ -142,10 +142,11 @@ impl Verifier<'_> {
     /// Checks that each directory tree queued for garbage collection exists and has no pending
     /// delete in the store, and records its root as unlinked.
     pub(super) fn check_garbage(&mut self) -> Read<()> {
-        each(self.engine, Family::Jobs, &[], &mut |record_key, _| {
+        each(self.engine, Family::Jobs, &[], &mut |record_key, value| {
             let root =
                 match key::job_entry(record_key).ok_or_else(|| malformed_key(Family::Jobs))? {
                     JobEntry::Garbage(root) => root,
+                    JobEntry::Pin => return self.check_pin(value),
                     JobEntry::Removal
                     | JobEntry::Detached(_)
                     | JobEntry::Upload

@@ -7,6 +7,7 @@ use arustio_types::access::{Access, Authority};
 use arustio_types::cluster::{DataEndpoints, NodeChange};
 use arustio_types::meta::Command;
 use arustio_types::meta::command::Principal;
+use arustio_types::meta::pin::PinRequest;
 use arustio_types::meta::s3_keys::{S3KeyChange, S3KeyRecord};
 use arustio_types::meta::users::{AccessChange, TokenRecord, User};
 
@@ -102,6 +103,16 @@ pub(super) fn node_or_session_command(args: &ScriptLine<'_>) -> Option<Command> 
             data: DataEndpoints::default(),
         },
         "save-usage" => Command::SaveUsage(Vec::new()),
+        "pin" => Command::Pin(PinRequest {
+            path: path(args.at(2)),
+            files: args.number("files").unwrap_or(0),
+            bytes: args.number("bytes").unwrap_or(0),
+            ttl: args.number("ttl").map(Duration::from_millis),
+            capacity: 100 << 10,
+        }),
+        "unpin" => Command::Unpin {
+            path: path(args.at(2)),
+        },
         "reserve" => Command::ReserveNodeId {
             instance: args.at(2).parse().unwrap(),
             at_least: arustio_types::NodeId::new(1),

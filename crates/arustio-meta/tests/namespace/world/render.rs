@@ -260,6 +260,10 @@ pub(super) fn render_response(response: &QueryResponse) -> String {
             let nodes = view.nodes.iter().map(render_node);
             format!("epoch {}\n{}", view.epoch, lines(nodes))
         }
+        QueryResponse::Pins(pins) => lines(
+            pins.iter()
+                .map(|status| format!("{} reserves {} bytes", status.pin.path, status.pin.bytes)),
+        ),
         QueryResponse::Nodes(entries) => lines(entries.iter().map(|entry| {
             let removed = if entry.removed { ", removed" } else { "" };
             format!("{}{removed}", render_node(&entry.node))

@@ -221,6 +221,7 @@ impl MetadataNodeStarter {
             sealing: tokio::sync::RwLock::default(),
             key_store: self.key_store,
             syncs: SyncTable::new(SyncLimits::default(), first_ticket),
+            cache_policy: Default::default(),
             monotonic: SystemMonotonic::new(),
             liveness,
             usage: Default::default(),

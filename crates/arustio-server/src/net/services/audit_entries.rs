@@ -71,6 +71,8 @@ fn privilege_to_cause(caller: &Caller, command: &Command) -> Privilege {
         | Command::ResealCredential { .. }
         | Command::ReserveNodeId { .. }
         | Command::SaveUsage(_)
+        | Command::Pin(_)
+        | Command::Unpin { .. }
         | Command::ChangeNode { .. }
         | Command::ChangeAccess(_) => Privilege::Admin,
         Command::Merge(_) => privilege_to_sync(caller),
@@ -126,6 +128,8 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         Command::Rename { from, to, .. } => ("rename", format!("{from} -> {to}")),
         Command::SetAttributes { path, .. } => ("set_attributes", path.to_string()),
         Command::SetConf { path, .. } => ("set_conf", path.to_string()),
+        Command::Pin(request) => ("pin", request.path.to_string()),
+        Command::Unpin { path } => ("unpin", path.to_string()),
         Command::Merge(merge) => ("sync", merge.dir.to_string()),
         Command::CopyCompleted { effect: id, .. } => effect("pending.copied", id),
         Command::FinishEffect { effect: id, .. } => effect("pending.finish", id),
@@ -209,6 +213,7 @@ pub(super) fn audit_query(audit: &Audit, caller: &Caller, query: &Query, respons
         Query::OpenMount { mount } => ("mount.open", format!("mount {mount}")),
         Query::Uploads(UploadQuery::One { path, .. }) => ("upload.list", path.to_string()),
         Query::Uploads(_) => ("upload.list", String::new()),
+        Query::Pins => ("pin.list", String::new()),
         Query::Mounts => ("mount.list", String::new()),
         Query::Pending { .. } => ("pending.list", String::new()),
         Query::ClusterView | Query::Nodes => ("node.list", String::new()),

@@ -295,7 +295,7 @@ impl MetadataNode {
     /// Checks and proposes a command. Returns its outcome, and its log index if it was proposed.
     async fn execute(
         &self,
-        context: RequestContext,
+        mut context: RequestContext,
         command: Command,
     ) -> Result<(Outcome, LogIndex), Failure> {
         // Check the caller's role first, because the errors of the later checks reveal details that
@@ -315,7 +315,10 @@ impl MetadataNode {
             Command::Mount(_) | Command::UpdateMount(_) => Some(self.sealing.read().await),
             _ => None,
         };
-        let command = self.prepare_command(command)?;
+        let mut command = self.prepare_command(command)?;
+        let is_cache_control = self
+            .prepare_cache_control(&mut context, &mut command)
+            .await?;
         if let Command::RegisterNode {
             instance, address, ..
         } = &command
@@ -324,6 +327,9 @@ impl MetadataNode {
         }
         let proposed = self.store.propose(context, command).await;
         let proposed = map_store_result(&self.store, proposed)?;
+        if is_cache_control {
+            self.cache_policy.changed.notify_one();
+        }
         Ok((proposed.outcome, proposed.position.index))
     }
 
@@ -415,6 +421,7 @@ impl MetadataNode {
             }
             QueryResponse::Status(status) => QueryResponse::Status(self.with_sync_age(status)),
             QueryResponse::Page(page) => QueryResponse::Page(self.page_with_sync_times(page)),
+            QueryResponse::Pins(pins) => QueryResponse::Pins(self.pin_statuses(pins).await?),
             QueryResponse::ClusterView(view) => {
                 // Only the leader receives heartbeats.
                 let term = require_leader(&self.store)?.term;

@@ -76,7 +76,10 @@ impl NodeHandler {
         request: wire::HeartbeatRequest,
     ) -> Result<wire::HeartbeatResponse, Failure> {
         let MetadataNode {
-            store, liveness, ..
+            store,
+            liveness,
+            cache_policy,
+            ..
         } = self.metadata_node.get_or_unavailable()?;
         let term = require_leader(store)?.term;
         let node = NodeId::new(request.node);
@@ -101,10 +104,12 @@ impl NodeHandler {
             };
             liveness.record_heartbeat(term, node, (!request.leaving).then_some(heartbeat));
         }
-        let view = registered_view(store).await?;
+        let view = liveness.live_view(term, registered_view(store).await?);
+        let progress = request.pins.filter(|_| known);
         let members = store.membership();
         Ok(wire::HeartbeatResponse {
-            epoch: liveness.live_view(term, view).epoch,
+            epoch: view.epoch,
+            cache_policy: progress.and_then(|pins| cache_policy.respond(term, node, pins, &view)),
             next_in: Some(self.heartbeat_interval.into()),
             unknown: !known,
             token_issuer: Some(self.token_issuer.describe()),
