@@ -25,7 +25,7 @@ use arustio_types::meta::command::{
 };
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::path::check_target;
-use arustio_types::{ErrorKind, FsPath, SessionId, Timestamp, WallClock, WriteId};
+use arustio_types::{ContentId, ErrorKind, FsPath, SessionId, Timestamp, WallClock, WriteId};
 use arustio_ufs::{Support, UfsError, WriteMode};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -280,7 +280,7 @@ impl WritePath {
         path: &FsPath,
         options: CreateOptions,
         target: Option<String>,
-        upload: Option<WriteId>,
+        upload: Option<(WriteId, ContentId)>,
     ) -> Result<PendingWrite> {
         if path.is_root() {
             let message = "it is a directory; specify a file inside it";
@@ -316,6 +316,8 @@ impl WritePath {
                 _ => return Err(replace_conflict(path)),
             };
         }
+        let (write_id, content) =
+            upload.unwrap_or_else(|| (self.entropy.write_id(), self.entropy.content_id()));
         let begin = BeginWrite {
             path: path.clone(),
             mode: if options.overwrite {
@@ -324,8 +326,8 @@ impl WritePath {
                 CreateMode::Exclusive
             },
             parents: options.parents,
-            write_id: upload.unwrap_or_else(|| self.entropy.write_id()),
-            content: self.entropy.content_id(),
+            write_id,
+            content,
             write_type: options.write_type,
             block_size: options.block_size,
             proofs: Vec::new(),

@@ -159,10 +159,10 @@ async fn delete_file(client: &Client, path: &FsPath) -> Result<bool> {
             }
             Err(error) if !is_missing(&error) => return Err(error),
             _ if !is_current => {}
-            found => {
+            Ok(dir) => return client.confirm_no_hidden_file(&dir).await.map(|()| existed),
+            Err(error) => {
                 // The object of an earlier, failed delete can still be in the store.
-                let is_not_found = found.is_err_and(|error| error.kind() == ErrorKind::NotFound);
-                if !is_not_found || client.confirm_absent(path).await? {
+                if error.kind() != ErrorKind::NotFound || client.confirm_absent(path).await? {
                     return Ok(existed);
                 }
             }

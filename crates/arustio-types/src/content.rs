@@ -75,10 +75,31 @@ impl ContentId {
         hash.update((identity.as_str().len() as u64).to_be_bytes());
         hash.update(identity.as_str().as_bytes());
         hash.update(length.to_be_bytes());
-        let digest = hash.finalize();
+        Self::from_hash(hash).in_mount(mount)
+    }
+
+    /// Returns the content id for an attempt to complete a multipart upload. It consists of 64 bits
+    /// of a SHA-256 hash of the upload's ID and the selected `parts` (numbers and ETags), and the
+    /// low 32 bits of `self`. If those are random, each attempt gets another ID.
+    #[must_use]
+    pub fn with_parts(self, upload: WriteId, parts: &[(u32, String)]) -> Self {
+        let mut hash = Sha256::new();
+        hash.update(b"arustio upload 1\0");
+        hash.update(upload.get().to_be_bytes());
+        for (number, etag) in parts {
+            let etag = etag.trim_matches('"');
+            hash.update(number.to_be_bytes());
+            hash.update((etag.len() as u64).to_be_bytes());
+            hash.update(etag.as_bytes());
+        }
+        let attempt_bits = u128::from(u32::MAX);
+        Self(Self::from_hash(hash).0 & !attempt_bits | self.0 & attempt_bits).in_mount(self.mount())
+    }
+
+    fn from_hash(hash: Sha256) -> Self {
         let mut raw = [0; 16];
-        raw.copy_from_slice(&digest[..16]);
-        Self(u128::from_be_bytes(raw)).in_mount(mount)
+        raw.copy_from_slice(&hash.finalize()[..16]);
+        Self(u128::from_be_bytes(raw))
     }
 }
 

@@ -65,12 +65,24 @@ impl Client {
         confirmed.map_err(|error| error.at(path).during("confirm the absence of"))
     }
 
+    /// Checks that the store has no object whose key is the name of the directory `dir`, without a
+    /// trailing slash. Only another application can write one, and the directory hides it.
+    ///
+    /// # Errors
+    /// Returns `InvalidArgument` if there is such an object, and `PermissionDenied` or `ReadOnly` if the
+    /// caller cannot write to the mount.
+    pub async fn confirm_no_hidden_file(&self, dir: &FileStatus) -> Result<()> {
+        self.check_open()?;
+        self.services.namespace.confirm_no_hidden_file(dir).await
+    }
+
     /// Deletes the marker of the directory `path` if it has one, and leaves its entries alone. An
     /// empty directory stays until it is synced or [pruned](Self::prune_dirs).
     ///
     /// # Errors
     /// Returns `NotFound` if the path does not exist, and `NotADirectory` if it or an ancestor is a
-    /// file. In a `file://` store, returns `Moved` if the directory is replaced concurrently.
+    /// file. Returns `InvalidArgument` if the marker's key holds an object with data. In a `file://`
+    /// store, returns `Moved` if the directory is replaced concurrently.
     pub async fn delete_marker(&self, path: &FsPath) -> Result<()> {
         self.check_open()?;
         let (namespace, dir) = (Arc::clone(&self.services.namespace), path.clone());

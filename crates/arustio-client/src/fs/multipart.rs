@@ -80,8 +80,8 @@ pub trait MultipartControl: Send + Sync {
     /// atomically. Other parts are discarded. The file gets the headers of the upload, not those in
     /// `options`.
     ///
-    /// For at least 15 minutes after a completion, calling this again returns the same result,
-    /// whatever the arguments.
+    /// For at least 15 minutes after a completion, calling this again with the same `parts` returns
+    /// the same result, whatever the options. With other parts, it returns `NotFound`.
     ///
     /// # Errors
     /// Those of [`create_with`](crate::FileSystem::create_with) and of a commit, and

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use arustio_types::meta::command::{CreateMode, PendingOn, PendingOp};
 use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome};
-use arustio_types::{ErrorKind, FsPath};
+use arustio_types::{ErrorKind, FsPath, UfsKey};
 use futures::TryStreamExt as _;
 
 use super::{NamespaceOps, SyncPolicy};
@@ -16,6 +16,7 @@ use crate::commands::ExecutedCommand;
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOptions, ListOptions};
 use crate::metadata::unexpected;
+use crate::mounts::OpenedMount;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 
 impl NamespaceOps {
@@ -70,6 +71,10 @@ impl NamespaceOps {
                 deleted => deleted.map(drop),
             };
         }
+        if dir.source.is_none() {
+            self.reject_hidden_object(&dir, OpenedMount::directory_key, 1)
+                .await?;
+        }
         let build_command = |proofs| Command::SetMarker {
             path: path.clone(),
             write_id: None,
@@ -112,6 +117,39 @@ impl NamespaceOps {
             Err(error) if is_not_found(&error) => Ok(true),
             Err(error) => Err(error),
         }
+    }
+
+    pub(crate) async fn confirm_no_hidden_file(&self, dir: &FileStatus) -> Result<()> {
+        if self.has_real_directories(dir).await? {
+            return Ok(());
+        }
+        self.reject_hidden_object(dir, OpenedMount::file_key, 0)
+            .await
+    }
+
+    /// Fails with `InvalidArgument` if the store has an object of at least `min_bytes` at the key that
+    /// `key_of` returns for `dir`. The namespace cannot show such an object (U3).
+    async fn reject_hidden_object(
+        &self,
+        dir: &FileStatus,
+        key_of: fn(&OpenedMount, &FsPath) -> Result<UfsKey>,
+        min_bytes: u64,
+    ) -> Result<()> {
+        let Some(mount) = dir.mount.filter(|_| !dir.mount_point) else {
+            return Ok(());
+        };
+        let mounted = self.mounts.mounted_for_write(mount).await?;
+        let key = key_of(&mounted, &dir.path)?;
+        let object = mounted.ufs.head(&key).await;
+        let object = object.map_err(|error| self.mounts.ufs_failed(&mounted, &dir.path, error))?;
+        if object.is_none_or(|object| object.size < min_bytes) {
+            return Ok(());
+        }
+        let message = format!(
+            "the store has the object {key:?}, which is hidden by the directory of the same name; \
+             delete it directly in the store"
+        );
+        Err(FsError::on(ErrorKind::InvalidArgument, &dir.path, message))
     }
 
     pub(crate) async fn prune_dirs(&self, path: &FsPath, top: &FsPath) -> Result<()> {

@@ -2,7 +2,8 @@
 //! (S7, ADR 0058).
 //!
 //! The store holds the parts, and the record holds the store's upload ID. Completion is an ordinary
-//! write whose write ID is the upload's ID, and whose only store request joins the parts.
+//! write whose write ID is the upload's ID, and whose only store request joins the parts. Its content
+//! id includes a hash of the selected parts, which shows whether a second completion is a retry.
 
 use std::sync::Arc;
 
@@ -130,7 +131,10 @@ impl WritePath {
             return Err(FsError::on(ErrorKind::InvalidArgument, path, message));
         }
         let stored = resumed.stream_part(number, body).await;
-        stored.map_err(|error| self.upload_failed(&mounted, path, error))
+        let stored = stored.map_err(|error| self.upload_failed(&mounted, path, error))?;
+        // The transfer can take long. The upload may have ended, or the caller lost access to it.
+        self.open_upload(path, id).await?;
+        Ok(stored)
     }
 
     /// Returns the parts that the store has.
@@ -186,7 +190,7 @@ impl WritePath {
         Ok(())
     }
 
-    /// Completes an upload, or returns the result of an earlier completion.
+    /// Completes an upload, or returns the result of an earlier completion with the same parts.
     pub(crate) async fn complete_upload(
         self: &Arc<Self>,
         path: &FsPath,
@@ -195,8 +199,8 @@ impl WritePath {
         options: CreateOptions,
     ) -> Result<Committed> {
         let (upload, _) = self.find_upload(path, parse_id(path, id)?).await?;
-        if let Some(status) = upload.completed {
-            return committed(*status);
+        if let Some(status) = recorded_completion(&upload, parts)? {
+            return committed(status);
         }
         let error = match self.try_complete(&upload, parts, options).await {
             Ok(committed) => return Ok(committed),
@@ -204,8 +208,9 @@ impl WritePath {
         };
         // Another attempt may have won, which also makes this one's precondition fail.
         let may_have_lost = is_failed_precondition(&error) || error.kind() == ErrorKind::NotFound;
-        match self.earlier_completion(&upload).await {
+        match self.earlier_completion(&upload, parts).await {
             Ok(Some(status)) => committed(status),
+            Err(cause) if cause.kind() == ErrorKind::NotFound => Err(cause),
             Err(cause) if may_have_lost => Err(maybe_committed(cause)),
             Ok(None) | Err(_) => Err(error),
         }
@@ -233,7 +238,10 @@ impl WritePath {
             length,
             ..options
         };
-        let attempt = || self.record_intent(path, options.clone(), None, Some(upload.id));
+        let attempt = || {
+            let content = self.entropy.content_id().with_parts(upload.id, parts);
+            self.record_intent(path, options.clone(), None, Some((upload.id, content)))
+        };
         let write = self.effects.store_retry().run(attempt).await;
         let write = Arc::new(write.map_err(not_committed)?);
         let Some(length) = length else {
@@ -256,12 +264,17 @@ impl WritePath {
         Ok(Committed::new(status, write.grant.content, version))
     }
 
-    /// Returns the status of the file if another attempt has completed `upload`.
-    async fn earlier_completion(&self, upload: &UploadRecord) -> Result<Option<FileStatus>> {
+    /// Returns the status of the file if another attempt has completed `upload`. Fails with
+    /// `NotFound` if that attempt selected other parts.
+    async fn earlier_completion(
+        &self,
+        upload: &UploadRecord,
+        parts: &[(u32, String)],
+    ) -> Result<Option<FileStatus>> {
         let path = &upload.path;
         match self.find_upload(path, upload.id).await {
             Ok((found, _)) if found.completed.is_some() => {
-                return Ok(found.completed.map(|status| *status));
+                return recorded_completion(&found, parts);
             }
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -326,6 +339,24 @@ impl PendingWrite {
             _ => not_committed(not_found_if_gone(&self.path, error)),
         }
     }
+}
+
+/// Returns the status with which `upload` was published, or `None` if it has not been completed.
+/// Fails with `NotFound` if it was completed with other parts than `parts`.
+fn recorded_completion(
+    upload: &UploadRecord,
+    parts: &[(u32, String)],
+) -> Result<Option<FileStatus>> {
+    let Some(status) = upload.completed.as_deref() else {
+        return Ok(None);
+    };
+    let content = status.content_id();
+    if content.is_some_and(|content| content != content.with_parts(upload.id, parts)) {
+        let message =
+            "the multipart upload was already completed with other parts; start a new one";
+        return Err(FsError::on(ErrorKind::NotFound, &upload.path, message));
+    }
+    Ok(Some(status.clone()))
 }
 
 /// Returns the result of the commit that published the file with `status`.

@@ -130,6 +130,25 @@ async fn a_key_that_is_not_deleted_is_reported_as_an_error() {
 }
 
 #[tokio::test]
+async fn s5_deleting_a_key_that_a_directory_hides_is_an_error() {
+    let fixture = Fixture::start().await;
+    for key in ["bucket/a", "bucket/a/x", "bucket/b/"] {
+        fixture.cluster.put(key, "data");
+    }
+    let stored = fixture.cluster.keys();
+    for path in ["/bucket/a", "/bucket/b/"] {
+        let response = delete(&fixture, path).await;
+        response.assert_error(400, "InvalidArgument");
+        assert!(response.text().contains("directly in the store"));
+    }
+    // These keys do not exist.
+    for path in ["/bucket/a/", "/bucket/b"] {
+        delete(&fixture, path).await.success();
+    }
+    assert_eq!(fixture.cluster.keys(), stored);
+}
+
+#[tokio::test]
 async fn s5_a_retried_delete_succeeds_only_once_the_store_has_deleted_the_object() {
     let fixture = Fixture::start().await;
     for key in ["bucket/file", "bucket/marker/"] {

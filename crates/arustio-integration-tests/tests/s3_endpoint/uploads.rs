@@ -1,5 +1,6 @@
 //! Tests of the multipart operations.
 
+use arustio_client::S3KeyControl as _;
 use arustio_types::access::Access;
 use bytes::Bytes;
 
@@ -85,6 +86,34 @@ async fn an_upload_continues_at_another_endpoint_after_one_has_stopped() {
     assert_eq!(completed.elements("ETag"), [object.header("etag").unwrap()]);
     let retried = complete.send().await.success();
     assert_eq!(retried.elements("ETag"), completed.elements("ETag"));
+}
+
+#[tokio::test]
+async fn s7_a_second_completion_with_other_parts_fails() {
+    let s3 = Fixture::start().await;
+    let upload = Upload::create(&s3, KEY).await;
+    let (a, b) = (upload.add(1, "a").await, upload.add(2, "b").await);
+    upload.complete(&[(1, &a)]).send().await.success();
+    for parts in [&[(2, &*b)][..], &[(1, &b)], &[(1, &a), (2, &b)]] {
+        let response = upload.complete(parts).send().await;
+        response.assert_error(404, "NoSuchUpload");
+    }
+    let unquoted = upload.complete(&[(1, a.trim_matches('"'))]);
+    unquoted.send().await.success();
+    assert_eq!(s3.get(KEY).await.body, "a");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s6_a_part_fails_if_its_key_is_revoked_during_the_transfer() {
+    let s3 = Fixture::start().await;
+    let upload = Upload::create(&s3, KEY).await;
+    let part = upload.part(1).body("data");
+    let mut connection = part.header("expect", "100-continue").start().await;
+    assert_eq!(connection.response().await.status, 100);
+    s3.fs.revoke_s3_key(&s3.key.id).await.unwrap();
+    connection.write(b"data").await;
+    let response = connection.response().await;
+    response.assert_error(403, "InvalidAccessKeyId");
 }
 
 #[tokio::test]
