@@ -11,7 +11,8 @@
 //!   stalls, such blocks are dropped like others until it completes a write.
 //! - Half of the spill limit is reserved for *reused* blocks: those that were read after their
 //!   insertion, or were reinserted soon after an eviction. When the disk cannot keep up, the blocks
-//!   that are used only once are the ones that are skipped.
+//!   that are used only once are the ones that are skipped. Small blocks may use that half too,
+//!   because each saves a store request with few bytes.
 //! - A read is served from memory and in-flight spills first. The rest is read from disk and cached
 //!   in memory.
 //! - A removal also cancels in-flight spills. A concurrent write may leave its block cached, but
@@ -57,6 +58,8 @@ const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// this and [`DISK_STALL_TIMEOUT`] is at most the default lease duration, so the client that
 /// fetched the block does not lose its lease while it waits.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(1);
+/// A block is small if this many of its length fit in its block size: up to 256 KiB by default.
+const SMALL_BLOCKS_PER_BLOCK: u64 = 16;
 
 /// A [`BlockStore`] that uses a memory tier as a write-back cache in front of a disk tier.
 #[derive(Debug)]
@@ -271,7 +274,10 @@ impl Inner {
     fn admit_spill(&self, block: &DirtyBlock, cause: SpillCause) -> bool {
         let image = &block.image;
         let reused = block.reused || block.wanted || self.disk.was_recently_evicted(image.key);
-        let max_bytes = if reused {
+        // Write-back keeps the unreserved half full, and one large block can evict hundreds of small
+        // ones before it is their turn.
+        let is_small = image.block_len <= image.key.size.bytes() / SMALL_BLOCKS_PER_BLOCK;
+        let max_bytes = if reused || is_small {
             self.max_spill_bytes
         } else {
             self.max_spill_bytes / 2

@@ -301,6 +301,36 @@ async fn half_of_the_spill_limit_is_reserved_for_reused_blocks() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn small_files_that_are_evicted_while_write_back_is_busy_reach_the_disk() {
+    const SMALL_LEN: u64 = 2000;
+    let disk = MemDisk::new();
+    let (store, faulty) = slow_store(&disk, 10 * (LEN + 3000), 8).await;
+    let stall = faulty.stall();
+    for index in 0..8 {
+        put(&store, small_key(1, index), 0..LEN).await;
+    }
+    let files = Vec::from_iter((10..30).map(|content| small_key(content, 0)));
+    for key in &files {
+        let small = BlockWrite {
+            block_len: SMALL_LEN,
+            ..write(*key, 0..SMALL_LEN)
+        };
+        assert_eq!(store.write(small).await.unwrap(), WriteOutcome::Stored);
+    }
+    for index in 20..40 {
+        put(&store, small_key(1, index), 0..LEN).await;
+    }
+    drop(stall);
+    store.wait_for_write_back().await;
+    for key in files {
+        assert!(
+            disk.names().contains(&crate::disk::file_name(key)),
+            "{key:?}"
+        );
+    }
+}
+
 /// Writes a block in `parts` equal parts, marked as expected to be read (the `Wanted` hint), as the
 /// preload command `fs load` does.
 async fn load(store: &TieredStore, key: BlockKey, parts: u64) {
