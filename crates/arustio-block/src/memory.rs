@@ -360,7 +360,11 @@ impl MemoryTier {
             None => entry.image.add(new_runs),
         }
         entry.dirty |= write_back != WriteBack::NotNeeded;
-        entry.wanted |= write_back == WriteBack::Required;
+        if write_back == WriteBack::Required {
+            // A later hint would be too late: a new block is the first that another write evicts.
+            entry.hint(EvictionHint::Wanted);
+            entry.wanted = true;
+        }
         let weight = weight(&entry);
         entry.set_weight(weight);
         Ok(WriteOutcome::Stored)
@@ -537,8 +541,13 @@ impl BlockStore for MemoryTier {
     }
 
     async fn write(&self, write: BlockWrite) -> Result<WriteOutcome, BlockError> {
+        let write_back = if write.wanted {
+            WriteBack::Required
+        } else {
+            WriteBack::NotNeeded
+        };
         match BlockImage::from_write(&write)? {
-            Ok(image) => Ok(self.store_image(&image, WriteBack::NotNeeded, &|_| {})),
+            Ok(image) => Ok(self.store_image(&image, write_back, &|_| {})),
             Err(reason) => {
                 self.counters.rejected.add(1);
                 Ok(WriteOutcome::Rejected(reason))

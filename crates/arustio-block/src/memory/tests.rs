@@ -63,6 +63,25 @@ async fn an_oversized_block_is_rejected_without_evicting() {
 }
 
 #[tokio::test]
+async fn a_loaded_block_is_protected_from_the_moment_it_is_written() {
+    let tier = heap_tier(3 * (2 * CHUNK + 3000));
+    for index in 0..2 {
+        tier.write(whole(index)).await.unwrap();
+        tier.try_read_memory(small_key(1, index), 0..1).unwrap();
+    }
+    // Concurrent writes of a load arrive before the hints that follow each of them.
+    for index in 2..5 {
+        let loaded = BlockWrite {
+            wanted: true,
+            ..whole(index)
+        };
+        assert_eq!(tier.write(loaded).await.unwrap(), WriteOutcome::Stored);
+    }
+    let cached = (0..5).filter(|index| tier.presence(small_key(1, *index)).is_some());
+    assert_eq!(Vec::from_iter(cached), [2, 3, 4]);
+}
+
+#[tokio::test]
 async fn external_usage_reduces_the_capacity_for_blocks() {
     let tier = tier(100 << 10);
     tier.write(whole(0)).await.unwrap();
