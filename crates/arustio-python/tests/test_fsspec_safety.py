@@ -6,6 +6,7 @@ import io
 import json
 import os
 import pickle
+import shutil
 import signal
 import subprocess
 import sys
@@ -208,16 +209,21 @@ def test_two_addresses_of_one_file_do_not_hide_a_conflict(server, root):
     assert contents(fs, root) == {"a": b"a", "b": b"b"}
 
 
-def test_mv_between_mounts_keeps_a_source_that_changed(fs, client, root, tmp_path, monkeypatch):
+@pytest.mark.parametrize("target_exists", [False, True])
+def test_mv_between_mounts_keeps_a_source_that_changed(
+    fs, client, root, tmp_path, monkeypatch, target_exists
+):
     client.mount(f"{root}/mount", f"file://{tmp_path}")
     fs.pipe(f"{root}/a", b"old")
-    copy_file = fs._copy_file
+    if target_exists:
+        fs.pipe(f"{root}/mount/a", b"replaced")
+    copy = shutil.copyfileobj
 
-    def copy_then_replace(source, target, **options):
-        copy_file(source, target, **options)
+    def copy_then_replace(*arguments):
+        copy(*arguments)
         client.write(f"{root}/a", b"new")
 
-    monkeypatch.setattr(fs, "_copy_file", copy_then_replace)
+    monkeypatch.setattr(shutil, "copyfileobj", copy_then_replace)
     with pytest.raises(OSError, match="changed while it was copied"):
         fs.mv(f"{root}/a", f"{root}/mount/a")
     assert contents(fs, root) == {"a": b"new", "mount/a": b"old"}
@@ -235,11 +241,24 @@ def test_mv_keeps_a_file_if_two_mounts_lead_to_its_directory(fs, client, root, t
     link.unlink()
     link.symlink_to(real)
     fs.pipe(f"{root}/real/a", b"data")
-    with pytest.raises(OSError, match="changed while it was copied"):
-        fs.mv(f"{root}/real/a", f"{root}/link/a")
-    assert (real / "a").read_bytes() == b"data"
+    fs.mv(f"{root}/real/a", f"{root}/link/a")
+    assert {path.name: path.read_bytes() for path in real.glob("[a-z]*")} == {"a": b"data"}
+
+    # The first target is the last source, which is read long after it.
+    names = [f"f{number:02}" for number in range(70)]
+    fs.pipe({f"{root}/real/{name}": name.encode() for name in names})
+    targets = [names[-1], *(f"new-{name}" for name in names[1:])]
+    fs.mv([f"{root}/real/{name}" for name in names], [f"{root}/link/{name}" for name in targets])
+    assert [(real / name).read_text() for name in targets] == names
+    assert not list(real.glob(".moving-*"))
     client.unmount(f"{root}/link")
     client.unmount(f"{root}/real")
+
+
+def test_mv_with_maxdepth_keeps_the_directories_above_a_file(fs, root):
+    fs.pipe({f"{root}/d/s/a": b"moved", f"{root}/o/a": b"other"})
+    fs.mv(f"{root}/d", f"{root}/o", recursive=True, maxdepth=2)
+    assert contents(fs, root) == {"o/a": b"other", "o/d/s/a": b"moved"}
 
 
 def test_a_pickle_omits_the_token_of_the_environment(server, monkeypatch):

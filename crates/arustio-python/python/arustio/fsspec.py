@@ -17,6 +17,7 @@ import hashlib
 import io
 import os
 import re
+import secrets
 import shutil
 import sys
 import threading
@@ -343,6 +344,7 @@ class ArustioFileSystem(AbstractFileSystem):
         path1, path2 = stringify_path(path1), stringify_path(path2)
         if isinstance(path1, str) and isinstance(path2, str) and not _is_pattern(self, path1):
             if self._identity(path1) == self._identity(path2):
+                self.info(path1)  # Fails for a missing source.
                 return
             target = self._strip_protocol(path2)
             if not path1.endswith("/") and (path2.endswith("/") or self.isdir(path2)):
@@ -366,22 +368,7 @@ class ArustioFileSystem(AbstractFileSystem):
                 client, absolute = self._resolve(directory)
                 client.rename(absolute, absolute)
 
-        def move(source: str, target: str) -> None:
-            if source in directories:
-                self.makedirs(target, exist_ok=True)
-            elif not self._rename(source, target):
-                version = self.info(source)["etag"]
-                self._copy_file(source, target, autocommit=True)
-                # Renaming a file to itself refreshes its metadata from the store. The copy itself
-                # has replaced the source if both mounts lead to the same directory.
-                client, absolute = self._resolve(source)
-                client.rename(absolute, absolute)
-                if self.info(source)["etag"] != version:
-                    message = "the file changed while it was copied, so it was not removed"
-                    raise OSError(errno.ESTALE, message, source)
-                self._remove(source)
-
-        _run_concurrently(move, pairs)
+        self._move_all(pairs, directories)
         targets = {self._identity(target) for _, target in pairs}
         self._remove_empty({path for path in directories if self._identity(path) not in targets})
 
@@ -665,7 +652,7 @@ class ArustioFileSystem(AbstractFileSystem):
         (client, source), (target_client, target) = self._resolve(path1), self._resolve(path2)
         if set(client.addresses).isdisjoint(target_client.addresses):
             # Two addresses can lead to one cluster, where a copy and a delete could lose the file.
-            message = "cannot move between servers; use copy and rm"
+            message = "cannot move between servers; if they are different clusters, use copy and rm"
             raise OSError(errno.EXDEV, message, path1, None, path2)
         self.info(path1)  # Fails for a missing source before any directory is created.
         self.makedirs(self._parent(path2), exist_ok=True)
@@ -676,6 +663,68 @@ class ArustioFileSystem(AbstractFileSystem):
                 return False
             raise
         return True
+
+    def _move_all(self, pairs: list[tuple[str, str]], directories: set[str]) -> None:
+        """Moves each source to its target, and creates the targets of `directories`.
+
+        Two mounts can lead to the same files, so a target that exists may be one of the sources.
+        Its replacement is therefore staged under another name until the sources are removed.
+        """
+        staged: dict[str, str] = {}
+        staged_sources: list[tuple[str, str]] = []
+
+        def copy(source: str, target: str) -> None:
+            with self.open(source) as reader, self.open(target, "xb") as writer:
+                shutil.copyfileobj(reader, writer, self.blocksize)
+
+        def remove(source: str, version: str) -> None:
+            self._refresh(source)
+            if self.info(source)["etag"] != version:
+                message = "the file changed while it was copied, so it was not removed"
+                raise OSError(errno.ESTALE, message, source)
+            self._remove(source)
+
+        def move(source: str, target: str) -> None:
+            if source in directories:
+                self.makedirs(target, exist_ok=True)
+            elif not self._rename(source, target):
+                version = self.info(source)["etag"]
+                try:
+                    copy(source, target)
+                except FileExistsError:
+                    if self.isdir(target):
+                        raise _error(errno.EISDIR, target) from None
+                    staged[target] = f"{self._parent(target)}/.moving-{secrets.token_hex(8)}"
+                    copy(source, staged[target])
+                    staged_sources.append((source, version))
+                else:
+                    remove(source, version)
+
+        def publish(target: str, staging: str) -> None:
+            try:
+                with contextlib.suppress(FileNotFoundError):
+                    self._refresh(target)
+                self._rename(staging, target)
+            except OSError as error:
+                error.add_note(f"Files that were not renamed into place are named like {staging}.")
+                raise
+
+        try:
+            _run_concurrently(move, pairs)
+        except Exception:
+            for staging in staged.values():
+                with contextlib.suppress(OSError):
+                    self._remove(staging)
+            raise
+        try:
+            _run_concurrently(remove, staged_sources)
+        finally:
+            _run_concurrently(publish, list(staged.items()))
+
+    def _refresh(self, path: str) -> None:
+        """Updates a file's metadata from the store, which renaming it to itself does."""
+        client, absolute = self._resolve(path)
+        client.rename(absolute, absolute)
 
     def _copy_file(self, path1: str, path2: str, *, autocommit: bool) -> None:
         (client, source), (target_client, target) = self._resolve(path1), self._resolve(path2)
@@ -988,6 +1037,9 @@ def _plan(
         sources = names = _expand(source_fs, source, recursive, maxdepth)
         if is_single and (not recursive or maxdepth is not None):
             sources = names = [path for path in sources if not source_fs.isdir(path)]
+            if recursive and not _is_pattern(source_fs, source) and source_fs.isdir(source):
+                # `other_paths` removes the common prefix, which must be the directory itself.
+                names = [*sources, source_fs._strip_protocol(source)]
         if not sources:
             return []
         if is_single and isinstance(source_fs, ArustioFileSystem):
@@ -1001,6 +1053,7 @@ def _plan(
                 into = False
             target = target_fs._strip_protocol(target)
             targets = other_paths(names, target, exists=into, flatten=not is_single)
+            del targets[len(sources) :]
             if any(".." in path.removeprefix(target).split("/") for path in targets):
                 raise ValueError(f"a path in {source} leads out of {target}")
         else:
