@@ -64,6 +64,10 @@ pub struct Global {
     /// Hide progress bars and notices
     #[arg(long, short = 'q', global = true)]
     pub quiet: bool,
+    /// Log operations that take this long, such as 200ms, with a breakdown of their time; 0 disables
+    /// that [default: 5s for a FUSE mount and with --verbose, otherwise 0]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = arustio_types::unit::parse_duration)]
+    pub slow_threshold: Option<std::time::Duration>,
     /// Print more detail, log to stderr, and print the chain of causes for each error
     // A subcommand that has more detail to print declares `verbose` again, with its own help. clap
     // gives both fields the same value.
@@ -414,6 +418,14 @@ pub enum FsCommand {
         /// Files to read
         #[arg(required = true)]
         paths: Vec<OsString>,
+    },
+    /// Show a path's mount, settings, version and cached ranges, and what a read would cost now
+    ///
+    /// This neither refreshes the metadata nor fills the cache.
+    #[command(after_help = examples(&["arustio fs explain /data/model.pt"]))]
+    Explain {
+        /// File or directory to explain
+        path: OsString,
     },
     /// Show which block nodes own a file's blocks and how many bytes each has cached
     #[command(after_help = examples(&["arustio fs location --blocks /data/model.pt"]))]

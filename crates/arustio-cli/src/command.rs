@@ -12,6 +12,7 @@ mod conf;
 mod contents;
 mod copy;
 mod entries;
+mod explain;
 mod find;
 pub(crate) mod fuse;
 mod load;
@@ -133,6 +134,7 @@ pub(crate) async fn fs(
         FsCommand::Head(args) => contents::head(fs, &mut out, args).await,
         FsCommand::Tail(args) => contents::tail(fs, &mut out, args).await,
         FsCommand::Checksum { paths } => contents::checksum(fs, &mut out, &paths).await,
+        FsCommand::Explain { path } => explain::explain(fs, &mut out, &path).await,
         FsCommand::Location { blocks, paths } => {
             location::location(fs, &mut out, &paths, blocks).await
         }

@@ -8,9 +8,12 @@ use std::error::Error;
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use arustio_client::FsError;
+use arustio_client::internal::slow_log::{self, SlowLog};
 use arustio_types::ErrorKind;
+use arustio_types::unit::parse_duration;
 use arustio_ufs::redact::{find_misplaced_token, redact_usage_error};
 use clap::error::{ContextKind, ContextValue, ErrorKind as ClapError};
 use clap::{CommandFactory, Parser};
@@ -59,7 +62,8 @@ pub fn main() -> ExitCode {
             return command::fuse::in_background(raw_args);
         }
     }
-    init_logging(&cli);
+    let slow_log = SlowLog::new(slow_threshold(&cli));
+    init_logging(&cli, &slow_log);
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers(&cli.command))
         .enable_all()
@@ -72,7 +76,7 @@ pub fn main() -> ExitCode {
         }
     };
     let verbose = cli.global.verbose;
-    let result = runtime.block_on(run(cli));
+    let result = runtime.block_on(run(cli, slow_log));
     // Reads from a terminal or a pipe cannot be canceled, so do not wait for them.
     runtime.shutdown_background();
     match result {
@@ -93,7 +97,7 @@ fn workers(command: &CommandGroup) -> usize {
     }
 }
 
-async fn run(mut cli: Cli) -> Result<u8, FsError> {
+async fn run(mut cli: Cli, slow_log: SlowLog) -> Result<u8, FsError> {
     match cli.command {
         CommandGroup::Version => {
             println!("arustio {}", env!("CARGO_PKG_VERSION"));
@@ -127,7 +131,9 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
             let work = command::s3::run(connection.fs(), &cli.global, verb);
             interruptible(&connection, work).await
         }
-        CommandGroup::Fuse { verb } => Box::pin(command::fuse::run(&mut cli.global, verb)).await,
+        CommandGroup::Fuse { verb } => {
+            Box::pin(command::fuse::run(&mut cli.global, verb, slow_log)).await
+        }
         CommandGroup::Admin { verb } => tokio::select! {
             result = Box::pin(command::admin::run(&cli.global, verb)) => result,
             _ = tokio::signal::ctrl_c() => Ok(EXIT_INTERRUPTED),
@@ -215,9 +221,24 @@ fn report(error: &FsError, verbose: bool) -> ExitCode {
     ExitCode::from(error.exit_code())
 }
 
+/// Returns the duration from which operations are logged, or zero if none are.
+fn slow_threshold(cli: &Cli) -> Duration {
+    let (option, is_default_on) = match &cli.command {
+        CommandGroup::Fuse {
+            verb: FuseCommand::Mount(args),
+        } => (args.option("slow_threshold"), true),
+        _ => (None, cli.global.verbose),
+    };
+    // The mount reports a malformed option.
+    let option = option.and_then(|text| parse_duration(text).ok());
+    let default = is_default_on.then_some(slow_log::DEFAULT_THRESHOLD);
+    let threshold = option.or(cli.global.slow_threshold).or(default);
+    threshold.unwrap_or_default()
+}
+
 /// Sets up logging to stderr. By default only errors, FUSE warnings and a mount's shutdown are
 /// logged; `--verbose` or `ARUSTIO_LOG` enables more.
-fn init_logging(cli: &Cli) {
+fn init_logging(cli: &Cli, slow_log: &SlowLog) {
     // A detached mount starts on the terminal, but later redirects stderr to its log file.
     let is_detached = matches!(
         &cli.command,
@@ -242,10 +263,16 @@ fn init_logging(cli: &Cli) {
             // The verifier logs a rejected certificate on every attempt, and the error repeats it.
             .with_target("rustls_platform_verifier", LevelFilter::OFF)
     });
+    let filter = filter
+        .with_target(slow_log::SPAN_TARGET, LevelFilter::OFF)
+        .with_target(slow_log::LOG_TARGET, LevelFilter::WARN);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(use_color)
         // No filter hides a mount's notices, which say where unpublished data is (M5).
         .with_filter(filter.with_target("arustio_cli::command::fuse", LevelFilter::INFO));
-    tracing_subscriber::registry().with(lines).init();
+    tracing_subscriber::registry()
+        .with(lines)
+        .with(slow_log.layer())
+        .init();
 }

@@ -10,6 +10,7 @@ pub(crate) mod fill;
 pub(crate) mod fill_demand;
 pub(crate) mod hedge;
 mod location;
+mod ranges;
 mod requests;
 mod selection;
 mod usage;

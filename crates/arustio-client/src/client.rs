@@ -3,6 +3,7 @@
 //! Each trait method delegates to the namespace, read or write component and adds the operation name and
 //! path to its errors. The one-call methods in `files` are built on the trait methods.
 
+mod explain;
 mod files;
 mod markers;
 mod multipart;
@@ -25,6 +26,7 @@ use arustio_types::{FsPath, InodeId, MountId, NodeId};
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
+use tracing::Instrument as _;
 
 pub use self::files::ReadDir;
 use crate::block::BlockSelector;
@@ -46,6 +48,7 @@ use crate::metadata::session::Sessions;
 use crate::namespace::{NamespaceOps, SyncPolicy};
 use crate::read::{ReadPath, load};
 use crate::tasks::ClientTasks;
+use crate::timing;
 use crate::ufs_sync::UfsSync;
 use crate::usage_counters::UsageCounters;
 use crate::usage_reporter::UsageReporter;
@@ -212,7 +215,8 @@ impl FileSystem for Client {
 
     async fn open_with(&self, path: &FsPath, options: OpenOptions) -> Result<Box<dyn FileReader>> {
         self.check_open()?;
-        let opened = self.services.read.open(path, options).await;
+        let opened = self.services.read.open(path, options);
+        let opened = opened.instrument(timing::operation("open", path)).await;
         let reader = opened.map_err(|error| error.at(path).during("open"))?;
         Ok(Box::new(reader))
     }
@@ -223,7 +227,8 @@ impl FileSystem for Client {
         options: CreateOptions,
     ) -> Result<Box<dyn FileWriter>> {
         self.check_open()?;
-        let created = self.services.write.create(path, options).await;
+        let created = self.services.write.create(path, options);
+        let created = created.instrument(timing::operation("create", path)).await;
         let writer = created.map_err(|error| error.at(path).during("create"))?;
         Ok(Box::new(writer))
     }
@@ -235,7 +240,8 @@ impl FileSystem for Client {
         options: CreateOptions,
     ) -> Result<FileStatus> {
         self.check_open()?;
-        let created = self.services.write.symlink(target, path, options).await;
+        let created = self.services.write.symlink(target, path, options);
+        let created = created.instrument(timing::operation("link", path)).await;
         created.map_err(|error| error.at(path).during("link"))
     }
 
@@ -249,13 +255,16 @@ impl FileSystem for Client {
             SyncPolicy::IfExpired
         };
         let (namespace, guards) = (&self.services.namespace, &options.guards);
-        let status = if options.resolve_headers {
-            namespace.stat_with_headers(path, freshness, guards).await
-        } else if options.resolve_link {
-            namespace.stat_resolved(path, freshness, guards).await
-        } else {
-            namespace.stat_guarded(path, freshness, guards).await
+        let status = async {
+            if options.resolve_headers {
+                namespace.stat_with_headers(path, freshness, guards).await
+            } else if options.resolve_link {
+                namespace.stat_resolved(path, freshness, guards).await
+            } else {
+                namespace.stat_guarded(path, freshness, guards).await
+            }
         };
+        let status = status.instrument(timing::operation("stat", path)).await;
         status.map_err(|error| error.at(path).during("stat"))
     }
 
@@ -286,6 +295,7 @@ impl FileSystem for Client {
             let mkdir = || namespace.mkdir(&dir, options.clone());
             retry.run(mkdir).await
         };
+        let task = task.instrument(timing::operation("mkdir", path));
         let created = self.services.tasks.run_to_completion(task).await;
         created.map_err(|error| error.at(path).during("create directory"))
     }
@@ -307,6 +317,7 @@ impl FileSystem for Client {
             let rename = || namespace.rename(&old, &new, options.clone());
             retry.run(rename).await
         };
+        let task = task.instrument(timing::operation("rename", from));
         let moved = self.services.tasks.run_to_completion(task).await;
         moved.map_err(|error| {
             let error = error.at(from);
@@ -327,6 +338,7 @@ impl FileSystem for Client {
             let delete = || namespace.delete(&name, options.clone());
             retry.run(delete).await
         };
+        let task = task.instrument(timing::operation("delete", path));
         let removed = self.services.tasks.run_to_completion(task).await;
         removed.map_err(|error| error.at(path).during("remove"))
     }
@@ -343,6 +355,7 @@ impl FileSystem for Client {
             .services
             .namespace
             .set_attributes(path, change, expected, guards)
+            .instrument(timing::operation("set_attributes", path))
             .await;
         changed.map_err(|error| error.at(path).during("change the attributes of"))
     }

@@ -314,6 +314,7 @@ impl EffectRunner {
         (self.waits.notice)(&format!(
             "waiting for a request on {target} that got no response, at most {seconds} s"
         ));
+        let _phase = crate::timing::waiting();
         tokio::time::sleep_until(self.sessions.expires_at(sent)).await;
         recorded
     }
@@ -333,6 +334,7 @@ impl EffectRunner {
                     let wait = blocker
                         .claimable_in
                         .clamp(MIN_QUIESCE_DELAY, MAX_QUIESCE_DELAY);
+                    let _phase = crate::timing::waiting();
                     tokio::time::sleep(wait).await;
                 }
                 outcome => return Ok(outcome),

@@ -9,6 +9,7 @@
 //! to the guarantees in `docs/semantics.md`.
 
 mod control;
+mod explanation;
 mod location;
 mod multipart;
 mod options;
@@ -26,6 +27,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 
 pub use control::{CacheControl, MountControl, RecoveryControl};
+pub use explanation::{CachedRange, Explanation, ReadCost};
 pub use location::{FileLocation, NodeShare};
 pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
 pub use options::{

@@ -35,6 +35,11 @@ pub mod shared_buffers {
     pub use crate::shared_buffers::*;
 }
 
+#[cfg(feature = "slow-log")]
+pub mod slow_log {
+    pub use crate::slow_log::*;
+}
+
 pub mod tls {
     pub use crate::tls::*;
 }

@@ -86,8 +86,11 @@ mod read;
 mod s3_keys;
 mod setters;
 mod shared_buffers;
+#[cfg(feature = "slow-log")]
+mod slow_log;
 mod store_retry;
 mod tasks;
+mod timing;
 mod tls;
 mod token;
 #[cfg(all(feature = "tree", target_os = "linux"))]
@@ -126,6 +129,7 @@ pub use fs::{
     StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, UploadInfo, UploadOptions,
     Usage, UsageOptions, WriteStats,
 };
+pub use fs::{CachedRange, Explanation, ReadCost};
 pub use identity::CallerIdentity;
 pub use read::sequential::SequentialReader;
 pub use s3_keys::{

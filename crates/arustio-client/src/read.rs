@@ -26,6 +26,7 @@ pub(crate) mod reader;
 pub(crate) mod sequential;
 pub(crate) mod stream;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -72,5 +73,21 @@ impl ReadPath {
             config,
             consecutive_misses: AtomicU64::new(0),
         }
+    }
+
+    /// Returns how many store requests a sequential read of a file with `size` bytes sends, if the
+    /// sorted ranges in `missing` are not cached. A stream sends one for each gap in each segment.
+    pub(crate) fn count_store_reads(&self, size: u64, missing: &[Range<u64>]) -> u64 {
+        let part = self.config.part.get();
+        let segments = |gap: Range<u64>| {
+            if size <= self.config.whole_object.get() {
+                return 1;
+            }
+            gap.end.div_ceil(part) - gap.start / part
+        };
+        plan::widen(missing, 1, size)
+            .into_iter()
+            .map(segments)
+            .sum()
     }
 }

@@ -65,6 +65,7 @@ impl StoreRetry {
         let delay = self.entropy.jitter(BACKOFF.delay(self.failures));
         self.failures = self.failures.saturating_add(1);
         tracing::debug!(%error, ?delay, "retrying after a store error");
+        let _phase = crate::timing::store();
         tokio::time::sleep(delay.min(time_left)).await;
         true
     }

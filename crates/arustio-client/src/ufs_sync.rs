@@ -545,6 +545,7 @@ impl UfsSync {
                 }
                 SyncLockResult::Busy { retry_in } => {
                     let wait = retry_in.clamp(Duration::from_millis(5), Duration::from_secs(1));
+                    let _phase = crate::timing::waiting();
                     tokio::time::sleep(self.entropy.jitter(wait)).await;
                 }
             }

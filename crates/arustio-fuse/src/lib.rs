@@ -48,6 +48,7 @@ mod retry;
 mod session;
 mod setattr;
 mod staging;
+mod stats;
 mod tasks;
 mod unmount;
 mod writes;
@@ -86,6 +87,7 @@ use publish::Publisher;
 use read_cache::ReadCache;
 use recovery::Recovery;
 use session::Session;
+pub use stats::{MountMonitor, MountStats};
 use tasks::Tasks;
 pub use unmount::{has_died, is_mounted, publish_delayed_appends, unmount};
 use writes::Writes;
@@ -222,6 +224,7 @@ pub struct Mount {
     publisher: Arc<Publisher>,
     unpublished: Vec<UnpublishedFile>,
     cache_size: ByteSize,
+    monitor: MountMonitor,
 }
 
 impl Mount {
@@ -251,8 +254,10 @@ impl Mount {
             .map_err(|error| MountError::CacheDir(config.cache_dir.clone(), error))?;
         let cache_size = ByteSize(dir.space.limit());
         let recovery = Recovery::start(Arc::clone(&fs) as _, &dir, config.timeout).await;
+        let space = Arc::clone(&dir.space);
         let session = compose(fs, root, Arc::new(dir), recovery, &config);
         let publisher = Arc::clone(&session.publisher);
+        let files = Arc::downgrade(&session.files);
         let cleanup = start_cleanup(&session);
         // Mounting blocks until the kernel's first request is handled.
         let mounted = tokio::task::spawn_blocking(move || serve(session, at, &config)).await;
@@ -264,7 +269,13 @@ impl Mount {
             publisher,
             unpublished,
             cache_size,
+            monitor: MountMonitor { files, space },
         })
+    }
+
+    /// Returns a handle that reads the mount's state, for metrics.
+    pub fn monitor(&self) -> MountMonitor {
+        self.monitor.clone()
     }
 
     /// Returns the files that earlier mounts wrote locally and did not publish (upload and commit).

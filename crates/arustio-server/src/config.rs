@@ -148,6 +148,10 @@ pub struct LogConfig {
     /// Log filter, such as `info` or `warn,arustio_meta=debug`. The `ARUSTIO_LOG` environment
     /// variable overrides it.
     pub filter: String,
+    /// File operations of the S3 endpoint and of recovery that take this long are logged with a
+    /// breakdown of their time. `0s` disables that.
+    #[serde(with = "duration")]
+    pub slow_threshold: Duration,
 }
 
 impl Default for LogConfig {
@@ -155,6 +159,7 @@ impl Default for LogConfig {
         Self {
             format: LogFormat::Text,
             filter: "info".to_owned(),
+            slow_threshold: arustio_client::internal::slow_log::DEFAULT_THRESHOLD,
         }
     }
 }

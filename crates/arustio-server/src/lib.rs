@@ -33,6 +33,7 @@ mod metadata;
 pub mod metrics;
 mod net;
 mod s3;
+mod status;
 
 pub use auth::keys::Keys;
 pub use auth::seal;

@@ -4,4 +4,5 @@ pub(crate) mod compose;
 pub(crate) mod deferred;
 mod join;
 pub(crate) mod server;
+mod status;
 pub(crate) mod tasks;

@@ -4,6 +4,7 @@
 //! kind, tier, transport, state, mount ID) and never contain a path. `cargo xtask docs` generates
 //! `docs/reference/metrics.md` from the names, labels and help texts.
 
+mod certificates;
 mod clients;
 mod cluster;
 mod quotas;

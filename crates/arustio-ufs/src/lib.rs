@@ -31,6 +31,7 @@ pub mod secrets;
 pub mod smallest;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod timing;
 pub mod ufs;
 pub mod upload;
 pub mod uri;

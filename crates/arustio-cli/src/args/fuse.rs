@@ -57,6 +57,9 @@ pub struct FuseMountArgs {
     /// Permission bits to clear on every file, in octal, such as 022
     #[arg(long)]
     pub umask: Option<String>,
+    /// Serve the mount's Prometheus metrics at /metrics on this address, without authentication
+    #[arg(long, value_name = "HOST:PORT")]
+    pub metrics_address: Option<String>,
     /// Mount options, separated by commas; --help lists them
     #[arg(short = 'o', value_name = "OPTION", value_delimiter = ',', long_help = help::fuse_options())]
     pub options: Vec<String>,
@@ -71,4 +74,12 @@ pub struct FuseMountArgs {
     /// Directory of the namespace to mount
     #[arg(default_value = "/", value_parser = super::mount_values::path())]
     pub path: std::ffi::OsString,
+}
+
+impl FuseMountArgs {
+    /// Returns the value of the last mount option `name=VALUE`.
+    pub(crate) fn option(&self, name: &str) -> Option<&str> {
+        let mut options = self.options.iter().rev();
+        options.find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
+    }
 }

@@ -7,7 +7,7 @@ use arustio_ufs::uri::Scheme;
 
 /// The `-o` options of `fuse mount`, as pairs of syntax and description. The command rejects an
 /// option that is neither in this table nor ignored.
-pub const FUSE_OPTIONS: [(&str, &str); 13] = [
+pub const FUSE_OPTIONS: [(&str, &str); 15] = [
     ("ro", "Rejects all changes. Same as `--read-only`."),
     (
         "allow_other",
@@ -60,6 +60,15 @@ pub const FUSE_OPTIONS: [(&str, &str); 13] = [
         "read_ahead=yes|no",
         "Directory prefetch: after 32 slow reads of small files in one directory, its \
       other small files are loaded into the cache. Default: yes.",
+    ),
+    (
+        "metrics_address=HOST:PORT",
+        "Serves the mount's Prometheus metrics on this address. Same as `--metrics-address`.",
+    ),
+    (
+        "slow_threshold=DURATION",
+        "Logs operations that take this long, with a breakdown of their time. Same as \
+      `--slow-threshold`. Default: 5s.",
     ),
     (MKDIR_OPTION, "Creates the mount point if it is missing."),
 ];

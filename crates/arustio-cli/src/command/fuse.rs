@@ -1,5 +1,7 @@
 //! `arustio fuse`: mounts the namespace as a local directory.
 
+mod metrics;
+
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -8,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::FsError;
+use arustio_client::internal::slow_log::SlowLog;
 use arustio_fuse::{
     Mount, MountConfig, MountPoint, Passthrough, background, has_died, inherited_device,
     is_mounted, publish_delayed_appends, unmount,
@@ -17,8 +20,11 @@ use arustio_types::{ByteSize, ErrorKind, FsPath};
 use arustio_ufs::redact::{redact_unless_name, redact_value};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
 
+use self::metrics::MountMetrics;
 use crate::args::help::{FUSE_OPTIONS, IGNORED_OPTIONS, MKDIR_OPTION};
 use crate::args::{FuseCommand, FuseMountArgs, Global};
 use crate::connect::Connection;
@@ -54,9 +60,13 @@ pub(crate) fn in_background(raw_args: Vec<OsString>) -> ExitCode {
 }
 
 /// Runs an `arustio fuse` subcommand in this process.
-pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, FsError> {
+pub(crate) async fn run(
+    global: &mut Global,
+    verb: FuseCommand,
+    slow_log: SlowLog,
+) -> Result<u8, FsError> {
     match verb {
-        FuseCommand::Mount(args) => mount(global, args).await,
+        FuseCommand::Mount(args) => mount(global, args, slow_log).await,
         FuseCommand::Status { dir } => status(&dir, &mut Output::new(global.json)).map(|()| 0),
         FuseCommand::Unmount { lazy, dir } => {
             if !lazy && is_mounted(&dir).unwrap_or_default() && !has_died(&dir) {
@@ -103,7 +113,7 @@ fn status(dir: &Path, out: &mut Output) -> Result<(), FsError> {
     out.flush()
 }
 
-async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> {
+async fn mount(global: &mut Global, args: FuseMountArgs, slow_log: SlowLog) -> Result<u8, FsError> {
     let mut config = MountConfig::new(PathBuf::new());
     config.path = FsPath::from_bytes(args.path.as_encoded_bytes()).map_err(|error| {
         let error = FsError::from(error);
@@ -134,6 +144,13 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
         );
         return Err(failed(std::io::ErrorKind::InvalidInput, &dir, message).during("mount at"));
     }
+    let metrics_port = match args
+        .option("metrics_address")
+        .or(args.metrics_address.as_deref())
+    {
+        Some(address) => Some((metrics::listen(address).await?, slow_log)),
+        None => None,
+    };
     // Relative paths are resolved before a detached mount changes its working directory.
     let mut client = crate::config::load_for_one_pass(global)?;
     if args.detached {
@@ -146,7 +163,14 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
     // Short waits for other clients are routine in a mount, and a wait that fails is logged.
     global.quiet = true;
     let connection = Connection::open_as(arustio_client::ClientKind::Fuse, global, client).await?;
-    let served = serve(&connection, (&dir, point), config, args.detached).await;
+    let served = serve(
+        &connection,
+        (&dir, point),
+        config,
+        metrics_port,
+        args.detached,
+    )
+    .await;
     connection.close().await?;
     served.map(|()| 0)
 }
@@ -168,6 +192,7 @@ async fn serve(
     connection: &Connection,
     (dir, point): (&Path, MountPoint),
     config: MountConfig,
+    metrics_port: Option<(TcpListener, SlowLog)>,
     detached: bool,
 ) -> Result<(), FsError> {
     let mount_error =
@@ -198,8 +223,20 @@ async fn serve(
         None => "passthrough enabled".to_owned(),
         Some(why) => format!("no passthrough: {why}"),
     };
+    // The task is aborted when this function returns.
+    let (mut metrics_task, mut metrics_url) = (JoinSet::new(), String::new());
+    if let Some((listener, slow_log)) = metrics_port {
+        let address = listener.local_addr().map_err(mount_error)?;
+        metrics_url = format!("; metrics at http://{address}/metrics");
+        let sources = MountMetrics {
+            client: connection.client(),
+            mount: mount.monitor(),
+            slow_log,
+        };
+        metrics_task.spawn(metrics::serve(listener, sources));
+    }
     println!(
-        "Mounted {path} at {} (cache: up to {} in {}; {passthrough})",
+        "Mounted {path} at {} (cache: up to {} in {}; {passthrough}{metrics_url})",
         dir.display(),
         mount.cache_size().human(),
         cache_dir.display()
@@ -364,6 +401,11 @@ fn apply_option(
         Some(("token", value)) => global.token_file = Some(token_file(value)?),
         Some(("timeout", time)) => {
             config.timeout = parse_duration(time).map_err(|error| reject(&error.to_string()))?;
+        }
+        // These two are read with `FuseMountArgs::option`, because they do not configure the mount.
+        Some(("metrics_address", _)) => {}
+        Some(("slow_threshold", time)) => {
+            parse_duration(time).map_err(|error| reject(&error.to_string()))?;
         }
         Some(("cache_dir", dir)) => {
             let dir = std::path::absolute(dir);

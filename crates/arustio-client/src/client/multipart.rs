@@ -8,10 +8,12 @@ use arustio_ufs::{PartBody, PartInfo};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use tracing::Instrument as _;
 
 use super::Client;
 use crate::error::Result;
 use crate::fs::{Committed, CreateOptions, MultipartControl, UploadInfo, UploadOptions};
+use crate::timing;
 
 #[async_trait]
 impl MultipartControl for Client {
@@ -19,6 +21,7 @@ impl MultipartControl for Client {
         self.check_open()?;
         let (write, owned) = (Arc::clone(&self.services.write), path.clone());
         let create = async move { write.create_upload(&owned, options).await };
+        let create = create.instrument(timing::operation("start_upload", path));
         let created = self.services.tasks.run_to_completion(create).await;
         let created = created.map(UploadInfo::from_record);
         created.map_err(|error| error.at(path).during("start an upload to"))
@@ -79,6 +82,7 @@ impl MultipartControl for Client {
             id.to_owned(),
         );
         let complete = async move { write.complete_upload(&owned, &id, &parts, options).await };
+        let complete = complete.instrument(timing::operation("commit", path));
         let committed = self.services.tasks.run_to_completion(complete).await;
         committed.map_err(|error| error.at(path).as_part_of("complete the upload to"))
     }

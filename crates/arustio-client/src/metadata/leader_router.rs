@@ -366,6 +366,7 @@ impl LeaderRouter {
         T: Send,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
     {
+        let _phase = crate::timing::metadata();
         let mut state = CallState::new(call);
         loop {
             let cached = self.cached_server(call.target);

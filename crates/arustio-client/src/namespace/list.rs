@@ -39,11 +39,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
 
 use super::{NamespaceOps, SyncPolicy};
 use crate::error::{FsError, Result};
 use crate::fs::ListOptions;
 use crate::metadata::UndecodedPage;
+use crate::timing;
 use crate::ufs_sync::listing::{DirWalk, WalkScope};
 use crate::ufs_sync::tree::is_not_found;
 use crate::ufs_sync::{SyncDir, SyncLock};
@@ -89,7 +91,8 @@ impl NamespaceOps {
                     SyncPolicy::IfExpired
                 },
             };
-            if let Err(error) = lister.run(&path).await {
+            let span = timing::operation("list", &path);
+            if let Err(error) = lister.run(&path).instrument(span).await {
                 let error = error.at(&path).during("list");
                 // The send fails only if the consumer has dropped the stream.
                 let _ = lister.sender.send(Err(error)).await;
@@ -559,6 +562,7 @@ impl<'a> Lister<'a> {
         let Some(page) = next_page.take() else {
             return Ok(None);
         };
+        let _phase = timing::metadata();
         let page = page.await.map_err(|error| join_error(&error))??;
         *next_page = page
             .next
@@ -612,6 +616,7 @@ impl<'a> Lister<'a> {
     }
 
     async fn send_batch(&self, batch: EntryBatch) -> Result<()> {
+        let _phase = timing::application();
         self.paused.store(true, Ordering::Relaxed);
         let sent = self.sender.send(Ok(batch)).await;
         self.paused.store(false, Ordering::Relaxed);

@@ -18,12 +18,14 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::BoxStream;
+use tracing::Instrument as _;
 
 use super::reader::read_to_end;
 use crate::block::WholeBlock;
 use crate::error::{FsError, Result};
 use crate::namespace::SyncPolicy;
 use crate::read::ReadPath;
+use crate::timing;
 use crate::usage_counters::MountCounters;
 
 /// The maximum number of batches in flight for one call. With several, the metadata server, the
@@ -54,7 +56,9 @@ impl ReadPath {
             async move {
                 let (read_path, paths, metadata_error) = &*shared;
                 let batch = &paths[start..paths.len().min(start + MAX_BATCH_BLOCKS)];
-                let results = Box::pin(read_path.read_batch(batch, metadata_error)).await;
+                let results = Box::pin(read_path.read_batch(batch, metadata_error));
+                let span = timing::operation("read_many", &paths[start]);
+                let results = results.instrument(span).await;
                 (start, results)
             }
         });

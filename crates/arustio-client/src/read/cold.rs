@@ -38,6 +38,7 @@ use crate::block::{
 };
 use crate::cache::fill::Lease;
 use crate::error::{FsError, Result};
+use crate::timing;
 
 /// Data from the store is split at multiples of this many bytes before it is sent to a node.
 pub(super) const FILL_ALIGNMENT: u64 = 256 << 10;
@@ -154,7 +155,10 @@ impl ColdRangeReader {
                     offset: start,
                     bytes: std::mem::take(bytes),
                 })),
-                PendingData::StoreRead(run) => run.pieces.recv().await,
+                PendingData::StoreRead(run) => {
+                    let _phase = timing::store();
+                    run.pieces.recv().await
+                }
             };
             // A `Bytes` entry is consumed in one step. A store read stays until its channel closes.
             if matches!(first.get(), PendingData::Bytes(_)) || piece.is_none() {
@@ -196,7 +200,10 @@ impl ColdRangeReader {
         };
         let mut leases = Vec::new();
         let (sent_at, wait) = (Instant::now(), LEASE_POLL_INTERVAL.min(time_left));
+        // The node delays its response while another reader is fetching the range.
+        let phase = timing::waiting();
         let response = self.fetcher.read_or_lease(key, slice.clone(), wait).await;
+        drop(phase);
         let Some(response) = response else {
             self.node_failures += 1;
             return;

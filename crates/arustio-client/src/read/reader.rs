@@ -12,6 +12,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit};
+use tracing::{Instrument as _, Span};
 
 use super::fetch::{Fetcher, Piece};
 use super::open_content::{Counters, OpenContent};
@@ -21,6 +22,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{FileReader, OpenOptions, ReadStats};
 use crate::namespace::SyncPolicy;
 use crate::read::ReadPath;
+use crate::timing;
 
 /// The maximum number of concurrent store requests for one `read_at` call.
 const GAP_FETCH_CONCURRENCY: usize = 4;
@@ -193,7 +195,15 @@ impl Handle {
     async fn read_at(self: &Arc<Self>, offset: u64, length: usize) -> Result<Bytes> {
         loop {
             let fetcher = self.fetcher();
-            match self.read_pinned(&fetcher, offset, length).await {
+            let size = fetcher.content.length();
+            let range = offset.min(size)..offset.saturating_add(length as u64).min(size);
+            // A larger range is read as a stream, which measures each of its segments.
+            let span = if range.end - range.start <= self.read_path.config.whole_object.get() {
+                timing::read(&fetcher.content.status.path, range.clone())
+            } else {
+                Span::none()
+            };
+            match self.read_pinned(&fetcher, range).instrument(span).await {
                 Ok(bytes) if self.commit_version(&fetcher.content) => return Ok(bytes),
                 Ok(_) => {}
                 Err(error) => {
@@ -205,15 +215,7 @@ impl Handle {
         }
     }
 
-    async fn read_pinned(
-        self: &Arc<Self>,
-        fetcher: &Fetcher,
-        offset: u64,
-        length: usize,
-    ) -> Result<Bytes> {
-        let size = fetcher.content.length();
-        let end = offset.saturating_add(length as u64).min(size);
-        let range = offset.min(end)..end;
+    async fn read_pinned(self: &Arc<Self>, fetcher: &Fetcher, range: Range<u64>) -> Result<Bytes> {
         if range.is_empty() {
             return Ok(Bytes::new());
         }

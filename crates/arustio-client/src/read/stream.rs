@@ -16,11 +16,13 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
 
 use super::fetch::{Fetcher, Piece, StreamState};
 use super::plan::{self, PrefetchWindow};
 use super::reader::Handle;
 use crate::error::Result;
+use crate::timing;
 
 /// A byte range of a stream that is being fetched. The channel for its data has no capacity limit,
 /// but never holds more than the size of the range.
@@ -144,7 +146,11 @@ fn spawn_segment(
 ) -> Segment {
     let (sender, bytes) = mpsc::unbounded_channel();
     let task = tokio::spawn(async move {
-        if let Err(error) = fetch_segment(&fetcher, range, &sender).await {
+        let span = timing::read(&fetcher.content.status.path, range.clone());
+        if let Err(error) = fetch_segment(&fetcher, range, &sender)
+            .instrument(span)
+            .await
+        {
             // The stream may have been dropped.
             let _ = sender.send(Err(error));
         }

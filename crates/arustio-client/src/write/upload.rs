@@ -299,6 +299,7 @@ impl MultipartUpload {
     }
 
     async fn join_one(&mut self) -> Result<()> {
+        let _phase = crate::timing::store();
         match self.parts.join_next().await {
             Some(Ok(sent)) => self.bytes_in_flight -= sent?,
             Some(Err(error)) => {

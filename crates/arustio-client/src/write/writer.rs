@@ -14,6 +14,7 @@ use arustio_ufs::{AbortOptions, CompleteOptions, Payload, UfsWriteOptions, Writt
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
+use tracing::Instrument as _;
 
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
 use super::tee::Tee;
@@ -22,6 +23,7 @@ use super::{PendingWrite, take_front};
 use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
 use crate::fs::{Committed, FileWriter, WriteStats};
+use crate::timing;
 
 /// Writes smaller than this many bytes are coalesced, so that tiny writes do not add per-buffer
 /// memory overhead.
@@ -126,7 +128,8 @@ impl Writer {
 
     async fn add(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
         let state = self.state_mut()?;
-        let error = match state.write(bytes, is_new).await {
+        let span = timing::operation("write", &state.write.path);
+        let error = match state.write(bytes, is_new).instrument(span).await {
             Ok(()) => return Ok(()),
             Err(error) if is_failed_precondition(&error) => state.fail(error).await,
             Err(error) => not_committed(error),
@@ -179,7 +182,9 @@ impl FileWriter for Writer {
 
     async fn commit(mut self: Box<Self>) -> Result<Committed> {
         // If the caller is canceled before the final request, dropping the writer aborts the write.
-        let sent = self.state_mut()?.send_rest().await;
+        let state = self.state_mut()?;
+        let span = timing::operation("commit", &state.write.path);
+        let sent = state.send_rest().instrument(span.clone()).await;
         let Some(state) = self.state.take() else {
             return Err(FsError::new(
                 ErrorKind::Internal,
@@ -188,7 +193,8 @@ impl FileWriter for Writer {
         };
         let path = state.write.path.clone();
         let write_path = Arc::clone(&state.write.write_path);
-        let committed = write_path.tasks.run_to_completion(state.commit(sent)).await;
+        let commit = state.commit(sent).instrument(span);
+        let committed = write_path.tasks.run_to_completion(commit).await;
         committed.map_err(|error| error.at(&path).during("write"))
     }
 
@@ -285,6 +291,7 @@ impl WriteState {
         let start = self
             .upload_start
             .get_or_insert_with(|| write.begin_upload());
+        let _phase = timing::store();
         let start = start.await.unwrap_or_else(|_| UploadStart::interrupted());
         self.upload_start = None;
         self.orphan_request = start.orphan_request;
@@ -328,6 +335,7 @@ impl WriteState {
                 let status = self.publish(written).await.map_err(maybe_committed)?;
                 if let Some(tee) = &mut self.tee {
                     let wait = self.write.write_path.cache_timeout;
+                    let _phase = timing::nodes();
                     let finished = tokio::time::timeout(wait, tee.finish()).await;
                     self.stats.cached_blocks = finished.unwrap_or(0);
                 }

@@ -14,6 +14,7 @@ mod basic_usage;
 mod cache;
 mod cache_control;
 mod env;
+mod explain;
 mod fuse;
 mod getting_started;
 mod kills;

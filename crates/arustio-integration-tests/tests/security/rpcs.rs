@@ -328,6 +328,12 @@ async fn block_nodes(m: &Matrix) {
         })
         .await;
     }
+    let report = arustio_proto::node::v1::ReportStatusRequest {
+        status: Some(Default::default()),
+    };
+    let rpc = "node.v1.NodeService/ReportStatus";
+    m.row(rpc, "UUU A DDDD AA", async |c| c.call(report.clone()).await)
+        .await;
     let public_key = LeafKey::generate().unwrap().public_key().into();
     let renew = cluster::RenewCertificateRequest { public_key };
     let rpc = "cluster.v1.Cluster/RenewCertificate";
@@ -351,6 +357,7 @@ async fn administration(m: &Matrix) {
         "users.v1.UserService/ListUsers",
         "users.v1.UserService/ListGrants",
         "admin.v1.Admin/GetGroup",
+        "admin.v1.Admin/InspectServer",
         "admin.v1.Admin/GetSummary",
         "admin.v1.Admin/ListClients",
         "admin.v1.Admin/GetHistory",

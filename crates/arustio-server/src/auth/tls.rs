@@ -36,6 +36,7 @@ use crate::auth::peer::{Peer, PeerRole};
 use crate::config;
 use crate::error::ServerError;
 use crate::lifecycle::tasks::blocking;
+use crate::status::CertificateWatch;
 
 /// The age at which a server renews the certificates that it issued itself. Renewal is cheap,
 /// and renewing early leaves most of their lifetime to clients whose clock is ahead.
@@ -179,6 +180,17 @@ impl ServerTls {
         let name = if is_s3_server { S3_NAME } else { BLOCK_NAME };
         verify(trust, &new.cert, name, TlsSide::Server).map_err(certificate_error)?;
         self.certificates.replace(new)
+    }
+
+    /// Adds the certificate that this server presents for `role` to `watch`. The certificates of
+    /// different roles that it issues itself have the same lifetime.
+    pub(crate) fn watch_certificate(
+        self: &Arc<Self>,
+        role: &'static str,
+        watch: &CertificateWatch,
+    ) {
+        let current = |tls: &Self| tls.certificates.for_clients(Port::Frames);
+        watch.add(role, self.files.is_some(), self, current);
     }
 
     /// Returns the fingerprint of the cluster's CA, which tokens embed.

@@ -3,6 +3,7 @@
 //! Only the binary installs these. A server that is embedded in a test or another application logs
 //! through the existing subscriber.
 
+use arustio_client::internal::slow_log::{SPAN_TARGET, SlowLog};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
@@ -27,7 +28,9 @@ pub fn install(config: &LogConfig, filter: Option<&String>) -> Result<(), Server
         LogFormat::Text => layer.with_ansi(false).boxed(),
         LogFormat::Json => layer.json().boxed(),
     };
-    let subscriber = tracing_subscriber::registry().with(layer.with_filter(filter));
+    let subscriber = tracing_subscriber::registry()
+        .with(layer.with_filter(filter.with_target(SPAN_TARGET, LevelFilter::OFF)))
+        .with(SlowLog::new(config.slow_threshold).layer());
     let installed = subscriber.try_init();
     installed.map_err(ServerError::start("initialize logging"))?;
     abort_on_panic();

@@ -53,6 +53,7 @@ use crate::net::services::{
 };
 use crate::s3::cluster::ClusterLink;
 use crate::s3::service::{S3Dependencies, S3Service};
+use crate::status::StatusSource;
 
 /// What the server needs to access stores on behalf of users.
 struct OwnStoreAccess {
@@ -219,7 +220,8 @@ impl Server {
                 }
             }
         }
-        server.serve(grpc, frames, own_stores);
+        let status = server.start_status(s3_identity.as_ref());
+        server.serve(grpc, frames, own_stores, status);
         let renewed = [
             joined.block.zip(server.tls.clone()),
             joined.s3.zip(s3_identity),
@@ -299,8 +301,14 @@ impl Server {
         S3Service::start(listener, &self.settings, dependencies).await
     }
 
-    fn serve(&self, grpc: TcpListener, frames: Option<Listeners>, own_stores: OwnStoreAccess) {
-        let services = self.services(own_stores);
+    fn serve(
+        &self,
+        grpc: TcpListener,
+        frames: Option<Listeners>,
+        own_stores: OwnStoreAccess,
+        status: Arc<StatusSource>,
+    ) {
+        let services = self.services(own_stores, status);
         let stop = self.serving.stop_token();
         let config = self.settings.grpc.clone();
         let task = services::serve(grpc, config, services, self.tls.clone(), stop);
@@ -330,7 +338,7 @@ impl Server {
         }
     }
 
-    fn services(&self, own_stores: OwnStoreAccess) -> Option<Services> {
+    fn services(&self, own_stores: OwnStoreAccess, status: Arc<StatusSource>) -> Option<Services> {
         let part = self.metadata.as_ref()?;
         let settings = &self.settings.metadata;
         let (deferred, metrics) = (&part.deferred, &self.metrics);
@@ -352,6 +360,7 @@ impl Server {
             Issuers::start(&self.settings.oidc, &self.serving),
             Arc::new(SystemClock),
         );
+        let reports = Arc::default();
         Some(Services {
             admission: Arc::new(Admission {
                 authenticator,
@@ -414,11 +423,14 @@ impl Server {
                 metadata_node: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
                 heartbeat_interval: settings.nodes.heartbeat,
+                reports: Arc::clone(&reports),
                 token_issuer: issuer,
                 audit: self.audit.clone(),
                 metrics: metrics.clone(),
             },
             admin: admin::AdminHandler {
+                status,
+                reports,
                 audit: self.audit.clone(),
                 node: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),

@@ -26,6 +26,7 @@ use crate::auth::tls::{ServerTls, certified_key};
 use crate::config::ServerConfig;
 use crate::error::{ServerError, failure};
 use crate::lifecycle::tasks::blocking;
+use crate::status::CertificateWatch;
 
 /// How often the files and the certificate's age are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -113,6 +114,13 @@ impl ServingCertificate {
             .with_no_client_auth()
             .with_cert_resolver(Arc::<Self>::clone(self));
         Arc::new(config)
+    }
+
+    /// Adds this certificate to `watch`, as that of `role`.
+    pub(crate) fn watch(self: &Arc<Self>, role: &'static str, watch: &CertificateWatch) {
+        let current = |this: &Self| Some(Arc::clone(&this.current.read().as_ref()?.0));
+        let from_files = matches!(self.source, Source::Files { .. });
+        watch.add(role, from_files, self, current);
     }
 
     /// Reads the files again, or gets a new certificate if that is due.

@@ -21,6 +21,7 @@ use crate::error::ServerError;
 use crate::lifecycle::tasks::Tasks;
 use crate::metrics::S3Metrics;
 use crate::net::listen::local_address;
+use crate::status::CertificateWatch;
 
 /// Delay between attempts to reach the metadata servers at startup.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
@@ -130,6 +131,13 @@ impl S3Service {
                 last_logged = Some(Instant::now());
             }
             sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Adds the certificate that S3 clients see to `watch`, if the endpoint has one.
+    pub(crate) fn watch_certificate(&self, watch: &CertificateWatch) {
+        if let Some(certificate) = &self.certificate {
+            certificate.watch("s3", watch);
         }
     }
 

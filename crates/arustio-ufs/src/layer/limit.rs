@@ -22,6 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
+use crate::timing;
 
 /// The bounds and initial value of the adaptive limit on concurrent requests to a store (guarantee U6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,6 +119,7 @@ impl ConcurrencyLimiter {
     }
 
     async fn acquire(&self) -> OwnedSemaphorePermit {
+        let _phase = timing::waiting();
         let permits = Arc::clone(&self.permits);
         permits
             .acquire_owned()
@@ -155,6 +157,7 @@ impl ConcurrencyLimiter {
     ) -> BoxStream<'static, Result<T>> {
         futures::stream::unfold((self, stream), |(limiter, mut stream)| async {
             let permit = limiter.acquire().await;
+            let _phase = timing::store();
             let item = stream.next().await;
             let error = item.as_ref().and_then(|item| item.as_ref().err());
             limiter.release(permit, error, false);
@@ -168,6 +171,7 @@ impl ConcurrencyLimiter {
         permit: OwnedSemaphorePermit,
         request: impl Future<Output = Result<T>>,
     ) -> Result<T> {
+        let _phase = timing::store();
         let saturated = self.permits.available_permits() == 0;
         let result = request.await;
         self.release(permit, result.as_ref().err(), saturated);

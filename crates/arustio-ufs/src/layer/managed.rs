@@ -525,6 +525,7 @@ struct ResumableBody {
 impl ResumableBody {
     async fn next(&mut self) -> Result<Option<Bytes>> {
         loop {
+            let _phase = crate::timing::store();
             match self.body.try_next().await {
                 Ok(chunk) => {
                     self.position += chunk.as_ref().map_or(0, Bytes::len) as u64;

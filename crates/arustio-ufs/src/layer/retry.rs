@@ -146,6 +146,7 @@ impl RetryState {
             return Err(self.final_error(error));
         }
         tracing::debug!(%error, attempt = self.attempts, ?delay, "retrying a failed store request");
+        let _phase = crate::timing::store();
         tokio::time::sleep(delay).await;
         self.attempts += 1;
         Ok(())

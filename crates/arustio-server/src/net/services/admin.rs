@@ -40,6 +40,7 @@ use crate::config::is_address;
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::node::MetadataNode;
 use crate::metrics::Metrics;
+use crate::status::{ReceivedReports, StatusSource};
 use state_scan::ResponseStream;
 
 /// Timeout for an admin request that does not specify one.
@@ -54,6 +55,8 @@ const MAX_ADDRESS_DISPLAY_LEN: usize = 259;
 pub(crate) struct AdminHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
     pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) status: Arc<StatusSource>,
+    pub(crate) reports: Arc<ReceivedReports>,
     pub(crate) audit: Audit,
     pub(crate) metrics: Metrics,
     pub(crate) scanner: StateScanner,
@@ -82,6 +85,31 @@ impl AdminService for AdminHandler {
             )?))
         };
         handle_request(&self.metrics, "get_group", work).await
+    }
+
+    async fn inspect_server(
+        &self,
+        request: Request<wire::InspectServerRequest>,
+    ) -> Result<Response<wire::InspectServerResponse>, Status> {
+        let member = request.get_ref().member;
+        let send = |channel, request| async move {
+            AdminClient::new(channel).inspect_server(request).await
+        };
+        let destination = Destination::member(member);
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
+        let work = async {
+            let own = self.store()?.identity().member;
+            if member != 0 && member != own.get() {
+                return Err(super::wrong_member_error(own, member));
+            }
+            Ok(wire::InspectServerResponse {
+                own: Some(self.status.status().await),
+                others: self.reports.recent(),
+            })
+        };
+        handle_request(&self.metrics, "inspect_server", work).await
     }
 
     async fn change_group(

@@ -15,13 +15,13 @@ use arustio_proto::node::v1::node_service_server::NodeService;
 use arustio_types::cluster::{ClusterView, NodeEntry};
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse};
 use arustio_types::unit::format_duration;
-use arustio_types::{ErrorKind, NodeId};
+use arustio_types::{ErrorKind, NodeId, SystemClock, WallClock as _};
 use async_trait::async_trait;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::forward::{Destination, Forwarder};
-use super::{handle_request, map_store_result, require_leader};
+use super::{handle_request, map_store_result, require_leader, required};
 use crate::auth::audit::Audit;
 use crate::auth::block_token::TokenIssuer;
 use crate::auth::caller::Caller;
@@ -30,6 +30,7 @@ use crate::lifecycle::deferred::Deferred;
 use crate::metadata::liveness::{LastHeartbeat, Liveness, NodeConflict};
 use crate::metadata::node::MetadataNode;
 use crate::metrics::Metrics;
+use crate::status::ReceivedReports;
 
 /// Maximum number of cache tiers whose usage is retained from a block node's heartbeat.
 const MAX_TIERS: usize = 8;
@@ -42,6 +43,7 @@ pub(crate) struct NodeHandler {
     pub(crate) metadata_node: Arc<Deferred<MetadataNode>>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) heartbeat_interval: Duration,
+    pub(crate) reports: Arc<ReceivedReports>,
     pub(crate) token_issuer: Arc<TokenIssuer>,
     pub(crate) audit: Audit,
     pub(crate) metrics: Metrics,
@@ -49,6 +51,18 @@ pub(crate) struct NodeHandler {
 
 #[async_trait]
 impl NodeService for NodeHandler {
+    async fn report_status(
+        &self,
+        request: Request<wire::ReportStatusRequest>,
+    ) -> Result<Response<wire::ReportStatusResponse>, Status> {
+        let work = async {
+            let status = required(request.into_inner().status, "the status")?;
+            self.reports.record(status, SystemClock.now())?;
+            Ok(wire::ReportStatusResponse {})
+        };
+        handle_request(&self.metrics, "report_status", work).await
+    }
+
     async fn heartbeat(
         &self,
         request: Request<wire::HeartbeatRequest>,

@@ -83,6 +83,7 @@ const RPCS: &[Rpc] = &[
     rpc("meta.v1.StoreAccessService/DescribeWriteAccess", Callers::Admins),
 
     rpc("node.v1.NodeService/Heartbeat", Callers::BlockNodes),
+    rpc("node.v1.NodeService/ReportStatus", Callers::BlockNodes).and_s3_servers().without_leader(),
     rpc("node.v1.BlockTokenService/IssueBlockToken", Callers::Users),
 
     rpc("users.v1.UserService/WhoAmI", Callers::Users),
@@ -98,6 +99,7 @@ const RPCS: &[Rpc] = &[
     rpc("users.v1.S3KeyService/DescribeS3Endpoint", Callers::Users),
 
     rpc("admin.v1.Admin/GetGroup", Callers::Admins).without_leader(),
+    rpc("admin.v1.Admin/InspectServer", Callers::Admins).without_leader(),
     rpc("admin.v1.Admin/ChangeGroup", Callers::Admins),
     rpc("admin.v1.Admin/TransferLeadership", Callers::Admins),
     rpc("admin.v1.Admin/TakeSnapshot", Callers::Admins),

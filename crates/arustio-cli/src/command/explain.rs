@@ -1,0 +1,182 @@
+//! `fs explain`: shows what determines the cost of reading a path.
+
+use std::ffi::OsStr;
+
+use arustio_client::{CachedRange, Client, Explanation, FsError, NodeShare, ReadCost};
+use arustio_types::{FsPath, NodeId};
+use serde_json::{Map, Value, json};
+
+use crate::output::{
+    Output, age, counted, entry_json, local_time, mount_json, percent, printable, size,
+};
+use crate::path_args::fs_path;
+
+/// The maximum number of ranges in the text output.
+const MAX_PRINTED_RANGES: usize = 16;
+
+/// Runs `fs explain`.
+pub(crate) async fn explain(fs: &Client, out: &mut Output, path: &OsStr) -> Result<u8, FsError> {
+    let explanation = fs.explain(&fs_path(path)?).await?;
+    if out.is_json() {
+        return out.object(&to_json(&explanation)).map(|()| 0);
+    }
+    for (mut label, lines) in sections(&explanation) {
+        for line in lines {
+            out.line(&format!("{label:<10}{}", printable(&line)))?;
+            label = "";
+        }
+    }
+    Ok(0)
+}
+
+/// Returns the label and the lines of each section of the text output.
+fn sections(explanation: &Explanation) -> Vec<(&'static str, Vec<String>)> {
+    let status = &explanation.status;
+    let kind = if status.is_dir() {
+        "directory".to_owned()
+    } else {
+        size(status.size, true)
+    };
+    let modified = local_time(status.modified);
+    let path = format!("{} ({kind}, modified {modified})", status.path);
+    let mount = explanation.mount.as_ref().map_or("none".to_owned(), |it| {
+        let access = if it.spec.readonly { ", read-only" } else { "" };
+        format!("{} at {} (ID {}{access})", it.spec.uri, it.spec.path, it.id)
+    });
+    let version = status.source.iter().map(|source| {
+        let (key, version) = (&source.key, &source.version.identity);
+        format!("{version} of the object {key}")
+    });
+    let setting = |(key, value): (&str, String)| match explanation.settings.origin(key) {
+        Some(origin) => format!("{key}={value} (set on {origin})"),
+        None => format!("{key}={value} (default)"),
+    };
+    let settings = explanation.settings_with_defaults().into_iter();
+    let nodes = explanation.nodes.iter().filter_map(node_line);
+    vec![
+        ("path", vec![path]),
+        ("mount", vec![mount]),
+        ("version", version.collect()),
+        ("metadata", vec![metadata_line(explanation)]),
+        ("settings", settings.map(setting).collect()),
+        ("cached", cached_lines(explanation)),
+        ("nodes", nodes.collect()),
+        ("read", explanation.cost.iter().map(cost_line).collect()),
+    ]
+}
+
+fn metadata_line(explanation: &Explanation) -> String {
+    let checked = match explanation.metadata_age {
+        _ if explanation.is_newly_loaded => "loaded from the store by this command".to_owned(),
+        Some(since) => format!("checked against the store {} ago", age(since)),
+        None => "no check against the store is recorded".to_owned(),
+    };
+    if explanation.is_metadata_expired {
+        format!("{checked}; the next lookup checks the store")
+    } else {
+        format!("{checked}; the next lookup needs no store request")
+    }
+}
+
+fn cached_lines(explanation: &Explanation) -> Vec<String> {
+    let (status, ranges) = (&explanation.status, &explanation.ranges);
+    let Some(cost) = explanation.cost else {
+        return vec![if status.is_dir() {
+            "see: arustio fs du -h PATH".to_owned()
+        } else {
+            "unknown, because the file has too many blocks".to_owned()
+        }];
+    };
+    let mut lines = vec![format!(
+        "{} ({} of {}, in blocks of {})",
+        percent(Some(cost.cache_bytes), status.size),
+        size(cost.cache_bytes, true),
+        size(status.size, true),
+        size(status.block_size.bytes(), true)
+    )];
+    lines.extend(ranges.iter().take(MAX_PRINTED_RANGES).map(range_line));
+    if ranges.len() > MAX_PRINTED_RANGES {
+        let more = ranges.len() - MAX_PRINTED_RANGES;
+        lines.push(format!("and {more} more (--json lists all ranges)"));
+    }
+    lines
+}
+
+fn range_line(cached: &CachedRange) -> String {
+    let CachedRange { range, nodes, .. } = cached;
+    let ids: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
+    let location = match cached.cached_bytes {
+        0 => "not cached".to_owned(),
+        bytes if bytes == range.end - range.start => format!("on node {}", ids.join(", ")),
+        bytes => format!("{} of it on node {}", size(bytes, true), ids.join(", ")),
+    };
+    let (start, end) = (size(range.start, true), size(range.end, true));
+    format!("{start} to {end}: {location}")
+}
+
+/// Describes a node that owns or has a part of the file.
+fn node_line(share: &NodeShare) -> Option<String> {
+    let state = match share.cached_bytes {
+        Some(0) | None if share.owned_blocks == 0 => return None,
+        Some(bytes) => format!("has {}", size(bytes, true)),
+        None => "does not respond to this host (arustio admin doctor)".to_owned(),
+    };
+    let (node, owned) = (&share.node, counted(share.owned_blocks, "block"));
+    Some(format!(
+        "node {} at {} owns {owned} and {state}",
+        node.id, node.address
+    ))
+}
+
+fn cost_line(cost: &ReadCost) -> String {
+    format!(
+        "{} from the cache and {} from the store, with {} ({} HEAD, {} GET)",
+        size(cost.cache_bytes, true),
+        size(cost.store_bytes, true),
+        counted(cost.store_checks + cost.store_reads, "store request"),
+        cost.store_checks,
+        cost.store_reads
+    )
+}
+
+fn to_json(explanation: &Explanation) -> Value {
+    let (status, cost) = (&explanation.status, explanation.cost);
+    let setting = |(key, value): (&str, String)| {
+        let from = explanation.settings.origin(key).map(FsPath::as_str);
+        (key.to_owned(), json!({"value": value, "from": from}))
+    };
+    let settings = explanation.settings_with_defaults().into_iter();
+    let range = |it: &CachedRange| {
+        json!({
+            "offset": it.range.start,
+            "length": it.range.end - it.range.start,
+            "cached_bytes": it.cached_bytes,
+            "nodes": it.nodes.iter().map(|node| node.get()).collect::<Vec<_>>(),
+        })
+    };
+    let node = |it: &NodeShare| {
+        json!({
+            "node": it.node.id.get(),
+            "address": it.node.address,
+            "owned_blocks": it.owned_blocks,
+            "cached_bytes": it.cached_bytes,
+        })
+    };
+    json!({
+        "entry": entry_json(status, cost.map(|cost| cost.cache_bytes)),
+        "object_key": status.source.as_ref().map(|source| source.key.as_str()),
+        "mount": explanation.mount.as_ref().map(mount_json),
+        "settings": settings.map(setting).collect::<Map<_, _>>(),
+        "metadata_age_seconds": explanation.metadata_age.map(|age| age.as_secs_f64()),
+        "metadata_expired": explanation.is_metadata_expired,
+        "newly_loaded": explanation.is_newly_loaded,
+        "ranges": explanation.ranges.iter().map(range).collect::<Vec<_>>(),
+        "nodes": explanation.nodes.iter().map(node).collect::<Vec<_>>(),
+        "read": cost.map(|cost| json!({
+            "cache_bytes": cost.cache_bytes,
+            "store_bytes": cost.store_bytes,
+            "store_reads": cost.store_reads,
+            "store_checks": cost.store_checks,
+        })),
+    })
+}

@@ -1,0 +1,154 @@
+//! Serves the metrics of a FUSE mount over HTTP (O13).
+//!
+//! The port is not authenticated, so no metric contains a path or a user, and the connections are
+//! bounded in number, memory and time.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_client::internal::slow_log::SlowLog;
+use arustio_client::{Client, FsError};
+use arustio_fuse::MountMonitor;
+use arustio_types::ErrorKind;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// The maximum number of open connections. Others wait in the kernel's backlog, where they take none
+/// of the descriptors that the mount needs for files.
+const MAX_CONNECTIONS: usize = 32;
+/// The time that a connection has for its only request.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum size of a connection's read buffer, and so of a request's headers.
+const MAX_BUFFER_BYTES: usize = 16 << 10;
+/// The delay after `accept` has failed, usually for lack of descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The sources of a mount's metrics.
+#[derive(Debug)]
+pub(super) struct MountMetrics {
+    pub(super) client: Client,
+    pub(super) mount: MountMonitor,
+    pub(super) slow_log: SlowLog,
+}
+
+/// Binds the metrics port. `address` is `HOST:PORT`.
+pub(super) async fn listen(address: &str) -> Result<TcpListener, FsError> {
+    TcpListener::bind(address).await.map_err(|error| {
+        let message = format!(
+            "{error}; pass a free port of this machine to --metrics-address, as in 127.0.0.1:7415"
+        );
+        let error = FsError::new(ErrorKind::InvalidArgument, message);
+        error.at_text(address).during("serve metrics at")
+    })
+}
+
+/// Serves `/metrics` until the future is dropped, which also closes all connections.
+pub(super) async fn serve(listener: TcpListener, metrics: MountMetrics) {
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(metrics));
+    let registry = Arc::new(registry);
+    let mut connections = JoinSet::new();
+    loop {
+        while connections.try_join_next().is_some() {}
+        if connections.len() >= MAX_CONNECTIONS {
+            connections.join_next().await;
+        }
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                connections.spawn(serve_connection(stream, Arc::clone(&registry)));
+            }
+            Err(error) => {
+                tracing::debug!("cannot accept a connection for metrics: {error}");
+                sleep(ACCEPT_BACKOFF).await;
+            }
+        }
+    }
+}
+
+async fn serve_connection(stream: TcpStream, registry: Arc<Registry>) {
+    let service = service_fn(|request| {
+        let response = respond(request.uri().path(), &registry);
+        std::future::ready(Ok::<_, Infallible>(response))
+    });
+    let connection = http1::Builder::new()
+        .keep_alive(false)
+        .max_buf_size(MAX_BUFFER_BYTES)
+        .serve_connection(TokioIo::new(stream), service);
+    if let Ok(Err(error)) = timeout(CONNECTION_TIMEOUT, connection).await {
+        tracing::debug!("a connection for metrics failed: {error}");
+    }
+}
+
+fn respond(path: &str, registry: &Registry) -> Response<String> {
+    let mut response = Response::new(String::new());
+    if path != "/metrics" {
+        *response.status_mut() = StatusCode::NOT_FOUND;
+    } else if encode(response.body_mut(), registry).is_ok() {
+        let content_type = HeaderValue::from_static(METRICS_TYPE);
+        response.headers_mut().insert(CONTENT_TYPE, content_type);
+    } else {
+        *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+    }
+    response
+}
+
+impl Collector for MountMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mount = self.mount.stats();
+        for (name, help, value) in [
+            (
+                "arustio_fuse_slow_operations",
+                "Operations that reached the threshold of the slow log",
+                self.slow_log.count(),
+            ),
+            (
+                "arustio_fuse_metadata_retries",
+                "Metadata requests that were retried",
+                self.client.metadata_retries(),
+            ),
+        ] {
+            let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+            metric.encode_counter::<NoLabelSet, _, u64>(&value, None)?;
+        }
+        for (name, help, value) in [
+            (
+                "arustio_fuse_open_files",
+                "Open file handles",
+                mount.open_files,
+            ),
+            (
+                "arustio_fuse_written_files",
+                "Files that are open for writing or have a staging file",
+                mount.written_files,
+            ),
+            (
+                "arustio_fuse_cache_used_bytes",
+                "Space that the mount uses in its cache directory",
+                mount.cache_used_bytes,
+            ),
+            (
+                "arustio_fuse_cache_capacity_bytes",
+                "Space that the mount may use in its cache directory",
+                mount.cache_capacity_bytes,
+            ),
+        ] {
+            let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            metric.encode_gauge(&i64::try_from(value).unwrap_or(i64::MAX))?;
+        }
+        Ok(())
+    }
+}

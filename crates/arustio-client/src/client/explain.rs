@@ -1,0 +1,94 @@
+//! The diagnostic methods of [`Client`].
+
+use arustio_types::FsPath;
+use arustio_types::meta::{FileStatus, QueryResponse};
+
+use super::Client;
+use crate::error::Result;
+use crate::fs::{CachedRange, Explanation, ReadCost};
+use crate::metadata::unexpected;
+use crate::namespace::SyncPolicy;
+
+impl Client {
+    /// Returns the mount, settings, version and metadata age of `path`, which of its ranges are
+    /// cached on which block nodes, and what reading it would cost now.
+    ///
+    /// It neither refreshes the metadata nor fills the cache (O10). The store is contacted only for
+    /// a path that the namespace does not have yet. Data on a block node that does not respond
+    /// counts as not cached, as it does for a reader.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and `Unavailable` if the metadata service has
+    /// no leader.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// let path = arustio_client::FsPath::new("/data/model.bin")?;
+    /// if let Some(cost) = fs.explain(&path).await?.cost {
+    ///     println!("{} bytes would be read from the store", cost.store_bytes);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn explain(&self, path: &FsPath) -> Result<Explanation> {
+        self.check_open()?;
+        let explained = Box::pin(self.build_explanation(path)).await;
+        explained.map_err(|error| error.at(path).during("explain"))
+    }
+
+    async fn build_explanation(&self, path: &FsPath) -> Result<Explanation> {
+        let services = &self.services;
+        let (status, is_newly_loaded) = match services.metadata.query_stat(path).await? {
+            QueryResponse::Status(status) => (status, false),
+            QueryResponse::Absent(_) => {
+                let status = services.namespace.stat(path, SyncPolicy::IfExpired);
+                (status.await?, true)
+            }
+            other => return Err(unexpected("querying a path", &other)),
+        };
+        let (mounts, settings) = tokio::try_join!(
+            services.namespace.mounts(),
+            services.metadata.path_conf(path)
+        )?;
+        let mut explanation = Explanation {
+            mount: mounts
+                .into_iter()
+                .find(|mount| Some(mount.id) == status.mount),
+            settings,
+            metadata_age: status.freshness.and_then(|freshness| freshness.age),
+            is_metadata_expired: is_expired(&status),
+            is_newly_loaded,
+            nodes: Vec::new(),
+            ranges: Vec::new(),
+            cost: None,
+            status,
+        };
+        if explanation.status.is_dir() {
+            return Ok(explanation);
+        }
+        let (nodes, ranges) = services.cache.cached_ranges(&explanation.status).await?;
+        explanation.nodes = nodes;
+        if let Some(ranges) = ranges {
+            let cache_bytes = ranges.iter().map(|range| range.cached_bytes).sum();
+            let is_incomplete = |it: &&CachedRange| it.cached_bytes < it.range.end - it.range.start;
+            let missing = ranges.iter().filter(is_incomplete);
+            let missing: Vec<_> = missing.map(|it| it.range.clone()).collect();
+            let size = explanation.status.size;
+            explanation.cost = Some(ReadCost {
+                cache_bytes,
+                store_bytes: size - cache_bytes,
+                store_reads: services.read.count_store_reads(size, &missing),
+                store_checks: explanation.is_metadata_expired.into(),
+            });
+            explanation.ranges = ranges;
+        }
+        Ok(explanation)
+    }
+}
+
+/// Returns whether a lookup would check `status` against the store. A mount point, and an entry
+/// outside all mounts, have no object to check.
+fn is_expired(status: &FileStatus) -> bool {
+    let is_fresh = status.freshness.is_some_and(|known| known.is_fresh());
+    status.mount.is_some() && !status.mount_point && !is_fresh
+}

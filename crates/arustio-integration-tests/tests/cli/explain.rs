@@ -1,0 +1,129 @@
+//! Tests of `Client::explain` and `arustio fs explain`.
+
+use arustio_client::{ByteSize, Client, ErrorKind, Explanation, MountControl as _};
+use arustio_testkit::s3::S3Operation;
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
+use arustio_types::access::Access;
+use arustio_types::meta::setting::PathConf;
+use serde_json::{Value, json};
+
+use super::env::TestEnv;
+
+const BLOCK: u64 = 64 << 10;
+
+async fn explain_when_cached(fs: &Client, cached_bytes: u64) -> Explanation {
+    eventually(async || {
+        let explanation = fs.explain(&p("/data/f")).await.unwrap();
+        match explanation.cost.unwrap() {
+            cost if cost.cache_bytes == cached_bytes => Ok(explanation),
+            cost => Err(format!("{cost:?}")),
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o10_explain_changes_nothing_and_predicts_the_store_requests_of_a_read() {
+    let (cluster, admin) = TestCluster::mounted().await;
+    let mut conf = PathConf::default();
+    conf.set("block.size", "64KiB").unwrap();
+    conf.set("sync.interval", "0").unwrap();
+    admin.set_conf(&p("/data"), conf, Vec::new()).await.unwrap();
+    cluster.put("f", vec![7; 16 * BLOCK as usize]);
+    let fs = cluster
+        .client_with(|config| {
+            config.read.min_fetch = ByteSize(BLOCK);
+            config.read.part = ByteSize(4 * BLOCK);
+            config.read.whole_object = ByteSize(4 * BLOCK);
+        })
+        .await;
+    assert!(fs.explain(&p("/data/f")).await.unwrap().is_newly_loaded);
+    let file = fs.open("/data/f").await.unwrap();
+    file.read_at(BLOCK, 2 * BLOCK as usize).await.unwrap();
+
+    explain_when_cached(&fs, 2 * BLOCK).await;
+    cluster.s3.stats().reset();
+    let explanation = fs.explain(&p("/data/f")).await.unwrap();
+    assert_eq!(cluster.s3.stats().snapshot().total().requests, 0);
+    assert!(explanation.is_metadata_expired && !explanation.is_newly_loaded);
+    let ranges = explanation.ranges.iter();
+    let ranges: Vec<_> = ranges
+        .map(|it| (it.range.start / BLOCK, it.range.end / BLOCK, it.nodes.len()))
+        .collect();
+    assert_eq!(ranges, [(0, 1, 0), (1, 3, 1), (3, 16, 0)]);
+
+    fs.read("/data/f").await.unwrap();
+    let (cost, sent) = (explanation.cost.unwrap(), cluster.s3.stats().snapshot());
+    let actual = [S3Operation::HeadObject, S3Operation::GetObject].map(|it| sent.requests(it));
+    assert_eq!([cost.store_checks, cost.store_reads], actual);
+    assert_eq!((cost.store_reads, cost.store_bytes), (5, 14 * BLOCK));
+    let cached = explain_when_cached(&fs, 16 * BLOCK).await;
+    assert_eq!(
+        (cached.ranges.len(), cached.cost.unwrap().store_reads),
+        (1, 0)
+    );
+
+    // Blocks that now belong to a new node are not found by readers, although the old one has them.
+    let mut node = cluster.block_node(|_| ());
+    node.start().await;
+    eventually(async || {
+        let explanation = cluster.client().await.explain(&p("/data/f")).await.unwrap();
+        let [old, _] = &explanation.nodes[..] else {
+            return Err("the new node is not in the cluster view");
+        };
+        assert_eq!(old.cached_bytes, Some(16 * BLOCK));
+        assert_eq!(
+            explanation.cost.unwrap().cache_bytes,
+            old.owned_blocks * BLOCK
+        );
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a5_explain_needs_a_grant() {
+    let (cluster, admin) = TestCluster::mounted().await;
+    admin.write("/data/f", "secret").await.unwrap();
+    let token = cluster.add_user("ann", false, &[]).await;
+    let denied = cluster
+        .connect_as(&token)
+        .await
+        .explain(&p("/data/f"))
+        .await;
+    assert_eq!(denied.unwrap_err().kind(), ErrorKind::NotFound);
+    cluster.grant("ann", "/data", Access::Read).await;
+    let explanation = explain_when_cached(&cluster.connect_as(&token).await, 6).await;
+    assert_eq!(explanation.mount.unwrap().spec.path, p("/data"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_prints_text_and_json_and_escapes_control_characters() {
+    let env = TestEnv::mounted().await;
+    let path = "/data/<b>\u{1b}[2J";
+    env.s3.backdoor().put(BUCKET, &path[6..], vec![7; 1 << 20]);
+    let set_conf = ["fs", "set-conf", "/data", "sync.interval=1h"];
+    env.run(&set_conf).await.ok();
+    let text = env.run(&["fs", "explain", path]).await.ok();
+    for expected in [
+        "path      /data/<b>\\u{1b}[2J (1 MiB, ",
+        "mount     s3://test-bucket at /data",
+        "sync.interval=1h (set on /data)",
+        "0 B to 1 MiB: not cached",
+        "1 MiB from the store, with 1 store request (0 HEAD, 1 GET)",
+    ] {
+        assert!(text.contains(expected), "{expected} in {text}");
+    }
+    assert!(!text.contains('\u{1b}'), "{text}");
+    env.run(&["fs", "load", path]).await.ok();
+    let object = env.run(&["--json", "fs", "explain", path]).await.ok();
+    let object: Value = object.parse().unwrap();
+    let range = json!({"offset": 0, "length": 1 << 20, "cached_bytes": 1 << 20, "nodes": [1]});
+    assert_eq!(object["ranges"], json!([range]));
+    assert_eq!(object["read"]["store_reads"], 0);
+    assert!(object["metadata_age_seconds"].is_f64(), "{object}");
+    let root = env.run(&["fs", "explain", "/"]).await.ok();
+    assert!(root.contains("mount     none"), "{root}");
+    let missing = env.run(&["fs", "explain", "/data/missing"]).await;
+    missing.fails("NotFound", 3, &["/data/missing"]);
+}
