@@ -6,6 +6,7 @@
 //! wildcards are not expanded, and `\*` matches a literal asterisk.
 
 mod bench;
+mod doctor;
 mod fuse;
 pub mod help;
 mod join;
@@ -25,6 +26,7 @@ use clap_complete::Shell;
 pub use self::bench::{
     BenchCommand, BenchEpoch, BenchMeta, BenchMix, BenchRead, BenchWrite, MetaOp,
 };
+pub use self::doctor::DoctorArgs;
 pub use self::fuse::{FuseCommand, FuseMountArgs};
 use self::help::examples;
 pub use self::join::{JoinTokenArgs, ServerRole};
@@ -819,6 +821,12 @@ pub enum AdminCommand {
         /// Mount point
         path: OsString,
     },
+    /// Check the cluster, and print the fix for each problem
+    ///
+    /// The checks cover quorum, block nodes, ports, clock skew, versions, disks, certificate expiry,
+    /// store access and stuck operations. Ports and stores are probed from this host. The exit code is
+    /// 0 only if there is no problem.
+    Doctor(DoctorArgs),
     /// List all grants
     #[command(after_help = examples(&["arustio admin grants"]))]
     Grants,

@@ -19,6 +19,7 @@
 //! # Ok(()) }
 //! ```
 
+mod doctor;
 mod health;
 mod keys;
 mod nodes;
@@ -45,6 +46,7 @@ use crate::metadata::leader_router::{
     CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request,
 };
 
+pub use doctor::{Diagnosis, DoctorCheck, DoctorFinding, diagnose};
 pub use health::{ClusterHealth, ClusterOverview, HealthReason, HealthStatus};
 pub use keys::{IssuedJoinToken, JoinRoles, RotatedKey};
 pub use nodes::{BlockNode, BlockNodes, NodeTier};

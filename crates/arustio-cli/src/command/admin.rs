@@ -5,6 +5,7 @@
 //! commands in `nodes`, users and grants in `users`, and the cluster overview in `report`.
 
 mod clients;
+mod doctor;
 mod keys;
 mod metadata;
 mod nodes;
@@ -43,6 +44,7 @@ pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsErr
         AdminCommand::User { verb } => users::run(&admin, &mut out, global, verb).await,
         AdminCommand::Grant(args) => users::grant(&admin, &mut out, args).await,
         AdminCommand::Revoke { name, path } => users::revoke(&admin, &mut out, &name, &path).await,
+        AdminCommand::Doctor(args) => return doctor::run(config, &mut out, args.timeout).await,
         AdminCommand::Grants => users::list_grants(&admin, &mut out).await,
         AdminCommand::Clients { watch } => clients::run(&admin, &mut out, watch).await,
         AdminCommand::Report { verb } => match verb.unwrap_or(ReportCommand::Summary) {

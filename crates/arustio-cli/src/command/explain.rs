@@ -3,11 +3,12 @@
 use std::ffi::OsStr;
 
 use arustio_client::{CachedRange, Client, Explanation, FsError, NodeShare, ReadCost};
+use arustio_types::meta::pin::PinStatus;
 use arustio_types::{FsPath, NodeId};
 use serde_json::{Map, Value, json};
 
 use crate::output::{
-    Output, age, counted, entry_json, local_time, mount_json, percent, printable, size,
+    Output, age, counted, entry_json, local_time, mount_json, percent, printable, rfc3339, size,
 };
 use crate::path_args::fs_path;
 
@@ -59,6 +60,7 @@ fn sections(explanation: &Explanation) -> Vec<(&'static str, Vec<String>)> {
         ("version", version.collect()),
         ("metadata", vec![metadata_line(explanation)]),
         ("settings", settings.map(setting).collect()),
+        ("pinned", pin_lines(explanation)),
         ("cached", cached_lines(explanation)),
         ("nodes", nodes.collect()),
         ("read", explanation.cost.iter().map(cost_line).collect()),
@@ -75,6 +77,23 @@ fn metadata_line(explanation: &Explanation) -> String {
         format!("{checked}; the next lookup checks the store")
     } else {
         format!("{checked}; the next lookup needs no store request")
+    }
+}
+
+fn pin_lines(explanation: &Explanation) -> Vec<String> {
+    let line = |status: &PinStatus| {
+        let until = status.pin.expires.map(local_time);
+        let until = until.map_or(String::new(), |time| format!(" until {time}"));
+        let overflow = match status.unprotected_bytes {
+            0 => String::new(),
+            bytes => format!("; {} of that tree exceed the pin", size(bytes, true)),
+        };
+        format!("by the pin on {}{until}{overflow}", status.pin.path)
+    };
+    match explanation.pins.as_deref() {
+        None => Vec::new(),
+        Some([]) => vec!["no".to_owned()],
+        Some(pins) => pins.iter().map(line).collect(),
     }
 }
 
@@ -162,6 +181,13 @@ fn to_json(explanation: &Explanation) -> Value {
             "cached_bytes": it.cached_bytes,
         })
     };
+    let pin = |it: &PinStatus| {
+        json!({
+            "path": it.pin.path.as_str(),
+            "expires": it.pin.expires.map(rfc3339),
+            "unprotected_bytes": it.unprotected_bytes,
+        })
+    };
     json!({
         "entry": entry_json(status, cost.map(|cost| cost.cache_bytes)),
         "object_key": status.source.as_ref().map(|source| source.key.as_str()),
@@ -170,6 +196,7 @@ fn to_json(explanation: &Explanation) -> Value {
         "metadata_age_seconds": explanation.metadata_age.map(|age| age.as_secs_f64()),
         "metadata_expired": explanation.is_metadata_expired,
         "newly_loaded": explanation.is_newly_loaded,
+        "pins": explanation.pins.as_ref().map(|pins| pins.iter().map(pin).collect::<Vec<_>>()),
         "ranges": explanation.ranges.iter().map(range).collect::<Vec<_>>(),
         "nodes": explanation.nodes.iter().map(node).collect::<Vec<_>>(),
         "read": cost.map(|cost| json!({

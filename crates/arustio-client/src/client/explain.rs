@@ -1,6 +1,7 @@
 //! The diagnostic methods of [`Client`].
 
 use arustio_types::FsPath;
+use arustio_types::meta::pin::PinStatus;
 use arustio_types::meta::{FileStatus, QueryResponse};
 
 use super::Client;
@@ -36,6 +37,23 @@ impl Client {
         explained.map_err(|error| error.at(path).during("explain"))
     }
 
+    /// Checks that this client can list the store of `mount`, with one request.
+    #[cfg(feature = "admin")]
+    pub(crate) async fn check_store(&self, mount: arustio_types::MountId) -> Result<()> {
+        self.services.namespace.check_store(mount).await
+    }
+
+    /// Returns the pins that cover `entry`, or `None` if the caller may not list pins.
+    async fn pins_covering(&self, entry: &FileStatus) -> Result<Option<Vec<PinStatus>>> {
+        // A rejected query would be recorded as a denial in the audit log.
+        if !self.whoami().await?.admin {
+            return Ok(None);
+        }
+        let mut pins = self.services.namespace.pins().await?;
+        pins.retain(|it| Some(it.pin.mount) == entry.mount && entry.path.starts_with(&it.pin.path));
+        Ok(Some(pins))
+    }
+
     async fn build_explanation(&self, path: &FsPath) -> Result<Explanation> {
         let services = &self.services;
         let (status, is_newly_loaded) = match services.metadata.query_stat(path).await? {
@@ -46,7 +64,8 @@ impl Client {
             }
             other => return Err(unexpected("querying a path", &other)),
         };
-        let (mounts, settings) = tokio::try_join!(
+        let (pins, mounts, settings) = tokio::try_join!(
+            self.pins_covering(&status),
             services.namespace.mounts(),
             services.metadata.path_conf(path)
         )?;
@@ -58,6 +77,7 @@ impl Client {
             metadata_age: status.freshness.and_then(|freshness| freshness.age),
             is_metadata_expired: is_expired(&status),
             is_newly_loaded,
+            pins,
             nodes: Vec::new(),
             ranges: Vec::new(),
             cost: None,

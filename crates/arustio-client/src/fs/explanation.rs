@@ -7,6 +7,7 @@ use std::time::Duration;
 use arustio_types::NodeId;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::mount::MountEntry;
+use arustio_types::meta::pin::PinStatus;
 
 use super::{NodeShare, PathConfView};
 
@@ -28,6 +29,9 @@ pub struct Explanation {
     pub is_metadata_expired: bool,
     /// Whether the namespace did not have the entry, so that this call loaded it from the store.
     pub is_newly_loaded: bool,
+    /// The pins on the path and on its ancestors in the same mount, or `None` unless the caller is an
+    /// administrator.
+    pub pins: Option<Vec<PinStatus>>,
     /// Each live block node's share of the file, ordered by node ID. Empty for a directory.
     pub nodes: Vec<NodeShare>,
     /// Consecutive ranges that cover the file, with the nodes that have them. Empty if `cost` is

@@ -113,6 +113,14 @@ impl NamespaceOps {
         }
     }
 
+    /// Checks that this client can list the store of an existing mount.
+    #[cfg(feature = "admin")]
+    pub(crate) async fn check_store(&self, mount: arustio_types::MountId) -> Result<()> {
+        let mounted = self.mounts.mounted(mount).await?;
+        let listed = check_list_permission(&*mounted.ufs).await;
+        listed.map_err(FsError::caused_by)
+    }
+
     pub(crate) async fn check_mount(&self, request: MountRequest) -> Result<MountCheck> {
         let open_request = self.parse_mount(&request)?;
         self.probe_store(&open_request, request.readonly).await

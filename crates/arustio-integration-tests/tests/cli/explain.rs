@@ -94,6 +94,7 @@ async fn a5_explain_needs_a_grant() {
     assert_eq!(denied.unwrap_err().kind(), ErrorKind::NotFound);
     cluster.grant("ann", "/data", Access::Read).await;
     let explanation = explain_when_cached(&cluster.connect_as(&token).await, 6).await;
+    assert_eq!(explanation.pins, None);
     assert_eq!(explanation.mount.unwrap().spec.path, p("/data"));
 }
 
@@ -109,17 +110,19 @@ async fn explain_prints_text_and_json_and_escapes_control_characters() {
         "path      /data/<b>\\u{1b}[2J (1 MiB, ",
         "mount     s3://test-bucket at /data",
         "sync.interval=1h (set on /data)",
+        "pinned    no",
         "0 B to 1 MiB: not cached",
         "1 MiB from the store, with 1 store request (0 HEAD, 1 GET)",
     ] {
         assert!(text.contains(expected), "{expected} in {text}");
     }
     assert!(!text.contains('\u{1b}'), "{text}");
-    env.run(&["fs", "load", path]).await.ok();
+    env.run(&["fs", "pin", "/data"]).await.ok();
     let object = env.run(&["--json", "fs", "explain", path]).await.ok();
     let object: Value = object.parse().unwrap();
     let range = json!({"offset": 0, "length": 1 << 20, "cached_bytes": 1 << 20, "nodes": [1]});
     assert_eq!(object["ranges"], json!([range]));
+    assert_eq!(object["pins"][0]["path"], "/data");
     assert_eq!(object["read"]["store_reads"], 0);
     assert!(object["metadata_age_seconds"].is_f64(), "{object}");
     let root = env.run(&["fs", "explain", "/"]).await.ok();

@@ -12,6 +12,9 @@ use arustio_client::internal::slow_log::SlowLog;
 use arustio_client::{Client, FsError};
 use arustio_fuse::MountMonitor;
 use arustio_types::ErrorKind;
+use arustio_types::client_usage::{
+    ClientUsage, StoreUsage, UFS_LATENCY_BOUNDS_MILLIS, UFS_OPERATIONS,
+};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -108,7 +111,8 @@ fn respond(path: &str, registry: &Registry) -> Response<String> {
 
 impl Collector for MountMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mount = self.mount.stats();
+        let (usage, mount) = (self.client.traffic(), self.mount.stats());
+        encode_traffic(&mut encoder, &usage)?;
         for (name, help, value) in [
             (
                 "arustio_fuse_slow_operations",
@@ -151,4 +155,57 @@ impl Collector for MountMetrics {
         }
         Ok(())
     }
+}
+
+fn encode_traffic(encoder: &mut DescriptorEncoder<'_>, usage: &ClientUsage) -> fmt::Result {
+    let by_operation = |value: fn(&StoreUsage) -> u64| {
+        let operations = UFS_OPERATIONS.into_iter().zip(&usage.ufs);
+        let values = operations.map(|(name, counters)| (name, value(counters)));
+        ("operation", values.collect::<Vec<_>>())
+    };
+    let sources = vec![
+        ("local", usage.local_bytes),
+        ("nodes", usage.cache_bytes),
+        ("store", usage.store_bytes),
+    ];
+    for (name, help, (label, values)) in [
+        (
+            "arustio_fuse_read_bytes",
+            "Bytes read, by source",
+            ("source", sources),
+        ),
+        (
+            "arustio_fuse_ufs_requests",
+            "Store requests, including retries",
+            by_operation(|it| it.requests),
+        ),
+        (
+            "arustio_fuse_ufs_errors",
+            "Store requests that failed",
+            by_operation(|it| it.errors),
+        ),
+        (
+            "arustio_fuse_ufs_bytes",
+            "Bytes sent to and received from stores",
+            by_operation(|it| it.bytes_in.saturating_add(it.bytes_out)),
+        ),
+    ] {
+        let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for (label_value, value) in values {
+            let labels = [(label, label_value)];
+            let mut series = metric.encode_family(&labels)?;
+            series.encode_counter::<NoLabelSet, _, u64>(&value, None)?;
+        }
+    }
+    let (name, help) = ("arustio_fuse_ufs_request_seconds", "Store request latency");
+    let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+    let bounds = UFS_LATENCY_BOUNDS_MILLIS.map(|millis| millis as f64 / 1e3);
+    // The encoder writes the largest finite number as `+Inf`.
+    let bounds = bounds.into_iter().chain([f64::MAX]);
+    let buckets: Vec<(f64, u64)> = bounds.zip(usage.ufs_latency).collect();
+    let (sum, count) = (
+        usage.ufs_latency_micros as f64 / 1e6,
+        usage.ufs_latency.iter().sum(),
+    );
+    metric.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
 }
