@@ -177,8 +177,7 @@ impl Collector for ClientMetrics {
         let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
         for (mount, usage) in &mounts {
             let bounds = UFS_LATENCY_BOUNDS_MILLIS.map(|millis| millis as f64 / 1e3);
-            // The encoder writes the largest number as `+Inf`.
-            let bounds = bounds.into_iter().chain([f64::MAX]);
+            let bounds = bounds.into_iter().chain([f64::INFINITY]);
             let buckets: Vec<_> = bounds.zip(usage.ufs_latency).collect();
             let count = usage.ufs_latency.into_iter().fold(0, u64::saturating_add);
             let sum = usage.ufs_latency_micros as f64 / 1e6;
