@@ -7,7 +7,7 @@ use arustio_client::{ByteSize, ClientConfig, ErrorKind, MountControl as _, Mount
 use arustio_server::Role;
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{
-    HANG_TIMEOUT, TestCluster, TestServer, eventually, free_address, p,
+    HANG_TIMEOUT, TestCluster, TestServer, client_config, eventually, free_address, p,
 };
 use arustio_types::{ManualClock, SystemClock, WallClock as _};
 use base64::Engine as _;
@@ -32,9 +32,20 @@ async fn diagnosis_with(config: &ClientConfig, expected: &[(&str, &str)]) -> Dia
     .await
 }
 
+/// Waits until the cluster has no problem. A new node's disk tier is not writable until it is open.
+async fn wait_until_clean(config: &ClientConfig) {
+    eventually(async || {
+        let diagnosis = diagnosis_with(config, &[]).await;
+        let is_clean = diagnosis.findings.is_empty() && diagnosis.skipped.is_empty();
+        is_clean.then_some(()).ok_or(format!("{diagnosis:?}"))
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_reports_its_result_in_text_json_and_the_exit_code() {
     let env = TestEnv::mounted().await;
+    wait_until_clean(&client_config(vec![env.address.clone()])).await;
     let doctor = ["admin", "doctor", "--timeout", "60s", "--json"];
     let text = env.run(&doctor).await.ok();
     let checks: Vec<Value> = text.lines().map(|line| line.parse().unwrap()).collect();
@@ -63,6 +74,7 @@ async fn doctor_reports_its_result_in_text_json_and_the_exit_code() {
 async fn o11_doctor_finds_closed_ports_skewed_clocks_broken_stores_and_stuck_operations() {
     let (cluster, fs) = TestCluster::mounted().await;
     let config = cluster.client_config();
+    wait_until_clean(&config).await;
     let ahead = ManualClock::new(SystemClock.now().plus(Duration::from_secs(9_000)));
     let findings = Box::pin(diagnose(&config, &ahead)).await.unwrap().findings;
     assert_eq!(findings.len(), 1, "{findings:?}");
@@ -129,6 +141,7 @@ async fn o11_doctor_checks_the_remaining_servers_without_a_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn o11_doctor_and_the_metric_show_the_certificate_of_a_standalone_s3_server() {
     let cluster = TestCluster::start().await;
+    wait_until_clean(&cluster.client_config()).await;
     let mut params = rcgen::CertificateParams::new(["s3.example".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2021, 1, 1);
     let (key, dir) = (

@@ -200,8 +200,7 @@ fn encode_traffic(encoder: &mut DescriptorEncoder<'_>, usage: &ClientUsage) -> f
     let (name, help) = ("arustio_fuse_ufs_request_seconds", "Store request latency");
     let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
     let bounds = UFS_LATENCY_BOUNDS_MILLIS.map(|millis| millis as f64 / 1e3);
-    // The encoder writes the largest finite number as `+Inf`.
-    let bounds = bounds.into_iter().chain([f64::MAX]);
+    let bounds = bounds.into_iter().chain([f64::INFINITY]);
     let buckets: Vec<(f64, u64)> = bounds.zip(usage.ufs_latency).collect();
     let (sum, count) = (
         usage.ufs_latency_micros as f64 / 1e6,
