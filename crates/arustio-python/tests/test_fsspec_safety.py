@@ -209,14 +209,24 @@ def test_two_addresses_of_one_file_do_not_hide_a_conflict(server, root):
     assert contents(fs, root) == {"a": b"a", "b": b"b"}
 
 
-@pytest.mark.parametrize("target_exists", [False, True])
-def test_mv_between_mounts_keeps_a_source_that_changed(
-    fs, client, root, tmp_path, monkeypatch, target_exists
-):
+def test_mv_between_mounts_is_not_undone_with_a_transaction(fs, client, root, tmp_path):
+    client.mount(f"{root}/mount", f"file://{tmp_path}")
+    fs.pipe(f"{root}/a", b"data")
+
+    def move_and_fail():
+        with fs.transaction:
+            fs.mv(f"{root}/a", f"{root}/mount/a")
+            raise Failure
+
+    with pytest.raises(Failure):
+        move_and_fail()
+    assert contents(fs, root) == {"mount/a": b"data"}
+    client.unmount(f"{root}/mount")
+
+
+def test_mv_between_mounts_keeps_a_source_that_changed(fs, client, root, tmp_path, monkeypatch):
     client.mount(f"{root}/mount", f"file://{tmp_path}")
     fs.pipe(f"{root}/a", b"old")
-    if target_exists:
-        fs.pipe(f"{root}/mount/a", b"replaced")
     copy = shutil.copyfileobj
 
     def copy_then_replace(*arguments):
@@ -240,17 +250,11 @@ def test_mv_keeps_a_file_if_two_mounts_lead_to_its_directory(fs, client, root, t
     # Mounts are checked for overlap only when they are created.
     link.unlink()
     link.symlink_to(real)
-    fs.pipe(f"{root}/real/a", b"data")
-    fs.mv(f"{root}/real/a", f"{root}/link/a")
-    assert {path.name: path.read_bytes() for path in real.glob("[a-z]*")} == {"a": b"data"}
-
-    # The first target is the last source, which is read long after it.
-    names = [f"f{number:02}" for number in range(70)]
-    fs.pipe({f"{root}/real/{name}": name.encode() for name in names})
-    targets = [names[-1], *(f"new-{name}" for name in names[1:])]
-    fs.mv([f"{root}/real/{name}" for name in names], [f"{root}/link/{name}" for name in targets])
-    assert [(real / name).read_text() for name in targets] == names
-    assert not list(real.glob(".moving-*"))
+    fs.pipe({f"{root}/real/a": b"a", f"{root}/real/b": b"b"})
+    for target in "a", "b":
+        with pytest.raises(FileExistsError, match="does not replace"):
+            fs.mv(f"{root}/real/a", f"{root}/link/{target}")
+    assert [(real / name).read_bytes() for name in "ab"] == [b"a", b"b"]
     client.unmount(f"{root}/link")
     client.unmount(f"{root}/real")
 

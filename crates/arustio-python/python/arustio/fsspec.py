@@ -17,7 +17,6 @@ import hashlib
 import io
 import os
 import re
-import secrets
 import shutil
 import sys
 import threading
@@ -337,6 +336,7 @@ class ArustioFileSystem(AbstractFileSystem):
         mounts, each file is copied and then removed.
 
         Raises:
+            FileExistsError: A target exists, and is in another mount than its source.
             OSError: With `EXDEV` if the paths name different servers, or if a source is or
                 contains a mount point. With `ESTALE` if a source changed while it was copied.
         """
@@ -368,7 +368,13 @@ class ArustioFileSystem(AbstractFileSystem):
                 client, absolute = self._resolve(directory)
                 client.rename(absolute, absolute)
 
-        self._move_all(pairs, directories)
+        def move(source: str, target: str) -> None:
+            if source in directories:
+                self.makedirs(target, exist_ok=True)
+            elif not self._rename(source, target):
+                self._move_between_mounts(source, target)
+
+        _run_concurrently(move, pairs)
         targets = {self._identity(target) for _, target in pairs}
         self._remove_empty({path for path in directories if self._identity(path) not in targets})
 
@@ -664,67 +670,24 @@ class ArustioFileSystem(AbstractFileSystem):
             raise
         return True
 
-    def _move_all(self, pairs: list[tuple[str, str]], directories: set[str]) -> None:
-        """Moves each source to its target, and creates the targets of `directories`.
-
-        Two mounts can lead to the same files, so a target that exists may be one of the sources.
-        Its replacement is therefore staged under another name until the sources are removed.
-        """
-        staged: dict[str, str] = {}
-        staged_sources: list[tuple[str, str]] = []
-
-        def copy(source: str, target: str) -> None:
-            with self.open(source) as reader, self.open(target, "xb") as writer:
+    def _move_between_mounts(self, source: str, target: str) -> None:
+        """Copies a file to a new path, and removes it if it has not changed since."""
+        version = self.info(source)["etag"]
+        try:
+            # Two mounts can lead to the same files, so a target that exists may be a source. The
+            # copy must be published before the source is removed, even in a transaction.
+            with self.open(source) as reader, self.open(target, "xb", autocommit=True) as writer:
                 shutil.copyfileobj(reader, writer, self.blocksize)
-
-        def remove(source: str, version: str) -> None:
-            self._refresh(source)
-            if self.info(source)["etag"] != version:
-                message = "the file changed while it was copied, so it was not removed"
-                raise OSError(errno.ESTALE, message, source)
-            self._remove(source)
-
-        def move(source: str, target: str) -> None:
-            if source in directories:
-                self.makedirs(target, exist_ok=True)
-            elif not self._rename(source, target):
-                version = self.info(source)["etag"]
-                try:
-                    copy(source, target)
-                except FileExistsError:
-                    if self.isdir(target):
-                        raise _error(errno.EISDIR, target) from None
-                    staged[target] = f"{self._parent(target)}/.moving-{secrets.token_hex(8)}"
-                    copy(source, staged[target])
-                    staged_sources.append((source, version))
-                else:
-                    remove(source, version)
-
-        def publish(target: str, staging: str) -> None:
-            try:
-                with contextlib.suppress(FileNotFoundError):
-                    self._refresh(target)
-                self._rename(staging, target)
-            except OSError as error:
-                error.add_note(f"Files that were not renamed into place are named like {staging}.")
-                raise
-
-        try:
-            _run_concurrently(move, pairs)
-        except Exception:
-            for staging in staged.values():
-                with contextlib.suppress(OSError):
-                    self._remove(staging)
-            raise
-        try:
-            _run_concurrently(remove, staged_sources)
-        finally:
-            _run_concurrently(publish, list(staged.items()))
-
-    def _refresh(self, path: str) -> None:
-        """Updates a file's metadata from the store, which renaming it to itself does."""
-        client, absolute = self._resolve(path)
+        except FileExistsError:
+            message = "a move between mounts does not replace a file; choose another target"
+            raise FileExistsError(errno.EEXIST, message, source, None, target) from None
+        # Renaming a file to itself refreshes its metadata from the store.
+        client, absolute = self._resolve(source)
         client.rename(absolute, absolute)
+        if self.info(source)["etag"] != version:
+            message = "the file changed while it was copied, so it was not removed"
+            raise OSError(errno.ESTALE, message, source)
+        self._remove(source)
 
     def _copy_file(self, path1: str, path2: str, *, autocommit: bool) -> None:
         (client, source), (target_client, target) = self._resolve(path1), self._resolve(path2)
