@@ -127,8 +127,15 @@ async fn q1_a_pinned_tree_stays_cached_through_a_scan_and_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn q1_a_new_leader_keeps_pins_and_expires_them() {
-    let mut cluster = TestCluster::group(3, memory_only).await;
+    let mut cluster = TestCluster::group(3, |config| {
+        memory_only(config);
+        config.server.role = vec![Role::Metadata, Role::Block];
+    })
+    .await;
     cluster.start_all().await;
+    for server in &cluster.servers {
+        wait_for_node_state(&admin(&cluster), &server.address(), "serves").await;
+    }
     let fs = cluster.client().await;
     cluster
         .mount(&fs, "/data", "s3://test-bucket")
