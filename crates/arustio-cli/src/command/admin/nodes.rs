@@ -176,7 +176,7 @@ fn tier_object(node: &BlockNode, tier: &NodeTier) -> Value {
 /// Returns the lines of the capacity table: one per tier of each live node, and a total.
 fn capacity(nodes: &BlockNodes) -> Vec<String> {
     let header = [
-        "NODE", "TIER", "CAPACITY", "USED", "USE%", "BLOCKS", "PINNED", "HIT%", "WRITABLE",
+        "NODE", "TIER", "CAPACITY", "USED", "USE%", "BLOCKS", "HELD", "HIT%", "WRITABLE",
     ];
     let mut rows = vec![header.map(str::to_owned)];
     let (mut total, mut used, mut blocks, mut pinned) = (0u64, 0u64, 0u64, 0u64);
