@@ -33,7 +33,17 @@ const ALLOWED_DIRS: [&str; 6] = [
     "tests/",
 ];
 const ALLOWED_FILES: [&str; 2] = ["README.md", "build.rs"];
-const ALLOWED_EXTENSIONS: [&str; 5] = ["md", "proptest-regressions", "proto", "rs", "txt"];
+const ALLOWED_EXTENSIONS: [&str; 9] = [
+    "css",
+    "html",
+    "js",
+    "md",
+    "proptest-regressions",
+    "proto",
+    "rs",
+    "svg",
+    "txt",
+];
 /// The directory whose files may have any extension, because format samples are named after their
 /// format.
 const SAMPLES_DIR: &str = "testdata/";

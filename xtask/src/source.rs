@@ -14,8 +14,9 @@ use crate::workspace;
 const SOURCE_DIRS: [&str; 10] = [
     "crates", "proto", "benches", "examples", "xtask", "docs", "deploy", ".ci", ".cargo", ".github",
 ];
-const EXTENSIONS: [&str; 11] = [
-    "rs", "py", "pyi", "toml", "lock", "proto", "md", "sh", "yml", "yaml", "txt",
+const EXTENSIONS: [&str; 14] = [
+    "rs", "py", "pyi", "toml", "lock", "proto", "md", "sh", "yml", "yaml", "txt", "html", "css",
+    "js",
 ];
 
 /// A text file. Its path is relative to the workspace root and uses forward slashes.

@@ -3,6 +3,7 @@
 //! A CA is an Ed25519 key that is derived from the cluster key. Ed25519 signatures are
 //! deterministic, so every metadata server computes the same CA certificate without storing it.
 
+mod console;
 mod s3;
 
 use std::fmt;
@@ -17,6 +18,7 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use time::OffsetDateTime;
 
+pub use self::console::self_signed_for_browsers;
 pub use self::s3::{MAX_S3_NAMES, S3TlsKey, check_s3_name};
 use crate::keys::{ClusterKey, KEY_LEN, KeyRing, Purpose};
 

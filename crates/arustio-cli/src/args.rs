@@ -768,6 +768,12 @@ pub struct MirrorArgs {
 /// The subcommands of `arustio admin`.
 #[derive(Debug, Subcommand)]
 pub enum AdminCommand {
+    /// Print a one-time URL that logs you in to the web console
+    ///
+    /// The console is read-only and shows what your token allows, so any user can run this command.
+    /// Each metadata server has its own console; select one with --server.
+    #[command(after_help = examples(&["arustio admin console"]))]
+    Console,
     /// Manage the Raft group of metadata servers
     Raft {
         /// The `admin raft` subcommand to run.

@@ -19,6 +19,7 @@
 //! # Ok(()) }
 //! ```
 
+mod console;
 mod doctor;
 mod health;
 mod keys;
@@ -46,6 +47,7 @@ use crate::metadata::leader_router::{
     CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request,
 };
 
+pub use console::ConsoleLogin;
 pub use doctor::{Diagnosis, DoctorCheck, DoctorFinding, diagnose};
 pub use health::{ClusterHealth, ClusterOverview, HealthReason, HealthStatus};
 pub use keys::{IssuedJoinToken, JoinRoles, RotatedKey};
@@ -215,6 +217,16 @@ impl Admin {
     /// token is malformed or its file cannot be read.
     pub fn new(config: &ClientConfig) -> Result<Self> {
         let credentials = Credentials::new(&config.clone().with_credentials_from(env_var))?;
+        Self::with_credentials(config, credentials)
+    }
+
+    /// Creates a client like [`new`](Self::new), but ignores the credentials in `config` and in
+    /// the environment.
+    ///
+    /// # Errors
+    /// Returns `InvalidArgument` if an address is malformed.
+    #[doc(hidden)]
+    pub fn with_credentials(config: &ClientConfig, credentials: Credentials) -> Result<Self> {
         let entropy = Arc::new(Entropy::from_os());
         Ok(Self {
             router: LeaderRouter::new(config, credentials, Arc::clone(&entropy))?,

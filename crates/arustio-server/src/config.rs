@@ -11,6 +11,7 @@
 mod access;
 pub(crate) mod args;
 mod cluster;
+mod console;
 pub(crate) mod join;
 mod load;
 mod print;
@@ -29,6 +30,7 @@ use arustio_meta::config::MetaConfig;
 use arustio_types::ByteSize;
 use arustio_types::unit::duration;
 use arustio_ufs::uri::UfsUri;
+use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
 use crate::error::ServerError;
@@ -38,6 +40,7 @@ pub(crate) use access::{is_loopback_url, issuer_url};
 pub use args::Args;
 pub(crate) use cluster::is_address;
 pub use cluster::{CheckedCluster, ClusterConfig};
+pub use console::ConsoleConfig;
 pub use join::JoinTokenText;
 pub use load::{LoadedConfig, Sources, load};
 pub use print::print;
@@ -75,6 +78,8 @@ pub struct ServerConfig {
     pub oidc: OidcConfig,
     /// The HTTP endpoints for health, metrics and version.
     pub http: HttpConfig,
+    /// The web console on the HTTP port.
+    pub console: ConsoleConfig,
     /// gRPC connection and buffer limits.
     pub grpc: GrpcConfig,
     /// The frame protocol, which transfers block data.
@@ -179,8 +184,9 @@ pub enum LogFormat {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpConfig {
-    /// Listen address for `/healthz`, `/readyz`, `/metrics` and `/version`, as `host:port`. With
-    /// `cluster.init` or `cluster.join`, the default port is the gRPC port plus two.
+    /// Listen address for `/healthz`, `/readyz`, `/metrics`, `/version` and the web console, as
+    /// `host:port`. With `cluster.init` or `cluster.join`, the default port is the gRPC port plus
+    /// two.
     pub listen: String,
 }
 
@@ -470,6 +476,7 @@ impl ServerConfig {
         self.grpc.check()?;
         self.frames.check()?;
         self.s3.public_host()?;
+        self.console.check()?;
         self.audit.check()?;
         self.oidc.check()?;
         let nodes = &self.metadata.nodes;
@@ -590,6 +597,20 @@ fn check_window(setting: &'static str, window: ByteSize) -> Result<(), ServerErr
     } else {
         Err(invalid_setting(setting, "must be between 64KiB and 1GiB"))
     }
+}
+
+/// Returns the host of a URL that has only a scheme, a host and optionally a port.
+fn origin_host(setting: &'static str, text: &str) -> Result<String, ServerError> {
+    let is_origin = |url: &Url| {
+        matches!(url.scheme(), "http" | "https")
+            && url.as_str() == format!("{}/", url.origin().ascii_serialization())
+    };
+    let url = Url::parse(text).ok().filter(is_origin);
+    let host = url.as_ref().and_then(Url::host_str).ok_or_else(|| {
+        let reason = "expected https://HOST or https://HOST:PORT, without a path";
+        invalid_setting(setting, reason)
+    })?;
+    Ok(host.trim_matches(['[', ']']).to_owned())
 }
 
 /// Resolves a listen address.

@@ -10,6 +10,7 @@
 //! | `metadata` | The Raft member: bootstrap, transport, storage engines and background jobs |
 //! | `block` | The block cache, the frame endpoint and registration with the cluster |
 //! | `s3` | The S3 endpoint: its listener, certificate, clients, audit records and metrics |
+//! | `console` | The web console: its certificate, login URLs and clients |
 //! | `net` | Listeners, and the gRPC and HTTP endpoints |
 //! | `auth` | Access tokens, TLS certificates, and encryption of credentials |
 //!
@@ -26,6 +27,7 @@ mod auth;
 mod block;
 mod command;
 pub mod config;
+mod console;
 pub mod data_dir;
 pub mod error;
 mod lifecycle;

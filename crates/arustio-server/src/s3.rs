@@ -1,6 +1,6 @@
 //! The `s3` role: runs the endpoint of `arustio-s3` on a port, and connects it to the cluster.
 
-mod certificate;
+pub(crate) mod certificate;
 pub(crate) mod cluster;
 mod listener;
 mod observer;

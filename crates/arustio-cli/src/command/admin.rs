@@ -5,6 +5,7 @@
 //! commands in `nodes`, users and grants in `users`, and the cluster overview in `report`.
 
 mod clients;
+mod console;
 mod doctor;
 mod keys;
 mod metadata;
@@ -39,6 +40,7 @@ pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsErr
     let result = match verb {
         AdminCommand::Raft { verb } => raft(&admin, &mut out, verb).await,
         AdminCommand::JoinToken(args) => keys::join_token(&admin, &mut out, &args).await,
+        AdminCommand::Console => console::print_login(&admin, &mut out).await,
         AdminCommand::RotateKey => keys::rotate(&admin, &mut out).await,
         AdminCommand::Node { verb } => nodes::run(&admin, &mut out, verb).await,
         AdminCommand::User { verb } => users::run(&admin, &mut out, global, verb).await,

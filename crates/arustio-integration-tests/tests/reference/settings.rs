@@ -36,6 +36,7 @@ fn server_settings_page_is_up_to_date() {
         "arustio-server/src/config.rs",
         "arustio-server/src/config/access.rs",
         "arustio-server/src/config/cluster.rs",
+        "arustio-server/src/config/console.rs",
         "arustio-server/src/config/s3.rs",
         "arustio-server/src/config/tls.rs",
         "arustio-block/src/config.rs",

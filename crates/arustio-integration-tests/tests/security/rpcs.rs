@@ -353,6 +353,9 @@ async fn block_nodes(m: &Matrix) {
 async fn administration(m: &Matrix) {
     let rpc = "users.v1.UserService/WhoAmI";
     m.row(rpc, USERS, async |c| c.call(()).await).await;
+    let rpc = "users.v1.UserService/CreateConsoleLogin";
+    m.row(rpc, "UUU D AAAA AD", async |c| c.call(()).await)
+        .await;
     for rpc in [
         "users.v1.UserService/ListUsers",
         "users.v1.UserService/ListGrants",

@@ -132,6 +132,7 @@ async fn s6_the_s3_keys_of_administrators_administer_nothing_on_any_server() {
                 "users.v1.S3KeyService/RevokeS3Key",
                 "users.v1.S3KeyService/ResolveS3Key",
                 "users.v1.UserService/AddUser",
+                "users.v1.UserService/CreateConsoleLogin",
                 "admin.v1.Admin/BackUpState",
                 "cluster.v1.Cluster/CreateJoinToken",
                 "cluster.v1.Cluster/RenewCertificate",

@@ -8,10 +8,9 @@ use arustio_auth::ca::{MAX_S3_NAMES, check_s3_name};
 use arustio_client::ClientConfig;
 use arustio_types::ByteSize;
 use arustio_types::unit::duration;
-use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
-use super::{Role, ServerConfig, invalid_setting, resolve_listen_address};
+use super::{Role, ServerConfig, invalid_setting, origin_host, resolve_listen_address};
 use crate::error::ServerError;
 
 /// The default port of the S3 endpoint (7414) is the gRPC port plus this offset.
@@ -90,19 +89,8 @@ impl Default for S3Config {
 impl S3Config {
     /// Returns the host of `public_url`, if that is set. Fails if it is not a valid endpoint URL.
     pub(crate) fn public_host(&self) -> Result<Option<String>, ServerError> {
-        let Some(text) = &self.public_url else {
-            return Ok(None);
-        };
-        let is_origin = |url: &Url| {
-            matches!(url.scheme(), "http" | "https")
-                && url.as_str() == format!("{}/", url.origin().ascii_serialization())
-        };
-        let url = Url::parse(text).ok().filter(is_origin);
-        let host = url.as_ref().and_then(Url::host_str).ok_or_else(|| {
-            let reason = "expected https://HOST or https://HOST:PORT, without a path";
-            invalid_setting("s3.public_url", reason)
-        })?;
-        Ok(Some(host.trim_matches(['[', ']']).to_owned()))
+        let url = self.public_url.as_deref();
+        url.map(|url| origin_host("s3.public_url", url)).transpose()
     }
 
     /// Returns the names that the settings add to the certificate.

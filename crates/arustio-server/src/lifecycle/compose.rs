@@ -5,8 +5,8 @@
 //! explains what the server is waiting for. The server is ready once the Raft group has a leader
 //! and block node registration and the background jobs have started. See [`Server`] for shutdown.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use arustio_client::ClientConfig;
 use arustio_client::internal::credentials::Credentials;
@@ -28,6 +28,7 @@ use crate::block::frames::{self, Listeners};
 use crate::block::node as block_node;
 use crate::block::registration::{self, Registrar};
 use crate::config::{CheckedServer, Role, ServerConfig};
+use crate::console::service::ConsoleService;
 use crate::data_dir::DataDir;
 use crate::error::ServerError;
 use crate::lifecycle::join;
@@ -116,7 +117,9 @@ impl Server {
         let advertised = checked.advertised(addresses.grpc);
         // Health checks must succeed while the server waits to join or scans its cache.
         let (metrics, readiness) = (Metrics::new(), Arc::<Readiness>::default());
+        let served_console = Arc::new(OnceLock::new());
         let http_state = HttpState {
+            console: Arc::clone(&served_console),
             metrics: metrics.clone(),
             readiness: Arc::clone(&readiness),
         };
@@ -158,6 +161,13 @@ impl Server {
         let known_servers = (joined.block.as_ref().or(joined.s3.as_ref()))
             .map(|certificate| certificate.servers.clone());
         let token = write_local_token(&settings, addresses, &advertised, tls.as_deref())?;
+        let console = match (&starter, settings.console.enabled) {
+            (Some(starter), true) => {
+                let ca = starter.tls.fingerprint();
+                Some(ConsoleService::new(&settings, addresses, &advertised, ca).await?)
+            }
+            _ => None,
+        };
         let blocks = if settings.has(Role::Block) {
             Some(block_node::open(&settings, &data, &metrics, endpoints).await?)
         } else {
@@ -201,6 +211,7 @@ impl Server {
             metadata,
             blocks,
             s3: None,
+            console,
             data,
         };
         if let Some(writer) = audit_writer {
@@ -222,6 +233,11 @@ impl Server {
         }
         let status = server.start_status(s3_identity.as_ref());
         server.serve(grpc, frames, own_stores, status);
+        if let Some(console) = server.console.clone() {
+            served_console.get_or_init(|| Arc::clone(&console));
+            let stop = server.jobs.stop_token();
+            server.jobs.spawn("console", console.run(stop));
+        }
         let renewed = [
             joined.block.zip(server.tls.clone()),
             joined.s3.zip(s3_identity),
@@ -368,6 +384,7 @@ impl Server {
                 metrics: metrics.clone(),
             }),
             users: users::UserHandler {
+                console: self.console.clone(),
                 node: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
                 tls: Arc::clone(tls),

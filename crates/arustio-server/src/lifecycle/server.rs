@@ -21,6 +21,7 @@ use crate::auth::tls::ServerTls;
 use crate::auth::token::Token;
 use crate::block::node::BlockNode;
 use crate::config::ServerConfig;
+use crate::console::service::ConsoleService;
 use crate::data_dir::DataDir;
 use crate::error::ServerError;
 use crate::lifecycle::deferred::Deferred;
@@ -61,6 +62,7 @@ pub struct Server {
     pub(crate) metadata: Option<MetadataPart>,
     pub(crate) blocks: Option<BlockNode>,
     pub(crate) s3: Option<S3Service>,
+    pub(crate) console: Option<Arc<ConsoleService>>,
     /// The data directory. It is the last field, so that its lock is released last.
     pub(crate) data: Arc<DataDir>,
 }

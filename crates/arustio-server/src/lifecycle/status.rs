@@ -56,6 +56,9 @@ impl Server {
         if let Some(s3) = &self.s3 {
             s3.watch_certificate(&watch);
         }
+        if let Some(console) = &self.console {
+            console.watch_certificate(&watch);
+        }
         watch
     }
 

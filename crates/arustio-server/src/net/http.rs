@@ -1,29 +1,38 @@
-//! HTTP endpoints for health, readiness, metrics and version.
+//! HTTP endpoints for health, readiness, metrics and version, and the route to the web console.
 //!
 //! `/healthz` succeeds while the process is running, and `/readyz` while it accepts requests.
 //! `/metrics` uses the OpenMetrics text format, and `/version` returns one JSON object.
+//!
+//! The port serves both plaintext and, if the server has a console, TLS.
 
+use std::io;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arustio_console::Transport;
 use arustio_meta::store::MetadataStore as _;
-use axum::Router;
-use axum::extract::State;
+use axum::body::Body;
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{any, get};
+use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tower::Layer as _;
 
+use crate::console::service::ConsoleService;
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::node::{MetadataNode, describe_missing_leader};
 use crate::metrics::Metrics;
+use crate::net::accept::{Accepted, accept};
 use crate::net::connection_limit::{ConnectionLimiter, Slot};
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -40,6 +49,8 @@ const MAX_BUFFER_BYTES: usize = 16 << 10;
 pub(crate) struct HttpState {
     pub(crate) metrics: Metrics,
     pub(crate) readiness: Arc<Readiness>,
+    /// The web console, which is unset during startup and on a server that has none.
+    pub(crate) console: Arc<OnceLock<Arc<ConsoleService>>>,
 }
 
 /// Tracks whether the server accepts requests and, if not, what it is waiting for.
@@ -73,7 +84,11 @@ pub(crate) async fn serve(listener: TcpListener, state: HttpState, stop: Cancell
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
         .route("/version", get(version))
-        .with_state(state);
+        .route("/", any(console))
+        .route("/console", any(console))
+        .route("/console/", any(console))
+        .route("/console/{*rest}", any(console))
+        .with_state(state.clone());
     let mut limiter = ConnectionLimiter::new("http", MAX_CONNECTIONS);
     let mut connections = JoinSet::new();
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
@@ -81,7 +96,9 @@ pub(crate) async fn serve(listener: TcpListener, state: HttpState, stop: Cancell
         match accepted {
             Ok((stream, peer)) => {
                 if let Some(slot) = limiter.admit(Some(peer.ip())).await {
-                    connections.spawn(serve_connection(stream, slot, routes.clone()));
+                    let tls = state.console.get().map(|console| console.tls_config());
+                    let connection = serve_connection(stream, peer, tls, routes.clone());
+                    connections.spawn(run_connection(slot, connection));
                 }
             }
             Err(error) => limiter.back_off(&error).await,
@@ -90,17 +107,49 @@ pub(crate) async fn serve(listener: TcpListener, state: HttpState, stop: Cancell
     connections.shutdown().await;
 }
 
+/// Runs `connection` until it ends or loses its slot.
+async fn run_connection(slot: Slot, connection: impl Future<Output = io::Result<()>>) {
+    if let Some(Err(error)) = slot.close.run_until_cancelled(connection).await {
+        tracing::debug!("an HTTP connection failed: {error}");
+    }
+}
+
 /// Serves HTTP/1 only. With HTTP/2, a peer could make the server buffer hundreds of responses on
 /// each connection.
-async fn serve_connection(stream: TcpStream, slot: Slot, routes: Router) {
+async fn serve_connection(
+    stream: TcpStream,
+    peer: SocketAddr,
+    tls: Option<Arc<rustls::ServerConfig>>,
+    routes: Router,
+) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let stream = accept(stream, tls).await?;
+    let transport = match stream {
+        Accepted::Tls(_) => Transport::Tls,
+        Accepted::Plain(_) if peer.ip().to_canonical().is_loopback() => Transport::Loopback,
+        Accepted::Plain(_) => Transport::Plaintext,
+    };
+    let service = TowerToHyperService::new(Extension(transport).layer(routes));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(MAX_BUFFER_BYTES)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes));
-    if let Some(Err(error)) = slot.close.run_until_cancelled(connection).await {
-        tracing::debug!("an HTTP connection failed: {error}");
-    }
+        .serve_connection(TokioIo::new(stream), service);
+    connection.await.map_err(io::Error::other)
+}
+
+async fn console(
+    State(state): State<HttpState>,
+    Extension(transport): Extension<Transport>,
+    request: Request,
+) -> Response {
+    let Some(service) = state.console.get() else {
+        let text = "this server has no console: it is starting, has no metadata role, or has \
+                    console.enabled turned off\n";
+        return (StatusCode::NOT_FOUND, text).into_response();
+    };
+    let (head, _) = request.into_parts();
+    service.handle(&head, transport).await.map(Body::from)
 }
 
 async fn ready(State(state): State<HttpState>) -> Response {

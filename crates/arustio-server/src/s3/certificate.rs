@@ -207,7 +207,7 @@ impl Issuer {
 
 /// Returns the names by which clients may know this server, except those that a certificate cannot
 /// hold.
-fn host_names(listening: SocketAddr, advertised: &str) -> Vec<String> {
+pub(crate) fn host_names(listening: SocketAddr, advertised: &str) -> Vec<String> {
     let advertised = advertised.rsplit_once(':').map_or("", |(host, _)| host);
     let system = rustix::system::uname();
     let names = [
@@ -227,7 +227,7 @@ fn host_names(listening: SocketAddr, advertised: &str) -> Vec<String> {
 }
 
 /// Reads a certificate chain and its private key. Does blocking I/O.
-fn load(chain_file: &Path, key_file: &Path) -> Result<Arc<CertifiedKey>, String> {
+pub(crate) fn load(chain_file: &Path, key_file: &Path) -> Result<Arc<CertifiedKey>, String> {
     // The parser's errors are not shown, because they can quote a line of a private key.
     let unusable = |path: &Path, expected: &str, error| match error {
         pem::Error::Io(error) => format!("cannot read {}: {error}", path.display()),

@@ -91,6 +91,7 @@ const RPCS: &[Rpc] = &[
     rpc("users.v1.UserService/RotateToken", Callers::Admins),
     rpc("users.v1.UserService/ListUsers", Callers::Admins),
     rpc("users.v1.UserService/ListGrants", Callers::Admins),
+    rpc("users.v1.UserService/CreateConsoleLogin", Callers::DirectUsers).without_leader(),
 
     rpc("users.v1.S3KeyService/CreateS3Key", Callers::DirectUsers),
     rpc("users.v1.S3KeyService/ListS3Keys", Callers::DirectUsers),

@@ -24,10 +24,11 @@ use super::admission::TokenExpiry;
 use super::audit_entries::CommandRecord;
 use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result};
-use crate::auth::audit::{Audit, Privilege};
+use crate::auth::audit::{self, Audit, Privilege};
 use crate::auth::caller::Caller;
 use crate::auth::random::random;
 use crate::auth::tls::ServerTls;
+use crate::console::service::ConsoleService;
 use crate::error::failure;
 use crate::lifecycle::deferred::Deferred;
 use crate::metadata::node::MetadataNode;
@@ -40,6 +41,8 @@ pub(crate) struct UserHandler {
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) tls: Arc<ServerTls>,
     pub(crate) clock: Arc<dyn WallClock>,
+    /// The web console, or `None` if it is disabled.
+    pub(crate) console: Option<Arc<ConsoleService>>,
     pub(crate) audit: Audit,
     pub(crate) metrics: Metrics,
 }
@@ -160,6 +163,30 @@ impl UserService for UserHandler {
             })
         };
         handle_request(&self.metrics, "list_grants", work).await
+    }
+
+    async fn create_console_login(
+        &self,
+        request: Request<wire::CreateConsoleLoginRequest>,
+    ) -> Result<Response<wire::CreateConsoleLoginResponse>, Status> {
+        let work = async {
+            let caller = Caller::of(&request)?;
+            let console = self.console.as_ref().ok_or_else(|| {
+                let message = "the console is disabled on this server; set console.enabled, or \
+                               select another server with --server";
+                Failure::new(ErrorKind::Unsupported, message)
+            })?;
+            let store = &self.node.get_or_unavailable()?.store;
+            let permissions = store.with_state(|state| state.permissions(&caller.principal));
+            let is_admin = permissions.map_err(failure)? == Permissions::Admin;
+            let header = request.metadata().get("authorization");
+            let token = header.and_then(|header| header.to_str().ok()?.strip_prefix("Bearer "));
+            let login = console.create_login(caller, token, is_admin);
+            let outcome = audit::Outcome::of(&login);
+            self.audit.record(caller, "console.login", "", outcome);
+            login
+        };
+        handle_request(&self.metrics, "create_console_login", work).await
     }
 }
 

@@ -1,0 +1,218 @@
+// The pages about the cluster. Each takes the context from main.js and returns its elements.
+
+import { chart } from "./chart.js";
+import { UNKNOWN, ago, bytes, count, dateTime, duration, percent, plural, ratio, sentence } from "./format.js";
+import { badge, el, icon, link, meter, mono, muted, table, tile } from "./widgets.js";
+
+/** The shortest period that the charts show. They cover up to an hour as the history grows. */
+const MIN_CHART_MILLIS = 5 * 60 * 1000;
+
+const STATUSES = {
+  healthy: ["good", "Healthy"],
+  degraded: ["warning", "Degraded"],
+  unavailable: ["bad", "Unavailable"],
+};
+const NODE_STATES = {
+  serves: ["good", "Serving"],
+  draining: ["warning", "Draining"],
+  down: ["bad", "Down"],
+  s3: ["neutral", "S3 server"],
+};
+const PENDING_KINDS = { intent: "Write", effect: "Store change", lost: "Lost file" };
+
+const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
+const hitRatio = (traffic) => ratio(traffic.hit_bytes, traffic.read_bytes);
+const byteRate = (value) => (value === null ? UNKNOWN : `${bytes(value)}/s`);
+const requestRate = (value) => (value === null ? UNKNOWN : `${count(value)}/s`);
+const errorCount = (traffic) => (traffic.errors > 0 ? badge("bad", count(traffic.errors)) : muted("0"));
+
+function health({ status, reasons, members, nodes, summary }) {
+  const [tone, label] = STATUSES[status];
+  const counts = summary && [
+    link("servers", {}, plural(members.length, "metadata server")),
+    link("servers", {}, plural(nodes.filter((node) => node.state !== "s3").length, "block node")),
+    link("clients", {}, plural(summary.clients, "client")),
+    link("pending", {}, `${summary.has_more_pending ? "more than " : ""}${plural(summary.pending, "pending operation")}`),
+  ];
+  const items = reasons.map(({ message, fix }) => el("li", {}, el("strong", {}, sentence(message)), " ", sentence(fix)));
+  return el(
+    "section",
+    { class: `card health ${tone}`, "aria-label": "Health" },
+    el("div", { class: "heading" }, el("h2", {}, icon(status), label), el("div", { class: "counts" }, counts)),
+    items.length > 0 && el("ul", {}, items),
+  );
+}
+
+function totals({ summary: { traffic, period }, nodes }) {
+  const tiers = nodes.filter((node) => node.state !== "down").flatMap((node) => node.tiers);
+  const [used, capacity] = [sum(tiers, (it) => it.used), sum(tiers, (it) => it.capacity)];
+  return el(
+    "div",
+    { class: "tiles" },
+    tile("Hit ratio", percent(hitRatio(traffic)), `of ${bytes(traffic.read_bytes)} read in ${duration(period)}`),
+    tile("Bytes saved", bytes(traffic.hit_bytes), `${bytes(traffic.read_bytes - traffic.hit_bytes)} read from stores`),
+    tile("Requests saved", count(traffic.saved_requests), `estimated; ${count(traffic.requests)} sent to stores`),
+    tile("Cache used", bytes(used), `of ${bytes(capacity)}, memory and disk`),
+  );
+}
+
+function charts({ interval, samples }) {
+  // The last sample is incomplete, so its rates would be too low.
+  const complete = samples.slice(0, -1);
+  const rows = complete.map(([time, local, nodes, store, requests, errors]) => ({ time, local, nodes, store, requests, errors }));
+  const times = rows.map((row) => row.time + interval * 1000);
+  const end = times.at(-1) ?? Date.now();
+  const period = { times, end, start: Math.min(times[0] ?? end, end - MIN_CHART_MILLIS) };
+  const rate = (name, color, field) => ({ name, color, values: rows.map((row) => row[field] / interval) });
+  const hits = rows.map((row) => ratio(row.local + row.nodes, row.local + row.nodes + row.store));
+  const sources = [rate("Block nodes", "cache", "nodes"), rate("Local cache", "local", "local"), rate("Stores", "store", "store")];
+  const requests = [rate("Sent", "store", "requests"), rate("Failed", "failed", "errors")];
+  return el(
+    "div",
+    { class: "charts" },
+    chart({ ...period, title: "Read throughput", series: sources, format: byteRate, base: 1024 }),
+    chart({ ...period, title: "Hit ratio", series: [{ name: "Bytes from the cache", color: "cache", values: hits }], format: percent, maximum: 1 }),
+    chart({ ...period, title: "Store requests", series: requests, format: requestRate }),
+  );
+}
+
+function memberState(member) {
+  if (member.active === null) return badge("neutral", "Unknown");
+  return member.active ? badge("good", "Up") : badge("bad", "Not responding");
+}
+
+function members(cluster) {
+  return table({
+    title: "Metadata servers",
+    rows: cluster.members ?? [],
+    empty: "No metadata server has responded.",
+    columns: [
+      ["ID", (it) => it.id, "short"],
+      ["Address", (it) => mono(it.address)],
+      ["State", memberState],
+      ["Role", (it) => it.role],
+      ["Log entries behind", (it) => count(it.lag), "number optional"],
+    ],
+  });
+}
+
+export async function overview({ get }) {
+  const pendingHistory = get("history");
+  // Without a leader, the history fails late, and the page must not wait for it.
+  pendingHistory.catch(() => {});
+  const cluster = await get("cluster");
+  if (!cluster.summary) return [health(cluster), members(cluster)];
+  return [health(cluster), totals(cluster), charts(await pendingHistory)];
+}
+
+export async function servers({ get }) {
+  const cluster = await get("cluster");
+  const usage = (name) => (node) => {
+    const tier = node.tiers.find((it) => it.name === name);
+    return meter(tier ? ratio(tier.used, tier.capacity) : null, tier && `${bytes(tier.used)} of ${bytes(tier.capacity)}`);
+  };
+  const nodes = table({
+    title: "Block nodes and S3 servers",
+    rows: cluster.nodes ?? [],
+    empty: cluster.nodes ? "No block node has registered." : "Only a leader knows the state of the block nodes.",
+    columns: [
+      ["ID", (it) => it.id, "short"],
+      ["Address", (it) => mono(it.address)],
+      ["State", (it) => badge(...NODE_STATES[it.state])],
+      ["Memory", usage("memory")],
+      ["Disk", usage("disk")],
+      ["Weight", (it) => count(it.weight), "number optional"],
+      ["Heartbeat", (it) => ago(it.since_heartbeat), "number optional"],
+    ],
+  });
+  return [cluster.status !== "healthy" && health(cluster), members(cluster), nodes];
+}
+
+export async function mounts({ get, session }) {
+  const [list, cluster] = await Promise.all([get("mounts"), session.admin && get("cluster")]);
+  const none = { hit_bytes: 0, read_bytes: 0, saved_requests: 0, requests: 0, errors: 0 };
+  const traffic = (mount) => cluster.summary.mounts[mount.id] ?? none;
+  const name = (it) => [link("files", { path: it.path }, it.path), it.readonly && [" ", badge("neutral", "Read-only")]];
+  const columns = [
+    ["Path", name, "text"],
+    ["Store", (it) => mono(it.uri), "text"],
+    ["ID", (it) => it.id, "number optional"],
+  ];
+  if (cluster.summary) {
+    columns.push(
+      ["Hit ratio", (it) => meter(hitRatio(traffic(it)))],
+      ["Read", (it) => bytes(traffic(it).read_bytes), "number optional"],
+      ["Store requests", (it) => count(traffic(it).requests), "number optional"],
+      ["Saved", (it) => count(traffic(it).saved_requests), "number optional"],
+      ["Errors", (it) => errorCount(traffic(it)), "number optional"],
+    );
+  }
+  const empty = session.admin
+    ? ["Nothing is mounted. Mount a store with ", el("code", {}, "arustio fs mount PATH URI")]
+    : "You have no grant on any mount. An administrator can add one.";
+  return [table({ ...list, label: "Mounts", columns, empty })];
+}
+
+function clientState({ active, unreachable_nodes: nodes }) {
+  if (!active) return badge("neutral", "Disconnected");
+  return nodes.length > 0 ? badge("bad", `Cannot reach node ${nodes.join(", ")}`) : badge("good", "Connected");
+}
+
+export async function clients({ get }) {
+  const twoLines = (first, second) => [el("div", {}, first), muted(second)];
+  return [
+    table({
+      ...(await get("clients")),
+      label: "Clients",
+      empty: "No client has reported in the last 10 minutes.",
+      columns: [
+        ["User and host", (it) => twoLines(el("strong", {}, it.user), it.host), "text"],
+        ["Kind", (it) => twoLines(it.kind, `${it.version}, PID ${it.pid}`), "optional"],
+        ["State", clientState],
+        ["Hit ratio", (it) => meter(hitRatio(it.traffic)), "optional"],
+        ["Read", (it) => twoLines(byteRate(it.read_rate), `${bytes(it.traffic.read_bytes)} total`), "number"],
+        ["Store requests", (it) => twoLines(requestRate(it.request_rate), `${count(it.traffic.requests)} total`), "number"],
+        ["Errors", (it) => errorCount(it.traffic), "number optional"],
+      ],
+    }),
+  ];
+}
+
+function pinState({ active, unprotected }) {
+  if (unprotected > 0) return badge("warning", `${bytes(unprotected)} not protected`);
+  return active ? badge("good", "Protected") : badge("neutral", "Not yet applied");
+}
+
+export async function pins({ get }) {
+  return [
+    table({
+      ...(await get("pins")),
+      label: "Pins",
+      empty: ["Nothing is pinned. Protect a tree from eviction with ", el("code", {}, "arustio fs pin PATH")],
+      columns: [
+        ["Path", (it) => link("explain", { path: it.path }, it.path), "text"],
+        ["State", pinState],
+        ["Files", (it) => count(it.files), "number optional"],
+        ["Reserved", (it) => bytes(it.size), "number"],
+        ["Expires", (it) => (it.expires === null ? "never" : dateTime(it.expires)), "number"],
+      ],
+    }),
+  ];
+}
+
+export async function pending({ get }) {
+  const details = (it) => [el("div", {}, it.description), it.error && el("div", { class: "error-text" }, it.error)];
+  return [
+    table({
+      ...(await get("pending")),
+      label: "Pending operations",
+      empty: "There are no unfinished writes and no pending store changes.",
+      columns: [
+        ["Path", (it) => mono(it.subject), "text"],
+        ["Kind", (it) => badge(it.error || it.kind === "lost" ? "bad" : "neutral", PENDING_KINDS[it.kind])],
+        ["Details", details, "text"],
+        ["Age", (it) => duration(it.age), "number"],
+      ],
+    }),
+  ];
+}

@@ -1,0 +1,176 @@
+//! The views of servers, traffic, clients, mounts, pins and pending operations.
+
+use arustio_client::admin::{
+    Admin, BlockNode, ClusterSummary, MetadataGroup, ReportedClient, TrafficSample,
+};
+use arustio_client::{
+    CacheControl as _, Client, MountControl as _, PendingItem, RecoveryControl as _, Result,
+};
+use arustio_types::client_usage::ClientUsage;
+use arustio_types::meta::mount::MountEntry;
+use arustio_types::meta::pin::PinStatus;
+use serde_json::{Value, json};
+
+/// The maximum number of clients, mounts, pins or pending operations in a view.
+const MAX_ROWS: usize = 500;
+
+/// Returns the health, the servers and the total traffic. Without a leader, the parts that need one
+/// are null.
+pub(super) async fn overview(admin: &Admin) -> Result<Value> {
+    let overview = admin.overview().await?;
+    let reasons = overview.health.reasons.iter();
+    let reasons = reasons.map(|reason| json!({"message": reason.message, "fix": reason.fix}));
+    let nodes = overview.nodes.map(|nodes| {
+        let current = nodes.nodes.iter().filter(|node| !node.entry.removed);
+        Vec::from_iter(current.map(node_json))
+    });
+    Ok(json!({
+        "status": overview.health.status.name(),
+        "reasons": Vec::from_iter(reasons),
+        "members": overview.group.as_ref().map(members_json),
+        "nodes": nodes,
+        "summary": overview.summary.as_ref().map(summary_json),
+    }))
+}
+
+/// Returns the traffic of the last hour. A sample is an array, which keeps the first page small:
+/// its start, the bytes read locally, from block nodes and from stores, and the store requests and
+/// errors.
+pub(super) async fn history(admin: &Admin) -> Result<Value> {
+    let history = admin.history().await?;
+    let sample = |TrafficSample { start, usage, .. }: &TrafficSample| {
+        let store = usage.ufs_total();
+        json!([
+            start.millis(),
+            usage.local_bytes,
+            usage.cache_bytes,
+            usage.store_bytes,
+            store.requests,
+            store.errors,
+        ])
+    };
+    Ok(json!({
+        "interval": history.interval.as_secs_f64(),
+        "samples": Vec::from_iter(history.samples.iter().map(sample)),
+    }))
+}
+
+pub(super) async fn clients(admin: &Admin) -> Result<Value> {
+    let list = admin.clients().await?;
+    let row = |client: &ReportedClient| {
+        let unreachable = client.unreachable_nodes.iter().map(|node| node.get());
+        json!({
+            "user": client.user,
+            "host": client.host,
+            "pid": client.pid,
+            "kind": client.kind.name(),
+            "version": client.version,
+            "active": client.is_active,
+            "read_rate": client.read_bytes_per_second,
+            "request_rate": client.ufs_requests_per_second,
+            "unreachable_nodes": Vec::from_iter(unreachable),
+            "traffic": traffic_json(&client.usage),
+        })
+    };
+    let rows = list.clients.iter().take(MAX_ROWS).map(row);
+    Ok(json!({"rows": Vec::from_iter(rows), "total": list.total}))
+}
+
+/// Returns the mounts that the user may read, without their options.
+pub(super) async fn mounts(client: &Client) -> Result<Value> {
+    let mounts = client.mounts().await?;
+    let row = |mount: &MountEntry| {
+        json!({
+            "id": mount.id.get(),
+            "path": mount.spec.path.as_str(),
+            "uri": mount.spec.uri,
+            "readonly": mount.spec.readonly,
+        })
+    };
+    let rows = mounts.iter().take(MAX_ROWS).map(row);
+    Ok(json!({"rows": Vec::from_iter(rows), "total": mounts.len()}))
+}
+
+pub(super) async fn pins(client: &Client) -> Result<Value> {
+    let pins = client.pins().await?;
+    let row = |status: &PinStatus| {
+        json!({
+            "path": status.pin.path.as_str(),
+            "files": status.pin.files,
+            "size": status.pin.bytes,
+            "expires": status.pin.expires.map(|time| time.millis()),
+            "active": status.active,
+            "unprotected": status.unprotected_bytes,
+        })
+    };
+    let rows = pins.iter().take(MAX_ROWS).map(row);
+    Ok(json!({"rows": Vec::from_iter(rows), "total": pins.len()}))
+}
+
+/// Returns the oldest pending operations of the mounts that the user may write.
+pub(super) async fn pending(client: &Client) -> Result<Value> {
+    let items = client.pending().await?;
+    let row = |item: &PendingItem| {
+        json!({
+            "kind": item.kind.name(),
+            "subject": item.subject,
+            "description": item.description,
+            "age": item.age.as_secs(),
+            "error": item.last_error,
+        })
+    };
+    let rows = items.iter().take(MAX_ROWS).map(row);
+    Ok(json!({"rows": Vec::from_iter(rows), "total": items.len()}))
+}
+
+fn members_json(group: &MetadataGroup) -> Value {
+    let members = group.members.iter().map(|member| {
+        let progress = member.progress;
+        json!({
+            "id": member.id.get(),
+            "address": member.address,
+            "role": member.role.name(),
+            "active": progress.map(|progress| progress.active),
+            "lag": progress.map(|it| group.log_last.get().saturating_sub(it.matched.get())),
+        })
+    });
+    members.collect()
+}
+
+fn node_json(node: &BlockNode) -> Value {
+    let tiers = node.tiers.iter();
+    let tiers =
+        tiers.map(|tier| json!({"name": tier.name, "capacity": tier.capacity, "used": tier.used}));
+    json!({
+        "id": node.id().get(),
+        "address": node.entry.node.address,
+        "state": node.state(),
+        "weight": node.entry.node.weight,
+        "since_heartbeat": node.since_heartbeat.map(|age| age.as_secs()),
+        "tiers": Vec::from_iter(tiers),
+    })
+}
+
+fn summary_json(summary: &ClusterSummary) -> Value {
+    let mounts = summary.mounts.iter().take(MAX_ROWS);
+    let mounts = mounts.map(|it| (it.mount.get().to_string(), traffic_json(&it.usage)));
+    json!({
+        "period": summary.period.as_secs(),
+        "traffic": traffic_json(&summary.client_usage),
+        "mounts": Value::Object(mounts.collect()),
+        "clients": summary.active_clients,
+        "pending": summary.pending,
+        "has_more_pending": summary.has_more_pending,
+    })
+}
+
+fn traffic_json(usage: &ClientUsage) -> Value {
+    let store = usage.ufs_total();
+    json!({
+        "hit_bytes": usage.hit_bytes(),
+        "read_bytes": usage.read_bytes(),
+        "saved_requests": usage.saved_requests,
+        "requests": store.requests,
+        "errors": store.errors,
+    })
+}
