@@ -144,7 +144,10 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         .into_iter()
         .chain(package::docs(metadata))
         .map(|command| command.arg("--quiet"))
-        .chain(["test-python", "test-s3"].map(|name| pytest(metadata, name).arg("--no-run")));
+        .chain(
+            ["test-python", "test-s3", "test-console"]
+                .map(|name| pytest(metadata, name).arg("--no-run")),
+        );
     Ok(vec![
         Step::commands("format", vec![Cmd::cargo("fmt --all --check")]),
         Step::xtask_command("tidy", "cargo xtask tidy", tidy::run),
@@ -160,6 +163,7 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         examples(metadata),
         Step::commands("python", vec![pytest(metadata, "test-python")]),
         Step::commands("s3 clients", vec![pytest(metadata, "test-s3")]),
+        Step::commands("console", vec![pytest(metadata, "test-console")]),
         benches(metadata),
         Step::xtask_command("sim, chaos", "cargo xtask chaos", sim_and_chaos),
         demo()?,

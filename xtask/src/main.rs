@@ -70,6 +70,8 @@ enum Command {
     TestPython(python::TestPython),
     /// Test the S3 endpoint with boto3, the AWS CLI, pyarrow, Delta Lake and other clients
     TestS3(python::TestS3),
+    /// Test the web console in headless Chromium, and save screenshots
+    TestConsole(python::TestConsole),
     /// Regenerate the pages in docs/reference from the code
     Docs,
     /// Install `arustio` and `arustio-server`
@@ -132,6 +134,7 @@ fn run(command: Command) -> Result<()> {
         Command::Test(test) => test.run(),
         Command::TestPython(test) => test.run(),
         Command::TestS3(test) => test.run(),
+        Command::TestConsole(test) => test.run(),
         Command::Docs => suite::regenerate_reference(),
         Command::Install(install) => install.run(),
         Command::Uninstall(uninstall) => uninstall.run(),

@@ -3,8 +3,9 @@
 //! Its crate is not a workspace member, so that no other command needs Python or compiles PyO3. It
 //! has its own lock file and its own subdirectory of the target and build directories.
 //!
-//! The tests of the S3 endpoint with third-party clients use the same kind of environments.
+//! The tests with third-party S3 clients and with a browser use the same kind of environments.
 
+mod console;
 mod environment;
 mod s3_clients;
 mod suite;
@@ -14,6 +15,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
+pub(crate) use self::console::TestConsole;
 pub(crate) use self::environment::find_interpreter;
 pub(crate) use self::s3_clients::{BenchS3, TestS3};
 pub(crate) use self::suite::TestPython;

@@ -49,6 +49,8 @@ enum Need {
     DistVerify,
     /// The tool is needed and installed by `cargo xtask wheel` and `cargo xtask test-python`.
     Python,
+    /// The tool is needed and installed by `cargo xtask test-console`.
+    Browser,
     /// The tool is optional. `cargo xtask setup` lists it, but never installs it.
     Optional,
 }
@@ -139,6 +141,13 @@ const TOOLS: &[Tool] = &[
         need: Need::Python,
     },
     Tool {
+        name: "chromium",
+        purpose: "runs the pages of `cargo xtask test-console`",
+        find: chromium,
+        apt_packages: &["chromium"],
+        need: Need::Browser,
+    },
+    Tool {
         name: "mold",
         purpose: "optional: a faster linker, used only if your cargo configuration selects it",
         find: || find_program("mold"),
@@ -182,6 +191,17 @@ pub(crate) fn install_dist_verify_tools() -> Result<()> {
 pub(crate) fn ensure_python() -> Result<PathBuf> {
     install_missing(Need::Python)?;
     python::find_interpreter().context("Python 3.11 or later was not found")
+}
+
+/// Returns the Chromium executable, and installs it if there is none.
+pub(crate) fn ensure_chromium() -> Result<PathBuf> {
+    install_missing(Need::Browser)?;
+    chromium().context("Chromium was not found")
+}
+
+fn chromium() -> Option<PathBuf> {
+    let names = ["google-chrome", "chromium", "chromium-browser"];
+    names.into_iter().find_map(find_program)
 }
 
 fn install_missing(need: Need) -> Result<()> {

@@ -64,7 +64,7 @@ pub(crate) struct BenchS3 {
 }
 
 #[derive(Debug, Args)]
-struct Binaries {
+pub(super) struct Binaries {
     /// Use the `arustio`, `arustio-server` and `fake-s3` in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
@@ -121,7 +121,7 @@ impl BenchS3 {
 
 impl Binaries {
     /// Builds the binaries unless `--bin-dir` is set, and returns their directory.
-    fn build(&self) -> Result<PathBuf> {
+    pub(super) fn build(&self) -> Result<PathBuf> {
         match (&self.bin_dir, self.profile) {
             (Some(dir), _) => Ok(std::path::absolute(dir)?),
             (None, Profile::Dev) => programs::build_dev(),
@@ -137,13 +137,13 @@ fn suite_dirs() -> Result<Dirs> {
 }
 
 /// Returns a Python command that can import the suite's modules.
-fn python(dirs: &Dirs, libraries: &Environment) -> Cmd {
+pub(super) fn python(dirs: &Dirs, libraries: &Environment) -> Cmd {
     let python = libraries.python().current_dir(&dirs.package);
     python.quiet_env(&[("PYTHONPATH".into(), dirs.package.clone().into())])
 }
 
 /// Returns `NAME=PATH`. pytest would treat a separate argument as a directory of tests.
-fn path_option(name: &str, path: &Path) -> String {
+pub(super) fn path_option(name: &str, path: &Path) -> String {
     format!("{name}={}", path.display())
 }
 
