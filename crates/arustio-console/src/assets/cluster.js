@@ -82,9 +82,11 @@ function memberState(member) {
 }
 
 function members(cluster) {
+  // A leader that is about to step down still reports itself, and the last state of its followers.
+  const withoutLeader = (it) => ({ ...it, role: it.role === "leader" ? "voter" : it.role, active: null, lag: null });
   return table({
     title: "Metadata servers",
-    rows: cluster.members ?? [],
+    rows: cluster.summary ? cluster.members : (cluster.members ?? []).map(withoutLeader),
     empty: "No metadata server has responded.",
     columns: [
       ["ID", (it) => it.id, "short"],
