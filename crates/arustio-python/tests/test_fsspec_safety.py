@@ -224,6 +224,17 @@ def test_mv_between_mounts_is_not_undone_with_a_transaction(fs, client, root, tm
     client.unmount(f"{root}/mount")
 
 
+def test_mv_does_not_wait_for_a_write_of_its_own_transaction(fs, root):
+    fs.pipe({f"{root}/d/a": b"old", f"{root}/b": b"b"})
+    with fs.transaction:
+        fs.pipe(f"{root}/d/a", b"new")
+        for source, target in ("d/a", "c"), ("b", "d/a"), ("d", "e"):
+            with pytest.raises(OSError, match="uncommitted write"):
+                fs.mv(f"{root}/{source}", f"{root}/{target}", recursive=True)
+    fs.mv(f"{root}/d", f"{root}/e", recursive=True)
+    assert contents(fs, root) == {"b": b"b", "e/a": b"new"}
+
+
 def test_mv_between_mounts_keeps_a_source_that_changed(fs, client, root, tmp_path, monkeypatch):
     client.mount(f"{root}/mount", f"file://{tmp_path}")
     fs.pipe(f"{root}/a", b"old")

@@ -660,6 +660,11 @@ class ArustioFileSystem(AbstractFileSystem):
             # Two addresses can lead to one cluster, where a copy and a delete could lose the file.
             message = "cannot move between servers; if they are different clusters, use copy and rm"
             raise OSError(errno.EXDEV, message, path1, None, path2)
+        for (owner, path), writer in list(self._writers.items()):
+            is_affected = path in (source, target) or path.startswith(f"{source}/")
+            if owner is client and is_affected and not writer.autocommit:
+                # The rename would wait for a commit that only the caller can make.
+                raise OSError(errno.EBUSY, "the file has an uncommitted write; commit first", path)
         self.info(path1)  # Fails for a missing source before any directory is created.
         self.makedirs(self._parent(path2), exist_ok=True)
         try:
@@ -679,7 +684,7 @@ class ArustioFileSystem(AbstractFileSystem):
             with self.open(source) as reader, self.open(target, "xb", autocommit=True) as writer:
                 shutil.copyfileobj(reader, writer, self.blocksize)
         except FileExistsError:
-            message = "a move between mounts does not replace a file; choose another target"
+            message = "the target exists, and a move between mounts does not replace files"
             raise FileExistsError(errno.EEXIST, message, source, None, target) from None
         # Renaming a file to itself refreshes its metadata from the store.
         client, absolute = self._resolve(source)
