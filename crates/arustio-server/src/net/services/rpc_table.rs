@@ -83,7 +83,7 @@ const RPCS: &[Rpc] = &[
     rpc("meta.v1.StoreAccessService/DescribeWriteAccess", Callers::Admins),
 
     rpc("node.v1.NodeService/Heartbeat", Callers::BlockNodes),
-    rpc("node.v1.NodeService/ReportStatus", Callers::BlockNodes).and_s3_servers().without_leader(),
+    rpc("node.v1.NodeService/ReportStatus", Callers::BlockNodes).and_s3_servers(),
     rpc("node.v1.BlockTokenService/IssueBlockToken", Callers::Users),
 
     rpc("users.v1.UserService/WhoAmI", Callers::Users),
