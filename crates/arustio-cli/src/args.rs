@@ -69,7 +69,7 @@ pub struct Global {
     /// Log operations that take this long, such as 200ms, with a breakdown of their time; 0 disables
     /// that [default: 5s for a FUSE mount and with --verbose, otherwise 0]
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse_duration)]
-    pub slow_threshold: Option<std::time::Duration>,
+    pub slow_threshold: Option<Duration>,
     /// Print more detail, log to stderr, and print the chain of causes for each error
     // A subcommand that has more detail to print declares `verbose` again, with its own help. clap
     // gives both fields the same value.
