@@ -165,7 +165,9 @@ impl<'l> ScriptLine<'l> {
     }
 }
 
-const PAIR_KEYS: [&str; 29] = [
+const PAIR_KEYS: [&str; 31] = [
+    "bytes",
+    "files",
     "upload",
     "content",
     "guard",
