@@ -29,8 +29,7 @@ pub struct ClusterSummary {
     pub recent_usage: ClientUsage,
     /// The number of connected clients.
     pub active_clients: u64,
-    /// The number of clients that reported in the last 90 s that they cannot reach a live block
-    /// node. It includes clients that have closed since.
+    /// The number of connected clients that cannot reach a live block node.
     pub cache_unreachable_clients: u64,
     /// The number of pending operations: unfinished writes, and recorded changes that the object
     /// store still needs. It is a lower bound if `has_more_pending` is set.

@@ -247,17 +247,34 @@ async fn o4_a_client_that_cannot_reach_a_block_node_logs_it_and_is_flagged() {
     assert_eq!(read.stderr.matches("is unreachable").count(), 1, "{read:?}");
     assert_eq!(read.ok(), "text");
 
-    let (code, report) = report(&env).await;
-    assert_eq!(
-        (code, &report["reasons"][0]["code"]),
-        (12, &json!("cache_unreachable"))
-    );
+    assert_eq!(report(&env).await.0, 0, "the client has closed");
     let clients = env.run(&["admin", "clients"]).await.ok();
     let first = clients.lines().nth(1).unwrap();
     assert!(
         first.contains(" cli ") && first.ends_with("cannot reach node 1"),
         "{clients}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o4_the_cluster_is_degraded_while_such_a_client_is_connected() {
+    let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, |config| {
+        config.frames.advertise = Some("127.0.0.1:1".to_owned());
+    })
+    .await;
+    cluster.put("file", "text");
+    fs.read("/data/file").await.unwrap();
+    let admin = cluster.admin();
+    eventually(async || {
+        let reasons = admin.health().await.unwrap().reasons;
+        let is_flagged = reasons
+            .iter()
+            .any(|reason| reason.code == "cache_unreachable");
+        is_flagged.then_some(()).ok_or(format!("{reasons:?}"))
+    })
+    .await;
+    close(&cluster, fs).await;
+    assert_eq!(admin.health().await.unwrap().status, HealthStatus::Healthy);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -69,8 +69,8 @@ pub(super) fn samples(observed: Option<ClusterGauges>, status: StoreStatus) -> V
         ),
         gauge(
             "arustio_clients_cache_unreachable",
-            "Clients that cannot reach a live block node; reported by the leader, and 0 on other \
-             metadata servers",
+            "Clients that reported in the last 90 s that they cannot reach a live block node; \
+             reported by the leader, and 0 on other metadata servers",
             vec![(None, gauges.cache_unreachable_clients)],
         ),
     ]

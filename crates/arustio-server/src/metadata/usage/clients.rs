@@ -100,7 +100,16 @@ impl ClientTable {
         counts
     }
 
-    /// Returns the number of clients that cannot reach one of `live_nodes`.
+    /// Returns the number of connected clients that cannot reach one of `live_nodes`.
+    pub(crate) fn count_active_cut_off(&self, live_nodes: &BTreeSet<u64>, now: Instant) -> u64 {
+        let active = self.0.values().filter(|client| client.is_active(now));
+        active
+            .filter(|client| client.is_cut_off(live_nodes, now))
+            .count() as u64
+    }
+
+    /// Returns the number of clients that have recently failed to reach one of `live_nodes`,
+    /// including those that have closed since.
     pub(crate) fn count_cut_off(&self, live_nodes: &BTreeSet<u64>, now: Instant) -> u64 {
         let clients = self.0.values();
         clients

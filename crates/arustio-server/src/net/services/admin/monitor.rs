@@ -11,7 +11,7 @@ use arustio_proto::failure::Failure;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::summary::{mounts, summary_of, with_ledger};
+use super::summary::{live_nodes, mounts, summary_of, with_ledger};
 use super::{AdminHandler, encode_group};
 use crate::error::failure;
 use crate::lifecycle::deferred::Deferred;
@@ -59,10 +59,15 @@ async fn update(metadata: &MetadataNode, metrics: &Metrics) -> Result<(), Failur
         metrics.set_cluster(None);
         return Ok(());
     }
-    let active_clients = with_ledger(metadata, |ledger| {
+    let live_nodes = live_nodes(metadata).await?;
+    let (active_clients, cache_unreachable_clients) = with_ledger(metadata, |ledger| {
         ledger.retain_mounts(&mount_ids);
-        ledger.clients.expire(Instant::now());
-        ledger.clients.active_by_kind(Instant::now())
+        let (clients, now) = (&mut ledger.clients, Instant::now());
+        clients.expire(now);
+        (
+            clients.active_by_kind(now),
+            clients.count_cut_off(&live_nodes, now),
+        )
     })
     .await?;
     let group = map_store_result(&metadata.store, metadata.store.group_status().await)?;
@@ -75,7 +80,7 @@ async fn update(metadata: &MetadataNode, metrics: &Metrics) -> Result<(), Failur
         members_live: group.members.len() as u64 - members_down,
         members_down,
         active_clients,
-        cache_unreachable_clients: summary.cache_unreachable_clients,
+        cache_unreachable_clients,
         pending_operations: summary.pending,
         health: Some(
             ClusterHealth::assess_responses(group, nodes, summary)

@@ -89,7 +89,7 @@ pub(super) async fn summary_of(
             mounts: mounts.iter().map(mount).collect(),
             recent: Some((&recent).into()),
             active_clients: ledger.clients.active_by_kind(now).iter().sum(),
-            cache_unreachable_clients: ledger.clients.count_cut_off(&live_nodes, now),
+            cache_unreachable_clients: ledger.clients.count_active_cut_off(&live_nodes, now),
         }
     })
     .await
@@ -115,7 +115,7 @@ pub(super) async fn with_ledger<T>(
     map_store_result(&metadata.store, result)
 }
 
-async fn live_nodes(metadata: &MetadataNode) -> Result<BTreeSet<u64>, Failure> {
+pub(super) async fn live_nodes(metadata: &MetadataNode) -> Result<BTreeSet<u64>, Failure> {
     let term = require_leader(&metadata.store)?.term;
     let registered = node::registered_view(&metadata.store).await?;
     let view = metadata.liveness.live_view(term, registered);
