@@ -16,7 +16,7 @@ use crate::programs::{self, Profile};
 use crate::setup::{self, BuildEnv};
 use crate::shell::{Cmd, find_program, human_time};
 use crate::suite::Phase;
-use crate::{busy, layers, package, spelling, suite, tidy, tools, workspace};
+use crate::{busy, layers, package, python, spelling, suite, tidy, tools, workspace};
 
 /// The action that a CI step performs.
 enum Action {
@@ -164,6 +164,7 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         Step::commands("python", vec![pytest(metadata, "test-python")]),
         Step::commands("s3 clients", vec![pytest(metadata, "test-s3")]),
         Step::commands("console", vec![pytest(metadata, "test-console")]),
+        monitoring(metadata),
         benches(metadata),
         Step::xtask_command("sim, chaos", "cargo xtask chaos", sim_and_chaos),
         demo()?,
@@ -287,6 +288,15 @@ fn examples(metadata: &Metadata) -> Step {
 fn pytest(metadata: &Metadata, subcommand: &str) -> Cmd {
     Cmd::cargo(&format!("xtask {subcommand} --profile dev --bin-dir"))
         .arg(programs::output_dir(metadata, Profile::Dev))
+}
+
+/// Returns the step that tests the dashboard and the alert rules, which is skipped if Prometheus
+/// cannot be installed.
+fn monitoring(metadata: &Metadata) -> Step {
+    match python::prometheus_unavailable() {
+        Some(reason) => Step::skip("monitoring", reason),
+        None => Step::commands("monitoring", vec![pytest(metadata, "test-monitoring")]),
+    }
 }
 
 /// Returns the step that runs each benchmark once as a smoke test. It uses one command for all of

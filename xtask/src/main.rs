@@ -72,6 +72,8 @@ enum Command {
     TestS3(python::TestS3),
     /// Test the web console in headless Chromium, and save screenshots
     TestConsole(python::TestConsole),
+    /// Test the Grafana dashboard and the alert rules with a real Prometheus
+    TestMonitoring(python::TestMonitoring),
     /// Regenerate the pages in docs/reference from the code
     Docs,
     /// Install `arustio` and `arustio-server`
@@ -135,6 +137,7 @@ fn run(command: Command) -> Result<()> {
         Command::TestPython(test) => test.run(),
         Command::TestS3(test) => test.run(),
         Command::TestConsole(test) => test.run(),
+        Command::TestMonitoring(test) => test.run(),
         Command::Docs => suite::regenerate_reference(),
         Command::Install(install) => install.run(),
         Command::Uninstall(uninstall) => uninstall.run(),

@@ -3,10 +3,11 @@
 //! Its crate is not a workspace member, so that no other command needs Python or compiles PyO3. It
 //! has its own lock file and its own subdirectory of the target and build directories.
 //!
-//! The tests with third-party S3 clients and with a browser use the same kind of environments.
+//! The tests with S3 clients, a browser and Prometheus use the same kind of environments.
 
 mod console;
 mod environment;
+mod monitoring;
 mod s3_clients;
 mod suite;
 mod wheel;
@@ -17,6 +18,7 @@ use anyhow::Result;
 
 pub(crate) use self::console::TestConsole;
 pub(crate) use self::environment::find_interpreter;
+pub(crate) use self::monitoring::{TestMonitoring, prometheus_unavailable};
 pub(crate) use self::s3_clients::{BenchS3, TestS3};
 pub(crate) use self::suite::TestPython;
 pub(crate) use self::wheel::Wheel;

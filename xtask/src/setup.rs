@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::Args;
 
+use crate::dist::files;
 use crate::python;
 use crate::rocksdb::{self, RocksDb};
 use crate::shell::{Cmd, Exit, find_program};
@@ -356,6 +357,36 @@ pub(crate) fn offer_package(
         command.run()?;
     }
     Ok(OfferResult::Installed)
+}
+
+/// Downloads those of `packages` that apt knows, and unpacks them under `dir` without installing
+/// them or their dependencies. Use it for a package whose installation would start a service.
+pub(crate) fn unpack_packages(packages: &[&str], dir: &Path) -> Result<()> {
+    let [update, _] = install_packages(packages).context("apt-get is not available")?;
+    let download = |downloads: &Path| {
+        let mut command = Cmd::new("apt-get").arg("download").current_dir(downloads);
+        for package in packages {
+            if candidate(package)?.is_some() {
+                command = command.arg(package);
+            }
+        }
+        eprintln!("setup: {command}");
+        command.run()
+    };
+    let downloads = files::empty_dir(dir.join("downloads"))?;
+    // The package lists may be missing, or list a version that the mirror has replaced.
+    if let Err(error) = download(&downloads) {
+        if !may_install(std::slice::from_ref(&update))? {
+            return Err(Exit::needs_user(format!("{error}; run `{update}` and retry")).into());
+        }
+        update.run()?;
+        download(&downloads)?;
+    }
+    for file in files::list(&downloads)? {
+        let extract = Cmd::new("dpkg-deb").arg("--extract");
+        extract.arg(downloads.join(file)).arg(dir).run()?;
+    }
+    fs::remove_dir_all(&downloads).with_context(|| format!("cannot remove {}", downloads.display()))
 }
 
 /// Returns the version of `package` that apt would install, if any.

@@ -132,7 +132,7 @@ impl Binaries {
     }
 }
 
-fn suite_dirs() -> Result<Dirs> {
+pub(super) fn suite_dirs() -> Result<Dirs> {
     Dirs::of(SUITE_DIR, "s3-clients")
 }
 
