@@ -23,6 +23,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::secrets::SecretTable;
 use crate::session::{ConsoleUser, Session};
+use crate::view_limit::ViewLimit;
 use crate::{assets, response, views};
 
 /// The path of the console's page.
@@ -32,7 +33,7 @@ const ROOT: &str = "/console/";
 const KEY_HEADER: &str = "x-arustio-key";
 /// How often expired logins and sessions are dropped, together with their users' tokens.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Timeout for computing one view.
+/// Timeout for computing one view, including the wait for its turn.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The settings of a [`Console`].
@@ -67,6 +68,7 @@ pub struct Console {
     random: fn() -> Option<[u8; 32]>,
     logins: Mutex<SecretTable<ConsoleUser>>,
     sessions: Mutex<SecretTable<Arc<Session>>>,
+    view_limit: ViewLimit,
     /// The tasks that close the clients of ended sessions.
     closing: TaskTracker,
 }
@@ -80,6 +82,7 @@ impl Console {
             random,
             logins: Mutex::new(SecretTable::new()),
             sessions: Mutex::new(SecretTable::new()),
+            view_limit: ViewLimit::default(),
             closing: TaskTracker::new(),
         }
     }
@@ -190,7 +193,14 @@ impl Console {
             return Ok(response::document(&self.describe(&session.user)));
         }
         let query = request.uri.query().unwrap_or_default();
-        let view = Box::pin(views::render(&session, name, query));
+        let view = async {
+            let _permit = if views::is_expensive(name) {
+                Some(self.view_limit.acquire(&session.user.name).await)
+            } else {
+                None
+            };
+            Box::pin(views::render(&session, name, query)).await
+        };
         let error = match timeout(VIEW_TIMEOUT, view).await {
             Ok(Ok(document)) => return Ok(response::document(&document)),
             Ok(Err(error)) => error,

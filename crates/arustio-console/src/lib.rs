@@ -10,6 +10,7 @@
 //! | `secrets` | The bounded tables of login URLs and sessions |
 //! | `session` | A user's clients |
 //! | `views` | The JSON documents under `/console/api/` |
+//! | `view_limit` | The limit on each user's concurrent views |
 //! | `assets` | The embedded HTML, CSS and JavaScript, which have no build step |
 //! | `response` | Status codes and security headers |
 #![forbid(unsafe_code)]
@@ -19,6 +20,7 @@ mod console;
 mod response;
 mod secrets;
 mod session;
+mod view_limit;
 mod views;
 
 pub use console::{Console, ConsoleSettings, Transport};

@@ -39,6 +39,12 @@ pub(crate) async fn render(session: &Session, name: &str, query: &str) -> Result
     }
 }
 
+/// Returns whether the view `name` reads thousands of entries or blocks. The others do not wait for
+/// these, so a slow store cannot hide the cluster's health.
+pub(crate) fn is_expensive(name: &str) -> bool {
+    matches!(name, "files" | "usage" | "explain" | "pending")
+}
+
 /// Returns the decoded value of a query parameter. A `+` is not a space.
 fn parameter(query: &str, name: &str) -> Result<Option<String>> {
     let mut pairs = query.split('&');
