@@ -114,16 +114,18 @@ async fn o13_a_mount_logs_slow_reads_and_serves_metrics_without_paths() {
     }
     assert_eq!(http_get(&address, "/").await.unwrap().status, 404);
 
-    // Idle connections hold up only other scrapes, and only until they end.
+    // Idle connections delay neither reads nor scrapes. Waiting for them to time out would take
+    // 30 seconds.
     let mut idle = Vec::new();
-    for _ in 0..64 {
+    for _ in 0..96 {
         idle.push(TcpStream::connect(&address).await.unwrap());
     }
     with_timeout(tokio::fs::read(dir.join("data/f")))
         .await
         .unwrap();
+    let scrape = tokio::time::timeout(Duration::from_secs(20), http_get(&address, "/metrics"));
+    assert_eq!(scrape.await.unwrap().unwrap().status, 200);
     drop(idle);
-    assert_eq!(http_get(&address, "/metrics").await.unwrap().status, 200);
 }
 
 /// Detaches a FUSE mount when dropped, which ends its process.

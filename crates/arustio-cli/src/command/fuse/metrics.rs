@@ -3,6 +3,7 @@
 //! The port is not authenticated, so no metric contains a path or a user, and the connections are
 //! bounded in number, memory and time.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
@@ -26,12 +27,12 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// The maximum number of open connections. Others wait in the kernel's backlog, where they take none
-/// of the descriptors that the mount needs for files.
+/// The maximum number of open connections. It preserves the descriptors that the mount needs for
+/// files. Another connection replaces the oldest, so that idle ones cannot block a scrape.
 const MAX_CONNECTIONS: usize = 32;
 /// The time that a connection has for its only request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,14 +66,20 @@ pub(super) async fn serve(listener: TcpListener, metrics: MountMetrics) {
     registry.register_collector(Box::new(metrics));
     let registry = Arc::new(registry);
     let mut connections = JoinSet::new();
+    let mut oldest_first = VecDeque::<AbortHandle>::new();
     loop {
-        while connections.try_join_next().is_some() {}
-        if connections.len() >= MAX_CONNECTIONS {
-            connections.join_next().await;
-        }
         match listener.accept().await {
             Ok((stream, _)) => {
-                connections.spawn(serve_connection(stream, Arc::clone(&registry)));
+                while connections.try_join_next().is_some() {}
+                oldest_first.retain(|task| !task.is_finished());
+                if oldest_first.len() >= MAX_CONNECTIONS
+                    && let Some(oldest) = oldest_first.pop_front()
+                {
+                    oldest.abort();
+                    connections.join_next().await;
+                }
+                let connection = serve_connection(stream, Arc::clone(&registry));
+                oldest_first.push_back(connections.spawn(connection));
             }
             Err(error) => {
                 tracing::debug!("cannot accept a connection for metrics: {error}");
