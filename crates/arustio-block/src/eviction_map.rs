@@ -90,7 +90,7 @@ impl<E> EvictionMap<E> {
         );
         let slot = self.policy.insert(fingerprint(hash), weight);
         self.policy
-            .set_protected(slot, self.protected.contains(key.content));
+            .set_protected(slot, self.protected.contains(key));
         if slot.index() == self.slots.len() {
             push_with_small_growth(&mut self.slots, None);
         }
@@ -163,7 +163,7 @@ impl<E> EvictionMap<E> {
 
     /// Returns whether an entry for `key` is, or would be, protected from eviction.
     pub fn protects(&self, key: BlockKey) -> bool {
-        self.protected.contains(key.content)
+        self.protected.contains(key)
     }
 
     /// Returns the total weight of the protected entries, in bytes.
@@ -189,7 +189,7 @@ impl<E> EvictionMap<E> {
             let end = map.slots.len().min(start + PROTECTED_PER_LOCK);
             for index in start..end {
                 if let Some((key, _)) = &map.slots[index] {
-                    let is_protected = contents.contains(key.content);
+                    let is_protected = contents.contains(*key);
                     map.policy.set_protected(Slot::at(index), is_protected);
                 }
             }

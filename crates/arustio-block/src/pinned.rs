@@ -6,15 +6,23 @@
 use std::fmt;
 use std::sync::Arc;
 
-use arustio_types::ContentId;
+use arustio_types::{BlockKey, BlockSize, ContentId};
 
-/// An immutable set of content IDs whose blocks are protected from eviction. It takes 16 bytes per
-/// ID, and is cheap to clone.
+/// An immutable set of contents whose blocks are protected from eviction, each for one block size.
+/// It takes 16 bytes per content, and is cheap to clone.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct PinnedContents(Arc<Vec<ContentId>>);
 
 impl PinnedContents {
-    /// Creates a set from IDs in any order.
+    /// Returns the ID that stands for the blocks of `content` with the block size `size`.
+    ///
+    /// A content can be cached once for each block size, but a pin reserves space for one copy.
+    pub fn id_of(content: ContentId, size: BlockSize) -> ContentId {
+        // The multiplier spreads the sizes, so that similar content IDs do not collide.
+        ContentId::new(content.get() ^ (u128::from(size.log2()) * 0x9e37_79b9_7f4a_7c15))
+    }
+
+    /// Creates a set from results of [`id_of`](Self::id_of), in any order.
     pub fn new(mut contents: Vec<ContentId>) -> Self {
         contents.sort_unstable();
         contents.dedup();
@@ -22,9 +30,10 @@ impl PinnedContents {
         Self(Arc::new(contents))
     }
 
-    /// Returns whether `content` is in the set.
-    pub fn contains(&self, content: ContentId) -> bool {
-        self.0.binary_search(&content).is_ok()
+    /// Returns whether the set includes the block `key`.
+    pub fn contains(&self, key: BlockKey) -> bool {
+        let id = Self::id_of(key.content, key.size);
+        self.0.binary_search(&id).is_ok()
     }
 
     /// Returns the IDs in ascending order.

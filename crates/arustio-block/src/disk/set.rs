@@ -254,7 +254,7 @@ impl Disks {
 
     /// Returns whether the block will be protected from eviction once it is on disk.
     pub(crate) fn protects(&self, key: BlockKey) -> bool {
-        self.inner.pinned.read().contains(key.content)
+        self.inner.pinned.read().contains(key)
     }
 
     /// Returns how much of the block is cached, in the directory that has the most of it. Reads

@@ -34,6 +34,11 @@ fn content(mount: MountId, number: u128) -> ContentId {
     ContentId::new(number).in_mount(mount)
 }
 
+fn pins(contents: &[ContentId]) -> PinnedContents {
+    let id = |content: &ContentId| PinnedContents::id_of(*content, BlockSize::MIN);
+    PinnedContents::new(contents.iter().map(id).collect())
+}
+
 /// Writes a block as a load does, so that a slow disk does not drop it.
 async fn write(store: &QuotaStore, content: ContentId, index: u64) -> WriteOutcome {
     let key = BlockKey {
@@ -91,7 +96,7 @@ async fn q1_protected_blocks_survive_a_scan_until_they_are_released() {
     let (before, after) = (content(OTHER, 1), content(OTHER, 2));
     for store in both_kinds().await {
         load(&store, before, 8).await;
-        store.protect(&PinnedContents::new(vec![after, before]));
+        store.protect(&pins(&[after, before]));
         load(&store, after, 8).await;
         let key = BlockKey {
             content: after,
@@ -103,7 +108,7 @@ async fn q1_protected_blocks_survive_a_scan_until_they_are_released() {
         assert_eq!(cached_blocks(&store, before).await, 8);
         assert_eq!(cached_blocks(&store, after).await, 8);
 
-        store.protect(&PinnedContents::new(vec![after]));
+        store.protect(&pins(&[after]));
         load(&store, content(OTHER, 4), 3 * CAPACITY_BLOCKS).await;
         assert!(cached_blocks(&store, before).await < 8);
         assert_eq!(cached_blocks(&store, after).await, 8);
@@ -112,7 +117,7 @@ async fn q1_protected_blocks_survive_a_scan_until_they_are_released() {
 
 #[tokio::test]
 async fn q1_the_startup_scan_of_a_smaller_disk_keeps_protected_blocks() {
-    let (disk, pinned) = (MemDisk::new(), PinnedContents::new(vec![content(OTHER, 1)]));
+    let (disk, pinned) = (MemDisk::new(), pins(&[content(OTHER, 1)]));
     let store = tiered(disk.clone(), CAPACITY_BLOCKS, pinned.clone()).await;
     load(&store, content(OTHER, 1), 8).await;
     load(&store, content(OTHER, 2), 24).await;
@@ -125,7 +130,7 @@ async fn q1_the_startup_scan_of_a_smaller_disk_keeps_protected_blocks() {
 async fn q2_protected_blocks_never_fill_a_node() {
     let (pinned, other) = (content(OTHER, 1), content(OTHER, 2));
     let store = memory_only();
-    store.protect(&PinnedContents::new(vec![pinned]));
+    store.protect(&pins(&[pinned]));
     load(&store, pinned, 2 * CAPACITY_BLOCKS).await;
     load(&store, other, 10).await;
     assert!(cached_blocks(&store, other).await >= 2);
@@ -138,7 +143,7 @@ async fn q2_protected_blocks_never_fill_a_node() {
 async fn q5_a_mount_at_its_quota_evicts_only_its_own_unprotected_blocks() {
     let (pinned, scanned, other) = (content(LIMITED, 1), content(LIMITED, 2), content(OTHER, 1));
     for store in both_kinds().await {
-        store.protect(&PinnedContents::new(vec![pinned]));
+        store.protect(&pins(&[pinned]));
         load(&store, other, 10).await;
         load(&store, pinned, 4).await;
         set_quota(&store, 20).await;
@@ -156,6 +161,25 @@ async fn q5_a_mount_at_its_quota_evicts_only_its_own_unprotected_blocks() {
         assert_eq!(cached_blocks(&store, scanned).await, 0);
         let rejected = WriteOutcome::Rejected(WriteRejection::NoSpace);
         assert_eq!(write(&store, scanned, 0).await, rejected);
+    }
+}
+
+#[tokio::test]
+async fn q5_a_pin_does_not_protect_copies_with_another_block_size() {
+    let pinned = content(LIMITED, 1);
+    for store in both_kinds().await {
+        store.protect(&pins(&[pinned]));
+        set_quota(&store, 1).await;
+        load(&store, pinned, 1).await;
+        let key = BlockKey {
+            content: pinned,
+            size: BlockSize::DEFAULT,
+            index: 0,
+        };
+        let copy = BlockWrite::whole(key, LIMITED, content_bytes(pinned, 0, BLOCK));
+        let rejected = WriteOutcome::Rejected(WriteRejection::NoSpace);
+        assert_eq!(store.write(copy).await.unwrap(), rejected);
+        assert_eq!(store.quota_usage()[0].used, BLOCK);
     }
 }
 

@@ -104,7 +104,7 @@ async fn resolve(
 /// The non-empty files under one pin.
 #[derive(Debug, Default)]
 struct PinnedFiles {
-    /// The log index of each file's last change, its content ID and its size in bytes.
+    /// The log index of each file's last change, its ID in [`PinnedContents`] and its size in bytes.
     files: Vec<(LogIndex, ContentId, u64)>,
     total_bytes: u64,
 }
@@ -156,7 +156,8 @@ impl PinnedFiles {
             return;
         };
         self.total_bytes = self.total_bytes.saturating_add(file.size);
-        self.files.push((file.changed_at, content, file.size));
+        let id = PinnedContents::id_of(content, file.block_size);
+        self.files.push((file.changed_at, id, file.size));
         // Bounds the memory for a tree that has grown far beyond its reservation.
         if self.files.len() as u64 >= 2 * MAX_PINNED_FILES {
             self.files.sort_unstable();
