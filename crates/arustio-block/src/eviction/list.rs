@@ -128,8 +128,18 @@ impl QueueSet {
     /// Returns the oldest unpinned entry of `queue`, or `None` if there is none. Pinned entries
     /// ahead of it are parked: unlinked from the queue until they are unpinned.
     pub(super) fn oldest(&mut self, queue: u8) -> Option<Slot> {
+        self.first_unpinned(queue, |ends| ends.oldest)
+    }
+
+    /// Returns the newest unpinned entry of `queue`, and parks the pinned entries behind it.
+    pub(super) fn newest(&mut self, queue: u8) -> Option<Slot> {
+        self.first_unpinned(queue, |ends| ends.newest)
+    }
+
+    /// Parks the entries at the `end` of `queue` until it finds one that is not pinned.
+    fn first_unpinned(&mut self, queue: u8, end: impl Fn(&Queue) -> u32) -> Option<Slot> {
         loop {
-            let index = self.queues[usize::from(queue)].oldest;
+            let index = end(&self.queues[usize::from(queue)]);
             let node = self.nodes.get(index as usize)?;
             if node.pins == 0 {
                 return Some(Slot(index));

@@ -68,8 +68,9 @@ impl S3Fifo {
         if let Some(slot) = self.queues.oldest(DEMOTED) {
             return Some((DEMOTED, slot));
         }
+        // The newest go first, so that keys beyond the limit cannot displace those that fit in it.
         if self.protected_weight() > self.max_protected
-            && let Some(slot) = self.queues.oldest(PROTECTED)
+            && let Some(slot) = self.queues.newest(PROTECTED)
         {
             return Some((PROTECTED, slot));
         }
@@ -165,7 +166,7 @@ impl S3Fifo {
         }
     }
 
-    /// Sets the total weight, in bytes, above which the oldest protected keys are evicted.
+    /// Sets the total weight, in bytes, above which the newest protected keys are evicted.
     pub fn set_max_protected(&mut self, weight: u64) {
         self.max_protected = weight;
     }

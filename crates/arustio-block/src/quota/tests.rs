@@ -140,6 +140,16 @@ async fn q2_protected_blocks_never_fill_a_node() {
 }
 
 #[tokio::test]
+async fn q2_protected_blocks_beyond_the_limit_do_not_displace_earlier_ones() {
+    let (earlier, replicas) = (content(OTHER, 1), content(LIMITED, 1));
+    let store = memory_only();
+    store.protect(&pins(&[earlier, replicas]));
+    load(&store, earlier, 8).await;
+    load(&store, replicas, 2 * CAPACITY_BLOCKS).await;
+    assert_eq!(cached_blocks(&store, earlier).await, 8);
+}
+
+#[tokio::test]
 async fn q5_a_mount_at_its_quota_evicts_only_its_own_unprotected_blocks() {
     let (pinned, scanned, other) = (content(LIMITED, 1), content(LIMITED, 2), content(OTHER, 1));
     for store in both_kinds().await {
