@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arustio_types::MountId;
 use arustio_types::client_usage::ClientUsage;
@@ -28,6 +28,8 @@ pub(crate) struct MountCounters {
     store_bytes: AtomicU64,
     saved_requests: AtomicU64,
     pub(crate) ufs: Arc<UfsMetrics>,
+    /// Whether this client only probes the mount's store, so that its errors do not count.
+    pub(crate) is_probed: AtomicBool,
 }
 
 impl UsageCounters {
@@ -39,11 +41,14 @@ impl UsageCounters {
     /// Returns the usage of each mount since the client was created.
     pub(crate) fn by_mount(&self) -> BTreeMap<MountId, ClientUsage> {
         let mounts = self.mounts.lock();
-        let snapshots = mounts.iter().map(|(id, mount)| (*id, mount.snapshot()));
-        let mut snapshots: BTreeMap<_, _> = snapshots.collect();
-        if let Some(probes) = snapshots.get_mut(&NO_MOUNT) {
-            // A probe provokes errors to find out what a store supports and permits.
-            probes.ufs.iter_mut().for_each(|usage| usage.errors = 0);
+        let mut snapshots = BTreeMap::new();
+        for (id, mount) in mounts.iter() {
+            let mut snapshot = mount.snapshot();
+            if *id == NO_MOUNT || mount.is_probed.load(Ordering::Relaxed) {
+                // A probe provokes errors to find out what a store supports and permits.
+                snapshot.ufs.iter_mut().for_each(|usage| usage.errors = 0);
+            }
+            snapshots.insert(*id, snapshot);
         }
         snapshots
     }

@@ -38,8 +38,15 @@ impl Client {
     }
 
     /// Checks that this client can list the store of `mount`, with one request.
+    ///
+    /// Afterward, the client reports no errors for that mount, because a host without access to the
+    /// store must not degrade the cluster by checking it (O11).
     #[cfg(feature = "admin")]
     pub(crate) async fn check_store(&self, mount: arustio_types::MountId) -> Result<()> {
+        use std::sync::atomic::Ordering;
+
+        let counters = self.services.usage.mount(mount);
+        counters.is_probed.store(true, Ordering::Relaxed);
         self.services.namespace.check_store(mount).await
     }
 

@@ -177,3 +177,25 @@ async fn o11_doctor_and_the_metric_show_the_certificate_of_a_standalone_s3_serve
     assert_eq!(expiry("s3").await, 1_609_459_200.0);
     assert!(expiry("s3-identity").await * 1e3 > SystemClock.now().millis() as f64);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o11_failed_store_checks_do_not_count_as_errors_of_the_cluster() {
+    let (cluster, _fs) = TestCluster::mounted().await;
+    cluster.fault(FaultRule::new(FaultAction::Deny));
+    let (admin, config) = (cluster.admin(), cluster.client_config());
+    // Only the doctor sends requests for the mount. Its last report is best effort.
+    let reported = eventually(async || {
+        let diagnosis = Box::pin(diagnose(&config, &SystemClock)).await.unwrap();
+        let summary = admin.summary().await.unwrap();
+        let reported = summary.mounts[0].usage.ufs_total();
+        let is_denied = diagnosis
+            .findings
+            .iter()
+            .any(|it| it.code == "store_denied");
+        (is_denied && reported.requests > 0)
+            .then_some(reported)
+            .ok_or(format!("{diagnosis:?} {summary:?}"))
+    })
+    .await;
+    assert_eq!(reported.errors, 0);
+}
