@@ -139,7 +139,7 @@ pub async fn diagnose(config: &ClientConfig, clock: &dyn WallClock) -> Result<Di
         return Ok(diagnosis);
     };
     let servers = Box::pin(admin.inspect_servers(group, clock, &mut diagnosis)).await;
-    diagnosis.findings.extend(rules::servers(&servers));
+    diagnosis.add_server_findings(rules::servers(&servers));
     diagnosis.skip_silent_servers(group, overview.nodes.as_ref(), &servers);
     let ports = ports(group, overview.nodes.as_ref(), &servers);
     let probes = stream::iter(ports).map(|port| probe_port(port, admin.timeout));
@@ -241,6 +241,14 @@ impl Diagnosis {
     fn skip(&mut self, checks: &[DoctorCheck], reason: &str) {
         let skipped = checks.iter().map(|check| (*check, reason.to_owned()));
         self.skipped.extend(skipped);
+    }
+
+    /// Adds `findings`. One that names a full disk replaces the health's reason, which does not.
+    fn add_server_findings(&mut self, findings: Vec<DoctorFinding>) {
+        if findings.iter().any(|it| it.code == "disk_full") {
+            self.findings.retain(|it| it.code != "disk_full");
+        }
+        self.findings.extend(findings);
     }
 
     /// Records the members, live block nodes and S3 servers whose status is not in `servers`.

@@ -50,8 +50,8 @@ pub struct HealthReason {
     /// The status that this reason causes.
     pub status: HealthStatus,
     /// A stable identifier for programs: `metadata_unreachable`, `no_leader`, `member_down`,
-    /// `no_block_nodes`, `node_down`, `cache_not_writable`, `cache_unreachable`, `store_errors` or
-    /// `operations_failing`.
+    /// `disk_full`, `no_block_nodes`, `node_down`, `cache_not_writable`, `cache_unreachable`,
+    /// `store_errors` or `operations_failing`.
     pub code: &'static str,
     /// What is wrong. It may contain control characters.
     pub message: String,
@@ -125,6 +125,11 @@ impl ClusterHealth {
     /// Returns the health of a cluster whose leader has reported this state.
     pub fn assess(group: &MetadataGroup, nodes: &BlockNodes, summary: &ClusterSummary) -> Self {
         let mut reasons = group_reasons(group);
+        if summary.is_disk_full {
+            let message = "the leader's disk is nearly full, so it rejects new files".to_owned();
+            let fix = "free space on the disk of its data directory, or enlarge it";
+            reasons.push(degraded("disk_full", message, fix));
+        }
         reasons.extend(node_reasons(nodes));
         reasons.extend(traffic_reasons(summary));
         Self::from_reasons(reasons)

@@ -39,6 +39,8 @@ pub struct ClusterSummary {
     /// Whether there are more unfinished writes and outstanding store changes than `pending`
     /// counts.
     pub has_more_pending: bool,
+    /// Whether the leader rejects new files because its disk is nearly full.
+    pub is_disk_full: bool,
 }
 
 /// The traffic that clients have reported for one mount.
@@ -200,6 +202,7 @@ pub(super) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         pending: response.pending,
         failing_pending: response.failing_pending,
         has_more_pending: response.pending_more,
+        is_disk_full: response.disk_full,
     }
 }
 

@@ -199,3 +199,18 @@ async fn o11_failed_store_checks_do_not_count_as_errors_of_the_cluster() {
     .await;
     assert_eq!(reported.errors, 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o3_a_full_metadata_disk_degrades_the_cluster_and_is_one_finding() {
+    let env = TestEnv::with_settings(&[("ARUSTIO_METADATA__RAFT__RESERVE", "1000TiB")]).await;
+    let report = env.run(&["admin", "report", "--json"]).await;
+    assert_eq!(report.code, 12, "{report:?}");
+    assert!(report.stdout.contains("disk_full"), "{report:?}");
+    let config = client_config(vec![env.address.clone()]);
+    let diagnosis = diagnosis_with(&config, &[("disk_full", " free")]).await;
+    let full = diagnosis
+        .findings
+        .iter()
+        .filter(|it| it.code == "disk_full");
+    assert_eq!(full.count(), 1, "{diagnosis:?}");
+}

@@ -42,7 +42,7 @@ pub(super) fn health(reason: &HealthReason) -> DoctorFinding {
     let check = match reason.code {
         "metadata_unreachable" | "no_leader" | "member_down" => DoctorCheck::Quorum,
         "cache_unreachable" => DoctorCheck::Ports,
-        "cache_not_writable" => DoctorCheck::Disks,
+        "cache_not_writable" | "disk_full" => DoctorCheck::Disks,
         "store_errors" => DoctorCheck::Stores,
         "operations_failing" => DoctorCheck::Operations,
         _ => DoctorCheck::Nodes,

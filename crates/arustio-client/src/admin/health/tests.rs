@@ -80,10 +80,11 @@ fn fail_requests(state: &mut State, errors: u64, requests: u64) {
 #[test]
 fn o3_each_problem_has_its_status_and_code() {
     type Change = fn(&mut State);
-    let problems: [(&str, Change); 7] = [
+    let problems: [(&str, Change); 8] = [
         ("member_down", |state| {
             state.0.members[2].progress.as_mut().unwrap().active = false
         }),
+        ("disk_full", |state| state.2.is_disk_full = true),
         ("no_block_nodes", |state| state.1.nodes.clear()),
         ("node_down", |state| state.1.nodes[1].is_alive = false),
         ("cache_not_writable", |state| {

@@ -86,6 +86,7 @@ pub(super) async fn summary_of(
             pending: (intents.len() + effects.len()) as u64,
             pending_more: next.is_some(),
             failing_pending,
+            disk_full: store.is_disk_full(),
             mounts: mounts.iter().map(mount).collect(),
             recent: Some((&recent).into()),
             active_clients: ledger.clients.active_by_kind(now).iter().sum(),
