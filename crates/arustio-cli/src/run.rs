@@ -25,7 +25,7 @@ use crate::command;
 use crate::compat;
 use crate::config;
 use crate::connect::Connection;
-use crate::output::{Output, error_line};
+use crate::output::{Output, error_line, printable};
 
 /// The exit code after Ctrl-C.
 pub const EXIT_INTERRUPTED: u8 = 130;
@@ -210,15 +210,22 @@ fn report(error: &FsError, verbose: bool) -> ExitCode {
         // The reader closed the pipe, as in `arustio fs cat f | head`. That is not an error.
         return ExitCode::SUCCESS;
     }
-    eprintln!("{}", error_line(error));
+    print_escaped(&error_line(error));
     if verbose {
         let mut cause = error.source();
         while let Some(inner) = cause {
-            eprintln!("  caused by: {inner}");
+            print_escaped(&format!("  caused by: {inner}"));
             cause = inner.source();
         }
     }
     ExitCode::from(error.exit_code())
+}
+
+/// Prints `text` to stderr, and escapes all control characters except line breaks.
+fn print_escaped(text: &str) {
+    for line in text.split('\n') {
+        eprintln!("{}", printable(line));
+    }
 }
 
 /// Returns the duration from which operations are logged, or zero if none are.

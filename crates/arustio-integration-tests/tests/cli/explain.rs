@@ -130,3 +130,10 @@ async fn explain_prints_text_and_json_and_escapes_control_characters() {
     let missing = env.run(&["fs", "explain", "/data/missing"]).await;
     missing.fails("NotFound", 3, &["/data/missing"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_error_escapes_the_control_characters_in_a_path() {
+    let env = TestEnv::mounted().await;
+    let failed = env.run(&["fs", "explain", "/data/a\x1b[2J"]).await;
+    assert!(failed.stderr.contains("/data/a\\u{1b}[2J"), "{failed:?}");
+}
