@@ -53,7 +53,7 @@ pub struct HealthReason {
     /// `disk_full`, `no_block_nodes`, `node_down`, `cache_not_writable`, `cache_unreachable`,
     /// `store_errors` or `operations_failing`.
     pub code: &'static str,
-    /// What is wrong. It may contain control characters.
+    /// What is wrong. It may contain paths and control characters.
     pub message: String,
     /// What the operator can do about it.
     pub fix: &'static str,
@@ -254,16 +254,7 @@ fn traffic_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
                    clients";
         reasons.push(degraded("cache_unreachable", message, fix));
     }
-    let recent = summary.recent_usage.ufs_total();
-    let percent = recent.errors.saturating_mul(100) / recent.requests.max(1);
-    if recent.errors >= MIN_STORE_ERRORS && percent >= MIN_STORE_ERROR_PERCENT {
-        let message = format!(
-            "{} of {} store requests failed in the last 5 minutes",
-            recent.errors, recent.requests
-        );
-        let fix = "check the stores and their credentials; see: arustio admin clients";
-        reasons.push(degraded("store_errors", message, fix));
-    }
+    reasons.extend(store_reasons(summary));
     if summary.failing_pending > 0 {
         let message = format!(
             "{} of {} pending operations have failed",
@@ -273,6 +264,35 @@ fn traffic_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
         reasons.push(degraded("operations_failing", message, fix));
     }
     reasons
+}
+
+/// Returns a reason for each mount whose store fails, so that a busy store cannot hide a dead one.
+/// If there is none, it checks the total, which also covers the mounts that the summary omits.
+fn store_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
+    let mut reasons = Vec::new();
+    for mount in &summary.mounts {
+        let stores = format!("the store of {}", mount.path);
+        reasons.extend(store_reason(
+            &stores,
+            mount.recent_ufs_errors,
+            mount.recent_ufs_requests,
+        ));
+    }
+    if reasons.is_empty() {
+        let total = summary.recent_usage.ufs_total();
+        reasons.extend(store_reason("the stores", total.errors, total.requests));
+    }
+    reasons
+}
+
+fn store_reason(stores: &str, errors: u64, requests: u64) -> Option<HealthReason> {
+    let percent = errors.saturating_mul(100) / requests.max(1);
+    (errors >= MIN_STORE_ERRORS && percent >= MIN_STORE_ERROR_PERCENT).then(|| {
+        let message =
+            format!("{errors} of {requests} requests to {stores} failed in the last 5 minutes");
+        let fix = "check the store and its credentials; see: arustio admin clients";
+        degraded("store_errors", message, fix)
+    })
 }
 
 #[cfg(test)]

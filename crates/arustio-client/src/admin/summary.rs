@@ -53,6 +53,10 @@ pub struct MountTraffic {
     pub path: String,
     /// The counters since the mount was created.
     pub usage: ClientUsage,
+    /// The number of store requests in the period of [`ClusterSummary::recent_usage`].
+    pub recent_ufs_requests: u64,
+    /// The number of those requests that failed.
+    pub recent_ufs_errors: u64,
 }
 
 /// The clients that the leader knows, as returned by [`Admin::clients`].
@@ -191,6 +195,8 @@ pub(super) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         mount: MountId::new(mount.mount),
         path: mount.path,
         usage: usage_from_wire(mount.usage),
+        recent_ufs_requests: mount.recent_ufs_requests,
+        recent_ufs_errors: mount.recent_ufs_errors,
     };
     ClusterSummary {
         client_usage: usage_from_wire(response.used),

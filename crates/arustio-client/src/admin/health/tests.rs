@@ -107,6 +107,31 @@ fn o3_each_problem_has_its_status_and_code() {
 }
 
 #[test]
+fn a_dead_store_is_reported_although_another_mount_is_busy() {
+    let mount = |path: &str, recent_ufs_errors, recent_ufs_requests| wire::MountTraffic {
+        path: path.to_owned(),
+        recent_ufs_requests,
+        recent_ufs_errors,
+        ..wire::MountTraffic::default()
+    };
+    let mut summary = summary_from_wire(wire::GetSummaryResponse {
+        mounts: vec![mount("/data", 0, 400), mount("/gone", 12, 12)],
+        ..wire::GetSummaryResponse::default()
+    });
+    // The total is first below the threshold, and then above it.
+    for requests in [412, 12] {
+        let total = &mut summary.recent_usage.ufs[0];
+        (total.errors, total.requests) = (12, requests);
+        let reasons = traffic_reasons(&summary);
+        assert_eq!((reasons.len(), reasons[0].code), (1, "store_errors"));
+        assert_eq!(
+            reasons[0].message,
+            "12 of 12 requests to the store of /gone failed in the last 5 minutes"
+        );
+    }
+}
+
+#[test]
 fn rare_errors_and_retired_nodes_are_healthy() {
     let healthy = (HealthStatus::Healthy, Vec::new());
     assert_eq!(assess(|_| ()), healthy);

@@ -38,6 +38,9 @@ pub(crate) struct Ledger {
     saved_revision: u64,
     /// The history, oldest first. It is never empty.
     samples: VecDeque<ClientUsage>,
+    /// The store traffic in each of the last [`RECENT_SAMPLES`] samples, oldest first, with the keys
+    /// of `mounts`. It is never empty.
+    store_samples: VecDeque<BTreeMap<MountId, StoreUsage>>,
     /// The start of the last sample.
     sample_start: Instant,
     pub(crate) clients: ClientTable,
@@ -56,6 +59,7 @@ impl Ledger {
             revision: 0,
             saved_revision: 0,
             samples: [ClientUsage::default()].into(),
+            store_samples: [BTreeMap::new()].into(),
             sample_start: now,
             clients: ClientTable::default(),
         }
@@ -81,10 +85,14 @@ impl Ledger {
         if !self.clients.record(user, report, &delta, now) || delta.is_zero() {
             return Vec::new();
         }
-        for (mount, usage) in &mounts {
-            self.add(*mount, usage);
-        }
         self.advance(now);
+        for (mount, usage) in &mounts {
+            let key = self.add(*mount, usage);
+            if let Some(sample) = self.store_samples.back_mut() {
+                let store = sample.entry(key).or_default();
+                *store = store.plus(&usage.ufs_total());
+            }
+        }
         if let Some(sample) = self.samples.back_mut() {
             *sample = sample.plus(&delta);
         }
@@ -122,6 +130,15 @@ impl Ledger {
     pub(crate) fn recent(&mut self, now: Instant) -> ClientUsage {
         self.advance(now);
         sum(self.samples.iter().rev().take(RECENT_SAMPLES))
+    }
+
+    /// Returns the store traffic of `mount` in the last five minutes.
+    pub(crate) fn recent_store_usage(&mut self, mount: MountId, now: Instant) -> StoreUsage {
+        self.advance(now);
+        let samples = self.store_samples.iter();
+        samples
+            .filter_map(|sample| sample.get(&mount))
+            .fold(StoreUsage::default(), |total, usage| total.plus(usage))
     }
 
     /// Returns the history. `wall` is the wall-clock time at `now`.
@@ -163,11 +180,13 @@ impl Ledger {
         self.saved_revision = revision;
     }
 
-    fn add(&mut self, mount: MountId, usage: &ClientUsage) {
+    /// Adds `usage` to the totals, and returns the key under which it was counted.
+    fn add(&mut self, mount: MountId, usage: &ClientUsage) -> MountId {
         let fits = self.mounts.len() < MAX_MOUNTS || self.mounts.contains_key(&mount);
         let mount = if fits { mount } else { OTHER_MOUNTS };
         let total = self.mounts.entry(mount).or_default();
         *total = total.plus(usage);
+        mount
     }
 
     /// Appends empty samples until the last one covers `now`.
@@ -178,6 +197,10 @@ impl Ledger {
                 self.samples.pop_front();
             }
             self.samples.push_back(ClientUsage::default());
+            if self.store_samples.len() >= RECENT_SAMPLES {
+                self.store_samples.pop_front();
+            }
+            self.store_samples.push_back(BTreeMap::new());
         }
     }
 }

@@ -97,6 +97,28 @@ fn history_covers_the_last_hour() {
 }
 
 #[test]
+fn store_errors_are_recent_for_five_minutes_and_only_for_their_mount() {
+    let (mut ledger, start) = ledger();
+    let at = |seconds| start + Duration::from_secs(seconds);
+    let mut usage = ClientUsage::default();
+    (usage.ufs[0].requests, usage.ufs[0].errors) = (7, 6);
+    for (sequence, seconds) in [(1, 0), (2, 100)] {
+        let mut failures = report(1, sequence, 2, 0);
+        failures.mounts[0].usage = Some((&usage).into());
+        ledger.record("ann", &Permissions::Admin, failures, at(seconds));
+    }
+    for (mount, seconds, expected) in [
+        (1, 299, (0, 0)),
+        (2, 299, (14, 12)),
+        (2, 300, (7, 6)),
+        (2, 400, (0, 0)),
+    ] {
+        let recent = ledger.recent_store_usage(MountId::new(mount), at(seconds));
+        assert_eq!((recent.requests, recent.errors), expected);
+    }
+}
+
+#[test]
 fn only_live_nodes_flag_a_client_and_its_state_expires() {
     let (mut ledger, start) = ledger();
     let mut cut_off = report(1, 1, 1, 50);
@@ -133,6 +155,7 @@ fn o5_memory_is_bounded_for_any_number_of_clients_and_mounts() {
     }
     assert_eq!(ledger.total().cache_bytes, 20_000);
     assert!(ledger.mounts.len() <= MAX_MOUNTS + 1);
+    assert!(ledger.store_samples[0].len() <= MAX_MOUNTS + 1);
     let list = ledger.clients.list(&BTreeSet::new(), now);
     assert!(list.total <= MAX_CLIENTS as u64);
     assert_eq!(list.clients.len(), MAX_LISTED_CLIENTS);

@@ -75,11 +75,17 @@ pub(super) async fn summary_of(
     with_ledger(metadata, |ledger| {
         let now = Instant::now();
         let recent = ledger.recent(now);
-        let mount = |entry: &MountEntry| wire::MountTraffic {
-            mount: entry.id.get(),
-            path: entry.spec.path.as_str().to_owned(),
-            usage: Some((&ledger.total_of(entry.id)).into()),
+        let mount = |entry: &MountEntry| {
+            let recent_store = ledger.recent_store_usage(entry.id, now);
+            wire::MountTraffic {
+                mount: entry.id.get(),
+                path: entry.spec.path.as_str().to_owned(),
+                usage: Some((&ledger.total_of(entry.id)).into()),
+                recent_ufs_requests: recent_store.requests,
+                recent_ufs_errors: recent_store.errors,
+            }
         };
+        let traffic = mounts.iter().map(mount).collect();
         wire::GetSummaryResponse {
             used: Some((&ledger.total()).into()),
             since: Some(SystemClock.now().since(ledger.start()).into()),
@@ -87,7 +93,7 @@ pub(super) async fn summary_of(
             pending_more: next.is_some(),
             failing_pending,
             disk_full: store.is_disk_full(),
-            mounts: mounts.iter().map(mount).collect(),
+            mounts: traffic,
             recent: Some((&recent).into()),
             active_clients: ledger.clients.active_by_kind(now).iter().sum(),
             cache_unreachable_clients: ledger.clients.count_active_cut_off(&live_nodes, now),
