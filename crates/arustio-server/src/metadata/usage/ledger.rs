@@ -66,7 +66,8 @@ impl Ledger {
     }
 
     /// Adds a report of `user`, and returns the usage that it has counted. That excludes a repeated
-    /// report, and the mounts that `permissions` do not allow the user to read.
+    /// report, a report that lists a mount twice, and the mounts that `permissions` do not allow the
+    /// user to read.
     pub(crate) fn record(
         &mut self,
         user: &str,
@@ -74,6 +75,11 @@ impl Ledger {
         mut report: wire::TellUsedRequest,
         now: Instant,
     ) -> Vec<(MountId, ClientUsage)> {
+        // Repeating a mount would multiply `MAX_REPORTED_COUNT`.
+        let mut seen = BTreeSet::new();
+        if !report.mounts.iter().all(|entry| seen.insert(entry.mount)) {
+            return Vec::new();
+        }
         let mounts = std::mem::take(&mut report.mounts)
             .into_iter()
             .map(decode_mount);

@@ -48,6 +48,18 @@ fn unreadable_mounts_and_implausible_counts_are_ignored() {
 }
 
 #[test]
+fn a_report_that_lists_a_mount_twice_is_ignored() {
+    let (mut ledger, now) = ledger();
+    let mut forged = report(1, 1, 1, MAX_REPORTED_COUNT);
+    for mount in [2, 1] {
+        forged.mounts.extend(report(1, 1, mount, 5).mounts);
+    }
+    let counted = ledger.record("ann", &Permissions::Admin, forged, now);
+    assert!(counted.is_empty());
+    assert!(ledger.total().is_zero());
+}
+
+#[test]
 fn totals_are_saved_only_after_a_change_and_include_removed_mounts() {
     let (mut ledger, now) = ledger();
     ledger.record("ann", &Permissions::Admin, report(9, 1, 1, 0), now);
