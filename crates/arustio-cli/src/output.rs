@@ -84,6 +84,7 @@ fn stdout_error(error: &io::Error) -> FsError {
 }
 
 /// Escapes control characters, so that a file name cannot inject terminal escape sequences.
+/// That includes the bidirectional embeddings, overrides and isolates, which can reorder a line.
 pub(crate) fn printable(text: &str) -> String {
     escape_controls(text).into_owned()
 }
@@ -95,7 +96,7 @@ fn escape_controls(text: &str) -> Cow<'_, str> {
     }
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if c.is_control() {
+        if c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
             escaped.extend(c.escape_default());
         } else {
             escaped.push(c);
@@ -264,6 +265,13 @@ mod tests {
     fn only_control_characters_are_escaped() {
         assert_eq!(printable("größe 1.txt"), "größe 1.txt");
         assert_eq!(printable("a\u{1b}[31mb\n"), "a\\u{1b}[31mb\\n");
+    }
+
+    #[test]
+    fn bidirectional_controls_are_escaped() {
+        assert_eq!(printable("a\u{202a}\u{202e}b"), "a\\u{202a}\\u{202e}b");
+        assert_eq!(printable("a\u{2066}\u{2069}b"), "a\\u{2066}\\u{2069}b");
+        assert_eq!(printable("\u{5d0}\u{202f}"), "\u{5d0}\u{202f}");
     }
 
     #[test]
