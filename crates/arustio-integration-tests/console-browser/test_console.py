@@ -188,6 +188,14 @@ def test_the_charts_show_reads_and_keep_the_focus_when_they_refresh(cluster, pag
     expect(chart).to_be_focused()
 
 
+def test_the_bytes_of_a_load_are_shown_as_downloaded(cluster, page):
+    # The only download of this size is the load of the pinned file.
+    log_in(page, cluster.login_url())
+    expect(tile(page, "Bytes saved")).to_contain_text("MiB downloaded from stores")
+    open_page(page, "Clients")
+    expect(page.get_by_role("cell", name="3 MiB", exact=True).first).to_be_visible()
+
+
 def test_the_overview_reports_a_missing_leader_and_a_stopped_server(
     bin_dir, tmp_path, page, screenshot
 ):

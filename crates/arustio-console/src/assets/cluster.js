@@ -50,7 +50,7 @@ function totals({ summary: { traffic, period }, nodes }) {
     "div",
     { class: "tiles" },
     tile("Hit ratio", percent(hitRatio(traffic)), `of ${bytes(traffic.read_bytes)} read in ${duration(period)}`),
-    tile("Bytes saved", bytes(traffic.hit_bytes), `${bytes(traffic.read_bytes - traffic.hit_bytes)} read from stores`),
+    tile("Bytes saved", bytes(traffic.hit_bytes), `${bytes(traffic.downloaded_bytes)} downloaded from stores, including loads`),
     tile("Requests saved", count(traffic.saved_requests), `estimated; ${count(traffic.requests)} sent to stores`),
     tile("Cache used", bytes(used), `of ${bytes(capacity)}, memory and disk`),
   );
@@ -174,6 +174,7 @@ export async function clients({ get }) {
         ["Hit ratio", (it) => meter(hitRatio(it.traffic)), "optional"],
         ["Read", (it) => twoLines(byteRate(it.read_rate), `${bytes(it.traffic.read_bytes)} total`), "number"],
         ["Store requests", (it) => twoLines(requestRate(it.request_rate), `${count(it.traffic.requests)} total`), "number"],
+        ["Downloaded", (it) => bytes(it.traffic.downloaded_bytes), "number optional"],
         ["Errors", (it) => errorCount(it.traffic), "number optional"],
       ],
     }),

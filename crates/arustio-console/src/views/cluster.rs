@@ -172,5 +172,6 @@ fn traffic_json(usage: &ClientUsage) -> Value {
         "saved_requests": usage.saved_requests,
         "requests": store.requests,
         "errors": store.errors,
+        "downloaded_bytes": store.bytes_in,
     })
 }

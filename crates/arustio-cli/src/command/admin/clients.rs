@@ -68,6 +68,7 @@ fn table(list: &ClientList) -> Vec<String> {
         "REQUESTS",
         "REQUESTS/S",
         "ERRORS",
+        "DOWNLOADED",
         "WRITTEN",
         "STATE",
     ];
@@ -79,7 +80,7 @@ fn table(list: &ClientList) -> Vec<String> {
     lines
 }
 
-fn row(client: &ReportedClient) -> [String; 12] {
+fn row(client: &ReportedClient) -> [String; 13] {
     let (usage, store) = (&client.usage, client.usage.ufs_total());
     let mut state = if client.is_active {
         "connected".to_owned()
@@ -100,6 +101,7 @@ fn row(client: &ReportedClient) -> [String; 12] {
         store.requests.to_string(),
         client.ufs_requests_per_second.to_string(),
         store.errors.to_string(),
+        size(store.bytes_in, true),
         size(store.bytes_out, true),
         state,
     ]
@@ -133,8 +135,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_escapes_host_names_and_flags_unreachable_nodes() {
-        let client = ReportedClient {
+    fn table_escapes_host_names_and_shows_downloads_and_unreachable_nodes() {
+        let mut client = ReportedClient {
             id: 1,
             user: "ann".to_owned(),
             host: "evil\x1b[2J\n".to_owned(),
@@ -152,6 +154,7 @@ mod tests {
             ufs_requests_per_second: 0,
             unreachable_nodes: vec![NodeId::new(3)],
         };
+        client.usage.ufs[ClientUsage::operation_index("read")].bytes_in = 3 << 20;
         let clients = vec![client];
         let lines = table(&ClientList { clients, total: 5 });
         assert!(
@@ -159,6 +162,8 @@ mod tests {
             "{lines:?}"
         );
         assert!(lines[1].ends_with("connected, cannot reach node 3"));
+        let column = lines[0].find("DOWNLOADED").unwrap();
+        assert!(lines[1][column..].starts_with("3 MiB"), "{lines:?}");
         assert_eq!(lines[2], "and 4 more");
     }
 }
