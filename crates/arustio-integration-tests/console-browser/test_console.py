@@ -196,6 +196,20 @@ def test_the_bytes_of_a_load_are_shown_as_downloaded(cluster, page):
     expect(page.get_by_role("cell", name="3 MiB", exact=True).first).to_be_visible()
 
 
+def test_local_cache_hits_are_labeled_as_an_estimate(cluster, page):
+    def add_local_bytes(route):
+        view = route.fetch().json()
+        view["summary"]["traffic"]["local_bytes"] = 1 << 20
+        route.fulfill(json=view)
+
+    log_in(page, cluster.login_url())
+    expect(tile(page, "Bytes saved").locator("strong")).to_have_text("3 MiB")
+    page.route("**/api/cluster*", add_local_bytes)
+    page.reload()
+    expect(tile(page, "Bytes saved")).to_contain_text("≈ 3 MiBincludes an estimated 1 MiB")
+    expect(tile(page, "Hit ratio")).to_contain_text("≈")
+
+
 def test_the_overview_reports_a_missing_leader_and_a_stopped_server(
     bin_dir, tmp_path, page, screenshot
 ):

@@ -22,6 +22,9 @@ const PENDING_KINDS = { intent: "Write", effect: "Store change", lost: "Lost fil
 
 const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
 const hitRatio = (traffic) => ratio(traffic.hit_bytes, traffic.read_bytes);
+/** Marks a value that includes local cache hits, which FUSE mounts can only estimate. */
+const markEstimate = (traffic, text) => (traffic.local_bytes > 0 ? `≈ ${text}` : text);
+const hitMeter = (traffic) => meter(hitRatio(traffic), markEstimate(traffic, percent(hitRatio(traffic))));
 const byteRate = (value) => (value === null ? UNKNOWN : `${bytes(value)}/s`);
 const requestRate = (value) => (value === null ? UNKNOWN : `${count(value)}/s`);
 const errorCount = (traffic) => (traffic.errors > 0 ? badge("bad", count(traffic.errors)) : muted("0"));
@@ -46,11 +49,12 @@ function health({ status, reasons, members, nodes, summary }) {
 function totals({ summary: { traffic, period }, nodes }) {
   const tiers = nodes.filter((node) => node.state !== "down").flatMap((node) => node.tiers);
   const [used, capacity] = [sum(tiers, (it) => it.used), sum(tiers, (it) => it.capacity)];
+  const estimate = traffic.local_bytes > 0 ? `includes an estimated ${bytes(traffic.local_bytes)} from local caches; ` : "";
   return el(
     "div",
     { class: "tiles" },
-    tile("Hit ratio", percent(hitRatio(traffic)), `of ${bytes(traffic.read_bytes)} read in ${duration(period)}`),
-    tile("Bytes saved", bytes(traffic.hit_bytes), `${bytes(traffic.downloaded_bytes)} downloaded from stores, including loads`),
+    tile("Hit ratio", markEstimate(traffic, percent(hitRatio(traffic))), `of ${bytes(traffic.read_bytes)} read in ${duration(period)}`),
+    tile("Bytes saved", markEstimate(traffic, bytes(traffic.hit_bytes)), `${estimate}${bytes(traffic.downloaded_bytes)} downloaded from stores, including loads`),
     tile("Requests saved", count(traffic.saved_requests), `estimated; ${count(traffic.requests)} sent to stores`),
     tile("Cache used", bytes(used), `of ${bytes(capacity)}, memory and disk`),
   );
@@ -65,7 +69,8 @@ function charts({ interval, samples }) {
   const period = { times, end, start: Math.min(times[0] ?? end, end - MIN_CHART_MILLIS) };
   const rate = (name, color, field) => ({ name, color, values: rows.map((row) => row[field] / interval) });
   const hits = rows.map((row) => ratio(row.local + row.nodes, row.local + row.nodes + row.store));
-  const sources = [rate("Block nodes", "cache", "nodes"), rate("Local cache", "local", "local"), rate("Stores", "store", "store")];
+  const localName = rows.some((row) => row.local > 0) ? "Local cache (estimated)" : "Local cache";
+  const sources = [rate("Block nodes", "cache", "nodes"), rate(localName, "local", "local"), rate("Stores", "store", "store")];
   const requests = [rate("Sent", "store", "requests"), rate("Failed", "failed", "errors")];
   return el(
     "div",
@@ -142,7 +147,7 @@ export async function mounts({ get, session }) {
   ];
   if (cluster.summary) {
     columns.push(
-      ["Hit ratio", (it) => meter(hitRatio(traffic(it)))],
+      ["Hit ratio", (it) => hitMeter(traffic(it))],
       ["Read", (it) => bytes(traffic(it).read_bytes), "number optional"],
       ["Store requests", (it) => count(traffic(it).requests), "number optional"],
       ["Saved", (it) => count(traffic(it).saved_requests), "number optional"],
@@ -171,7 +176,7 @@ export async function clients({ get }) {
         ["User and host", (it) => twoLines(el("strong", {}, it.user), it.host), "text"],
         ["Kind", (it) => twoLines(it.kind, `${it.version}, PID ${it.pid}`), "optional"],
         ["State", clientState],
-        ["Hit ratio", (it) => meter(hitRatio(it.traffic)), "optional"],
+        ["Hit ratio", (it) => hitMeter(it.traffic), "optional"],
         ["Read", (it) => twoLines(byteRate(it.read_rate), `${bytes(it.traffic.read_bytes)} total`), "number"],
         ["Store requests", (it) => twoLines(requestRate(it.request_rate), `${count(it.traffic.requests)} total`), "number"],
         ["Downloaded", (it) => bytes(it.traffic.downloaded_bytes), "number optional"],

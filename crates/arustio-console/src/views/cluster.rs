@@ -168,6 +168,7 @@ fn traffic_json(usage: &ClientUsage) -> Value {
     let store = usage.ufs_total();
     json!({
         "hit_bytes": usage.hit_bytes(),
+        "local_bytes": usage.local_bytes,
         "read_bytes": usage.read_bytes(),
         "saved_requests": usage.saved_requests,
         "requests": store.requests,
