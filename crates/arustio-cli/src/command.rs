@@ -150,7 +150,7 @@ pub(crate) async fn fs(
             unset,
             path,
             values,
-        } => conf::set(fs, &path, &values, &unset).await,
+        } => conf::set(connection, &path, &values, &unset).await,
         FsCommand::GetConf { path, key } => conf::get(fs, &mut out, &path, key.as_deref()).await,
         FsCommand::Sync {
             recursive,

@@ -1,15 +1,26 @@
 //! `set-conf` and `get-conf`: change and show per-path settings.
 
 use std::ffi::OsStr;
+use std::time::Duration;
 
+use arustio_client::admin::Admin;
 use arustio_client::{Client, FsError, MountControl as _};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::{ErrorKind, FsPath};
 use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::compat::is_similar;
+use crate::connect::Connection;
 use crate::output::{Output, printable};
 use crate::path_args::fs_path;
+
+/// How long `set-conf` waits for the block nodes to apply a quota. With the default settings, it
+/// covers two heartbeats and the expiry of a node that has died.
+const QUOTA_TIMEOUT: Duration = Duration::from_secs(30);
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The resolution with which the leader reports the age of a heartbeat.
+const HEARTBEAT_AGE_RESOLUTION: Duration = Duration::from_millis(1);
 
 fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message)
@@ -30,7 +41,7 @@ fn unknown_key(key: &str) -> FsError {
 /// Runs `fs set-conf`, which applies the `key=value` pairs in `values` and clears the keys in
 /// `unset`.
 pub(crate) async fn set(
-    fs: &Client,
+    connection: &Connection,
     path: &OsStr,
     values: &[String],
     unset: &[String],
@@ -55,8 +66,42 @@ pub(crate) async fn set(
         let canonical = PathConf::canonical(key).ok_or_else(|| unknown_key(key))?;
         cleared.push(canonical.to_owned());
     }
-    fs.set_conf(&path, conf, cleared).await?;
+    let changes_quota =
+        conf.cache_quota.is_some() || cleared.iter().any(|key| key == "cache.quota");
+    connection.fs().set_conf(&path, conf, cleared).await?;
+    if changes_quota {
+        let reason = match timeout(QUOTA_TIMEOUT, Box::pin(wait_for_quotas(connection))).await {
+            Ok(Ok(())) => return Ok(0),
+            Ok(Err(error)) => printable(error.message()),
+            Err(_) => format!("timed out after {QUOTA_TIMEOUT:?}"),
+        };
+        eprintln!(
+            "warning: cache.quota was changed, but a block node may not have applied it yet \
+             ({reason}); see: arustio admin node list"
+        );
+    }
     Ok(0)
+}
+
+/// Waits until every live block node has sent two more heartbeats. The response to the first has
+/// the current quotas, and a node applies a response before it sends its next heartbeat.
+async fn wait_for_quotas(connection: &Connection) -> Result<(), FsError> {
+    let admin = Admin::new(connection.config())?;
+    for _ in 0..2 {
+        let started = Instant::now();
+        loop {
+            sleep(HEARTBEAT_POLL_INTERVAL).await;
+            let waited = started.elapsed().saturating_sub(HEARTBEAT_AGE_RESOLUTION);
+            let nodes = admin.nodes().await?.nodes;
+            let mut live = nodes
+                .iter()
+                .filter(|node| matches!(node.state(), "serves" | "draining"));
+            if live.all(|node| node.since_heartbeat.is_some_and(|age| age < waited)) {
+                break;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Runs `fs get-conf`, which prints each effective setting and whether it is set on the path,

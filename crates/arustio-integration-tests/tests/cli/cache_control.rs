@@ -66,6 +66,20 @@ async fn q2_a_tree_is_pinned_listed_and_unpinned_and_one_that_does_not_fit_is_no
 }
 
 #[tokio::test]
+async fn q5_a_quota_applies_to_a_load_that_follows_set_conf() {
+    let env = TestEnv::mounted_with(&[("ARUSTIO_METADATA__NODES__HEARTBEAT", "500ms")]).await;
+    for number in 0..8 {
+        env.s3
+            .backdoor()
+            .put(BUCKET, &format!("f{number}"), vec![1; 256 << 10]);
+    }
+    let set = run(&env, "fs set-conf /data cache.quota=1MiB").await;
+    assert!(set.code == 0 && !set.stderr.contains("warning"), "{set:?}");
+    let load = run(&env, "fs load --require-cached /data").await;
+    assert_eq!(load.code, 8, "{load:?}");
+}
+
+#[tokio::test]
 async fn q6_the_shards_of_a_load_cover_every_file_once() {
     let env = TestEnv::mounted().await;
     for number in 0..30 {

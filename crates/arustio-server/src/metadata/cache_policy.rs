@@ -2,6 +2,8 @@
 //!
 //! This is soft state of the leader, which `pin_resolver` derives from the replicated state. A
 //! policy is valid only in the term in which it was derived.
+//!
+//! Lock order: `state`, then `quotas`, then the state machine.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -20,10 +22,9 @@ const MAX_PINNED_PERCENT: u128 = 75;
 /// The number of content IDs per heartbeat response: 1 MiB, well within the gRPC message limit.
 const MAX_IDS_PER_PAGE: usize = 1 << 16;
 
-/// The pins and quotas that the block nodes must enforce.
+/// The pins that the block nodes must enforce.
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedPolicy {
-    pub(crate) quotas: Vec<(MountId, ByteSize)>,
     pub(crate) contents: PinnedContents,
     /// Each pin, with the bytes under its path that do not fit in its reservation.
     pub(crate) pins: Vec<(Pin, u64)>,
@@ -33,6 +34,9 @@ pub(crate) struct ResolvedPolicy {
 #[derive(Debug, Default)]
 pub(crate) struct PolicyPublisher {
     state: Mutex<State>,
+    /// Each mount's quota. It is separate from `state`, so that a change does not wait for a walk
+    /// of the pinned trees.
+    quotas: Mutex<Vec<(MountId, ByteSize)>>,
     /// Notified when a pin or a quota has changed.
     pub(crate) changed: Notify,
 }
@@ -70,6 +74,17 @@ impl PolicyPublisher {
         };
         state.pin_generations = policy.pins.iter().map(first_generation).collect();
         (state.version, state.policy) = (version, policy);
+    }
+
+    /// Replaces the quotas with the result of `read`. Calls are serialized, so that an older result
+    /// never replaces a newer one.
+    pub(crate) fn update_quotas<E>(
+        &self,
+        read: impl FnOnce() -> Result<Vec<(MountId, ByteSize)>, E>,
+    ) -> Result<(), E> {
+        let mut quotas = self.quotas.lock();
+        *quotas = read()?;
+        Ok(())
     }
 
     /// Drops the policy, because this server is not the leader.
@@ -113,8 +128,9 @@ impl PolicyPublisher {
             let share = u128::from(quota.get()) * u128::from(node.weight) / total_weight;
             (mount.get(), share as u64)
         };
+        let quotas = self.quotas.lock();
         Some(CachePolicy {
-            quotas: state.policy.quotas.iter().map(share).collect(),
+            quotas: quotas.iter().map(share).collect(),
             version: state.version,
             count: contents.len() as u64,
             offset,
@@ -226,11 +242,12 @@ mod tests {
         let ids = (0..=MAX_IDS_PER_PAGE as u128).map(ContentId::new);
         let publisher = PolicyPublisher::default();
         let policy = ResolvedPolicy {
-            quotas: vec![(pin.mount, ByteSize(1000))],
             contents: PinnedContents::new(ids.collect()),
             pins: vec![(pin.clone(), 0)],
         };
         publisher.publish(3, policy);
+        let quotas = vec![(pin.mount, ByteSize(1000))];
+        publisher.update_quotas(|| Ok::<_, ()>(quotas)).unwrap();
         let respond =
             |term, node, progress| publisher.respond(term, NodeId::new(node), progress, &view());
         let mut progress = PinProgress::default();

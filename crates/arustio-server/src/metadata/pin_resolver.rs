@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::lifecycle::deferred::Deferred;
-use crate::metadata::cache_policy::ResolvedPolicy;
+use crate::metadata::cache_policy::{PolicyPublisher, ResolvedPolicy};
 use crate::metadata::node::MetadataNode;
 
 /// The minimum time between walks, unless a pin or a quota has changed.
@@ -43,7 +43,7 @@ pub(crate) async fn run(deferred: Arc<Deferred<MetadataNode>>, stop: Cancellatio
                 node.cache_policy.clear();
                 resolved_at = None;
             } else if resolved_at != position || has_expired {
-                match resolve(&node.store, &stop).await {
+                match resolve(&node.store, &node.cache_policy, &stop).await {
                     Ok((policy, elapsed)) => {
                         resolved_at = position;
                         next_expiry = policy.pins.iter().filter_map(|(pin, _)| pin.expires).min();
@@ -64,9 +64,11 @@ pub(crate) async fn run(deferred: Arc<Deferred<MetadataNode>>, stop: Cancellatio
     stop.run_until_cancelled(rounds).await;
 }
 
-/// Returns the current policy, and how long the walk of the pinned trees took.
+/// Updates the quotas of `publisher`. Returns the current pins, and how long the walk of their trees
+/// took.
 async fn resolve(
     store: &Arc<Consensus<Namespace>>,
+    publisher: &PolicyPublisher,
     stop: &CancellationToken,
 ) -> Result<(ResolvedPolicy, Duration), Box<dyn Error + Send + Sync>> {
     // A new leader's state may lack committed pins until a linearizable read has succeeded.
@@ -76,6 +78,7 @@ async fn resolve(
     let QueryResponse::Pins(statuses) = response else {
         return Err(format!("unexpected response {response:?}").into());
     };
+    publisher.update_quotas(|| store.with_state(Namespace::cache_quotas))?;
     let (store, stop_walk, now) = (Arc::clone(store), stop.clone(), SystemClock.now());
     let walk = move || {
         let started = Instant::now();
@@ -88,7 +91,6 @@ async fn resolve(
             }
         }
         let policy = ResolvedPolicy {
-            quotas: store.with_state(Namespace::cache_quotas)?,
             contents: PinnedContents::new(contents),
             pins,
         };

@@ -328,7 +328,7 @@ impl MetadataNode {
         let proposed = self.store.propose(context, command).await;
         let proposed = map_store_result(&self.store, proposed)?;
         if is_cache_control {
-            self.cache_policy.changed.notify_one();
+            self.publish_cache_control();
         }
         Ok((proposed.outcome, proposed.position.index))
     }

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use arustio_meta::namespace::Namespace;
 use arustio_proto::failure::Failure;
 use arustio_types::meta::pin::PinStatus;
+use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::{Command, RequestContext};
 use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use tokio::time::{Instant, sleep};
@@ -27,11 +29,24 @@ impl MetadataNode {
         match command {
             Command::Pin(request) => request.capacity = self.pin_capacity().await?,
             Command::Unpin { .. } => {}
-            Command::SetConf { set, .. } if set.cache_quota.is_some() => {}
+            Command::SetConf { set, unset, .. }
+                if set.cache_quota.is_some()
+                    || unset
+                        .iter()
+                        .any(|key| PathConf::canonical(key) == Some("cache.quota")) => {}
             _ => return Ok(false),
         }
         context.now = SystemClock.now();
         Ok(true)
+    }
+
+    /// Publishes a change of a pin or a quota. Every later heartbeat response has the new quotas.
+    pub(super) fn publish_cache_control(&self) {
+        let read = || self.store.with_state(Namespace::cache_quotas);
+        if let Err(error) = self.cache_policy.update_quotas(read) {
+            tracing::warn!(%error, "failed to read the cache quotas; will retry");
+        }
+        self.cache_policy.changed.notify_one();
     }
 
     /// Returns the bytes that all pins may take. A new leader first waits until each node has sent
