@@ -9,7 +9,7 @@ use std::num::NonZeroU64;
 
 use arustio_client::{
     CacheControl as _, Client, FileSystem as _, FsError, ListOptions, LoadEvent, LoadOptions,
-    LoadedFile, Shard, Usage, UsageOptions,
+    LoadedFile, MountControl as _, Shard, StatOptions, Usage, UsageOptions,
 };
 use arustio_types::{ByteSize, ErrorKind, FsPath};
 use futures::TryStreamExt;
@@ -53,7 +53,57 @@ pub(crate) async fn load(
     }
     run.progress.finish();
     let cache_usage = cached_now(fs, &paths, args.shard).await?;
-    run.finish(out, cache_usage, args.require_cached)
+    let is_incomplete = cache_usage
+        .bytes
+        .is_some_and(|bytes| bytes < cache_usage.size);
+    let quotas = if args.require_cached && is_incomplete {
+        // The quotas only improve an error message.
+        Box::pin(mount_quotas(fs, &paths)).await.unwrap_or_default()
+    } else {
+        Vec::new()
+    };
+    run.finish(out, cache_usage, args.require_cached, &quotas)
+}
+
+/// Returns the path and the quota of each mount that contains one of `paths` or is under it.
+async fn mount_quotas(
+    fs: &Client,
+    paths: &[FsPath],
+) -> Result<Vec<(FsPath, Option<ByteSize>)>, FsError> {
+    let mut ids = Vec::new();
+    for path in paths {
+        ids.extend(
+            fs.stat(path, StatOptions::new().stale_ok(true))
+                .await?
+                .mount,
+        );
+    }
+    let mut quotas = Vec::new();
+    for mount in fs.mounts().await? {
+        if ids.contains(&mount.id) || paths.iter().any(|path| mount.spec.path.starts_with(path)) {
+            let quota = fs.conf(&mount.spec.path).await?.own.cache_quota;
+            quotas.push((mount.spec.path, quota));
+        }
+    }
+    Ok(quotas)
+}
+
+/// Explains why a load of `bytes` from the mounts in `quotas` did not stay cached.
+fn eviction_cause(bytes: u64, quotas: &[(FsPath, Option<ByteSize>)]) -> String {
+    let describe = |(path, quota): &(FsPath, Option<ByteSize>)| {
+        quota.map(|quota| format!("cache.quota={quota} on {path}"))
+    };
+    let limits: Vec<String> = quotas.iter().filter_map(describe).collect();
+    let limits = limits.join(" or ");
+    match quotas {
+        [(_, Some(quota))] if quota.get() < bytes => {
+            format!("they exceed {limits}; raise the quota, or load less")
+        }
+        _ if limits.is_empty() => {
+            "the cache is too small, or other data is evicting them".to_owned()
+        }
+        _ => format!("the cache or {limits} is too small, or other data is evicting them"),
+    }
 }
 
 fn bandwidth(text: &str) -> Result<NonZeroU64, FsError> {
@@ -188,7 +238,13 @@ impl LoadRun {
         Ok(())
     }
 
-    fn finish(self, out: &mut Output, cache_usage: CacheUsage, wait: bool) -> Result<u8, FsError> {
+    fn finish(
+        self,
+        out: &mut Output,
+        cache_usage: CacheUsage,
+        wait: bool,
+        quotas: &[(FsPath, Option<ByteSize>)],
+    ) -> Result<u8, FsError> {
         for error in &self.failures {
             eprintln!("{}", format_failure(error));
         }
@@ -212,9 +268,9 @@ impl LoadRun {
         match cache_usage.bytes {
             Some(bytes) if wait && bytes < cache_usage.size => {
                 let message = format!(
-                    "all files were loaded, but only {bytes} of {} bytes are still cached: the \
-                     cache is too small, or other data is evicting them",
-                    cache_usage.size
+                    "all files were loaded, but only {bytes} of {} bytes are still cached: {}",
+                    cache_usage.size,
+                    eviction_cause(cache_usage.size, quotas)
                 );
                 Err(FsError::new(ErrorKind::NoSpace, message))
             }
@@ -291,6 +347,14 @@ mod tests {
             format_failure(&error),
             "Stale: /data/a\\nb: it was replaced"
         );
+    }
+
+    #[test]
+    fn a_quota_is_named_as_the_cause_only_if_the_load_exceeds_it() {
+        let cause = |quota| eviction_cause(2 << 20, &[(FsPath::root(), quota)]);
+        assert!(cause(Some(ByteSize::mib(1))).starts_with("they exceed cache.quota=1MiB on /;"));
+        assert!(cause(Some(ByteSize::mib(4))).starts_with("the cache or cache.quota=4MiB on /"));
+        assert!(cause(None).starts_with("the cache is too small"));
     }
 
     #[test]

@@ -1,11 +1,11 @@
-//! Creates, removes and lists pins.
+//! Creates, removes and lists pins, and reads quotas.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::pin::{PinRequest, PinStatus};
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse};
-use arustio_types::{ErrorKind, FsPath};
+use arustio_types::{ByteSize, ErrorKind, FsPath, MountId};
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 
@@ -68,6 +68,16 @@ impl NamespaceOps {
             };
             return Err(FsError::on(kind, path, message));
         }
+    }
+
+    /// Returns the `cache.quota` of `mount`, or `None` if it has none or does not exist.
+    pub(crate) async fn cache_quota(&self, mount: MountId) -> Result<Option<ByteSize>> {
+        let mounts = self.mounts().await?;
+        let Some(entry) = mounts.into_iter().find(|entry| entry.id == mount) else {
+            return Ok(None);
+        };
+        let conf = self.metadata.path_conf(&entry.spec.path).await?;
+        Ok(conf.own.cache_quota)
     }
 
     pub(crate) async fn unpin(&self, path: &FsPath) -> Result<()> {

@@ -16,15 +16,17 @@
 mod file;
 mod fill_task;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_types::meta::FileStatus;
-use arustio_types::{ErrorKind, FsPath};
+use arustio_types::{ByteSize, ErrorKind, FsPath, MountId};
 use futures::stream::{BoxStream, unfold};
 use futures::{StreamExt as _, TryStreamExt as _};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::file::Loader;
@@ -132,6 +134,8 @@ pub(super) struct LoadJob {
     /// Set when a file fails because nodes do not accept blocks, so that later files fail without
     /// waiting as long. Any progress clears it.
     fail_fast: AtomicBool,
+    /// The quota of each mount, which is queried once per load.
+    quotas: Mutex<HashMap<MountId, Arc<OnceCell<Option<ByteSize>>>>>,
     events: mpsc::Sender<Result<LoadEvent>>,
 }
 
@@ -170,6 +174,7 @@ impl LoadJob {
                 .bandwidth
                 .map(|bandwidth| BandwidthLimiter::new(bandwidth.get())),
             fail_fast: AtomicBool::new(false),
+            quotas: Mutex::default(),
             events,
         })
     }
@@ -211,10 +216,33 @@ impl LoadJob {
         }
     }
 
+    /// Fails if the quota of the mount of `file` is too small for its first block. The block nodes
+    /// would reject it only after it has been read from the store.
+    async fn check_quota(&self, file: &FileStatus) -> Result<()> {
+        let Some(mount) = file.mount else {
+            return Ok(());
+        };
+        let cell = Arc::clone(self.quotas.lock().entry(mount).or_default());
+        let query = || Box::pin(self.read_path.namespace.cache_quota(mount));
+        let quota = *cell.get_or_try_init(query).await?;
+        let block = ByteSize(file.size.min(file.block_size.bytes()));
+        let Some(quota) = quota.filter(|quota| quota.get() < block.get()) else {
+            return Ok(());
+        };
+        let message = format!(
+            "its mount's cache.quota is {}, which is less than one block of it ({}); raise or \
+             remove the quota",
+            quota.human(),
+            block.human()
+        );
+        Err(FsError::new(ErrorKind::NoSpace, message))
+    }
+
     async fn load_file(&self, status: FileStatus, counters: &Arc<Counters>) -> Result<()> {
         if status.size == 0 {
             return Ok(());
         }
+        self.check_quota(&status).await?;
         let fetcher = Fetcher {
             content: Arc::new(OpenContent::new(&self.read_path, status).await?),
             read_path: Arc::clone(&self.read_path),

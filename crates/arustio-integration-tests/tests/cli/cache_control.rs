@@ -77,6 +77,25 @@ async fn q5_a_quota_applies_to_a_load_that_follows_set_conf() {
     assert!(set.code == 0 && !set.stderr.contains("warning"), "{set:?}");
     let load = run(&env, "fs load --require-cached /data").await;
     assert_eq!(load.code, 8, "{load:?}");
+    assert!(
+        load.stderr.contains("cache.quota=1MiB on /data"),
+        "{load:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_load_under_a_quota_of_zero_fails_without_reading_the_store() {
+    let env = TestEnv::mounted_with(SMALL_CACHE).await;
+    env.s3.backdoor().put(BUCKET, "f", vec![1; 1000]);
+    run(&env, "fs set-conf /data cache.quota=0").await.ok();
+    let gets = || env.s3.stats().snapshot().requests(S3Operation::GetObject);
+    let before = gets();
+    let load = run(&env, "fs load /data/f").await;
+    assert!(
+        load.code == 8 && load.stderr.contains("cache.quota is 0"),
+        "{load:?}"
+    );
+    assert_eq!(gets(), before);
 }
 
 #[tokio::test]
