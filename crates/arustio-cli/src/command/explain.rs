@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 
 use arustio_client::{CachedRange, Client, Explanation, FsError, NodeShare, ReadCost};
 use arustio_types::meta::pin::PinStatus;
-use arustio_types::{FsPath, NodeId};
+use arustio_types::{ByteSize, FsPath, NodeId};
 use serde_json::{Map, Value, json};
 
 use crate::output::{
@@ -54,9 +54,13 @@ fn sections(explanation: &Explanation) -> Vec<(&'static str, Vec<String>)> {
     };
     let settings = explanation.settings_with_defaults().into_iter();
     let nodes = explanation.nodes.iter().filter_map(node_line);
+    let quota = explanation
+        .cache_quota
+        .map(|quota| format!("{} for the whole mount", quota.human()));
     vec![
         ("path", vec![path]),
         ("mount", vec![mount]),
+        ("quota", quota.into_iter().collect()),
         ("version", version.collect()),
         ("metadata", vec![metadata_line(explanation)]),
         ("settings", settings.map(setting).collect()),
@@ -192,6 +196,7 @@ fn to_json(explanation: &Explanation) -> Value {
         "entry": entry_json(status, cost.map(|cost| cost.cache_bytes)),
         "object_key": status.source.as_ref().map(|source| source.key.as_str()),
         "mount": explanation.mount.as_ref().map(mount_json),
+        "cache_quota": explanation.cache_quota.map(ByteSize::get),
         "settings": settings.map(setting).collect::<Map<_, _>>(),
         "metadata_age_seconds": explanation.metadata_age.map(|age| age.as_secs_f64()),
         "metadata_expired": explanation.is_metadata_expired,

@@ -76,10 +76,23 @@ impl Client {
             services.namespace.mounts(),
             services.metadata.path_conf(path)
         )?;
+        let mount = mounts
+            .into_iter()
+            .find(|mount| Some(mount.id) == status.mount);
+        let cache_quota = match &mount {
+            Some(mount) => {
+                services
+                    .metadata
+                    .path_conf(&mount.spec.path)
+                    .await?
+                    .own
+                    .cache_quota
+            }
+            None => None,
+        };
         let mut explanation = Explanation {
-            mount: mounts
-                .into_iter()
-                .find(|mount| Some(mount.id) == status.mount),
+            mount,
+            cache_quota,
             settings,
             metadata_age: status.freshness.and_then(|freshness| freshness.age),
             is_metadata_expired: is_expired(&status),

@@ -4,10 +4,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use arustio_types::NodeId;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::pin::PinStatus;
+use arustio_types::{ByteSize, NodeId};
 
 use super::{NodeShare, PathConfView};
 
@@ -20,6 +20,8 @@ pub struct Explanation {
     pub status: FileStatus,
     /// The mount that contains the entry, or `None` if it is outside all mounts.
     pub mount: Option<MountEntry>,
+    /// The `cache.quota` of that mount, or `None` if it has none.
+    pub cache_quota: Option<ByteSize>,
     /// The settings that apply to the path.
     pub settings: PathConfView,
     /// The time since the entry was last checked against the store, or `None` if the metadata

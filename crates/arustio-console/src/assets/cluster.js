@@ -144,6 +144,7 @@ export async function mounts({ get, session }) {
     ["Path", name, "text"],
     ["Store", (it) => mono(it.uri), "text"],
     ["ID", (it) => it.id, "number optional"],
+    ["Quota", (it) => (it.quota === null ? muted("none") : bytes(it.quota)), "number optional"],
   ];
   if (cluster.summary) {
     columns.push(

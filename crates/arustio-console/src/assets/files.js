@@ -150,6 +150,7 @@ export async function explain({ get, parameters: { path = "/" } }) {
   const details = facts([
     ["Mount", entry.mount ? link("files", { path: entry.mount.path }, entry.mount.path) : "none"],
     entry.mount && ["Store", mono(entry.mount.uri)],
+    entry.mount && ["Cache quota", entry.quota === null ? "none" : `${bytes(entry.quota)} for the whole mount`],
     entry.object_key && ["Object key", mono(entry.object_key)],
     entry.object_version && ["Version", mono(entry.object_version)],
     entry.content_id && ["Content ID", mono(entry.content_id)],

@@ -4,15 +4,18 @@ use arustio_client::admin::{
     Admin, BlockNode, ClusterSummary, MetadataGroup, ReportedClient, TrafficSample,
 };
 use arustio_client::{
-    CacheControl as _, Client, MountControl as _, PendingItem, RecoveryControl as _, Result,
+    ByteSize, CacheControl as _, Client, ErrorKind, MountControl as _, PendingItem,
+    RecoveryControl as _, Result,
 };
 use arustio_types::client_usage::ClientUsage;
-use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::pin::PinStatus;
+use futures::future::join_all;
 use serde_json::{Value, json};
 
 /// The maximum number of clients, mounts, pins or pending operations in a view.
 const MAX_ROWS: usize = 500;
+/// The number of mounts whose quota is queried concurrently.
+const QUOTA_QUERY_CONCURRENCY: usize = 16;
 
 /// Returns the health, the servers and the total traffic. Without a leader, the parts that need one
 /// are null.
@@ -78,17 +81,28 @@ pub(super) async fn clients(admin: &Admin) -> Result<Value> {
 
 /// Returns the mounts that the user may read, without their options.
 pub(super) async fn mounts(client: &Client) -> Result<Value> {
-    let mounts = client.mounts().await?;
-    let row = |mount: &MountEntry| {
-        json!({
-            "id": mount.id.get(),
-            "path": mount.spec.path.as_str(),
-            "uri": mount.spec.uri,
-            "readonly": mount.spec.readonly,
-        })
-    };
-    let rows = mounts.iter().take(MAX_ROWS).map(row);
-    Ok(json!({"rows": Vec::from_iter(rows), "total": mounts.len()}))
+    let mut mounts = client.mounts().await?;
+    let total = mounts.len();
+    mounts.truncate(MAX_ROWS);
+    let mut rows = Vec::new();
+    for batch in mounts.chunks(QUOTA_QUERY_CONCURRENCY) {
+        let confs = join_all(batch.iter().map(|mount| client.conf(&mount.spec.path))).await;
+        for (mount, conf) in batch.iter().zip(confs) {
+            let quota = match conf {
+                // The mount has been removed since it was listed.
+                Err(error) if error.kind() == ErrorKind::NotFound => None,
+                conf => conf?.own.cache_quota,
+            };
+            rows.push(json!({
+                "id": mount.id.get(),
+                "path": mount.spec.path.as_str(),
+                "uri": mount.spec.uri,
+                "readonly": mount.spec.readonly,
+                "quota": quota.map(ByteSize::get),
+            }));
+        }
+    }
+    Ok(json!({"rows": rows, "total": total}))
 }
 
 pub(super) async fn pins(client: &Client) -> Result<Value> {

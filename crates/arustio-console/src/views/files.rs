@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use arustio_client::{
-    CacheControl as _, CachedRange, Client, ErrorKind, FileStatus, FileSystem as _, FsError,
-    FsPath, ListOptions, NodeShare, Result, StatOptions,
+    ByteSize, CacheControl as _, CachedRange, Client, ErrorKind, FileStatus, FileSystem as _,
+    FsError, FsPath, ListOptions, NodeShare, Result, StatOptions,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde_json::{Value, json};
@@ -117,6 +117,7 @@ pub(super) async fn explain(client: &Client, path: &FsPath) -> Result<Value> {
         "object_key": status.source.as_ref().map(|source| source.key.to_string()),
         "object_version": status.source.as_ref().map(|source| source.version.identity.to_string()),
         "mount": mount.map(|it| json!({"path": it.spec.path.as_str(), "uri": it.spec.uri})),
+        "quota": explanation.cache_quota.map(ByteSize::get),
         "pins": pins,
         "metadata_age": explanation.metadata_age.map(|age| age.as_secs()),
         "is_metadata_expired": explanation.is_metadata_expired,

@@ -96,6 +96,11 @@ async fn a_load_under_a_quota_of_zero_fails_without_reading_the_store() {
         "{load:?}"
     );
     assert_eq!(gets(), before);
+    let explained = run(&env, "fs explain /data/f").await.ok();
+    assert!(
+        explained.contains("quota     0 B for the whole mount"),
+        "{explained}"
+    );
 }
 
 #[tokio::test]

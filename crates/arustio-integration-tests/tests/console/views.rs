@@ -1,10 +1,11 @@
 //! What the views show to whom, and their limits.
 
 use arustio_client::admin::Admin;
-use arustio_client::{CacheControl as _, LoadOptions, PinOptions};
+use arustio_client::{CacheControl as _, LoadOptions, MountControl as _, PinOptions};
 use arustio_testkit::s3::S3Operation;
 use arustio_testkit::test_cluster::{SECRET, TestCluster, eventually, p};
 use arustio_types::access::Access;
+use arustio_types::meta::setting::PathConf;
 use futures::TryStreamExt as _;
 use serde_json::{Value, json};
 
@@ -83,6 +84,22 @@ async fn v3_the_console_changes_nothing_and_serves_no_content_or_credential() {
     for query in ["", "?path=relative", "?path=/%ff", "?path=/a%00b"] {
         assert_eq!(session.get(&format!("files{query}")).await.status, 400);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_views_show_the_quota_of_a_mount() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    cluster.put("file", vec![1; 10]);
+    let session = Session::new(&cluster.admin()).await;
+    assert!(session.view("mounts").await["rows"][0]["quota"].is_null());
+    let mut conf = PathConf::default();
+    conf.set("cache.quota", "1MiB").unwrap();
+    fs.set_conf(&p("/data"), conf, Vec::new()).await.unwrap();
+    assert_eq!(session.view("mounts").await["rows"][0]["quota"], 1 << 20);
+    assert_eq!(
+        session.view("explain?path=/data/file").await["quota"],
+        1 << 20
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
