@@ -128,6 +128,17 @@ def test_the_keyboard_reaches_the_explanation_of_a_file(cluster, page, screensho
     expect(row(page, "set/")).to_contain_text("4 MiB75%")
 
 
+def test_pins_show_their_cached_share_and_a_path_without_data(cluster, page):
+    cluster.mount("/pinned", {"deleted.bin": b"x"})
+    cluster.run("fs", "pin", "--no-load", "/pinned/deleted.bin")
+    cluster.run("fs", "rm", "/pinned/deleted.bin")
+    log_in(page, cluster.login_url())
+    open_page(page, "Pins")
+    expect(row(page, "hot.bin")).to_contain_text("Active100%")
+    expect(row(page, "deleted.bin")).to_contain_text("No data at this path")
+    cluster.run("fs", "unpin", "/pinned/deleted.bin")
+
+
 def test_v6_names_with_markup_or_control_characters_are_shown_as_text(cluster, page, screenshot):
     names = {
         "<img src=x onerror=alert(1)>": "<img src=x onerror=alert(1)>",

@@ -187,20 +187,39 @@ export async function clients({ get }) {
   ];
 }
 
-function pinState({ active, unprotected }) {
-  if (unprotected > 0) return badge("warning", `${bytes(unprotected)} not protected`);
-  return active ? badge("good", "Protected") : badge("neutral", "Not yet applied");
+/** Returns the state that `arustio fs pins` prints. `usage` is absent while it is unknown. */
+function pinState({ active, unprotected }, usage) {
+  if (!active) return badge("neutral", "Waiting for block nodes");
+  if (unprotected > 0) return badge("warning", `${bytes(unprotected)} unprotected; pin it again`);
+  return usage?.is_complete && usage.size === 0 ? badge("warning", "No data at this path") : badge("good", "Active");
+}
+
+/** Fills in each pin's state and cached share after the page is shown. Leaving the page cancels `get`. */
+async function loadPinUsage(get, rows) {
+  // The server responds with 400 if a parent of the path is now a file.
+  const missing = (error) => ([400, 404].includes(error.status) ? { size: 0, cached: 0, is_complete: true } : null);
+  for (const pin of rows) {
+    const usage = await get("usage", { path: pin.path }).catch(missing);
+    const share = usage && ratio(usage.cached, usage.size);
+    pin.stateCell.replaceChildren(pinState(pin, usage));
+    pin.cachedCell.replaceChildren(meter(share, `${usage?.is_complete ? "" : "≈ "}${percent(share)}`));
+  }
 }
 
 export async function pins({ get }) {
+  const list = await get("pins");
+  const rows = list.rows.map((pin) => ({ ...pin, stateCell: el("span", {}, muted("…")), cachedCell: el("span", {}, muted("…")) }));
+  loadPinUsage(get, rows);
   return [
     table({
-      ...(await get("pins")),
+      ...list,
+      rows,
       label: "Pins",
       empty: ["Nothing is pinned. Protect a tree from eviction with ", el("code", {}, "arustio fs pin PATH")],
       columns: [
         ["Path", (it) => link("explain", { path: it.path }, it.path), "text"],
-        ["State", pinState],
+        ["State", (it) => it.stateCell],
+        ["Cached", (it) => it.cachedCell],
         ["Files", (it) => count(it.files), "number optional"],
         ["Reserved", (it) => bytes(it.size), "number"],
         ["Expires", (it) => (it.expires === null ? "never" : dateTime(it.expires)), "number"],

@@ -16,7 +16,7 @@ const PAGES = {
   files: { title: "Files", icon: "directory", render: files },
   explain: { title: "Explain", parent: "files", render: explain },
   mounts: { title: "Mounts", icon: "mount", render: cluster.mounts, isLive: true },
-  pins: { title: "Pins", icon: "pins", render: cluster.pins, needsAdmin: true, isLive: true },
+  pins: { title: "Pins", icon: "pins", render: cluster.pins, needsAdmin: true },
   clients: { title: "Clients", icon: "clients", render: cluster.clients, needsAdmin: true, isLive: true },
   servers: { title: "Servers", icon: "servers", render: cluster.servers, needsAdmin: true, isLive: true },
   pending: { title: "Pending operations", icon: "pending", render: cluster.pending, isLive: true },
