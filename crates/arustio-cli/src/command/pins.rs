@@ -24,10 +24,24 @@ pub(crate) async fn pin(
         let message = "--for must be greater than 0; omit it for a pin that does not expire";
         return Err(FsError::new(ErrorKind::InvalidArgument, message));
     }
-    let status = fs
-        .pin(&fs_path(&args.path)?, PinOptions::new().ttl(args.ttl))
-        .await?;
+    let path = fs_path(&args.path)?;
+    // If the pins cannot be listed, creating one reports the reason.
+    let earlier = fs.pins().await.unwrap_or_default();
+    let status = fs.pin(&path, PinOptions::new().ttl(args.ttl)).await?;
     let pin = &status.pin;
+    let replaced = earlier.iter().find(|it| it.pin.path == path);
+    if let Some(replaced) = replaced.filter(|it| it.pin.expires != pin.expires) {
+        let advice = if pin.expires.is_none() {
+            "; to set an expiry, pin it again with --for"
+        } else {
+            ""
+        };
+        eprintln!(
+            "warning: the pin's expiry changed from {} to {}{advice}",
+            replaced.pin.expires.map_or("never".to_owned(), local_time),
+            pin.expires.map_or("never".to_owned(), local_time)
+        );
+    }
     if out.is_json() {
         out.object(&pin_json(&status))?;
     } else {

@@ -104,6 +104,18 @@ async fn a_load_under_a_quota_of_zero_fails_without_reading_the_store() {
 }
 
 #[tokio::test]
+async fn pinning_again_reports_a_change_of_expiry() {
+    let env = TestEnv::mounted_with(SMALL_CACHE).await;
+    env.s3.backdoor().put(BUCKET, "f", vec![1; 1000]);
+    run(&env, "fs pin --no-load --for 7d /data/f").await.ok();
+    for is_changed in [true, false] {
+        let again = run(&env, "fs pin --no-load /data/f").await;
+        assert_eq!(again.code, 0, "{again:?}");
+        assert_eq!(again.stderr.contains("to never"), is_changed, "{again:?}");
+    }
+}
+
+#[tokio::test]
 async fn q6_the_shards_of_a_load_cover_every_file_once() {
     let env = TestEnv::mounted().await;
     for number in 0..30 {
