@@ -26,6 +26,18 @@ fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message)
 }
 
+/// Returns the error for a rejected value of `key`. `get-conf` prints an unset quota as `none`, so
+/// the error for a quota explains how to remove one.
+fn invalid_value(key: &str, reason: &str) -> FsError {
+    if key == "cache.quota" {
+        invalid(format!(
+            "{reason}; to remove a quota, run: arustio fs set-conf --unset cache.quota PATH"
+        ))
+    } else {
+        invalid(reason)
+    }
+}
+
 /// Returns the error for an unknown setting, which lists the valid keys and suggests a similar one.
 fn unknown_key(key: &str) -> FsError {
     let similar = PathConf::KEYS
@@ -59,7 +71,7 @@ pub(crate) async fn set(
             .ok_or_else(|| invalid(format!("invalid setting {pair:?}: expected key=value")))?;
         let canonical = PathConf::canonical(key).ok_or_else(|| unknown_key(key))?;
         conf.set(canonical, value)
-            .map_err(|error| invalid(error.to_string()))?;
+            .map_err(|error| invalid_value(canonical, &error.to_string()))?;
     }
     let mut cleared = Vec::new();
     for key in unset {

@@ -52,6 +52,8 @@ async fn q2_a_tree_is_pinned_listed_and_unpinned_and_one_that_does_not_fit_is_no
         run(&env, "fs get-conf /data cache.quota").await.ok(),
         "none\n"
     );
+    let none = run(&env, "fs set-conf /data cache.quota=none").await;
+    assert!(none.stderr.contains("--unset cache.quota"), "{none:?}");
     run(&env, "fs set-conf /data cache.quota=2MiB").await.ok();
     assert_eq!(
         run(&env, "fs get-conf /data cache.quota").await.ok(),
