@@ -622,7 +622,7 @@ mod tests {
         assert!(
             line.ends_with(
                 "g++ clang libclang-dev protobuf-compiler ccache stress-ng iproute2 nftables \
-                 dpkg-dev lintian mmdebstrap systemd-container python3-venv mold"
+                 dpkg-dev lintian mmdebstrap systemd-container python3-venv chromium mold"
             ),
             "{line}"
         );

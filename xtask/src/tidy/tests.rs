@@ -138,7 +138,7 @@ fn a_crate_forbids_unsafe_code_unless_it_maps_memory() {
 
 #[test]
 fn the_types_crate_has_a_total_line_limit() {
-    let code = "let x = 1;\n".repeat(2000);
+    let code = "let x = 1;\n".repeat(2500);
     let files = [
         ("crates/arustio-types/src/lib.rs", code.as_str()),
         ("crates/arustio-types/src/path.rs", code.as_str()),

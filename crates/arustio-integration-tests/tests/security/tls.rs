@@ -137,8 +137,18 @@ async fn tls_to_a_port_without_tls_fails_with_the_reason() {
     let token = user_token(tls_of(&insecure).fingerprint());
     let error = connect(with_token(&insecure.address(), &token)).await;
     assert_rejected(&error.unwrap_err(), &["--insecure", "unset ARUSTIO_TOKEN"]);
-    let http = insecure.server().addresses().http.to_string();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let http = listener.local_addr().unwrap().to_string();
+    let http_server = tokio::spawn(async move {
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
+            // Closing a socket with unread data would reset the connection.
+            let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+        }
+    });
     let error = connect(with_token(&http, &token)).await;
+    http_server.abort();
     assert_rejected(&error.unwrap_err(), &["does not use TLS"]);
     let plaintext = client_config(vec![insecure.address()]);
     connect(plaintext).await.unwrap();
