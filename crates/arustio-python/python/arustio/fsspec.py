@@ -140,7 +140,9 @@ class ArustioFileSystem(AbstractFileSystem):
         self._options.setdefault("ca", variables.get("ARUSTIO_CA") or None)
         self._clients: dict[str | None, arustio.Client] = {}
         # The files that are neither published nor discarded. Other changes of their paths wait.
-        self._writers: weakref.WeakValueDictionary[object, _Writer] = weakref.WeakValueDictionary()
+        self._writers: weakref.WeakValueDictionary[tuple[arustio.Client, str], _Writer] = (
+            weakref.WeakValueDictionary()
+        )
         # The paths whose uncommitted file was discarded for a later write that is not complete.
         self._superseded: set[tuple[arustio.Client, str]] = set()
 
