@@ -54,6 +54,7 @@ def test_a_top_level_source_keeps_its_name(fs, root, tmp_path):
     assert os.listdir(tmp_path / "out") == ["top-file"]
     for name in "top-dir", "top-file":
         fs.copy(name, f"{root}/", recursive=True)
+        fs.rm(f"{root}/{name}", recursive=True)  # Fails unless the copy has this name.
         fs.mv(name, f"{root}/", recursive=True)
     assert contents(fs, root) == {"x": b"old", "top-dir/x": b"new", "top-file": b"file"}
 

@@ -260,10 +260,11 @@ async fn t5_du_prints_its_maximum_depth_on_a_small_stack() {
         .backdoor()
         .put(BUCKET, &format!("{}f", "a/".repeat(255)), "x");
     env.line("fs sync -r /data").await.ok();
+    // Any command of an unoptimized build needs about half of this stack.
     let mut command = tokio::process::Command::new("sh");
     command.args([
         "-c",
-        "ulimit -s 1024 && exec \"$0\" fs du --no-cached --stale-ok -d 255 /data",
+        "ulimit -s 2048 && exec \"$0\" fs du --no-cached --stale-ok -d 255 /data",
     ]);
     command
         .arg(env!("CARGO_BIN_EXE_arustio-under-test"))
