@@ -249,9 +249,7 @@ impl S3Issuer {
     }
 
     fn sts_error(&self, endpoint: &str, fault: &Fault) -> UfsError {
-        let is_permanent = matches!(fault, Fault::Rejected(response)
-            if response.status < 500 && response.status != 429 && !response.code.contains("Throttl"));
-        let (kind, advice) = if is_permanent {
+        let (kind, advice) = if is_permanent(fault) {
             (
                 ErrorKind::PermissionDenied,
                 "check the mount options sts_role_arn and sts_endpoint, or set sts=false to give \
@@ -336,9 +334,31 @@ pub fn fuzz_sts_response(body: &[u8]) {
     assert!(!description.contains(char::is_control));
 }
 
+/// Returns whether a retry of the STS request that failed with `fault` would fail too.
+fn is_permanent(fault: &Fault) -> bool {
+    // While MinIO is starting, it reports this as an invalid parameter.
+    let is_starting = fault.describe().contains("Server not initialized");
+    !is_starting
+        && matches!(fault, Fault::Rejected(response)
+            if response.status < 500 && response.status != 429 && !response.code.contains("Throttl"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_store_that_is_starting_does_not_deny_a_credential() {
+        let is_denial = |message: &str| {
+            let body = format!(
+                "<ErrorResponse><Error><Code>InvalidParameterValue</Code>\
+                 <Message>{message}</Message></Error></ErrorResponse>"
+            );
+            is_permanent(&parse_sts_error(400, body.as_bytes()))
+        };
+        assert!(!is_denial("Server not initialized, please try again"));
+        assert!(is_denial("Invalid session policy"));
+    }
 
     #[test]
     fn mutated_sts_responses_cause_no_panic() {
