@@ -61,6 +61,16 @@ const EXPECTED_WARNINGS: &[ExpectedWarning] = &[
         steps: &[files::MOUNT_STEP, backup::RESTORE_STEP],
         substring: "waiting to join the cluster",
     },
+    // Clients warn about a block node that is down.
+    ExpectedWarning {
+        steps: RESTART_STEPS,
+        substring: "reading from other nodes or the store instead",
+    },
+    // Any operation can be slow on a busy machine.
+    ExpectedWarning {
+        steps: &[],
+        substring: "arustio_slow",
+    },
     // Initial members wait for each other during bootstrap, and a restarted member waits for a
     // leader.
     ExpectedWarning {
