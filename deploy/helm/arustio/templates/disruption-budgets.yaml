@@ -1,0 +1,15 @@
+{{- if .Values.podDisruptionBudgets }}
+{{- /* A drain does not evict the pods of a DaemonSet. */}}
+{{- range ternary (list "metadata" "block") (list "metadata") (eq .Values.block.kind "StatefulSet") }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "arustio.objectMeta" (list $ . .) | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "arustio.selectorLabels" (list $ .) | nindent 6 }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,149 @@
+# The values of the Arustio chart, with their defaults. docs/kubernetes.md is the guide.
+
+# Replaces the prefix of all object names, which is otherwise derived from the release name.
+fullnameOverride: ""
+# The DNS domain of the Kubernetes cluster.
+clusterDomain: cluster.local
+
+# The image with arustio, arustio-server and arustio-csi.
+image:
+  repository: arustio/arustio
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # The names of Secrets for a private registry.
+  pullSecrets: []
+
+# Stores to mount, and their grants. A Job applies this list after each installation and upgrade.
+# It revokes every other grant on these mounts. It never unmounts a store.
+mounts: []
+#  - path: /data
+#    uri: s3://warehouse
+#    readOnly: false
+#    # See docs/reference/mount-options.md.
+#    options:
+#      endpoint: http://minio.minio.svc:9000
+#    # A Secret in the release's namespace, with the keys access_key_id and secret_access_key.
+#    credentialsSecret: warehouse
+#    # Each grant has a serviceAccount (NAMESPACE/NAME), a user or a group. The access is read,
+#    # read-fill (read, and fill the cache) or write.
+#    grants:
+#      - {serviceAccount: ml/trainer, access: read-fill}
+#      - {group: research, access: write}
+
+# Indexed Jobs that load paths into the cache. Each entry creates a CronJob, which is suspended
+# unless it has a schedule. Start one with: kubectl create job NAME --from cronjob/arustio-warmup-train
+warmups: []
+#  - name: train
+#    paths: [/data/train]
+#    # The number of pods, each of which loads a disjoint part of the files. Default: 4.
+#    shards: 4
+#    # The limit for each pod's reads from the store, per second. Default: none.
+#    bandwidth: 100MiB
+#    schedule: "0 5 * * *"
+
+metadata:
+  # 1, 3 or 5. Three tolerate the loss of one. See the guide before you change it in a running cluster.
+  replicas: 3
+  # The member IDs of the pods whose volumes were replaced, by ordinal, such as {"1": 6}. Every other
+  # pod's ID is its ordinal plus 1.
+  memberIds: {}
+  storage:
+    size: 10Gi
+    # Default: the cluster's default class. "-" selects volumes without a class.
+    storageClass: ""
+  # How long a restarted server must be ready before an upgrade stops the next one.
+  minReadySeconds: 10
+  # "preferred" spreads the pods over nodes if possible. "required" needs a node for each pod.
+  antiAffinity: preferred
+  resources:
+    requests: {cpu: 100m, memory: 512Mi}
+    limits: {memory: 2Gi}
+  # Further server settings, such as {log.filter: debug}. See docs/reference/server-settings.md.
+  settings: {}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+  priorityClassName: ""
+
+block:
+  # A StatefulSet caches on PersistentVolumeClaims, and a DaemonSet on directories of each node.
+  kind: StatefulSet
+  # The number of block nodes in a StatefulSet.
+  replicas: 2
+  # The cache disks of each block node. The first one also holds its identity and its audit log.
+  # `capacity` limits the cached data; leave 1GiB of the disk free.
+  disks:
+    - name: cache
+      capacity: 16GiB
+      # For a StatefulSet. `storageClass` is optional, as in metadata.storage.
+      size: 20Gi
+      # For a DaemonSet, instead of `size`:
+      # hostPath: /mnt/nvme0/arustio
+  # The size of the memory cache. It counts against the memory limit.
+  memoryCache: 512MiB
+  # Lets volumes read from a block node on the same node through shared file descriptors. This needs
+  # a hostPath directory for the socket, and an init container that changes its owner.
+  sameHostReads: true
+  minReadySeconds: 5
+  antiAffinity: preferred
+  resources:
+    requests: {cpu: 100m, memory: 768Mi}
+    limits: {memory: 2Gi}
+  settings: {}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+  priorityClassName: ""
+
+# The S3 endpoint, which the metadata servers run. It requires TLS and signed requests.
+s3:
+  enabled: true
+  # The URL that clients use. Default: that of the Service.
+  publicUrl: ""
+  # A Secret of the type kubernetes.io/tls. Default: a certificate from Arustio's own CA.
+  tlsSecret: ""
+  service:
+    type: ClusterIP
+    annotations: {}
+
+# The web console of the first metadata server. It requires TLS or a forwarded port, and a login.
+console:
+  enabled: true
+  # The URL that browsers use. Default: http://127.0.0.1:7413, for `kubectl port-forward`.
+  publicUrl: ""
+  # A Secret of the type kubernetes.io/tls. Default: a self-signed certificate.
+  tlsSecret: ""
+  service:
+    type: ClusterIP
+    annotations: {}
+
+# How the metadata servers verify service account tokens.
+serviceAccountTokens:
+  # The URL of the public keys. Default: the API server's /openid/v1/jwks.
+  jwksUrl: ""
+
+# The pods that apply `mounts`, run `warmups` and run `helm test`.
+jobs:
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+    limits: {memory: 1Gi}
+  nodeSelector: {}
+  tolerations: []
+
+# Lets a node drain evict only one metadata server and one block node at a time.
+podDisruptionBudgets: true
+
+# A ServiceMonitor for the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+
+# Limits which pods can connect to the servers. The release's own pods and its volumes always can.
+networkPolicy:
+  enabled: false
+  # NetworkPolicy peers that may use the client ports (7411, 7412 and 7414).
+  clients: []
+  # NetworkPolicy peers that may use the port of the metrics and the console (7413).
+  monitoring: []
