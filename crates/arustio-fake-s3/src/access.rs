@@ -13,7 +13,7 @@ use s3s::path::S3Path;
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::exchange::Exchange;
-use super::faults::{FaultAction, FaultDecision, Faults};
+use super::faults::{FaultAction, Faults};
 use super::operation::S3Operation;
 
 /// The secret keys that the server currently accepts, by access key ID. Clones share the keys.
@@ -138,6 +138,7 @@ impl S3Access for AccessCheck {
         if context.credentials().is_none() && !is_public {
             return Err(s3_error!(AccessDenied, "the request is not signed"));
         }
+        let exchange = required_exchange(context.extensions_mut())?;
         let operation = S3Operation::from_name(context.s3_op().name());
         let (bucket, key) = match context.s3_path() {
             S3Path::Root => (None, None),
@@ -147,29 +148,32 @@ impl S3Access for AccessCheck {
         let requirements_met = self
             .requirements
             .check(operation, context.uri(), context.headers());
-        let decision = self.faults.decide(operation, bucket, key);
-        Self::apply(operation, decision, context.extensions_mut()).await?;
+        Self::apply(&self.faults, &exchange, operation, bucket, key).await?;
         requirements_met
     }
 }
 
 impl AccessCheck {
-    /// Counts a request as `operation`, and applies the delay and the fault in `decision`.
+    /// Counts a request as `operation`, and applies the delay and the fault that `faults` selects.
     pub(crate) async fn apply(
+        faults: &Faults,
+        exchange: &Exchange,
         operation: S3Operation,
-        decision: FaultDecision,
-        extensions: &http::Extensions,
+        bucket: Option<&str>,
+        key: Option<&str>,
     ) -> S3Result<()> {
-        let Some(exchange) = exchange_of(extensions) else {
-            return Err(s3_error!(
-                InternalError,
-                "the request bypassed the frontend"
-            ));
-        };
-        exchange.classify(operation, decision);
+        let decision = faults.decide(operation, bucket, key, |decision| {
+            exchange.classify(operation, decision);
+        });
         exchange.delay(decision.delay).await?;
-        inject_fault(decision.action, &exchange).await
+        inject_fault(decision.action, exchange).await
     }
+}
+
+/// Returns a request's state like [`exchange_of`], and fails if it has none.
+pub(crate) fn required_exchange(extensions: &http::Extensions) -> S3Result<Arc<Exchange>> {
+    exchange_of(extensions)
+        .ok_or_else(|| s3_error!(InternalError, "the request bypassed the frontend"))
 }
 
 /// Returns the per-request state (`Exchange`) that the HTTP frontend attached to a request's

@@ -237,6 +237,7 @@ impl Faults {
     }
 
     /// Returns the number of requests that a rule has affected, or 0 if the rule does not exist.
+    /// These requests have already been counted in the server's [`Stats`](crate::Stats).
     #[must_use]
     pub fn hits(&self, id: RuleId) -> u64 {
         let rules = self.0.lock();
@@ -245,14 +246,19 @@ impl Faults {
     }
 
     /// Evaluates the rules for a request and returns the faults to inject.
+    ///
+    /// Calls `count_request` with the result before [`hits`](Self::hits) can include the request. A
+    /// test that waits for a hit can therefore read or reset the request counters without a race.
     pub(crate) fn decide(
         &self,
         operation: S3Operation,
         bucket: Option<&str>,
         key: Option<&str>,
+        count_request: impl FnOnce(FaultDecision),
     ) -> FaultDecision {
         let mut decision = FaultDecision::default();
-        for active in &mut self.0.lock().rules {
+        let mut rules = self.0.lock();
+        for active in &mut rules.rules {
             if !active.rule.matches(operation, bucket, key) || !active.rule.should_fire() {
                 continue;
             }
@@ -267,6 +273,8 @@ impl Faults {
                 }
             }
         }
+        count_request(decision);
+        drop(rules);
         decision
     }
 }
@@ -290,7 +298,7 @@ mod tests {
         let faults = Faults::default();
         faults.add(rule);
         let is_affected = |_: &u64| {
-            let decision = faults.decide(S3Operation::GetObject, Some("b"), Some(key));
+            let decision = faults.decide(S3Operation::GetObject, Some("b"), Some(key), |_| ());
             decision.action.is_some()
         };
         (1..=requests).filter(is_affected).collect()
@@ -323,13 +331,25 @@ mod tests {
     }
 
     #[test]
+    fn a_request_is_counted_before_its_hit_is_visible() {
+        let faults = Faults::default();
+        faults.add(FaultRule::new(FaultAction::Hang));
+        let mut counted = None;
+        faults.decide(S3Operation::ListBuckets, None, None, |decision| {
+            assert!(faults.0.is_locked());
+            counted = Some(decision.faults);
+        });
+        assert_eq!(counted, Some(1));
+    }
+
+    #[test]
     fn delays_add_up_before_the_action() {
         let faults = Faults::default();
         faults.add(FaultRule::new(FaultAction::Delay(Duration::from_millis(2))));
         faults.add(FaultRule::new(FaultAction::Delay(Duration::from_millis(3))));
         let id = faults.add(FaultRule::new(FaultAction::Reset));
         faults.add(FaultRule::new(FaultAction::Hang));
-        let decision = faults.decide(S3Operation::ListBuckets, None, None);
+        let decision = faults.decide(S3Operation::ListBuckets, None, None, |_| ());
         assert_eq!(decision.delay, Duration::from_millis(5));
         assert_eq!(decision.action, Some(FaultAction::Reset));
         assert_eq!(faults.remove(id), Some(1));

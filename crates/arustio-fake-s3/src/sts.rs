@@ -10,7 +10,7 @@ use s3s::dto::{Timestamp, TimestampFormat};
 use s3s::route::S3Route;
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 
-use super::access::{AcceptedKeys, AccessCheck};
+use super::access::{AcceptedKeys, AccessCheck, required_exchange};
 use super::clock_and_ids::{new_upload_id, now};
 use super::faults::Faults;
 use super::operation::S3Operation;
@@ -34,9 +34,8 @@ impl S3Route for Sts {
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let operation = S3Operation::AssumeRole;
-        let decision = self.faults.decide(operation, None, None);
-        AccessCheck::apply(operation, decision, &request.extensions).await?;
+        let exchange = required_exchange(&request.extensions)?;
+        AccessCheck::apply(&self.faults, &exchange, S3Operation::AssumeRole, None, None).await?;
         let key_id = format!("{TEMPORARY_KEY_PREFIX}{}", new_upload_id());
         let secret = new_upload_id();
         self.keys.add(&key_id, &secret);

@@ -185,7 +185,8 @@ impl TestCluster {
         self.s3.faults().add(rule)
     }
 
-    /// Waits until a fault injection rule has affected at least one request.
+    /// Waits until a fault injection rule has affected at least one request. The S3 server has
+    /// already counted that request, so it is not counted after a later reset of the counters.
     pub async fn wait_for_fault(&self, rule: RuleId) {
         eventually(async || match self.s3.faults().hits(rule) {
             0 => Err("the fault rule has not affected any request"),
