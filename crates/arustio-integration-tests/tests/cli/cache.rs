@@ -317,6 +317,7 @@ async fn block_bytes_are_counted_by_transport_and_direction() {
 #[tokio::test]
 async fn report_shows_the_cache_hit_ratio_and_store_requests() {
     let env = env_with_uncached_files().await;
+    env.wait_until_healthy().await;
     // The first read is a cache miss and the second is a cache hit.
     for _ in 0..2 {
         let output = fs(&env, &["cat", "/data/d/c"]).await;

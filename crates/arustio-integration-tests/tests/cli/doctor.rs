@@ -203,9 +203,6 @@ async fn o11_failed_store_checks_do_not_count_as_errors_of_the_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn o3_a_full_metadata_disk_degrades_the_cluster_and_is_one_finding() {
     let env = TestEnv::with_settings(&[("ARUSTIO_METADATA__RAFT__RESERVE", "1000TiB")]).await;
-    let report = env.run(&["admin", "report", "--json"]).await;
-    assert_eq!(report.code, 12, "{report:?}");
-    assert!(report.stdout.contains("disk_full"), "{report:?}");
     let config = client_config(vec![env.address.clone()]);
     let diagnosis = diagnosis_with(&config, &[("disk_full", " free")]).await;
     let full = diagnosis
@@ -213,4 +210,7 @@ async fn o3_a_full_metadata_disk_degrades_the_cluster_and_is_one_finding() {
         .iter()
         .filter(|it| it.code == "disk_full");
     assert_eq!(full.count(), 1, "{diagnosis:?}");
+    let report = env.run(&["admin", "report", "--json"]).await;
+    assert_eq!(report.code, 12, "{report:?}");
+    assert!(report.stdout.contains("disk_full"), "{report:?}");
 }

@@ -5,7 +5,7 @@ use std::process::{Output, Stdio};
 
 use arustio_testkit::processes::{self, ACCESS_KEY, Process, SECRET_KEY};
 use arustio_testkit::s3::{Profile, S3Server};
-use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT};
+use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, eventually};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
@@ -160,6 +160,20 @@ impl TestEnv {
             uri,
         ])
         .await
+    }
+
+    /// Waits until `admin report` succeeds. A new cluster is degraded if its block node sends a
+    /// heartbeat before the startup scan of its disk has finished, and until the next heartbeat.
+    pub(crate) async fn wait_until_healthy(&self) {
+        eventually(async || {
+            let nodes = self.run(&["--json", "admin", "node", "list"]).await.ok();
+            if nodes.contains("\"capacity\":null") {
+                return Err(nodes);
+            }
+            let report = self.run(&["admin", "report"]).await;
+            (report.code == 0).then_some(()).ok_or(report.stdout)
+        })
+        .await;
     }
 
     /// Returns a `Command` that runs the CLI against this environment's server.

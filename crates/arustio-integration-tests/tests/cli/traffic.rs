@@ -238,7 +238,7 @@ async fn o3_the_report_and_the_metrics_show_lost_members_and_a_lost_quorum() {
 async fn o4_a_client_that_cannot_reach_a_block_node_logs_it_and_is_flagged() {
     // Nothing listens on port 1.
     let env = TestEnv::mounted_with(&[("ARUSTIO_FRAMES__ADVERTISE", "127.0.0.1:1")]).await;
-    assert_eq!(report(&env).await.0, 0);
+    env.wait_until_healthy().await;
     env.s3.backdoor().put(BUCKET, "file", "text");
     let config = env.file("remote.toml", b"[local]\nenabled = false\n");
     let read = env
