@@ -26,6 +26,8 @@ async fn close(cluster: &TestCluster, fs: Client) {
     fs.close().await.unwrap();
     let (admin, usage) = (cluster.admin(), fs.traffic());
     eventually(async || {
+        // The last report has a short timeout. Closing again resends it if that has expired.
+        Box::pin(fs.close()).await.unwrap();
         let clients = admin.clients().await.unwrap().clients;
         let is_reported = clients
             .iter()
@@ -162,13 +164,17 @@ async fn o2_totals_survive_a_change_of_leader_and_a_restart() {
 
     admin.transfer(None).await.unwrap();
     assert_eq!(reported().await, requests);
-    let commit = admin.group().await.unwrap().commit;
-    assert_eq!(reported().await, requests);
-    assert_eq!(
-        admin.group().await.unwrap().commit,
-        commit,
-        "unchanged totals are not saved"
-    );
+    // An election also advances the commit index, but not during every summary.
+    eventually(async || {
+        let commit = admin.group().await.unwrap().commit;
+        let summary = admin.summary().await.unwrap();
+        assert_eq!(summary.client_usage.ufs_total().requests, requests);
+        let is_unchanged = admin.group().await.unwrap().commit == commit;
+        is_unchanged
+            .then_some(())
+            .ok_or("unchanged totals were saved")
+    })
+    .await;
 
     cluster.stop_all().await;
     cluster.start_all().await;

@@ -132,11 +132,15 @@ async fn the_views_show_what_is_cached_pinned_and_read() {
     );
     assert_eq!(column(&session.view("pins").await, "path"), [hot.as_str()]);
 
-    let has_hits = |view: &Value| view["summary"]["traffic"]["hit_bytes"] == 3000;
-    assert_eq!(
-        session.wait_for("cluster", has_hits).await["status"],
-        "healthy"
-    );
+    eventually(async || {
+        // The last report has a short timeout. Closing again resends it if that has expired.
+        Box::pin(fs.close()).await.unwrap();
+        let view = Box::pin(session.view("cluster")).await;
+        let has_hits = view["summary"]["traffic"]["hit_bytes"] == 3000;
+        let is_healthy = view["status"] == "healthy";
+        (has_hits && is_healthy).then_some(()).ok_or(view)
+    })
+    .await;
     let history = session.view("history").await;
     let samples = history["samples"].as_array().unwrap().iter();
     let from_nodes: u64 = samples.map(|sample| sample[2].as_u64().unwrap()).sum();
