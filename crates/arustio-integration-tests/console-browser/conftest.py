@@ -30,7 +30,10 @@ def cluster(bin_dir, tmp_path_factory):
         cluster.mount("/data", {"set/hot.bin": bytes(3 << 20), "set/cold.bin": bytes(1 << 20)})
         cluster.run("fs", "free", "/data")
         cluster.run("fs", "pin", "/data/set/hot.bin")
-        cluster.run("fs", "cat", "/data/set/hot.bin")
+        # The tests expect only cache hits, so a slow block node must not cause a store read.
+        config = cluster.directory / "cache-only.toml"
+        config.write_text('[read]\nnode_timeout = "60s"\nfill_wait = "60s"\nhedge = false\n')
+        cluster.run("--config", config, "fs", "cat", "/data/set/hot.bin")
         yield cluster
 
 

@@ -233,7 +233,7 @@ def test_the_overview_reports_a_missing_leader_and_a_stopped_server(
         log_in(page, cluster.login_url())
         health = page.get_by_role("region", name="Health")
         expect(health).to_contain_text(re.compile("Unavailable.*no leader"))
-        assert page.locator("td .badge").all_inner_texts() == ["Unknown"] * 3
+        expect(page.locator("td .badge")).to_have_text(["Unknown"] * 3)
         screenshot("no-leader")
         cluster.server.terminate()
         expect(page.get_by_role("alert")).to_contain_text(re.compile("No connection.*out of date"))

@@ -180,7 +180,7 @@ def test_every_dashboard_variable_has_values(prometheus):
     values = {}
     for variable in (variable for variable in variables if variable["type"] == "query"):
         selector, label = re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]).groups()
-        values[label] = {labels[label] for labels, _ in prometheus.query(expand(selector))}
+        values[label] = {labels[label] for labels, _ in prometheus.wait_for(expand(selector))}
     assert values["job"] == {VARIABLES["$job"]}
     assert len(values["mount"] - {"other"}) >= 3
 
@@ -190,7 +190,7 @@ def test_every_metric_in_the_alert_rules_is_exported(prometheus):
     expressions = " ".join(rule["expr"] for rule in rules)
     # A selector with a regular expression, such as one for errors, need not match yet.
     for selector in set(re.findall(r'arustio_\w+(?:\{\w+="\w+"\})?', expressions)):
-        assert prometheus.query(selector), selector
+        prometheus.wait_for(selector)
 
 
 def test_the_dashboard_shows_an_unfinished_write(cluster, prometheus):
