@@ -147,7 +147,9 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         .chain(
             ["test-python", "test-s3", "test-console"]
                 .map(|name| pytest(metadata, name).arg("--no-run")),
-        );
+        )
+        .chain(bench_command(metadata).map(|command| command.arg("--no-run")))
+        .chain([Cmd::cargo("xtask e2e --no-run")]);
     Ok(vec![
         Step::commands("format", vec![Cmd::cargo("fmt --all --check")]),
         Step::xtask_command("tidy", "cargo xtask tidy", tidy::run),
@@ -299,9 +301,17 @@ fn monitoring(metadata: &Metadata) -> Step {
     }
 }
 
-/// Returns the step that runs each benchmark once as a smoke test. It uses one command for all of
-/// them, because selecting a single package changes the features and recompiles everything.
+/// Returns the step that runs each benchmark once as a smoke test.
 fn benches(metadata: &Metadata) -> Step {
+    match bench_command(metadata) {
+        Some(command) => Step::commands("benches", vec![command]),
+        None => Step::skip("benches", "there are no benchmarks yet"),
+    }
+}
+
+/// Returns the command that runs each benchmark once, or `None` if there are none. It is a single
+/// command, because selecting one package changes the features and recompiles everything.
+fn bench_command(metadata: &Metadata) -> Option<Cmd> {
     let mut names: Vec<&str> = metadata
         .packages
         .iter()
@@ -310,14 +320,14 @@ fn benches(metadata: &Metadata) -> Step {
         .collect();
     names.sort_unstable();
     if names.is_empty() {
-        return Step::skip("benches", "there are no benchmarks yet");
+        return None;
     }
     let command = names
         .into_iter()
         .fold(Cmd::cargo("test --workspace"), |command, name| {
             command.arg("--bench").arg(name)
         });
-    Step::commands("benches", vec![command])
+    Some(command)
 }
 
 /// Runs the Raft simulation and two minutes of the fault injection (chaos) test concurrently. The

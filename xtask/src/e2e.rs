@@ -43,11 +43,17 @@ pub(crate) struct E2e {
     /// The build profile; `dev` reuses the test build
     #[arg(long, value_enum, default_value_t = Profile::Release)]
     profile: Profile,
+    /// Only compile the application that is built outside the workspace
+    #[arg(long)]
+    no_run: bool,
 }
 
 impl E2e {
     pub(crate) fn run(&self) -> Result<()> {
         let external_binary = build_external_package()?;
+        if self.no_run {
+            return Ok(());
+        }
         programs::build_and_exec(E2E, self.profile, self.flags(&external_binary))
     }
 
