@@ -7,7 +7,7 @@
 //! The tiers also evict and recover blocks without notifying this layer.
 //! [`QuotaStore::enforce`] corrects the ledgers for that.
 //!
-//! The lock of the ledgers is never held during a call to the tiers.
+//! The lock of the ledgers is never held during a call to the tiers, and reads never wait for it.
 
 #[cfg(test)]
 mod tests;
@@ -184,14 +184,17 @@ impl QuotaStore {
         self.state.lock().ledgers.get_mut(&mount).map(access)
     }
 
+    /// Records a use of the block, unless another thread holds the lock. The eviction order
+    /// tolerates a lost use, and reads of all mounts would otherwise wait for each other.
     fn record_read(&self, key: BlockKey, range: &Range<u64>) {
-        self.with_ledger(key.content.mount(), |ledger| {
-            if let Some(mut entry) = ledger.blocks.entry_mut(key)
-                && !is_sequential_read(&mut entry.last_read_end, range)
-            {
-                entry.touch();
-            }
-        });
+        if self.has_quotas.load(Ordering::Acquire)
+            && let Some(mut state) = self.state.try_lock()
+            && let Some(ledger) = state.ledgers.get_mut(&key.content.mount())
+            && let Some(mut entry) = ledger.blocks.entry_mut(key)
+            && !is_sequential_read(&mut entry.last_read_end, range)
+        {
+            entry.touch();
+        }
     }
 
     /// Sets the block's size in its ledger to what the tiers hold.

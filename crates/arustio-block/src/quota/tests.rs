@@ -208,3 +208,17 @@ async fn blocks_that_were_evicted_or_removed_stop_counting() {
     store.enforce().await;
     assert_eq!(store.quota_usage()[0].used, 0);
 }
+
+#[tokio::test]
+async fn a_read_does_not_wait_for_the_lock_of_the_ledgers() {
+    let store = memory_only();
+    set_quota(&store, 20).await;
+    load(&store, content(LIMITED, 1), 1).await;
+    let key = BlockKey {
+        content: content(LIMITED, 1),
+        size: BlockSize::MIN,
+        index: 0,
+    };
+    let _ledgers = store.state.lock();
+    assert!(store.try_read_memory(key, 0..BLOCK).is_some());
+}
