@@ -231,6 +231,33 @@ fn n9_derived_content_ids_change_after_a_restore() {
 }
 
 #[test]
+fn q1_pins_and_quotas_survive_a_restore() {
+    let mut original = World::default();
+    original.run("c1 mount /data mem://b");
+    original.run("c1 merge /data a=A1");
+    original.run("c1 pin /data/a bytes=1024 ttl=60000");
+    original.run("c1 conf /data set=cache.quota:30KiB");
+    let (bytes, _) = write_backup(&*original.engine);
+    let target = Target::empty();
+    let restored = target.restore(&bytes).unwrap();
+    assert!(restored.verified.is_consistent(), "{:?}", restored.verified);
+
+    let namespace = target.namespace();
+    let pins = |namespace: &Namespace| match namespace.query(Query::Pins).unwrap() {
+        QueryResponse::Pins(pins) => pins,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(pins(&namespace), pins(&original.namespace));
+    // The leader protects the files that are at the pin's path and in its mount.
+    let (pin, file) = (pins(&namespace).remove(0).pin, stat(&namespace, "/data/a"));
+    assert_eq!((&pin.path, Some(pin.mount)), (&file.path, file.mount));
+    let quota = arustio_types::ByteSize(30 << 10);
+    assert_eq!(namespace.cache_quotas().unwrap(), [(pin.mount, quota)]);
+    // A new pin must not get the log index by which the leader identifies a restored one.
+    assert!(namespace.applied().position.index >= pin.changed_at);
+}
+
+#[test]
 fn p5_restored_pending_ops_are_claimable_only_after_old_leases_expire() {
     let original = populated_world();
     let (bytes, _) = write_backup(&*original.engine);
