@@ -89,7 +89,7 @@ pub trait MountControl: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// Returns `NotFound` if the path does not exist, and `InvalidArgument` for an invalid key or
-    /// value.
+    /// value. Returns `Conflict` if the block size of a pinned path would change.
     async fn set_conf(&self, path: &FsPath, set: PathConf, unset: Vec<String>) -> Result<()>;
 
     /// Refreshes the metadata of `path` from the store now, regardless of `sync.interval`, and

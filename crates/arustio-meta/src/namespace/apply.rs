@@ -258,7 +258,10 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             if let Some(quota) = set.cache_quota {
                 pins::check_quota(txn, ctx.now, path, quota)?;
             }
-            settings::change(txn, path, set, unset)
+            let block_sizes = pins::block_sizes(txn, ctx.now, path)?;
+            let outcome = settings::change(txn, path, set, unset)?;
+            pins::check_block_sizes(txn, ctx.now, path, &block_sizes)?;
+            Ok(outcome)
         }
         Command::Pin(request) => pins::pin(txn, ctx, request),
         Command::Unpin { path } => pins::unpin(txn, path),

@@ -5,7 +5,7 @@
 
 use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::pin::{MAX_PINNED_FILES, MAX_PINS, Pin, PinRequest, PinStatus};
-use arustio_types::{ByteSize, ErrorKind, FsPath, MountId, Timestamp};
+use arustio_types::{BlockSize, ByteSize, ErrorKind, FsPath, MountId, Timestamp};
 
 use super::txn::{Context, Read, Step, Txn};
 use super::{resolve, settings};
@@ -126,6 +126,39 @@ pub(crate) fn check_quota(
         return Err(Rejection::on(ErrorKind::Conflict, path, message).into());
     }
     Ok(())
+}
+
+/// Returns the block size that applies where the tree at `path` overlaps a pin, for each such pin
+/// that has not expired at the time `now`.
+pub(crate) fn block_sizes(txn: &Txn<'_>, now: Timestamp, path: &FsPath) -> Read<Vec<BlockSize>> {
+    let mut sizes = Vec::new();
+    for pin in all(txn)?.iter().filter(|pin| !pin.is_expired(now)) {
+        let overlap = if pin.path.starts_with(path) {
+            &pin.path
+        } else if path.starts_with(&pin.path) {
+            path
+        } else {
+            continue;
+        };
+        sizes.push(settings::effective(txn, overlap)?.effective_block_size());
+    }
+    Ok(sizes)
+}
+
+/// Rejects a change to the settings of `path` unless [`block_sizes`] still returns `before`.
+/// Readers would not find the pinned blocks under another block size.
+pub(crate) fn check_block_sizes(
+    txn: &Txn<'_>,
+    now: Timestamp,
+    path: &FsPath,
+    before: &[BlockSize],
+) -> Step<()> {
+    if block_sizes(txn, now, path)? == before {
+        return Ok(());
+    }
+    let message = "changing block.size would uncache pinned files; an administrator must first \
+                   remove the pin (see: arustio fs pins)";
+    Err(Rejection::on(ErrorKind::Conflict, path, message).into())
 }
 
 /// Returns the quota of each mount that has one.

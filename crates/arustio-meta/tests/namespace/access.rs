@@ -168,7 +168,7 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
         Command::Rename { .. } => ["HDAHDUA" "mv /a/f /a/f2 proof=/a/f2"],
         Command::SetAttributes { .. } => ["HDAHDUA" "chmod /a/f 600", "DDDDDUA" "chmod / 700"],
         Command::SetConf { .. } => [
-            "HDAHDUA" "conf /a/d set=block.size:2MiB",
+            "HDAHDUA" "conf /a/d set=block.size:1MiB",
             "DDDDDUA" "conf /a set=cache.quota:1GiB",
             "DDDDDUA" "conf /a unset=Cache_Quota",
             "DDDDDUA" "conf / set=block.size:2MiB"

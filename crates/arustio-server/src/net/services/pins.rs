@@ -19,25 +19,27 @@ use crate::metadata::node::MetadataNode;
 const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl MetadataNode {
-    /// Prepares a command that changes a pin or a quota: sets the time by which pins expire, and the
-    /// space that they may take. Returns `false` for other commands, which it leaves unchanged.
+    /// Prepares a command that depends on the pins: sets the time by which pins expire, and the
+    /// space that they may take. Returns whether the command changes a pin or a quota.
     pub(super) async fn prepare_cache_control(
         &self,
         context: &mut RequestContext,
         command: &mut Command,
     ) -> Result<bool, Failure> {
-        match command {
-            Command::Pin(request) => request.capacity = self.pin_capacity().await?,
-            Command::Unpin { .. } => {}
-            Command::SetConf { set, unset, .. }
-                if set.cache_quota.is_some()
-                    || unset
-                        .iter()
-                        .any(|key| PathConf::canonical(key) == Some("cache.quota")) => {}
+        let is_change = match command {
+            Command::Pin(request) => {
+                request.capacity = self.pin_capacity().await?;
+                true
+            }
+            Command::Unpin { .. } => true,
+            Command::SetConf { set, unset, .. } => {
+                let is_quota = |key: &String| PathConf::canonical(key) == Some("cache.quota");
+                set.cache_quota.is_some() || unset.iter().any(is_quota)
+            }
             _ => return Ok(false),
-        }
+        };
         context.now = SystemClock.now();
-        Ok(true)
+        Ok(is_change)
     }
 
     /// Publishes a change of a pin or a quota. Every later heartbeat response has the new quotas.
