@@ -8,7 +8,7 @@ use arustio_client::{Client, FsError, MountControl as _};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::{ErrorKind, FsPath};
 use serde_json::json;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::compat::is_similar;
 use crate::connect::Connection;
@@ -16,11 +16,9 @@ use crate::output::{Output, printable};
 use crate::path_args::fs_path;
 
 /// How long `set-conf` waits for the block nodes to apply a quota. With the default settings, it
-/// covers two heartbeats and the expiry of a node that has died.
+/// covers a heartbeat and the expiry of a node that has died.
 const QUOTA_TIMEOUT: Duration = Duration::from_secs(30);
-const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The resolution with which the leader reports the age of a heartbeat.
-const HEARTBEAT_AGE_RESOLUTION: Duration = Duration::from_millis(1);
+const QUOTA_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message)
@@ -95,25 +93,19 @@ pub(crate) async fn set(
     Ok(0)
 }
 
-/// Waits until every live block node has sent two more heartbeats. The response to the first has
-/// the current quotas, and a node applies a response before it sends its next heartbeat.
+/// Waits until every live block node has acknowledged the current quotas.
 async fn wait_for_quotas(connection: &Connection) -> Result<(), FsError> {
     let admin = Admin::new(connection.config())?;
-    for _ in 0..2 {
-        let started = Instant::now();
-        loop {
-            sleep(HEARTBEAT_POLL_INTERVAL).await;
-            let waited = started.elapsed().saturating_sub(HEARTBEAT_AGE_RESOLUTION);
-            let nodes = admin.nodes().await?.nodes;
-            let mut live = nodes
-                .iter()
-                .filter(|node| matches!(node.state(), "serves" | "draining"));
-            if live.all(|node| node.since_heartbeat.is_some_and(|age| age < waited)) {
-                break;
-            }
+    loop {
+        let nodes = admin.nodes().await?.nodes;
+        let mut live = nodes
+            .iter()
+            .filter(|node| matches!(node.state(), "serves" | "draining"));
+        if live.all(|node| node.has_current_quotas) {
+            return Ok(());
         }
+        sleep(QUOTA_POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
 /// Runs `fs get-conf`, which prints each effective setting and whether it is set on the path,

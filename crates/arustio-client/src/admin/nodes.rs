@@ -40,6 +40,8 @@ pub struct BlockNode {
     /// The time since the leader received the node's last heartbeat, or `None` if the current
     /// leader has not received one.
     pub since_heartbeat: Option<Duration>,
+    /// Whether the node has acknowledged the current `cache.quota` of every mount to the leader.
+    pub has_current_quotas: bool,
     /// The usage of the node's cache tiers, as of its last heartbeat.
     pub tiers: Vec<NodeTier>,
 }
@@ -189,6 +191,7 @@ fn node_from_wire(state: wire::NodeState) -> Result<BlockNode> {
     Ok(BlockNode {
         entry,
         is_alive: state.alive,
+        has_current_quotas: state.has_current_quotas,
         since_heartbeat: state.heartbeat_age.map(Into::into),
         tiers: state.tiers.into_iter().map(tier).collect(),
     })
@@ -216,6 +219,7 @@ mod tests {
             },
             is_alive,
             since_heartbeat: None,
+            has_current_quotas: true,
             tiers: Vec::new(),
         };
         assert_eq!(node(true, true, true).state(), "removed");

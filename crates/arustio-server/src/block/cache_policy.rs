@@ -135,8 +135,9 @@ pub(crate) struct PolicyReceiver {
     /// The latest complete list, which the background task applies.
     received: watch::Sender<PinList>,
     applied_version: AtomicU64,
+    quota_version: AtomicU64,
     enforcement_needed: Notify,
-    /// Notified when the node needs the next page, or has applied a list.
+    /// Notified when the node needs the next page, or has applied a list or new quotas.
     pub(crate) heartbeat_needed: Notify,
 }
 
@@ -153,6 +154,7 @@ impl PolicyReceiver {
             path,
             download: Mutex::new(download),
             applied_version: AtomicU64::new(applied.version),
+            quota_version: AtomicU64::new(0),
             received: watch::Sender::new(applied),
             enforcement_needed: Notify::new(),
             heartbeat_needed: Notify::new(),
@@ -166,6 +168,7 @@ impl PolicyReceiver {
             applied_version: self.applied_version.load(Ordering::Acquire),
             received_version: download.version,
             received_count: download.count,
+            quota_version: self.quota_version.load(Ordering::Acquire),
         }
     }
 
@@ -177,6 +180,13 @@ impl PolicyReceiver {
             .map(|(mount, bytes)| (MountId::new(*mount), *bytes));
         if self.store.set_quotas(&quotas.collect()) {
             self.enforcement_needed.notify_one();
+        }
+        if self
+            .quota_version
+            .swap(policy.quota_version, Ordering::AcqRel)
+            != policy.quota_version
+        {
+            self.heartbeat_needed.notify_one();
         }
         let mut download = self.download.lock();
         let before = (download.version, download.count);

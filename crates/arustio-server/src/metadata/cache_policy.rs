@@ -6,7 +6,7 @@
 //! Lock order: `state`, then `quotas`, then the state machine.
 
 use std::collections::HashMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use arustio_block::PinnedContents;
 use arustio_proto::node::v1::{CachePolicy, PinProgress, TierUsage};
@@ -54,12 +54,15 @@ struct State {
     pin_generations: HashMap<LogIndex, u64>,
     /// The latest generation that each node has applied.
     node_generations: HashMap<NodeId, u64>,
+    /// The version of the quotas that each node enforces. A node has no entry from when it is sent
+    /// other quotas until it acknowledges them.
+    node_quota_versions: HashMap<NodeId, u64>,
 }
 
 impl PolicyPublisher {
     /// Replaces the policy with one that was derived in `term`.
     pub(crate) fn publish(&self, term: u64, policy: ResolvedPolicy) {
-        let version = version_of(&policy.contents);
+        let version = version_of(policy.contents.as_slice());
         let mut state = self.state.lock();
         if state.term != term {
             *state = State {
@@ -110,6 +113,13 @@ impl PolicyPublisher {
             let generation = state.generation;
             state.node_generations.insert(node.id, generation);
         }
+        let quotas = self.quotas.lock();
+        let quota_version = version_of(quotas.as_slice());
+        if progress.quota_version == quota_version {
+            state.node_quota_versions.insert(node.id, quota_version);
+        } else {
+            state.node_quota_versions.remove(&node.id);
+        }
         let contents = state.policy.contents.as_slice();
         let is_continued = progress.received_version == state.version;
         let offset = if is_continued {
@@ -128,14 +138,21 @@ impl PolicyPublisher {
             let share = u128::from(quota.get()) * u128::from(node.weight) / total_weight;
             (mount.get(), share as u64)
         };
-        let quotas = self.quotas.lock();
         Some(CachePolicy {
+            quota_version,
             quotas: quotas.iter().map(share).collect(),
             version: state.version,
             count: contents.len() as u64,
             offset,
             page: ids.flat_map(|id| id.get().to_be_bytes()).collect(),
         })
+    }
+
+    /// Returns whether `node` has acknowledged the current quotas in `term`.
+    pub(crate) fn has_current_quotas(&self, term: u64, node: NodeId) -> bool {
+        let state = self.state.lock();
+        let current = version_of(self.quotas.lock().as_slice());
+        state.term == term && state.node_quota_versions.get(&node) == Some(&current)
     }
 
     /// Fills in what each pin protects, and whether all nodes in `view` have applied it.
@@ -187,12 +204,12 @@ fn total_weight(view: &ClusterView) -> u128 {
     owners(view).map(|node| u128::from(node.weight)).sum()
 }
 
-fn version_of(contents: &PinnedContents) -> u64 {
-    if contents.as_slice().is_empty() {
+fn version_of<T: Hash>(items: &[T]) -> u64 {
+    if items.is_empty() {
         return 0;
     }
     let mut hasher = DefaultHasher::new();
-    contents.as_slice().hash(&mut hasher);
+    items.hash(&mut hasher);
     hasher.finish().max(1)
 }
 
@@ -227,6 +244,40 @@ mod tests {
         assert_eq!(pin_capacity(&view(), |_| Some(&tiers[..])), Some(1200));
         assert_eq!(pin_capacity(&view(), |_| None), None);
         assert_eq!(pin_capacity(&ClusterView::default(), |_| None), Some(0));
+    }
+
+    #[test]
+    fn q5_a_quota_is_current_only_after_the_node_has_acknowledged_it_in_this_term() {
+        let (publisher, node) = (PolicyPublisher::default(), NodeId::new(1));
+        let set_quota = |bytes| {
+            let quotas = vec![(MountId::new(1), ByteSize(bytes))];
+            publisher.update_quotas(|| Ok::<_, ()>(quotas)).unwrap();
+        };
+        let heartbeat = |quota_version| {
+            let progress = PinProgress {
+                quota_version,
+                ..PinProgress::default()
+            };
+            let policy = publisher.respond(3, node, progress, &view());
+            policy.map(|policy| policy.quota_version)
+        };
+        set_quota(1000);
+        // A new leader sends no policy before it has walked the pinned trees.
+        assert_eq!(heartbeat(0), None);
+        assert!(!publisher.has_current_quotas(3, node));
+        publisher.publish(3, ResolvedPolicy::default());
+        let version = heartbeat(0).unwrap();
+        assert!(!publisher.has_current_quotas(3, node));
+        heartbeat(version);
+        assert!(publisher.has_current_quotas(3, node));
+        assert!(!publisher.has_current_quotas(4, node));
+
+        set_quota(2000);
+        assert!(!publisher.has_current_quotas(3, node));
+        heartbeat(version);
+        // The node has received the second quota, so its earlier acknowledgment no longer counts.
+        set_quota(1000);
+        assert!(!publisher.has_current_quotas(3, node));
     }
 
     #[test]

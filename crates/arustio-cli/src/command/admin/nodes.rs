@@ -249,6 +249,7 @@ mod tests {
                 removed: id == 3,
             },
             is_alive: lives,
+            has_current_quotas: lives,
             since_heartbeat: heartbeat_age.map(Duration::from_millis),
             tiers: match heartbeat_age {
                 Some(_) => vec![tier("memory", 1 << 30, 1 << 29), tier("disk", 1 << 30, 0)],

@@ -68,6 +68,7 @@ fn node(id: u64) -> BlockNode {
         },
         is_alive: true,
         since_heartbeat: None,
+        has_current_quotas: true,
         tiers: vec![tier],
     }
 }

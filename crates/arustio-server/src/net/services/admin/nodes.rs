@@ -43,9 +43,12 @@ impl AdminHandler {
         let view = liveness.live_view(term, node::registered_view(store).await?);
         let live: HashSet<NodeId> = view.nodes.iter().map(|node| node.id).collect();
         let heartbeats = liveness.last_heartbeats(term);
-        let states = entries
-            .iter()
-            .map(|entry| node_state(entry, &live, &heartbeats));
+        let states = entries.iter().map(|entry| {
+            let has_current_quotas = metadata
+                .cache_policy
+                .has_current_quotas(term, entry.node.id);
+            node_state(entry, &live, &heartbeats, has_current_quotas)
+        });
         Ok(wire::ListNodesResponse {
             nodes: states.collect(),
             epoch: view.epoch,
@@ -85,12 +88,14 @@ fn node_state(
     entry: &NodeEntry,
     live: &HashSet<NodeId>,
     heartbeats: &HashMap<NodeId, LastHeartbeat>,
+    has_current_quotas: bool,
 ) -> wire::NodeState {
     let id = entry.node.id;
     let heartbeat = heartbeats.get(&id);
     wire::NodeState {
         entry: Some(meta::NodeEntry::from(entry)),
         alive: live.contains(&id),
+        has_current_quotas,
         heartbeat_age: heartbeat
             .map(|heartbeat| Instant::now().duration_since(heartbeat.received_at).into()),
         tiers: heartbeat
