@@ -58,7 +58,7 @@ pub use fills::lease::{
 pub use fills::{FillCoordinator, FillLookup, FillOffer, FillOutcome, FillQuery, FillWaiter};
 pub use memory::MemoryTier;
 pub use metrics::TierMetrics;
-pub use pinned::PinnedContents;
+pub use pinned::{NodePlacement, PinnedContents};
 pub use quota::{QuotaStore, QuotaUsage};
 pub use sealed::{MemfdSealError, SealedMemfd};
 pub use store::{

@@ -3,15 +3,41 @@
 //! Their blocks are called *protected* in this crate, because a *pinned* block is one that a reader
 //! or a writer holds briefly.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use arustio_types::{BlockKey, BlockSize, ContentId};
+use arustio_types::{BlockKey, BlockSize, ContentId, NodeId, placement};
 
 /// An immutable set of contents whose blocks are protected from eviction, each for one block size.
 /// It takes 16 bytes per content, and is cheap to clone.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct PinnedContents(Arc<Vec<ContentId>>);
+pub struct PinnedContents {
+    ids: Arc<Vec<ContentId>>,
+    /// The set includes only the blocks of which this node is the primary owner.
+    placement: Arc<NodePlacement>,
+}
+
+/// The inputs from which a node determines the blocks of which it is the primary owner.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodePlacement {
+    /// The ID of this node.
+    pub node: NodeId,
+    /// The weight of each node that receives new blocks.
+    pub weights: BTreeMap<NodeId, u32>,
+}
+
+impl NodePlacement {
+    /// Returns whether no other node ranks higher for the block `key`. A node without a weight,
+    /// such as a draining one, may have the only copy of a block, so it counts as the owner of all.
+    fn is_primary_owner(&self, key: BlockKey) -> bool {
+        let score = |(node, weight): (&NodeId, &u32)| {
+            placement::score(node.get(), f64::from(*weight), &key)
+        };
+        let own = self.weights.get_key_value(&self.node).map(score);
+        own.is_none_or(|own| self.weights.iter().all(|other| score(other) <= own))
+    }
+}
 
 impl PinnedContents {
     /// Returns the ID that stands for the blocks of `content` with the block size `size`.
@@ -27,24 +53,35 @@ impl PinnedContents {
         contents.sort_unstable();
         contents.dedup();
         contents.shrink_to_fit();
-        Self(Arc::new(contents))
+        Self {
+            ids: Arc::new(contents),
+            placement: Arc::default(),
+        }
+    }
+
+    /// Returns the subset of the blocks of which the node in `placement` is the primary owner.
+    pub(crate) fn primary_copies(&self, placement: &Arc<NodePlacement>) -> Self {
+        Self {
+            ids: Arc::clone(&self.ids),
+            placement: Arc::clone(placement),
+        }
     }
 
     /// Returns whether the set includes the block `key`.
     pub fn contains(&self, key: BlockKey) -> bool {
         let id = Self::id_of(key.content, key.size);
-        self.0.binary_search(&id).is_ok()
+        self.ids.binary_search(&id).is_ok() && self.placement.is_primary_owner(key)
     }
 
     /// Returns the IDs in ascending order.
     pub fn as_slice(&self) -> &[ContentId] {
-        &self.0
+        &self.ids
     }
 }
 
 impl fmt::Debug for PinnedContents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PinnedContents({} IDs)", self.0.len())
+        write!(f, "PinnedContents({} IDs)", self.ids.len())
     }
 }
 

@@ -27,7 +27,7 @@ use tokio_util::task::TaskTracker;
 use crate::error::BlockError;
 use crate::eviction_map::{EvictionMap, is_sequential_read};
 use crate::metrics::{Counter, TierMetrics};
-use crate::pinned::PinnedContents;
+use crate::pinned::{NodePlacement, PinnedContents};
 use crate::store::{
     BlockStore, BlockSummary, BlockWrite, Parts, Presence, Removed, SharedRange, TierUsage,
     WriteOutcome, WriteRejection,
@@ -39,7 +39,8 @@ const EVICTION_BATCH_BLOCKS: usize = 64;
 /// A [`BlockStore`] that enforces per-mount quotas on another one.
 ///
 /// A quota counts the cached bytes of file data once, whichever tiers hold them. Protected blocks
-/// count, but are not evicted. A write that cannot fit is rejected with
+/// count, and are evicted only if another node is their primary owner, because a pin reserves one
+/// copy. A write that cannot fit is rejected with
 /// [`WriteRejection::NoSpace`]. Each block of a mount with a quota takes about 80 bytes of memory
 /// in addition to the memory tier's capacity.
 #[derive(Debug)]
@@ -68,6 +69,7 @@ pub struct QuotaUsage {
 struct State {
     ledgers: BTreeMap<MountId, Ledger>,
     pinned: PinnedContents,
+    placement: Arc<NodePlacement>,
 }
 
 #[derive(Debug)]
@@ -106,7 +108,8 @@ impl QuotaStore {
     /// must call [`enforce`](Self::enforce).
     pub fn set_quotas(&self, quotas: &BTreeMap<MountId, u64>) -> bool {
         let mut state = self.state.lock();
-        let State { ledgers, pinned } = &mut *state;
+        let pinned = state.pinned.primary_copies(&state.placement);
+        let ledgers = &mut state.ledgers;
         let current = ledgers.iter().map(|(mount, ledger)| (mount, &ledger.quota));
         if current.eq(quotas) {
             return false;
@@ -115,12 +118,22 @@ impl QuotaStore {
         for (&mount, &quota) in quotas {
             let new_ledger = || Ledger {
                 quota,
-                blocks: EvictionMap::protecting(pinned, u64::MAX),
+                blocks: EvictionMap::protecting(&pinned, u64::MAX),
             };
             ledgers.entry(mount).or_insert_with(new_ledger).quota = quota;
         }
         self.has_quotas.store(!quotas.is_empty(), Ordering::Release);
         true
+    }
+
+    /// Sets which pinned blocks are exempt from eviction for a quota. By default, all are. The
+    /// caller must then call [`enforce`](Self::enforce).
+    ///
+    /// This visits every block of the mounts with a quota, so call it on a thread that may block,
+    /// and not concurrently with itself or [`BlockStore::protect`].
+    pub fn set_placement(&self, placement: NodePlacement) {
+        self.state.lock().placement = Arc::new(placement);
+        self.protect_ledgers();
     }
 
     /// Returns the usage of each mount that has a quota, sorted by mount.
@@ -169,6 +182,26 @@ impl QuotaStore {
                 consume_budget().await;
             }
             while self.evict_excess(mount).await {}
+        }
+    }
+
+    fn protect_ledgers(&self) {
+        let pinned = {
+            let state = self.state.lock();
+            state.pinned.primary_copies(&state.placement)
+        };
+        for mount in self.mounts() {
+            EvictionMap::protect(
+                &self.state,
+                |state| {
+                    state
+                        .ledgers
+                        .get_mut(&mount)
+                        .map(|ledger| &mut ledger.blocks)
+                },
+                &pinned,
+                u64::MAX,
+            );
         }
     }
 
@@ -380,19 +413,7 @@ impl BlockStore for QuotaStore {
     fn protect(&self, contents: &PinnedContents) {
         self.tiers.protect(contents);
         self.state.lock().pinned = contents.clone();
-        for mount in self.mounts() {
-            EvictionMap::protect(
-                &self.state,
-                |state| {
-                    state
-                        .ledgers
-                        .get_mut(&mount)
-                        .map(|ledger| &mut ledger.blocks)
-                },
-                contents,
-                u64::MAX,
-            );
-        }
+        self.protect_ledgers();
     }
 
     fn usage(&self) -> Vec<TierUsage> {

@@ -1,6 +1,7 @@
 //! Tests of quotas and protected blocks, with and without a disk tier.
 
-use arustio_types::{BlockSize, ContentId, SystemClock};
+use arustio_types::cluster::{ClusterView, DataEndpoints, NodeInfo};
+use arustio_types::{BlockSize, ContentId, NodeId, SystemClock, placement};
 
 use super::*;
 use crate::testing::{MemDisk, config, conformance, content_bytes};
@@ -171,6 +172,53 @@ async fn q5_a_mount_at_its_quota_evicts_only_its_own_unprotected_blocks() {
         assert_eq!(cached_blocks(&store, scanned).await, 0);
         let rejected = WriteOutcome::Rejected(WriteRejection::NoSpace);
         assert_eq!(write(&store, scanned, 0).await, rejected);
+    }
+}
+
+#[tokio::test]
+async fn q5_a_quota_evicts_replicas_of_pinned_blocks_but_not_their_primary_copies() {
+    let (pinned, node) = (content(LIMITED, 1), NodeId::new(1));
+    let weights = BTreeMap::from([(node, 100), (NodeId::new(2), 200)]);
+    let node_info = |(&id, &weight): (&NodeId, &u32)| NodeInfo {
+        id,
+        address: String::new(),
+        weight,
+        draining: false,
+        data: DataEndpoints::default(),
+    };
+    let view = ClusterView {
+        epoch: 1,
+        nodes: weights.iter().map(node_info).collect(),
+    };
+    let key = |index| BlockKey {
+        content: pinned,
+        size: BlockSize::MIN,
+        index,
+    };
+    let is_primary = |key: &BlockKey| placement::owner(&view, key).unwrap().id == node;
+    let primaries: Vec<BlockKey> = (0..24).map(key).filter(is_primary).collect();
+    let quota = primaries.len() as u64 + 1;
+    assert!((2..24).contains(&quota));
+    for store in both_kinds().await {
+        store.protect(&pins(&[pinned]));
+        set_quota(&store, quota).await;
+        for index in 0..24 {
+            write(&store, pinned, index).await;
+        }
+        store.set_placement(NodePlacement {
+            node,
+            weights: weights.clone(),
+        });
+        store.enforce().await;
+        assert_eq!(cached_blocks(&store, pinned).await, quota);
+
+        for index in 0..24 {
+            write(&store, pinned, index).await;
+        }
+        assert_eq!(cached_blocks(&store, pinned).await, quota);
+        for primary in &primaries {
+            assert!(store.contains(*primary).await.unwrap().is_some());
+        }
     }
 }
 

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_block::{BlockStore as _, PinnedContents, QuotaStore};
+use arustio_block::{BlockStore as _, NodePlacement, PinnedContents, QuotaStore};
 use arustio_proto::node::v1::{CachePolicy, PinProgress};
 use arustio_types::meta::pin::MAX_PINNED_FILES;
-use arustio_types::{ContentId, MountId};
+use arustio_types::{ContentId, MountId, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -134,6 +134,8 @@ pub(crate) struct PolicyReceiver {
     download: Mutex<Download>,
     /// The latest complete list, which the background task applies.
     received: watch::Sender<PinList>,
+    /// The latest placement, which the background task applies.
+    placement: watch::Sender<NodePlacement>,
     applied_version: AtomicU64,
     quota_version: AtomicU64,
     enforcement_needed: Notify,
@@ -156,6 +158,7 @@ impl PolicyReceiver {
             applied_version: AtomicU64::new(applied.version),
             quota_version: AtomicU64::new(0),
             received: watch::Sender::new(applied),
+            placement: watch::Sender::new(NodePlacement::default()),
             enforcement_needed: Notify::new(),
             heartbeat_needed: Notify::new(),
         }
@@ -174,6 +177,17 @@ impl PolicyReceiver {
 
     /// Accepts the policy in a heartbeat response, without waiting for it to be applied.
     pub(crate) fn receive(&self, policy: &CachePolicy) {
+        let weights = policy.weights.iter();
+        let placement = NodePlacement {
+            node: NodeId::new(policy.node),
+            weights: weights
+                .map(|(node, weight)| (NodeId::new(*node), *weight))
+                .collect(),
+        };
+        let is_new_placement = *self.placement.borrow() != placement;
+        if is_new_placement {
+            self.placement.send_replace(placement);
+        }
         let quotas = policy
             .quotas
             .iter()
@@ -205,12 +219,21 @@ impl PolicyReceiver {
         tokio::join!(self.apply_pins(&stop), quotas);
     }
 
-    /// Applies and stores each new list. It finishes a write that has started, because the next
-    /// process may use the file.
+    /// Applies each new placement, and applies and stores each new list. It finishes a write that
+    /// has started, because the next process may use the file.
     async fn apply_pins(&self, stop: &CancellationToken) {
         let mut received = self.received.subscribe();
         let mut saved_version = self.applied_version.load(Ordering::Acquire);
+        let mut placements = self.placement.subscribe();
+        let mut applied_placement = NodePlacement::default();
         loop {
+            let placement = placements.borrow_and_update().clone();
+            if placement != applied_placement {
+                applied_placement.clone_from(&placement);
+                let store = Arc::clone(&self.store);
+                let _ = tokio::task::spawn_blocking(move || store.set_placement(placement)).await;
+                self.enforcement_needed.notify_one();
+            }
             let list = received.borrow_and_update().clone();
             let version = list.version;
             if version != saved_version || version != self.applied_version.load(Ordering::Acquire) {
@@ -232,6 +255,7 @@ impl PolicyReceiver {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = received.changed() => {}
+                _ = placements.changed() => {}
                 () = sleep(SAVE_RETRY_INTERVAL), if version != saved_version => {}
             }
         }

@@ -138,7 +138,12 @@ impl PolicyPublisher {
             let share = u128::from(quota.get()) * u128::from(node.weight) / total_weight;
             (mount.get(), share as u64)
         };
+        let weights = owners(view).filter(|_| !quotas.is_empty());
         Some(CachePolicy {
+            node: node.id.get(),
+            weights: weights
+                .map(|owner| (owner.id.get(), owner.weight))
+                .collect(),
             quota_version,
             quotas: quotas.iter().map(share).collect(),
             version: state.version,
@@ -308,6 +313,7 @@ mod tests {
             (first.quotas[&1], first.page.len()),
             (250, 16 * MAX_IDS_PER_PAGE)
         );
+        assert_eq!((first.node, first.weights[&2]), (1, 300));
         progress.received_version = first.version;
         progress.received_count = MAX_IDS_PER_PAGE as u64;
         assert_eq!(respond(3, 1, progress).unwrap().page.len(), 16);
