@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use arustio_types::{BlockKey, BlockSize, ContentId, NodeId, placement};
+use arustio_types::{BlockKey, BlockSelector, BlockSize, ContentId, NodeId, placement};
 
 /// An immutable set of contents whose blocks are protected from eviction, each for one block size.
 /// It takes 16 bytes per content, and is cheap to clone.
@@ -71,6 +71,21 @@ impl PinnedContents {
     pub fn contains(&self, key: BlockKey) -> bool {
         let id = Self::id_of(key.content, key.size);
         self.ids.binary_search(&id).is_ok() && self.placement.is_primary_owner(key)
+    }
+
+    /// Returns whether `selector` can select a block of the set, whether or not it is cached.
+    pub fn overlaps(&self, selector: BlockSelector) -> bool {
+        match selector {
+            BlockSelector::Block(key) => self.contains(key),
+            BlockSelector::Content(content) => (BlockSize::MIN.log2()..=BlockSize::MAX.log2())
+                .filter_map(BlockSize::from_log2)
+                .any(|size| self.ids.binary_search(&Self::id_of(content, size)).is_ok()),
+            // The mount is in the highest bits of an ID, which `id_of` leaves unchanged.
+            BlockSelector::Mount(mount) => self
+                .ids
+                .binary_search_by_key(&mount, |id| id.mount())
+                .is_ok(),
+        }
     }
 
     /// Returns the IDs in ascending order.

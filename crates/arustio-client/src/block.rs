@@ -339,6 +339,10 @@ pub enum NodeError {
         /// The block whose data is corrupt.
         key: BlockKey,
     },
+    /// The node did not remove blocks, because they are pinned and the caller is not an
+    /// administrator.
+    #[error("the blocks are pinned")]
+    Pinned,
     /// The node rejected the request or sent an invalid response.
     #[error("the request to the block node at {address} failed: {cause}")]
     Rejected {
@@ -355,6 +359,7 @@ impl arustio_types::Classify for NodeError {
             Self::Unreachable { .. } | Self::Rejected { .. } => ErrorKind::Unavailable,
             Self::Timeout { .. } => ErrorKind::Timeout,
             Self::Corrupt { .. } => ErrorKind::Corrupt,
+            Self::Pinned => ErrorKind::PermissionDenied,
         }
     }
 }

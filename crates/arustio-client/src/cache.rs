@@ -226,8 +226,8 @@ impl BlockCache {
     }
 
     /// Removes the selected blocks from every node. Returns the number of nodes on which the
-    /// request failed.
-    pub(crate) async fn remove(&self, selector: BlockSelector) -> u64 {
+    /// request failed, or `None` if the blocks are pinned and this client may not remove them.
+    pub(crate) async fn remove(&self, selector: BlockSelector) -> Option<u64> {
         let timeout = match selector {
             BlockSelector::Mount(_) => self
                 .config

@@ -22,7 +22,7 @@ use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::store_access::{RefreshReport, RefreshRequest};
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::redact::redact_url;
-use arustio_types::{FsPath, InodeId, MountId, NodeId};
+use arustio_types::{ErrorKind, FsPath, InodeId, MountId, NodeId};
 use async_trait::async_trait;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -34,7 +34,7 @@ use crate::cache::BlockCache;
 use crate::cache::hedge::HedgeStats;
 use crate::effects::EffectRunner;
 use crate::effects::pending::RecoveryScanState;
-use crate::error::Result;
+use crate::error::{FsError, Result};
 use crate::fs::{
     CacheControl, CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader,
     FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions,
@@ -559,23 +559,31 @@ impl Client {
             let cached = self.services.cache.cached_bytes(&files).await;
             summary.bytes += cached.into_iter().flatten().sum::<u64>();
             if !status.mount_point {
-                self.evict_files(&files, &mut summary).await;
+                self.evict_files(&files, &mut summary).await?;
             }
         }
         if let Some(mount) = status.mount.filter(|_| status.mount_point) {
-            summary.unreachable = self
-                .services
-                .cache
-                .remove(BlockSelector::Mount(mount))
-                .await;
+            summary.unreachable = self.evict(path, BlockSelector::Mount(mount)).await?;
         }
         Ok(summary)
     }
 
-    async fn evict_files(&self, files: &[FileStatus], summary: &mut FreeSummary) {
-        for content in files.iter().filter_map(FileStatus::content_id) {
-            let removed = self.services.cache.remove(BlockSelector::Content(content));
-            summary.unreachable = summary.unreachable.max(removed.await);
+    async fn evict_files(&self, files: &[FileStatus], summary: &mut FreeSummary) -> Result<()> {
+        for file in files {
+            if let Some(content) = file.content_id() {
+                let removed = self.evict(&file.path, BlockSelector::Content(content));
+                summary.unreachable = summary.unreachable.max(removed.await?);
+            }
         }
+        Ok(())
+    }
+
+    /// Evicts the selected blocks of `path`, and returns the number of unreachable nodes.
+    async fn evict(&self, path: &FsPath, selector: BlockSelector) -> Result<u64> {
+        self.services.cache.remove(selector).await.ok_or_else(|| {
+            let message = "only an administrator can evict pinned data; free paths without pinned \
+                           files, or have the pin removed";
+            FsError::on(ErrorKind::PermissionDenied, path, message)
+        })
     }
 }

@@ -246,8 +246,23 @@ pub(crate) async fn stat(
 
 /// Runs `fs free`, which evicts the cached blocks of each path.
 pub(crate) async fn free(fs: &Client, out: &mut Output, paths: &[OsString]) -> Result<u8, FsError> {
+    // Other users cannot evict pinned data, and their query would be audited as a denial.
+    let pins = if fs.whoami().await?.admin {
+        fs.pins().await?
+    } else {
+        Vec::new()
+    };
     let free = async |path: FsPath| {
         let freed = fs.free(&path).await?;
+        for pinned in pins.iter().map(|status| &status.pin.path) {
+            if freed.files > 0 && (pinned.starts_with(&path) || path.starts_with(pinned)) {
+                eprintln!(
+                    "warning: evicted data of the pin on {}; the pin stays, so load the data again \
+                     with `arustio fs load`, or remove the pin with `arustio fs unpin`",
+                    printable(pinned.as_str())
+                );
+            }
+        }
         if freed.unreachable > 0 {
             eprintln!(
                 "warning: {} did not respond and may still cache blocks of {}",

@@ -528,6 +528,7 @@ impl BlockClient for FramedBlocks {
             .await?;
         match response.header.status {
             Status::Ok => Ok(response.header.length),
+            Status::Failed(ErrorKind::Conflict) => Err(NodeError::Pinned),
             _ => Err(response_error(node, &response)),
         }
     }

@@ -222,10 +222,10 @@ impl Filler {
     }
 
     /// Removes the selected blocks from every node. Returns the number of nodes on which the
-    /// request failed.
-    pub(crate) async fn remove(&self, selector: BlockSelector, timeout: Duration) -> u64 {
+    /// request failed, or `None` if the blocks are pinned and this client may not remove them.
+    pub(crate) async fn remove(&self, selector: BlockSelector, timeout: Duration) -> Option<u64> {
         let Ok(view) = self.metadata.cluster_view().await else {
-            return 0;
+            return Some(0);
         };
         let mount = match selector {
             BlockSelector::Block(key) => key.content.mount(),
@@ -233,16 +233,19 @@ impl Filler {
             BlockSelector::Mount(mount) => mount,
         };
         if !self.access.allows(mount, Access::ReadFill).await {
-            return view.nodes.len() as u64;
+            return Some(view.nodes.len() as u64);
         }
         let mut unreachable = 0;
         for node in &view.nodes {
             if let Err(error) = self.blocks.remove(node, selector, timeout).await {
+                if matches!(error, NodeError::Pinned) {
+                    return None;
+                }
                 tracing::debug!(%error, "failed to remove blocks from a node; they stay cached until evicted");
                 unreachable += 1;
             }
         }
-        unreachable
+        Some(unreachable)
     }
 
     /// Removes the selected blocks from every node in the background, after `pending_writes` have

@@ -182,10 +182,11 @@ pub trait CacheControl: Send + Sync + fmt::Debug {
     async fn pins(&self) -> Result<Vec<PinStatus>>;
 
     /// Evicts the cached blocks of all files at and below `path`. The files themselves are not
-    /// changed.
+    /// changed. For an administrator, this includes pinned files, whose pins stay.
     ///
     /// # Errors
-    /// Returns `NotFound` if the path does not exist. Block nodes that do not respond are only
+    /// Returns `NotFound` if the path does not exist. For other users than administrators, it stops
+    /// with `PermissionDenied` at the first pinned file. Block nodes that do not respond are only
     /// counted in the result.
     async fn free(&self, path: &FsPath) -> Result<FreeSummary>;
 

@@ -118,6 +118,23 @@ async fn pinning_again_reports_a_change_of_expiry() {
 }
 
 #[tokio::test]
+async fn q1_free_warns_an_administrator_about_pinned_data() {
+    let env = TestEnv::mounted_with(SMALL_CACHE).await;
+    env.s3.backdoor().put(BUCKET, "d/f", vec![1; 1000]);
+    env.s3.backdoor().put(BUCKET, "other", vec![1; 1000]);
+    run(&env, "fs pin /data/d").await.ok();
+    for (path, is_pinned) in [("/data/other", false), ("/data/d/f", true), ("/data", true)] {
+        let freed = run(&env, &format!("fs free {path}")).await;
+        assert_eq!(freed.code, 0, "{freed:?}");
+        assert_eq!(
+            freed.stderr.contains("pin on /data/d;"),
+            is_pinned,
+            "{freed:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn q6_the_shards_of_a_load_cover_every_file_once() {
     let env = TestEnv::mounted().await;
     for number in 0..30 {

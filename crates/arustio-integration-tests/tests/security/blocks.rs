@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use arustio_client::admin::JoinRoles;
 use arustio_client::internal::block::local::boot_id;
-use arustio_client::{Builder, CacheControl as _, Client, ErrorKind, FileReader, LoadOptions};
+use arustio_client::{
+    Builder, CacheControl as _, Client, ErrorKind, FileReader, LoadOptions, PinOptions,
+};
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::Profile;
@@ -560,6 +562,30 @@ async fn an_impostor_on_a_loopback_port_gets_no_token_and_reads_use_the_store() 
         );
     }
     listening.abort();
+}
+
+#[tokio::test]
+async fn q1_only_an_administrator_can_free_pinned_data() {
+    let fixture = Fixture::start(|config| {
+        config.metadata.nodes.heartbeat = Duration::from_millis(50);
+    })
+    .await;
+    let grants = [("/a", Access::ReadFill), ("/b", Access::ReadFill)];
+    let token = fixture.user("filler", &grants).await;
+    let fs = fixture.cluster.connect_as(&token).await;
+    let admin = &fixture.admin;
+    admin.pin(&p(FILE), PinOptions::new()).await.unwrap();
+    load(admin).await.unwrap();
+    for path in [FILE, "/a"] {
+        let error = fs.free(&p(path)).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied);
+        assert!(error.to_string().contains("pinned"), "{error}");
+    }
+    assert_eq!(fs.free(&p("/b")).await.unwrap().unreachable, 0);
+    assert_eq!(fixture.cached_bytes().await, Some(FILE_BYTES as u64));
+
+    admin.free(&p(FILE)).await.unwrap();
+    assert_eq!(fixture.cached_bytes().await, Some(0));
 }
 
 #[tokio::test]

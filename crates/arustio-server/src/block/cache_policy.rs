@@ -15,7 +15,7 @@ use std::time::Duration;
 use arustio_block::{BlockStore as _, NodePlacement, PinnedContents, QuotaStore};
 use arustio_proto::node::v1::{CachePolicy, PinProgress};
 use arustio_types::meta::pin::MAX_PINNED_FILES;
-use arustio_types::{ContentId, MountId, NodeId};
+use arustio_types::{BlockSelector, ContentId, MountId, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -173,6 +173,11 @@ impl PolicyReceiver {
             received_count: download.count,
             quota_version: self.quota_version.load(Ordering::Acquire),
         }
+    }
+
+    /// Returns whether `selector` can select a pinned block.
+    pub(crate) fn is_pinned(&self, selector: BlockSelector) -> bool {
+        self.received.borrow().contents.overlaps(selector)
     }
 
     /// Accepts the policy in a heartbeat response, without waiting for it to be applied.

@@ -44,6 +44,7 @@ use tokio_util::task::TaskTracker;
 use crate::auth::audit::Audit;
 use crate::auth::tls::ServerTls;
 use crate::auth::token::Token;
+use crate::block::cache_policy::PolicyReceiver;
 use crate::block::resources::{BlockNodeIdentity, ByteBudget, SharedBytes};
 use crate::config::FramesConfig;
 use crate::metrics::{FrameTransport, Metrics, TrafficMetrics};
@@ -65,6 +66,7 @@ type ClusterIdentityFn = Box<dyn Fn() -> (ClusterId, Incarnation) + Send + Sync>
 pub(crate) struct Endpoint {
     pub(crate) store: Arc<dyn BlockStore>,
     pub(crate) fills: Arc<FillCoordinator>,
+    pub(crate) policy: Arc<PolicyReceiver>,
     /// The last lease holder ID assigned. Each connection holds its fill leases (rights to fetch
     /// missing ranges from the store) under its own ID.
     pub(crate) last_holder_id: AtomicU64,

@@ -72,6 +72,7 @@ impl BlockNode {
         Endpoint {
             store: Arc::clone(&self.store),
             fills: Arc::clone(&self.fills),
+            policy: Arc::clone(&self.policy),
             last_holder_id: AtomicU64::new(0),
             identity: self.identity.clone(),
             token,

@@ -16,7 +16,7 @@ use arustio_block::LeaseId;
 use arustio_proto::failure::Failure;
 use arustio_proto::frame::{Flags, FrameOperation, Header};
 use arustio_types::access::{Access, Authority, Permissions};
-use arustio_types::{ErrorKind, MountId};
+use arustio_types::{BlockSelector, ErrorKind, MountId};
 use tokio::time::Instant;
 
 use super::Endpoint;
@@ -159,6 +159,28 @@ impl Authorization {
         };
         let mut mounts = mounts.into_iter();
         mounts.try_for_each(|mount| self.require(endpoint, header, mount, needed))
+    }
+
+    /// Fails with `Conflict` if `selector` can select a pinned block, unless the peer is an
+    /// administrator (Q1). Any peer may remove a block that is corrupt in memory, because only
+    /// clients detect that.
+    pub(super) fn check_unpinned(
+        &self,
+        endpoint: &Endpoint,
+        selector: BlockSelector,
+    ) -> Result<(), Failure> {
+        if self.permissions == Permissions::Admin || !endpoint.policy.is_pinned(selector) {
+            return Ok(());
+        }
+        if let BlockSelector::Block(key) = selector
+            && let Some(cached) = endpoint.store.try_read_memory(key, 0..key.size.bytes())
+            && cached.parts.iter().any(|part| !part.verify())
+        {
+            return Ok(());
+        }
+        let message = "only an administrator can remove pinned blocks";
+        let reason = Failure::new(ErrorKind::Conflict, message);
+        Err(self.deny(endpoint, FrameOperation::Remove, "pinned blocks", reason))
     }
 
     fn require(

@@ -363,7 +363,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             }
             FrameOperation::Remove => {
                 let endpoint = Arc::clone(&self.endpoint);
-                let work = async move { request::remove(&endpoint, &header).await };
+                let authorization = Arc::clone(&self.authorization);
+                let work = async move { request::remove(&endpoint, &authorization, &header).await };
                 self.spawn_request(header, work).await
             }
             FrameOperation::Ping => {

@@ -409,7 +409,11 @@ pub(super) async fn stat(
 
 /// Handles a `Remove` request by dropping from the cache one block, all blocks of one file version,
 /// or all blocks of a mount.
-pub(super) async fn remove(endpoint: &Endpoint, header: &Header) -> Result<Reply, Failure> {
+pub(super) async fn remove(
+    endpoint: &Endpoint,
+    authorization: &Authorization,
+    header: &Header,
+) -> Result<Reply, Failure> {
     let has_flag = |flag| header.flags.has(flag);
     let selector = match (has_flag(Flags::OF_CONTENT), has_flag(Flags::OF_MOUNT)) {
         (false, false) => BlockSelector::Block(key(header)?),
@@ -420,6 +424,7 @@ pub(super) async fn remove(endpoint: &Endpoint, header: &Header) -> Result<Reply
             return Err(Failure::new(ErrorKind::InvalidArgument, message));
         }
     };
+    authorization.check_unpinned(endpoint, selector)?;
     let removed = endpoint.store.remove(selector).await.map_err(failure)?;
     let mut response = Header::response(FrameOperation::Remove, header.request_id, Status::Ok);
     response.length = removed.blocks;
