@@ -188,6 +188,27 @@ impl Admin {
             samples: response.samples.into_iter().map(sample).collect(),
         })
     }
+
+    /// Sets the traffic totals of all mounts to zero, and clears the history. The counters of
+    /// individual clients and the Prometheus metrics do not change.
+    ///
+    /// If the future is dropped, the reset may or may not take effect.
+    ///
+    /// # Errors
+    /// Returns `Unavailable` if the metadata service has no leader, and `Unknown` if the reset may
+    /// have taken effect.
+    pub async fn reset_traffic(&self) -> Result<()> {
+        let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = request(wire::ResetTrafficRequest {}, time_left);
+            AdminClient::new(channel).reset_traffic(rpc).await
+        });
+        response.await.map(drop).map_err(|failed| {
+            failed
+                .into_mutation_error("check with: arustio admin report")
+                .during("reset the traffic totals")
+        })
+    }
 }
 
 pub(super) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSummary {

@@ -193,6 +193,17 @@ async fn o2_totals_that_were_shown_survive_a_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn o2_a_reset_of_the_totals_survives_a_crash() {
+    let mut env = TestEnv::mounted().await;
+    env.put("/data/file", b"text").await;
+    let (_, before) = report(&env).await;
+    assert!(before["ufs_bytes_written"].as_u64() >= Some(4), "{before}");
+    env.run(&["admin", "report", "reset-traffic"]).await.ok();
+    env.crash().await;
+    assert_eq!(report(&env).await.1["ufs_bytes_written"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn o3_the_report_and_the_metrics_show_lost_members_and_a_lost_quorum() {
     let (env, mut cluster) = tokio::join!(TestEnv::start(), TestCluster::bootstrapped(3));
     let (leader, first) = (cluster.leader().await, cluster.follower().await);

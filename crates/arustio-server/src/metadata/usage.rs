@@ -72,6 +72,16 @@ impl ClusterUsage {
         }
     }
 
+    /// Sets the totals to zero, clears the history and saves the result. Fails if this server is
+    /// not the leader.
+    pub(crate) async fn reset(&self, store: &Consensus<Namespace>) -> Result<(), StoreError> {
+        self.with_ledger(store, |ledger| {
+            ledger.reset(Instant::now(), SystemClock.now())
+        })
+        .await?;
+        self.try_save(store).await
+    }
+
     /// Frees the ledger of a server that is no longer the leader.
     pub(crate) fn release_if_follower(&self, store: &Consensus<Namespace>) {
         let mut ledger = self.ledger.lock();

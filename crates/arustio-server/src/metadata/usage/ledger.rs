@@ -24,7 +24,7 @@ const MAX_MOUNTS: usize = 1_000;
 /// The key of the totals that belong to no current mount. No mount has this ID.
 const OTHER_MOUNTS: MountId = MountId::new(0);
 /// The largest value that a counter in a report can plausibly have. Without a limit, one false
-/// report could saturate the totals permanently.
+/// report could saturate the totals.
 const MAX_REPORTED_COUNT: u64 = 1 << 48;
 
 /// The totals, the history and the clients, as known to one leader.
@@ -104,6 +104,16 @@ impl Ledger {
         }
         self.revision += 1;
         mounts
+    }
+
+    /// Restarts the totals and the history at zero. The clients are retained, so that a repeated
+    /// report is still recognized.
+    pub(super) fn reset(&mut self, now: Instant, wall: Timestamp) {
+        *self = Self {
+            revision: self.revision + 1,
+            clients: std::mem::take(&mut self.clients),
+            ..Self::new(None, now, wall)
+        };
     }
 
     /// Moves the totals of removed mounts to [`OTHER_MOUNTS`]. A mount whose ID is above all of

@@ -360,6 +360,26 @@ impl AdminService for AdminHandler {
         }
         handle_request(&self.metrics, "get_history", self.history()).await
     }
+
+    async fn reset_traffic(
+        &self,
+        request: Request<wire::ResetTrafficRequest>,
+    ) -> Result<Response<wire::ResetTrafficResponse>, Status> {
+        let send = |channel, request| async move {
+            AdminClient::new(channel).reset_traffic(request).await
+        };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let caller = Caller::of(&request)?;
+        let work = self.reset_totals();
+        let work = self.audit.run(caller, "traffic.reset", String::new(), work);
+        handle_request(&self.metrics, "reset_traffic", work).await
+    }
 }
 
 impl AdminHandler {

@@ -114,6 +114,7 @@ const RPCS: &[Rpc] = &[
     rpc("admin.v1.Admin/GetSummary", Callers::Admins),
     rpc("admin.v1.Admin/ListClients", Callers::Admins),
     rpc("admin.v1.Admin/GetHistory", Callers::Admins),
+    rpc("admin.v1.Admin/ResetTraffic", Callers::Admins),
 
     rpc("cluster.v1.Cluster/Join", Callers::Anyone),
     rpc("cluster.v1.Cluster/RenewCertificate", Callers::BlockNodes).and_s3_servers(),

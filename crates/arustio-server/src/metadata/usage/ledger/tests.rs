@@ -82,6 +82,20 @@ fn totals_are_saved_only_after_a_change_and_include_removed_mounts() {
 }
 
 #[test]
+fn a_reset_clears_the_totals_and_the_history_and_is_saved() {
+    let (mut ledger, now) = ledger();
+    ledger.record("ann", &Permissions::Admin, report(1, 1, 1, 10), now);
+    let (revision, _) = ledger.unsaved_totals().unwrap();
+    ledger.reset(now, Timestamp::from_millis(99));
+    // A save that was in flight completes, and the client repeats its report.
+    ledger.mark_saved(revision);
+    ledger.record("ann", &Permissions::Admin, report(1, 1, 1, 10), now);
+    assert!(ledger.total().is_zero() && ledger.recent(now).is_zero());
+    let (_, totals) = ledger.unsaved_totals().unwrap();
+    assert_eq!((totals.start_millis, totals.mounts.len()), (99, 0));
+}
+
+#[test]
 fn history_covers_the_last_hour() {
     let (mut ledger, start) = ledger();
     let at = |seconds| start + Duration::from_secs(seconds);

@@ -44,6 +44,13 @@ impl AdminHandler {
         })
         .await
     }
+
+    pub(super) async fn reset_totals(&self) -> Result<wire::ResetTrafficResponse, Failure> {
+        let metadata = self.node.get_or_unavailable()?;
+        let result = metadata.usage.reset(&metadata.store).await;
+        map_store_result(&metadata.store, result)?;
+        Ok(wire::ResetTrafficResponse {})
+    }
 }
 
 /// Returns the summary. Fails unless `metadata` is the leader, to which clients report.
