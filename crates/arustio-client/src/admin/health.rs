@@ -250,6 +250,7 @@ fn traffic_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
             1 => "1 client cannot reach a block node".to_owned(),
             count => format!("{count} clients cannot reach a block node"),
         };
+        let message = with_top_user(message, summary.top_unreachable_user.as_deref());
         let fix = "allow the block port (7412 by default) from their hosts; see: arustio admin \
                    clients";
         reasons.push(degraded("cache_unreachable", message, fix));
@@ -276,23 +277,43 @@ fn store_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
             &stores,
             mount.recent_ufs_errors,
             mount.recent_ufs_requests,
+            mount.top_error_user.as_deref(),
         ));
     }
     if reasons.is_empty() {
         let total = summary.recent_usage.ufs_total();
-        reasons.extend(store_reason("the stores", total.errors, total.requests));
+        let user = summary.top_error_user.as_deref();
+        reasons.extend(store_reason(
+            "the stores",
+            total.errors,
+            total.requests,
+            user,
+        ));
     }
     reasons
 }
 
-fn store_reason(stores: &str, errors: u64, requests: u64) -> Option<HealthReason> {
+fn store_reason(
+    stores: &str,
+    errors: u64,
+    requests: u64,
+    top_user: Option<&str>,
+) -> Option<HealthReason> {
     let percent = errors.saturating_mul(100) / requests.max(1);
     (errors >= MIN_STORE_ERRORS && percent >= MIN_STORE_ERROR_PERCENT).then(|| {
         let message =
             format!("{errors} of {requests} requests to {stores} failed in the last 5 minutes");
         let fix = "check the store and its credentials; see: arustio admin clients";
-        degraded("store_errors", message, fix)
+        degraded("store_errors", with_top_user(message, top_user), fix)
     })
+}
+
+/// Appends the user on whose reports a reason mostly rests, because reports can be false.
+fn with_top_user(message: String, user: Option<&str>) -> String {
+    match user {
+        Some(user) => format!("{message} (top reporting user: {user})"),
+        None => message,
+    }
 }
 
 #[cfg(test)]

@@ -31,6 +31,10 @@ pub struct ClusterSummary {
     pub active_clients: u64,
     /// The number of connected clients that cannot reach a live block node.
     pub cache_unreachable_clients: u64,
+    /// The user who has the most of those clients.
+    pub top_unreachable_user: Option<String>,
+    /// The user who has reported the most of the store errors in `recent_usage`.
+    pub top_error_user: Option<String>,
     /// The number of pending operations: unfinished writes, and recorded changes that the object
     /// store still needs. It is a lower bound if `has_more_pending` is set.
     pub pending: u64,
@@ -51,12 +55,14 @@ pub struct MountTraffic {
     pub mount: MountId,
     /// The mount's path in the namespace. It may contain control characters.
     pub path: String,
-    /// The counters since the mount was created.
+    /// The counters since the mount was created, or since the last reset.
     pub usage: ClientUsage,
     /// The number of store requests in the period of [`ClusterSummary::recent_usage`].
     pub recent_ufs_requests: u64,
     /// The number of those requests that failed.
     pub recent_ufs_errors: u64,
+    /// The user who has reported the most of those errors.
+    pub top_error_user: Option<String>,
 }
 
 /// The clients that the leader knows, as returned by [`Admin::clients`].
@@ -218,6 +224,7 @@ pub(super) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         usage: usage_from_wire(mount.usage),
         recent_ufs_requests: mount.recent_ufs_requests,
         recent_ufs_errors: mount.recent_ufs_errors,
+        top_error_user: mount.top_error_user,
     };
     ClusterSummary {
         client_usage: usage_from_wire(response.used),
@@ -226,6 +233,8 @@ pub(super) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         recent_usage: usage_from_wire(response.recent),
         active_clients: response.active_clients,
         cache_unreachable_clients: response.cache_unreachable_clients,
+        top_unreachable_user: response.top_unreachable_user,
+        top_error_user: response.top_error_user,
         pending: response.pending,
         failing_pending: response.failing_pending,
         has_more_pending: response.pending_more,

@@ -12,7 +12,7 @@ use arustio_types::meta::pin::PinStatus;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-/// The maximum number of clients, mounts, pins or pending operations in a view.
+/// The maximum number of mounts, pins or pending operations in a view.
 const MAX_ROWS: usize = 500;
 /// The number of mounts whose quota is queried concurrently.
 const QUOTA_QUERY_CONCURRENCY: usize = 16;
@@ -75,7 +75,8 @@ pub(super) async fn clients(admin: &Admin) -> Result<Value> {
             "traffic": traffic_json(&client.usage),
         })
     };
-    let rows = list.clients.iter().take(MAX_ROWS).map(row);
+    // The leader has limited the list, fairly among users. A prefix of it could omit whole users.
+    let rows = list.clients.iter().map(row);
     Ok(json!({"rows": Vec::from_iter(rows), "total": list.total}))
 }
 

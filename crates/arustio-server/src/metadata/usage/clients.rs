@@ -1,7 +1,7 @@
 //! The table of the clients that have reported recently, with a bounded size (guarantee O5).
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use arustio_client::ClientKind;
@@ -29,7 +29,10 @@ const RETENTION: Duration = Duration::from_secs(600);
 /// The last report of each client, by user and client ID. The user is part of the key so that a
 /// client cannot replace the entry of another user's client.
 #[derive(Debug, Default)]
-pub(crate) struct ClientTable(HashMap<(String, u128), Box<Client>>);
+pub(crate) struct ClientTable(HashMap<ClientKey, Box<Client>>);
+
+/// A user and a client ID.
+type ClientKey = (String, u128);
 
 #[derive(Debug)]
 struct Client {
@@ -108,6 +111,18 @@ impl ClientTable {
             .count() as u64
     }
 
+    /// Returns the user with the most connected clients that cannot reach one of `live_nodes`.
+    pub(crate) fn top_cut_off_user(
+        &self,
+        live_nodes: &BTreeSet<u64>,
+        now: Instant,
+    ) -> Option<String> {
+        let clients = self.0.iter();
+        let cut_off = clients
+            .filter(|(_, client)| client.is_active(now) && client.is_cut_off(live_nodes, now));
+        top_user(cut_off.map(|((user, _), _)| (user.as_str(), 1)))
+    }
+
     /// Returns the number of clients that have recently failed to reach one of `live_nodes`,
     /// including those that have closed since.
     pub(crate) fn count_cut_off(&self, live_nodes: &BTreeSet<u64>, now: Instant) -> u64 {
@@ -117,7 +132,8 @@ impl ClientTable {
             .count() as u64
     }
 
-    /// Returns the clients that matter most to an operator, in descending order.
+    /// Returns the clients that matter most to an operator, in descending order. If there are too
+    /// many, it omits clients of the users who have the most.
     pub(crate) fn list(
         &self,
         live_nodes: &BTreeSet<u64>,
@@ -129,7 +145,9 @@ impl ClientTable {
             let load = (client.rates(now).1, client.total.ufs_total().requests);
             Reverse((state, load, *id))
         });
-        let listed = clients.into_iter().take(MAX_LISTED_CLIENTS);
+        let is_listed = select_fairly(clients.iter().map(|(key, _)| *key), MAX_LISTED_CLIENTS);
+        let listed = clients.into_iter().zip(is_listed);
+        let listed = listed.filter_map(|(entry, is_listed)| is_listed.then_some(entry));
         let listed = listed.map(|((user, id), client)| admin::ReportedClient {
             id: Some((*id).into()),
             user: user.clone(),
@@ -152,8 +170,8 @@ impl ClientTable {
         }
     }
 
-    /// Removes 10% of the clients, so that the sort is rare: first closed ones, then those whose
-    /// last report is the oldest.
+    /// Removes 10% of the clients, so that the sort is rare. They are taken from the users who have
+    /// the most: first closed ones, then those whose last report is the oldest.
     fn evict(&mut self) {
         let ranked = self
             .0
@@ -161,8 +179,13 @@ impl ClientTable {
             .map(|(key, client)| (!client.is_closed, client.reported_at, key.clone()));
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_unstable();
-        for (.., key) in ranked.into_iter().take(MAX_CLIENTS / 10) {
-            self.0.remove(&key);
+        ranked.reverse();
+        let keys = ranked.iter().map(|(.., key)| key);
+        let is_retained = select_fairly(keys, MAX_CLIENTS - MAX_CLIENTS / 10);
+        for ((.., key), is_retained) in ranked.into_iter().zip(is_retained) {
+            if !is_retained {
+                self.0.remove(&key);
+            }
         }
     }
 }
@@ -195,6 +218,35 @@ impl Client {
     fn is_cut_off(&self, live_nodes: &BTreeSet<u64>, now: Instant) -> bool {
         self.unreachable(live_nodes, now).next().is_some()
     }
+}
+
+/// Returns the user whose counts have the largest sum, or `None` if there are no counts.
+pub(super) fn top_user<'a>(counts: impl Iterator<Item = (&'a str, u64)>) -> Option<String> {
+    let mut sums: BTreeMap<&str, u64> = BTreeMap::new();
+    for (user, count) in counts {
+        let sum = sums.entry(user).or_default();
+        *sum = sum.saturating_add(count);
+    }
+    let top = sums.into_iter().max_by_key(|(_, sum)| *sum);
+    top.map(|(user, _)| user.to_owned())
+}
+
+/// Selects up to `limit` of `keys` with max-min fairness: the first client of every user, then the
+/// second one, and so on. Returns whether each key is selected.
+fn select_fairly<'a>(keys: impl Iterator<Item = &'a ClientKey>, limit: usize) -> Vec<bool> {
+    let mut counts: HashMap<&str, usize> = HashMap::new();
+    let mut ranks = Vec::new();
+    for (index, (user, _)) in keys.enumerate() {
+        let count = counts.entry(user.as_str()).or_default();
+        *count += 1;
+        ranks.push((*count, index));
+    }
+    ranks.sort_unstable();
+    let mut is_selected = vec![false; ranks.len()];
+    for (_, index) in ranks.into_iter().take(limit) {
+        is_selected[index] = true;
+    }
+    is_selected
 }
 
 fn truncated(text: &str) -> String {

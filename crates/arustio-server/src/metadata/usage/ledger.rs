@@ -10,7 +10,7 @@ use arustio_types::client_usage::{ClientUsage, StoreUsage};
 use arustio_types::{MountId, Timestamp};
 use tokio::time::Instant;
 
-use super::clients::ClientTable;
+use super::clients::{ClientTable, top_user};
 
 /// The time that one sample of the history covers. It is twice the clients' report interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -26,6 +26,8 @@ const OTHER_MOUNTS: MountId = MountId::new(0);
 /// The largest value that a counter in a report can plausibly have. Without a limit, one false
 /// report could saturate the totals.
 const MAX_REPORTED_COUNT: u64 = 1 << 48;
+/// The maximum number of users whose errors are attributed to them, per mount and sample.
+const MAX_ERROR_USERS: usize = 8;
 
 /// The totals, the history and the clients, as known to one leader.
 #[derive(Debug)]
@@ -40,10 +42,34 @@ pub(crate) struct Ledger {
     samples: VecDeque<ClientUsage>,
     /// The store traffic in each of the last [`RECENT_SAMPLES`] samples, oldest first, with the keys
     /// of `mounts`. It is never empty.
-    store_samples: VecDeque<BTreeMap<MountId, StoreUsage>>,
+    store_samples: VecDeque<BTreeMap<MountId, StoreSample>>,
     /// The start of the last sample.
     sample_start: Instant,
     pub(crate) clients: ClientTable,
+}
+
+/// The store traffic of one mount during one sample.
+#[derive(Debug, Default)]
+struct StoreSample {
+    usage: StoreUsage,
+    /// The errors of the first [`MAX_ERROR_USERS`] users who reported any.
+    errors_by_user: BTreeMap<String, u64>,
+}
+
+impl StoreSample {
+    fn record(&mut self, user: &str, usage: &StoreUsage) {
+        self.usage = self.usage.plus(usage);
+        let users = &mut self.errors_by_user;
+        if usage.errors > 0 && (users.len() < MAX_ERROR_USERS || users.contains_key(user)) {
+            let errors = users.entry(user.to_owned()).or_default();
+            *errors = errors.saturating_add(usage.errors);
+        }
+    }
+
+    fn errors(&self) -> impl Iterator<Item = (&str, u64)> {
+        let users = self.errors_by_user.iter();
+        users.map(|(user, errors)| (user.as_str(), *errors))
+    }
 }
 
 impl Ledger {
@@ -80,6 +106,10 @@ impl Ledger {
         if !report.mounts.iter().all(|entry| seen.insert(entry.mount)) {
             return Vec::new();
         }
+        // A user without a grant reads no blocks, and must not be able to degrade the cluster.
+        if *permissions == Permissions::NONE {
+            report.unreachable_nodes.clear();
+        }
         let mounts = std::mem::take(&mut report.mounts)
             .into_iter()
             .map(decode_mount);
@@ -95,8 +125,10 @@ impl Ledger {
         for (mount, usage) in &mounts {
             let key = self.add(*mount, usage);
             if let Some(sample) = self.store_samples.back_mut() {
-                let store = sample.entry(key).or_default();
-                *store = store.plus(&usage.ufs_total());
+                sample
+                    .entry(key)
+                    .or_default()
+                    .record(user, &usage.ufs_total());
             }
         }
         if let Some(sample) = self.samples.back_mut() {
@@ -154,7 +186,24 @@ impl Ledger {
         let samples = self.store_samples.iter();
         samples
             .filter_map(|sample| sample.get(&mount))
-            .fold(StoreUsage::default(), |total, usage| total.plus(usage))
+            .fold(StoreUsage::default(), |total, sample| {
+                total.plus(&sample.usage)
+            })
+    }
+
+    /// Returns the user who has reported the most store errors in the last five minutes.
+    pub(crate) fn top_error_user(&mut self, now: Instant) -> Option<String> {
+        self.advance(now);
+        let samples = self.store_samples.iter().flat_map(BTreeMap::values);
+        top_user(samples.flat_map(StoreSample::errors))
+    }
+
+    /// Returns the user who has reported the most errors for `mount` in the last five minutes.
+    pub(crate) fn top_error_user_of(&mut self, mount: MountId, now: Instant) -> Option<String> {
+        self.advance(now);
+        let samples = self.store_samples.iter();
+        let samples = samples.filter_map(|sample| sample.get(&mount));
+        top_user(samples.flat_map(StoreSample::errors))
     }
 
     /// Returns the history. `wall` is the wall-clock time at `now`.

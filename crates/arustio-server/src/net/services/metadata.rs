@@ -29,6 +29,7 @@ use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::query::Page;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
+use arustio_types::meta::users::OIDC_PREFIX;
 use arustio_types::meta::{
     Command, Consistency, FileKind, FileStatus, Outcome, Query, QueryResponse, RequestContext,
 };
@@ -219,11 +220,12 @@ impl MetadataNode {
         let permissions = self.store.with_state(|state| state.permissions(principal));
         let permissions = permissions.map_err(failure)?;
         let user = match principal.user.as_str() {
-            "" => SYSTEM_USER,
-            user => user,
+            "" => SYSTEM_USER.to_owned(),
+            user if principal.authority == Authority::Oidc => format!("{OIDC_PREFIX}{user}"),
+            user => user.to_owned(),
         };
         let recorded = self.usage.with_ledger(&self.store, |ledger| {
-            ledger.record(user, &permissions, report, tokio::time::Instant::now())
+            ledger.record(&user, &permissions, report, tokio::time::Instant::now())
         });
         map_store_result(&self.store, recorded.await)
     }

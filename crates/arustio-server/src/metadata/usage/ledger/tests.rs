@@ -166,6 +166,47 @@ fn only_live_nodes_flag_a_client_and_its_state_expires() {
 }
 
 #[test]
+fn o4_a_user_without_a_grant_cannot_affect_health_and_other_users_are_named() {
+    let (mut ledger, now) = ledger();
+    let mut usage = ClientUsage::default();
+    (usage.ufs[0].requests, usage.ufs[0].errors) = (50, 50);
+    let mut failures = report(1, 1, 1, 0);
+    failures.mounts[0].usage = Some((&usage).into());
+    failures.unreachable_nodes = vec![4];
+    let live = BTreeSet::from([4]);
+    ledger.record("eve", &Permissions::NONE, failures.clone(), now);
+    assert_eq!(ledger.clients.count_cut_off(&live, now), 0);
+    assert!(ledger.recent(now).is_zero());
+
+    let reader = Permissions::Mounts([(MountId::new(1), Access::Read)].into());
+    ledger.record("ann", &reader, failures, now);
+    ledger.record("bob", &reader, report(2, 1, 1, 10), now);
+    for user in [
+        ledger.clients.top_cut_off_user(&live, now),
+        ledger.top_error_user(now),
+        ledger.top_error_user_of(MountId::new(1), now),
+    ] {
+        assert_eq!(user.as_deref(), Some("ann"));
+    }
+    assert_eq!(ledger.top_error_user_of(MountId::new(2), now), None);
+}
+
+#[test]
+fn o5_a_user_with_many_clients_does_not_displace_those_of_other_users() {
+    let (mut ledger, start) = ledger();
+    let mut closed = report(1, 1, 1, 0);
+    closed.closed = true;
+    ledger.record("ann", &Permissions::Admin, closed, start);
+    let now = start + Duration::from_secs(1);
+    for id in 2..20_000 {
+        ledger.record("eve", &Permissions::NONE, report(id, 1, 1, 0), now);
+    }
+    let clients = ledger.clients.list(&BTreeSet::new(), now).clients;
+    assert_eq!(clients.len(), MAX_LISTED_CLIENTS);
+    assert_eq!(clients.last().unwrap().user, "ann");
+}
+
+#[test]
 fn o5_memory_is_bounded_for_any_number_of_clients_and_mounts() {
     let (mut ledger, now) = ledger();
     for id in 1..=20_000_u64 {

@@ -90,6 +90,7 @@ pub(super) async fn summary_of(
                 usage: Some((&ledger.total_of(entry.id)).into()),
                 recent_ufs_requests: recent_store.requests,
                 recent_ufs_errors: recent_store.errors,
+                top_error_user: ledger.top_error_user_of(entry.id, now),
             }
         };
         let traffic = mounts.iter().map(mount).collect();
@@ -104,6 +105,8 @@ pub(super) async fn summary_of(
             recent: Some((&recent).into()),
             active_clients: ledger.clients.active_by_kind(now).iter().sum(),
             cache_unreachable_clients: ledger.clients.count_active_cut_off(&live_nodes, now),
+            top_unreachable_user: ledger.clients.top_cut_off_user(&live_nodes, now),
+            top_error_user: ledger.top_error_user(now),
         }
     })
     .await
