@@ -39,10 +39,10 @@ pub(crate) async fn render(session: &Session, name: &str, query: &str) -> Result
     }
 }
 
-/// Returns whether the view `name` reads thousands of entries or blocks. The others do not wait for
-/// these, so a slow store cannot hide the cluster's health.
+/// Returns whether the view `name` reads hundreds of mounts, entries or blocks. The others do
+/// not wait for these, so a slow store cannot hide the cluster's health.
 pub(crate) fn is_expensive(name: &str) -> bool {
-    matches!(name, "files" | "usage" | "explain" | "pending")
+    matches!(name, "files" | "usage" | "explain" | "pending" | "mounts")
 }
 
 /// Returns the decoded value of a query parameter. A `+` is not a space.
@@ -56,4 +56,17 @@ fn parameter(query: &str, name: &str) -> Result<Option<String>> {
         FsError::new(ErrorKind::InvalidArgument, message)
     })?;
     Ok(Some(decoded.into_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn v5_every_view_that_needs_no_administrator_is_limited() {
+        for name in ["files", "usage", "explain", "pending", "mounts"] {
+            assert!(is_expensive(name), "{name}");
+        }
+        assert!(!is_expensive("cluster"));
+    }
 }
