@@ -155,6 +155,11 @@ pub struct ListOptions {
     /// Returns only entries whose name sorts after this one. Fails with `InvalidArgument` in a
     /// recursive listing.
     pub start_after: Option<String>,
+    /// If the directory has never been loaded completely, starts listing the store at `start_after`
+    /// instead of at the first key. One page then costs the same anywhere in a large directory, but
+    /// the listing does not count as a sync of the directory. It has no effect for a caller with
+    /// only a read grant, for which a server lists the whole directory.
+    pub seek_in_store: bool,
     /// For a call that continues an earlier listing, the time since that listing started. Metadata
     /// that was fresh then or later is not synced again, so reading a large directory in several
     /// calls does not list it in the store for each of them.
@@ -170,6 +175,7 @@ setters!(ListOptions {
     stale_ok: bool,
     skip_mounts: bool,
     start_after: impl Into<Option<String>>,
+    seek_in_store: bool,
     elapsed: Duration,
     guards: Vec<Guard>,
 });

@@ -76,6 +76,7 @@ impl NamespaceOps {
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             let mut lister = Lister {
                 start_after: options.start_after,
+                seek_in_store: options.seek_in_store,
                 guards: options.guards,
                 namespace: &namespace,
                 started: Instant::now(),
@@ -132,6 +133,8 @@ struct Lister<'a> {
     sync_policy: SyncPolicy,
     /// The name after which the listing starts. Only set if the listing is not recursive.
     start_after: Option<String>,
+    /// Whether the store listing may also start there ([`ListOptions::seek_in_store`]).
+    seek_in_store: bool,
     /// Paths that must still resolve to given file ids. They are sent with the request for every
     /// page.
     guards: Vec<Guard>,
@@ -352,6 +355,11 @@ impl<'a> Lister<'a> {
         };
         let mut walk = DirWalk::begin(&self.namespace.ufs_sync, target_dir, scope).await?;
         walk.renewal = lock.renewal();
+        if self.seek_in_store
+            && let Some(name) = &after
+        {
+            walk.seek_after(name);
+        }
         open.frames.push(DirFrame {
             owns_walk: true,
             lock: Some(lock),

@@ -239,6 +239,12 @@ impl<'a> DirWalk<'a> {
         }
     }
 
+    /// Skips the keys up to and including `name`, if [`OpenDir::seek_after`] allows it. Call it
+    /// before the first page of a walk with [`WalkScope::Entries`].
+    pub(crate) fn seek_after(&mut self, name: &str) {
+        self.start_after = self.open.first_mut().and_then(|dir| dir.seek_after(name));
+    }
+
     /// Creates another walk, of the directory `open`, that belongs to the same sync and uses the
     /// same Raft log index to detect newer namespace changes.
     fn fork(&self, scope: WalkScope, open: OpenDir) -> DirWalk<'a> {
@@ -649,7 +655,7 @@ impl<'a> DirWalk<'a> {
         if let Some(dir) = self.open.drain(..).next()
             && !dir.merged_elsewhere
         {
-            result.complete = !dir.replaced;
+            result.complete = !dir.replaced && !dir.is_partial;
             if result.complete {
                 result.synced_dirs.push(dir.target.inode);
             }

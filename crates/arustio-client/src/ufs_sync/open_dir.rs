@@ -35,6 +35,9 @@ pub(super) struct OpenDir {
     /// then syncs only the contents of the subdirectories.
     pub(super) merged_elsewhere: bool,
     pub(super) replaced: bool,
+    /// `true` if the listing does not start at the first key. It then proves nothing about the
+    /// earlier keys, and is not recorded as a sync of the directory.
+    pub(super) is_partial: bool,
     /// Subdirectories that the store no longer has and that are too large to remove from the
     /// namespace with one command.
     pub(super) oversized_dirs: Vec<String>,
@@ -84,6 +87,7 @@ impl OpenDir {
             prefix,
             merged_elsewhere: false,
             replaced: false,
+            is_partial: false,
             oversized_dirs: Vec::new(),
             started,
             from: String::new(),
@@ -105,6 +109,20 @@ impl OpenDir {
             merged_elsewhere: true,
             ..Self::new(target, prefix, self.started)
         }
+    }
+
+    /// Starts the listing after the key of a file `name`, and returns that key. An entry whose name
+    /// sorts after `name` has a later key, whether it is a file or a directory.
+    ///
+    /// Returns `None` and changes nothing if `name` is invalid, or if the directory is fully
+    /// loaded, because the comparison with the namespace starts at the first entry.
+    pub(super) fn seek_after(&mut self, name: &str) -> Option<UfsKey> {
+        if self.known.is_some() || self.target.path.join(name).is_err() {
+            return None;
+        }
+        self.from = format!("{name}\0");
+        self.is_partial = true;
+        Some(UfsKey::new(&format!("{}{name}", self.prefix)))
     }
 
     /// Applies one page of this directory's store listing to the namespace, and returns the key
@@ -139,7 +157,7 @@ impl OpenDir {
             return Ok(None);
         }
         self.from = covered.to.clone().unwrap_or_default();
-        if covered.to.is_some() && !self.replaced {
+        if covered.to.is_some() && !self.replaced && !self.is_partial {
             let (mount, prefix) = (self.target.mount, self.prefix.as_str());
             sync.freshness
                 .record_partial_listing(mount, prefix, self.final_bound(), self.started);
@@ -197,7 +215,7 @@ impl OpenDir {
             sync.remove_stale_tree(&self.target, &name).await?;
         }
         self.merge_marker(sync).await?;
-        if !self.replaced && is_complete {
+        if !self.replaced && !self.is_partial && is_complete {
             let freshness = &sync.freshness;
             freshness.record_listing(self.target.mount, self.prefix.as_str(), self.started);
         }

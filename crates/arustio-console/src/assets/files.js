@@ -78,7 +78,7 @@ export async function files({ get, parameters: { path = "/", after } }) {
     table({
       label: "Files",
       rows,
-      empty: after ? "There are no further entries." : "There are no entries.",
+      empty: page.load_error ? "No entries have been loaded here yet." : after ? "There are no further entries." : "There are no entries.",
       columns: [
         ["Name", name, "text wide"],
         ["Modified", (it) => muted(isDirectory(it) ? "" : dateTime(it.modified)), "optional"],

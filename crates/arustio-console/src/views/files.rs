@@ -15,31 +15,36 @@ use tokio::time::timeout;
 
 /// The number of entries in a page.
 const PAGE_ENTRIES: usize = 100;
-/// The maximum number of entries that one request loads from a store, or adds up for a directory.
+/// The maximum number of entries that one request adds up for a directory.
 const MAX_SCANNED_ENTRIES: usize = 5_000;
 /// How long a page waits for a store before it shows the entries that the namespace has.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of cached ranges in an explanation.
 const MAX_RANGES: usize = 1_000;
 
-/// Returns the entries of the directory `path` whose names sort after `after`.
+/// Returns the entries of the directory `path` whose names sort after `after`. The page can
+/// lack entries of the store only if it has a `load_error`, or if the directory was loaded earlier.
 pub(super) async fn page(client: &Client, path: &FsPath, after: Option<String>) -> Result<Value> {
     let directory = known_status(client, path).await?;
     if !directory.is_dir() {
         return Err(FsError::on(ErrorKind::NotADirectory, path, "it is a file"));
     }
     let options = ListOptions::new().start_after(after);
-    let mut load_error = None;
-    if !is_loaded(&directory) {
-        let entries = client.list(path, options.clone()).take(MAX_SCANNED_ENTRIES);
-        let load = entries.try_for_each(|_| std::future::ready(Ok(())));
-        load_error = match timeout(LOAD_TIMEOUT, load).await {
-            Ok(result) => result.err().map(|error| error.to_string()),
-            Err(_) => Some("listing the store takes too long".to_owned()),
-        };
-    }
-    let entries = client.list(path, options.stale_ok(true));
-    let mut entries: Vec<_> = entries.take(PAGE_ENTRIES + 1).try_collect().await?;
+    let (loaded, load_error) = if is_loaded(&directory) {
+        (None, None)
+    } else {
+        let load = first_entries(client, path, options.clone().seek_in_store(true));
+        match timeout(LOAD_TIMEOUT, load).await {
+            Ok(Ok(entries)) => (Some(entries), None),
+            Ok(Err(error)) => (None, Some(error.to_string())),
+            Err(_) => (None, Some("listing the store takes too long".to_owned())),
+        }
+    };
+    // A stale read could miss the entries that have just been loaded.
+    let mut entries = match loaded {
+        Some(entries) => entries,
+        None => first_entries(client, path, options.stale_ok(true)).await?,
+    };
     let has_more = entries.len() > PAGE_ENTRIES;
     entries.truncate(PAGE_ENTRIES);
     let cached = client.cached_bytes(&entries).await?;
@@ -127,6 +132,16 @@ pub(super) async fn explain(client: &Client, path: &FsPath) -> Result<Value> {
         "total_ranges": explanation.ranges.len(),
         "cost": cost,
     }))
+}
+
+/// Returns the entries of a page, and one more if there is a next page.
+async fn first_entries(
+    client: &Client,
+    path: &FsPath,
+    options: ListOptions,
+) -> Result<Vec<FileStatus>> {
+    let entries = client.list(path, options);
+    entries.take(PAGE_ENTRIES + 1).try_collect().await
 }
 
 /// Returns the status of `path`, and queries the store only if the namespace does not have it.

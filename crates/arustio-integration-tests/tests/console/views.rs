@@ -1,7 +1,9 @@
 //! What the views show to whom, and their limits.
 
 use arustio_client::admin::Admin;
-use arustio_client::{CacheControl as _, LoadOptions, MountControl as _, PinOptions};
+use arustio_client::{
+    CacheControl as _, FileSystem as _, ListOptions, LoadOptions, MountControl as _, PinOptions,
+};
 use arustio_testkit::s3::S3Operation;
 use arustio_testkit::test_cluster::{SECRET, TestCluster, eventually, p};
 use arustio_types::access::Access;
@@ -168,6 +170,30 @@ async fn v5_a_page_of_a_large_directory_reads_a_bounded_number_of_entries() {
     assert_eq!(column(&second, "name")[0], "00100");
     let stats = cluster.s3.stats().snapshot();
     assert!(stats.requests(S3Operation::ListObjectsV2) > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn v5_a_late_page_is_complete_and_does_not_load_the_entries_before_it() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    for name in ["a", "b", "b.txt", "c/file", "c.txt", "d"] {
+        cluster.put(&format!("dir/{name}"), "x");
+    }
+    let session = Session::new(&cluster.admin()).await;
+    let page = session.view("files?path=/data/dir&after=b").await;
+    assert_eq!(column(&page, "name"), ["b.txt", "c", "c.txt", "d"]);
+    assert_eq!(page["has_more"], false);
+
+    let dir = p("/data/dir");
+    let known = fs.list(&dir, ListOptions::new().stale_ok(true));
+    let known: Vec<_> = known.try_collect().await.unwrap();
+    assert_eq!(known.len(), 4);
+    // The partial listing must not pass for a complete one.
+    assert_eq!(session.view("explain?path=/data/dir/a").await["size"], 1);
+    let page = session.view("files?path=/data/dir").await;
+    assert_eq!(
+        column(&page, "name"),
+        ["a", "b", "b.txt", "c", "c.txt", "d"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
