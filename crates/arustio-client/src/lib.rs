@@ -72,10 +72,6 @@ mod identity;
 pub mod internal;
 mod metadata;
 #[cfg(target_os = "linux")]
-#[cfg_attr(
-    not(feature = "tree"),
-    expect(dead_code, reason = "only `tree` uses all of it")
-)]
 mod mount_table;
 mod mounts;
 mod namespace;

@@ -71,6 +71,18 @@ pub fn system_mounts() -> io::Result<Vec<SystemMount>> {
     Ok(table.lines().filter_map(parse_line).collect())
 }
 
+/// Returns the namespace path of an existing local path, or `None` if it is not in an Arustio FUSE
+/// mount. It blocks until the file systems on that path respond.
+pub fn namespace_path_of(local: &Path) -> Option<PathBuf> {
+    let local = std::fs::canonicalize(local).ok()?;
+    let mounts = system_mounts().ok()?;
+    let containing = mounts.iter().filter(|mount| local.starts_with(&mount.path));
+    // Of several mounts at one mount point, the last one is visible.
+    let mount = containing.max_by_key(|mount| mount.path.as_os_str().len())?;
+    let inside = local.strip_prefix(&mount.path).ok()?;
+    Some(join(&mount.current_namespace_path()?, inside))
+}
+
 /// Appends `below` to `top`, even if `below` is absolute. The result has no trailing slash.
 pub(crate) fn join(top: &Path, below: &Path) -> PathBuf {
     let below = below.strip_prefix("/").unwrap_or(below);

@@ -7,7 +7,7 @@ use arustio_types::access::Access;
 use arustio_types::meta::setting::PathConf;
 use serde_json::{Value, json};
 
-use super::env::TestEnv;
+use super::env::{TestEnv, can_mount};
 
 const BLOCK: u64 = 64 << 10;
 
@@ -136,4 +136,21 @@ async fn an_error_escapes_the_control_characters_in_a_path() {
     let env = TestEnv::mounted().await;
     let failed = env.run(&["fs", "explain", "/data/a\x1b[2J"]).await;
     assert!(failed.stderr.contains("/data/a\\u{1b}[2J"), "{failed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_local_path_in_a_fuse_mount_is_rejected_with_its_namespace_path() {
+    if !can_mount() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    env.s3.backdoor().put(BUCKET, "dir/file", "text");
+    let _mount = env.fuse_as(None, "mount", &[]).await;
+    let local = env.path("mount/dir/file");
+    let output = env.run(&["fs", "explain", local.to_str().unwrap()]).await;
+    assert_ne!(output.code, 0);
+    assert!(
+        output.stderr.contains("instead: /data/dir/file"),
+        "{output:?}"
+    );
 }
