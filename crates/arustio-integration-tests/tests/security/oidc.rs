@@ -18,7 +18,7 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
@@ -173,6 +173,54 @@ async fn a7_an_oidc_user_gets_only_the_grants_of_its_oidc_names() {
     let record = NewUser::new("oidc:ann").admin(true);
     assert!(cluster.admin().add_user(&record).await.unwrap().is_none());
     admin.users().await.unwrap();
+}
+
+/// Sends a request for a view to the console at `address`, and returns the whole response. Each
+/// line of `headers` ends with CRLF.
+async fn console_request(address: &str, method: &str, view: &str, headers: &str) -> String {
+    let request = format!(
+        "{method} /console/api/{view} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{headers}\r\n"
+    );
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn v2_an_oidc_user_logs_in_to_the_console_with_the_grants_of_its_oidc_names() {
+    let issuer = Issuer::start().await;
+    let (cluster, config) = start_cluster(vec![issuer.config()]).await;
+    cluster.add_user("ann", true, &[]).await;
+    let config = config.token(issuer.token(1, json!({})));
+    let admin = arustio_client::admin::Admin::new(&config).unwrap();
+    let url = admin.console_login().await.unwrap().url;
+    let url = url.strip_prefix("http://").unwrap();
+    let (address, secret) = url.split_once("/console/#login=").unwrap();
+    let headers = format!("x-arustio-key: {secret}\r\n");
+    let response = console_request(address, "POST", "login", &headers).await;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    let session: Value = body.parse().unwrap();
+    assert_eq!(session["user"], "oidc:ann");
+    assert_eq!(session["admin"], false);
+
+    let (_, cookie) = head.split_once("set-cookie: ").unwrap();
+    let (cookie, _) = cookie.split_once(';').unwrap();
+    let key = session["key"].as_str().unwrap();
+    let headers = format!("cookie: {cookie}\r\nx-arustio-key: {key}\r\n");
+    // A slow machine can cause a timeout, so the request is retried.
+    let expect = async |view: &str, text: &str| {
+        eventually(async || {
+            let response = console_request(address, "GET", view, &headers).await;
+            response.contains(text).then_some(()).ok_or(response)
+        })
+        .await;
+    };
+    expect("cluster", "HTTP/1.1 403").await;
+    expect("mounts", r#""total":0"#).await;
+    cluster.grant("group:oidc:ml", "/data", Access::Read).await;
+    expect("mounts", r#""path":"/data""#).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
