@@ -55,6 +55,14 @@ def test_the_first_page_is_small(cluster, page, capsys):
     assert 0 < size < MAX_FIRST_PAGE_BYTES - MAX_HISTORY_BYTES
 
 
+def test_numbers_are_formatted_without_loading_locale_data(cluster, page):
+    page.add_init_script("delete Intl.NumberFormat")
+    log_in(page, cluster.login_url())
+    script = "async values => values.map((await import('/console/format.js')).count)"
+    texts = page.evaluate(script, [0, 0.1234, 99.96, 999.5, 1234567])
+    assert texts == ["0", "0.123", "100", "1,000", "1,234,567"]
+
+
 def test_a_login_url_works_once_and_logging_out_ends_the_session(cluster, page, screenshot):
     url = cluster.login_url()
     page.goto(url.split("/console/")[0])

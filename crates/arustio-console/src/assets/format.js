@@ -2,12 +2,14 @@
 
 export const UNKNOWN = "–";
 
-const integers = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
-const threeDigits = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 3 });
 const known = (format) => (value) => (value === null || value === undefined ? UNKNOWN : format(value));
 const pad = (number) => String(number).padStart(2, "0");
 
-export const count = known((value) => (value < 100 ? threeDigits : integers).format(value));
+// The first `Intl.NumberFormat` loads locale data, which would delay the first page.
+const withCommas = (value) => String(Math.round(value)).replace(/\B(?=(\d{3})+$)/g, ",");
+
+/** Formats a number with three significant digits, or from 100 on as an integer. */
+export const count = known((value) => (value < 100 ? String(Number(value.toPrecision(3))) : withCommas(value)));
 
 export const bytes = known((value) => {
   const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
