@@ -67,7 +67,8 @@ pub struct MemoryConfig {
     pub capacity: Option<ByteSize>,
     /// Whether to store each complete block in a sealed memfd, so that its descriptor can be passed
     /// to clients on this host. At most half of the process's file descriptor limit is used for
-    /// this. Further blocks, small blocks and partial blocks are stored on the heap.
+    /// this, and an eighth of that for blocks under 1 MiB. Further blocks, blocks under 32 KiB and
+    /// partial blocks are stored on the heap.
     pub memfd: bool,
 }
 

@@ -8,7 +8,7 @@
 //!
 //! The number of memfds is limited, because each needs a descriptor and a mapping. Beyond the
 //! limit, or on systems without memfds, blocks stay on the heap and cannot be passed as
-//! descriptors.
+//! descriptors. Most memfds are reserved for large blocks, which gain the most from them.
 
 use std::fs::File;
 use std::io;
@@ -31,6 +31,8 @@ const MEMFD_OVERHEAD: u64 = 2048;
 /// Minimum block length in bytes for using a memfd. For smaller blocks, a descriptor costs more
 /// than the copy that it avoids.
 const MIN_MEMFD_BLOCK_LEN: u64 = CHUNK;
+/// Minimum block length in bytes for using one of the memfds that are reserved for large blocks.
+const LARGE_BLOCK_LEN: u64 = 1 << 20;
 /// The name of the memfds, as shown in `/proc`.
 const MEMFD_NAME: &str = "arustio-block";
 
@@ -84,6 +86,9 @@ impl AsRef<[u8]> for MemfdBytes {
 pub(super) struct MemfdPool {
     /// One permit per allowed memfd.
     permits: Arc<Semaphore>,
+    /// The number of permits that only large blocks may take. Without it, a data set of small
+    /// files would take all of them.
+    reserved_for_large: usize,
     /// Set once memfds turn out to be unsupported or forbidden on this system.
     unsupported: AtomicBool,
 }
@@ -92,6 +97,7 @@ impl MemfdPool {
     pub(super) fn new(max_memfds: usize) -> Self {
         Self {
             permits: Arc::new(Semaphore::new(max_memfds)),
+            reserved_for_large: max_memfds / 8 * 7,
             unsupported: AtomicBool::new(false),
         }
     }
@@ -99,7 +105,9 @@ impl MemfdPool {
     /// Returns the bytes that a memfd for `image` would use. Returns `None` if the block is too
     /// small or no memfd is available.
     pub(super) fn cost(&self, image: &BlockImage) -> Option<u64> {
-        let full = self.permits.available_permits() == 0;
+        let is_large = image.block_len >= LARGE_BLOCK_LEN;
+        let reserved = if is_large { 0 } else { self.reserved_for_large };
+        let full = self.permits.available_permits() <= reserved;
         if full || self.unsupported.load(Ordering::Relaxed) || image.block_len < MIN_MEMFD_BLOCK_LEN
         {
             return None;

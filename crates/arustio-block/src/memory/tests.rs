@@ -293,3 +293,21 @@ async fn blocks_beyond_the_memfd_limit_stay_on_the_heap() {
     tier.write(whole(5)).await.unwrap();
     assert!(share(&tier, 5).await.is_some());
 }
+
+#[tokio::test]
+async fn small_blocks_leave_memfds_for_large_ones() {
+    let mut low_limit = config(16 << 20, 0).memory;
+    low_limit.max_memfds = 8;
+    let tier = MemoryTier::new(&low_limit);
+    for index in 0..8 {
+        tier.write(whole(index)).await.unwrap();
+    }
+    let key = BlockKey {
+        size: arustio_types::BlockSize::DEFAULT,
+        ..small_key(2, 0)
+    };
+    let large = BlockWrite::whole(key, MountId::new(1), vec![0; 1 << 20].into());
+    assert_eq!(tier.write(large).await.unwrap(), WriteOutcome::Stored);
+    let shared = tier.share(key, 0..1 << 20).await.unwrap();
+    assert!(matches!(shared, Some(SharedRange::File(_))));
+}
