@@ -211,7 +211,7 @@ impl Chunk {
 
 impl Drop for Chunk {
     fn drop(&mut self) {
-        self.runtime.release(std::mem::take(&mut self.bytes));
+        self.runtime.release_here(std::mem::take(&mut self.bytes));
     }
 }
 

@@ -173,6 +173,17 @@ impl Runtime {
             drop(self.tokio.spawn(async move { drop(value) }));
         }
     }
+
+    /// Like [`release`](Self::release), but drops `value` on this thread. For a cheap destructor,
+    /// that is faster than waking a worker.
+    pub(crate) fn release_here<T>(&self, value: T) {
+        if self.is_inherited() {
+            std::mem::forget(value);
+        } else {
+            let _context = self.tokio.enter();
+            drop(value);
+        }
+    }
 }
 
 /// The items of a stream that runs on a worker. Dropping the pipe cancels the stream.
