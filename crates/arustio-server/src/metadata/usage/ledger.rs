@@ -52,17 +52,24 @@ pub(crate) struct Ledger {
 #[derive(Debug, Default)]
 struct StoreSample {
     usage: StoreUsage,
-    /// The errors of the first [`MAX_ERROR_USERS`] users who reported any.
+    /// The errors of up to [`MAX_ERROR_USERS`] users. The user with the fewest is dropped first.
     errors_by_user: BTreeMap<String, u64>,
 }
 
 impl StoreSample {
     fn record(&mut self, user: &str, usage: &StoreUsage) {
         self.usage = self.usage.plus(usage);
+        if usage.errors == 0 {
+            return;
+        }
         let users = &mut self.errors_by_user;
-        if usage.errors > 0 && (users.len() < MAX_ERROR_USERS || users.contains_key(user)) {
-            let errors = users.entry(user.to_owned()).or_default();
-            *errors = errors.saturating_add(usage.errors);
+        let errors = users.entry(user.to_owned()).or_default();
+        *errors = errors.saturating_add(usage.errors);
+        if users.len() > MAX_ERROR_USERS {
+            let fewest = users.iter().min_by_key(|(_, errors)| **errors);
+            if let Some(fewest) = fewest.map(|(user, _)| user.clone()) {
+                users.remove(&fewest);
+            }
         }
     }
 

@@ -192,6 +192,22 @@ fn o4_a_user_without_a_grant_cannot_affect_health_and_other_users_are_named() {
 }
 
 #[test]
+fn the_user_with_the_most_errors_is_named_although_others_reported_first() {
+    let (mut ledger, now) = ledger();
+    let others = (0..MAX_ERROR_USERS).map(|number| (format!("user{number}"), 1));
+    for (user, errors) in others.chain([("eve".to_owned(), 50)]) {
+        let mut usage = ClientUsage::default();
+        (usage.ufs[0].requests, usage.ufs[0].errors) = (50, errors);
+        let mut failures = report(1, 1, 1, 0);
+        failures.mounts[0].usage = Some((&usage).into());
+        ledger.record(&user, &Permissions::Admin, failures, now);
+    }
+    assert_eq!(ledger.top_error_user(now).as_deref(), Some("eve"));
+    let sample = &ledger.store_samples[0][&MountId::new(1)];
+    assert_eq!(sample.errors_by_user.len(), MAX_ERROR_USERS);
+}
+
+#[test]
 fn o5_a_user_with_many_clients_does_not_displace_those_of_other_users() {
     let (mut ledger, start) = ledger();
     let mut closed = report(1, 1, 1, 0);
