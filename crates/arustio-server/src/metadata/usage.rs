@@ -75,11 +75,17 @@ impl ClusterUsage {
     /// Sets the totals to zero, clears the history and saves the result. Fails if this server is
     /// not the leader.
     pub(crate) async fn reset(&self, store: &Consensus<Namespace>) -> Result<(), StoreError> {
+        let term = leader_term(store)?;
         self.with_ledger(store, |ledger| {
             ledger.reset(Instant::now(), SystemClock.now())
         })
         .await?;
-        self.try_save(store).await
+        self.try_save(store).await?;
+        // A new term discards the ledger, so the reset may not have been saved.
+        if leader_term(store)? != term {
+            return Err(StoreError::NotLeader { leader: None });
+        }
+        Ok(())
     }
 
     /// Frees the ledger of a server that is no longer the leader.
