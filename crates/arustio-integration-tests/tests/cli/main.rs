@@ -13,6 +13,7 @@ mod bad_input;
 mod basic_usage;
 mod cache;
 mod cache_control;
+mod csi;
 mod doctor;
 mod env;
 mod explain;

@@ -1,0 +1,102 @@
+//! The exchange in which the node driver passes a mounted `/dev/fuse` descriptor to a mount pod.
+//!
+//! 1. The mount pod connects, and reports whether its token gives access to the directory.
+//! 2. The driver mounts, sends one byte with the descriptor, and closes its own copy.
+//! 3. The mount pod reports whether it serves the descriptor.
+//!
+//! A report is one line: a gRPC status code, a space and a message. The driver is privileged and
+//! does not trust the mount pod, so it only shows that message to the user.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd as _, OwnedFd};
+
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Interest};
+use tokio::net::UnixStream;
+use tonic::{Code, Status};
+
+use crate::status::failure;
+
+const MAX_REPORT_BYTES: u64 = 8 * 1024;
+
+/// One end of the exchange.
+#[derive(Debug)]
+pub(crate) struct Handoff(BufReader<UnixStream>);
+
+impl Handoff {
+    pub(crate) fn new(stream: UnixStream) -> Self {
+        Self(BufReader::new(stream))
+    }
+
+    /// Reports success, or `error`. If the driver has exited, the report is dropped, because the
+    /// next driver finds the outcome in the volume's directory.
+    pub(crate) async fn report(&mut self, error: Option<&Status>) {
+        let line = match error {
+            Some(error) => format!("{} {}\n", error.code() as i32, error.message()),
+            None => "0 \n".to_owned(),
+        };
+        let _ = self.0.write_all(line.as_bytes()).await;
+    }
+
+    /// Waits for the next report, and returns its error if it has one.
+    pub(crate) async fn receive_report(&mut self) -> Result<(), Status> {
+        let mut line = String::new();
+        let mut limited = (&mut self.0).take(MAX_REPORT_BYTES);
+        // After an error, `line` is empty or incomplete.
+        let _ = limited.read_line(&mut line).await;
+        match line.trim_end_matches('\n').split_once(' ') {
+            Some(("0", _)) => Ok(()),
+            Some((code, message)) => match Code::from_bytes(code.as_bytes()) {
+                Code::Ok => Err(failure(Code::Unknown, message)),
+                code => Err(failure(code, message)),
+            },
+            None => Err(Status::unavailable(
+                "the mount pod exited while it was starting; ask an administrator to check the \
+                 limits in the chart's `csi.mount.resources`",
+            )),
+        }
+    }
+
+    /// Sends `device` and closes it.
+    pub(crate) async fn send_device(&mut self, device: OwnedFd) -> io::Result<()> {
+        let stream = self.0.get_ref();
+        let send = || {
+            let fds = [device.as_fd()];
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+            let mut control = SendAncillaryBuffer::new(&mut space);
+            if !control.push(SendAncillaryMessage::ScmRights(&fds)) {
+                return Err(io::ErrorKind::InvalidInput.into());
+            }
+            let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+            Ok(sendmsg(stream, &[IoSlice::new(&[0])], &mut control, flags)?)
+        };
+        stream.async_io(Interest::WRITABLE, send).await.map(drop)
+    }
+
+    /// Waits for the descriptor. Fails with `UnexpectedEof` if the driver has closed the socket.
+    pub(crate) async fn receive_device(&mut self) -> io::Result<OwnedFd> {
+        let stream = self.0.get_ref();
+        let receive = || {
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+            let mut control = RecvAncillaryBuffer::new(&mut space);
+            let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
+            let mut byte = [0];
+            recvmsg(
+                stream,
+                &mut [IoSliceMut::new(&mut byte)],
+                &mut control,
+                flags,
+            )?;
+            let device = control.drain().find_map(|message| match message {
+                RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
+                _ => None,
+            });
+            device.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+        };
+        stream.async_io(Interest::READABLE, receive).await
+    }
+}

@@ -1,0 +1,261 @@
+//! Publishes volumes on this node, replaces their crashed mounts, and unpublishes them.
+//!
+//! Each mount point has a lock, which is held for a whole operation, so repeated and concurrent
+//! requests run one after the other. The table of those locks is only an index of the volumes'
+//! directories, from which a restarted driver rebuilds it. Any operation can be interrupted, and is
+//! then completed by kubelet's retry or by [`Publisher::repair`].
+
+use std::collections::HashMap;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::{Code, Status};
+
+use crate::handoff::Handoff;
+use crate::launcher::Launcher;
+use crate::status::{cannot, failure};
+use crate::volume_dir::{VolumeDir, VolumeRecord};
+use crate::{fuse, socket};
+
+/// How long a new mount pod may take to start. Together with [`HANDOFF_TIMEOUT`], it is below
+/// kubelet's timeout of two minutes, so that the user sees the driver's error.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long one attempt waits for a crashed mount pod. It is short because it delays unpublishing.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long unpublishing waits for pending uploads. The mount pod continues them afterward.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POD_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
+const REPAIR_BACKOFF: Duration = Duration::from_secs(5);
+const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The lock of one mount point, with the volume that is published there.
+type Slot = Arc<Mutex<Option<VolumeDir>>>;
+
+/// The volumes of this node.
+#[derive(Debug)]
+pub(crate) struct Publisher {
+    state_dir: PathBuf,
+    launcher: Launcher,
+    slots: parking_lot::Mutex<HashMap<PathBuf, Slot>>,
+    /// Excludes a second driver from `state_dir`.
+    _lock: File,
+}
+
+impl Publisher {
+    /// Creates `state_dir` if necessary, and loads the volumes in it.
+    pub(crate) fn open(state_dir: &Path, launcher: Launcher) -> anyhow::Result<Self> {
+        fs::create_dir_all(state_dir)?;
+        // This is what protects the tokens from the other users of the node.
+        fs::set_permissions(state_dir, Permissions::from_mode(0o700))?;
+        let lock = File::open(state_dir)?;
+        lock.try_lock().context("another node driver uses it")?;
+        let mut slots = HashMap::new();
+        for entry in fs::read_dir(state_dir)? {
+            let path = entry?.path();
+            match VolumeDir::open(path.clone()) {
+                Ok(dir) => {
+                    slots.insert(dir.record.target.clone(), Arc::new(Mutex::new(Some(dir))));
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    VolumeDir::remove_incomplete(&path)?;
+                }
+                Err(error) => tracing::warn!("ignoring {}: {error}", path.display()),
+            }
+        }
+        Ok(Self {
+            state_dir: state_dir.to_owned(),
+            launcher,
+            slots: parking_lot::Mutex::new(slots),
+            _lock: lock,
+        })
+    }
+
+    /// Mounts a volume, or replaces its token if it is mounted. If the first attempt fails, nothing
+    /// remains, because kubelet does not unpublish a volume that it has never published.
+    pub(crate) async fn publish(&self, record: VolumeRecord, token: &str) -> Result<(), Status> {
+        let mut slot = self.lock(&record.target).await;
+        if let Some(dir) = &*slot {
+            let old = &dir.record;
+            if (&old.volume_id, &old.options, &old.pod)
+                != (&record.volume_id, &record.options, &record.pod)
+            {
+                return Err(Status::already_exists(
+                    "the target path is in use for another volume, or with other options",
+                ));
+            }
+            dir.write_token(token).map_err(cannot("store the token"))?;
+            // With this code, kubelet knows that it still has to unpublish the volume.
+            let attached = self.attach(dir, RESTART_TIMEOUT).await;
+            return attached.map_err(|error| Status::unavailable(error.message()));
+        }
+        match fs::create_dir(&record.target) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            created => created.map_err(cannot("create the mount point"))?,
+        }
+        let dir = VolumeDir::create(&self.state_dir, record, token);
+        let dir = slot.insert(dir.map_err(cannot("record the volume"))?);
+        let target = dir.record.target.clone();
+        let attached = self.attach(dir, START_TIMEOUT).await;
+        match &attached {
+            Ok(()) => tracing::info!(?target, mount = dir.name(), "published"),
+            Err(_) => self.remove(&target, &mut slot).await?,
+        }
+        attached
+    }
+
+    /// Unmounts `target` and removes it, whether or not a volume is published there.
+    pub(crate) async fn unpublish(&self, target: &Path) -> Result<(), Status> {
+        let mut slot = self.lock(target).await;
+        self.remove(target, &mut slot).await
+    }
+
+    /// Replaces crashed mounts and removes abandoned volumes and mount pods. It never returns.
+    pub(crate) async fn repair(self: Arc<Self>) {
+        let volumes = async {
+            let mut repairs = JoinSet::new();
+            loop {
+                while repairs.try_join_next().is_some() {}
+                for slot in self.unserved() {
+                    repairs.spawn(Arc::clone(&self).repair_volume(slot));
+                }
+                sleep(REPAIR_INTERVAL).await;
+            }
+        };
+        let orphans = async {
+            while let Launcher::Pods(pods) = &self.launcher {
+                if let Err(error) = pods.delete_orphans(&self.state_dir).await {
+                    tracing::warn!("cannot list the mount pods: {error}");
+                }
+                sleep(ORPHAN_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::join!(volumes, orphans);
+    }
+
+    async fn lock(&self, target: &Path) -> OwnedMutexGuard<Option<VolumeDir>> {
+        let slot = Arc::clone(self.slots.lock().entry(target.to_owned()).or_default());
+        slot.lock_owned().await
+    }
+
+    /// Locks and returns the idle slots whose volumes have no process, and drops unused slots.
+    fn unserved(&self) -> Vec<OwnedMutexGuard<Option<VolumeDir>>> {
+        let mut unserved = Vec::new();
+        self.slots.lock().retain(|_, slot| {
+            // A request may be about to lock a slot that it has cloned.
+            let is_in_use = Arc::strong_count(slot) > 1;
+            let Ok(slot) = Arc::clone(slot).try_lock_owned() else {
+                return true;
+            };
+            let Some(dir) = &*slot else { return is_in_use };
+            if !dir.is_served() {
+                unserved.push(slot);
+            }
+            true
+        });
+        unserved
+    }
+
+    async fn repair_volume(self: Arc<Self>, mut slot: OwnedMutexGuard<Option<VolumeDir>>) {
+        let Some(dir) = &*slot else { return };
+        let target = dir.record.target.clone();
+        // Kubelet removes the mount point of a volume that it considers unpublished.
+        let is_abandoned =
+            matches!(fuse::mount_count(&target), Ok(0)) && matches!(target.try_exists(), Ok(false));
+        let repaired = if is_abandoned {
+            self.remove(&target, &mut slot).await
+        } else {
+            self.attach(dir, RESTART_TIMEOUT).await
+        };
+        if let Err(error) = repaired {
+            tracing::warn!(?target, "cannot repair the volume: {}", error.message());
+            sleep(REPAIR_BACKOFF).await;
+        }
+    }
+
+    /// Makes sure that the volume is mounted and served. Waits up to `wait` for its process.
+    async fn attach(&self, dir: &VolumeDir, wait: Duration) -> Result<(), Status> {
+        let mounts = fuse::mount_count(&dir.record.target);
+        let was_mounted = mounts.map_err(cannot("read the mount table"))? > 0;
+        if was_mounted && dir.is_served() {
+            return Ok(());
+        }
+        let (listener, _file) = socket::listen(&dir.socket_path(), 0o666)
+            .map_err(cannot("listen for the mount pod"))?;
+        let deadline = Instant::now() + wait;
+        let stream = loop {
+            let state = self.launcher.start(dir).await?;
+            if let Ok(accepted) = timeout(POD_POLL_INTERVAL, listener.accept()).await {
+                break accepted.map_err(cannot("accept the mount pod"))?.0;
+            }
+            if Instant::now() >= deadline {
+                let message = format!(
+                    "the mount pod is not running ({state}); ask an administrator to check its \
+                     events and logs"
+                );
+                return Err(failure(Code::Unavailable, message));
+            }
+        };
+        mount(&dir.record, Handoff::new(stream)).await?;
+        if was_mounted {
+            tracing::warn!(target = ?dir.record.target, "replaced a dead mount");
+            if let Launcher::Pods(pods) = &self.launcher {
+                pods.report_replacement(dir).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, target: &Path, slot: &mut Option<VolumeDir>) -> Result<(), Status> {
+        let removed = fuse::remove_mount_point(target).await;
+        removed.map_err(cannot("remove the mount point"))?;
+        let Some(dir) = &*slot else { return Ok(()) };
+        // After the unmount, the process uploads what is pending and exits.
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        while dir.is_served() && Instant::now() < deadline {
+            sleep(FLUSH_POLL_INTERVAL).await;
+        }
+        self.launcher.stop(dir).await;
+        dir.remove().map_err(cannot("remove the volume's record"))?;
+        tracing::info!(?target, mount = dir.name(), "unpublished");
+        *slot = None;
+        Ok(())
+    }
+}
+
+/// Mounts the volume for a process that has connected. The mount is aborted unless the process
+/// serves it in time, so that no application waits for it indefinitely.
+async fn mount(record: &VolumeRecord, mut handoff: Handoff) -> Result<(), Status> {
+    let deadline = Instant::now() + HANDOFF_TIMEOUT;
+    let timed_out = |_| {
+        Status::unavailable(
+            "the mount pod did not respond in time; check that the metadata servers and the store \
+             are available",
+        )
+    };
+    let checked = timeout_at(deadline, handoff.receive_report()).await;
+    checked.map_err(timed_out)??;
+    let device = fuse::mount(&record.target, &record.options).await;
+    let device = device.map_err(cannot("mount /dev/fuse (is the fuse module loaded?)"))?;
+    let served = timeout_at(deadline, async {
+        let sent = handoff.send_device(device).await;
+        sent.map_err(cannot("pass the mount to the mount pod"))?;
+        handoff.receive_report().await
+    });
+    let served = served.await.unwrap_or_else(|error| Err(timed_out(error)));
+    if served.is_err() {
+        let aborted = fuse::abort(&record.target).await;
+        aborted.map_err(cannot("abort the mount"))?;
+    }
+    served
+}

@@ -1,0 +1,206 @@
+//! The main process of a mount pod: checks the volume's token, receives the FUSE descriptor, and
+//! runs `arustio fuse mount` on it.
+//!
+//! It exits with its child, and kubelet restarts it after a crash. The child has the only copy of
+//! the descriptor, so a crash makes requests fail instead of blocking them (K5). SIGTERM is ignored
+//! while the volume is mounted: a node drain signals all pods together, and the application must be
+//! able to write while it shuts down.
+
+use std::io::{self, Write as _};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use arustio_client::{
+    Builder, Client, ClientConfig, ErrorKind, FileSystem as _, FsPath, StatOptions,
+};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::{Child, ChildStderr, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+use tonic::{Code, Status};
+
+use crate::args::MountArgs;
+use crate::handoff::Handoff;
+use crate::socket;
+use crate::status::{failure, from_connect, from_fs, invalid};
+use crate::volume_dir::{VolumeDir, VolumeRecord, replace_file};
+
+const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
+const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const TOKEN_RETRY_BACKOFF: Duration = Duration::from_secs(5);
+/// Lets a check fail with its own error before the driver stops waiting for it.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The share of the cache limit that the FUSE mount may fill. Kubelet evicts a pod that exceeds the
+/// limit, and also counts directories and partially used disk blocks.
+const CACHE_PERCENT: u64 = 90;
+
+/// A token, and the name of the user that it authenticates.
+struct Login {
+    token: String,
+    user: String,
+}
+
+/// Serves the volume until it is unmounted. Fails if the FUSE process fails.
+pub(crate) async fn run(args: MountArgs) -> anyhow::Result<()> {
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let dir = match VolumeDir::open(args.volume_dir.clone()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        dir => dir.context("cannot read the volume's record")?,
+    };
+    let (mut handoff, device, login) = tokio::select! {
+        received = receive_mount(&dir) => match received {
+            Some(received) => received,
+            None => return Ok(()),
+        },
+        _ = sigterm.recv() => return Ok(()),
+    };
+    let _served = dir.mark_served()?;
+    let token_file = args.token_dir.join("token");
+    replace_file(&token_file, login.token.as_bytes()).context("cannot store the token")?;
+    let mut child = spawn(&args, &dir.record, &token_file, device)
+        .with_context(|| format!("cannot run {}", args.arustio.display()))?;
+    let log = tokio::spawn(forward_log(child.stderr.take().context("no stderr")?));
+    let mut stdout = BufReader::new(child.stdout.take().context("no stdout")?).lines();
+    // The child prints one line when it serves the mount.
+    let Some(ready) = stdout.next_line().await? else {
+        let (status, error) = (child.wait().await?, log.await?);
+        let message = format!("the FUSE process failed to start ({status}): {error}");
+        let report = failure(Code::Unavailable, &message);
+        handoff.report(Some(&report)).await;
+        bail!(message);
+    };
+    tracing::info!(user = login.user, ?ready);
+    handoff.report(None).await;
+    let status = tokio::select! {
+        status = child.wait() => status?,
+        () = refresh_token(&dir, &token_file, login) => unreachable!("it never returns"),
+    };
+    log.await?;
+    anyhow::ensure!(status.success(), "the FUSE process failed ({status})");
+    Ok(())
+}
+
+/// Waits until the driver passes a descriptor. Returns `None` if the volume is unpublished first.
+async fn receive_mount(dir: &VolumeDir) -> Option<(Handoff, OwnedFd, Login)> {
+    while !dir.is_removed() {
+        if let Some(stream) = socket::connect(&dir.socket_path()).await {
+            let mut handoff = Handoff::new(stream);
+            let checked = check_access(dir).await;
+            handoff.report(checked.as_ref().err()).await;
+            match checked {
+                Ok(login) => match handoff.receive_device().await {
+                    Ok(device) => return Some((handoff, device, login)),
+                    Err(error) => tracing::warn!("the driver passed no mount: {error}"),
+                },
+                Err(error) => tracing::warn!("{}", error.message()),
+            }
+        }
+        sleep(CONNECT_INTERVAL).await;
+    }
+    None
+}
+
+/// Checks that the volume's token is valid, and that its user can see the volume's directory.
+async fn check_access(dir: &VolumeDir) -> Result<Login, Status> {
+    let path = FsPath::new(&dir.record.options.path).map_err(invalid)?;
+    let token = dir.read_token()?;
+    let (fs, user) = authenticate(&dir.record, &token).await?;
+    let found = fs.stat(&path, StatOptions::new()).await;
+    // The client has changed nothing that could be lost.
+    let _ = fs.close().await;
+    match found {
+        Ok(status) if status.is_dir() => Ok(Login { token, user }),
+        Ok(_) => Err(invalid(format!(
+            "{path} is not a directory; set the volume attribute `path` to a directory"
+        ))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(failure(
+            Code::NotFound,
+            format!(
+                "{path} does not exist, or {user} has no grant on its mount; correct the volume \
+                 attribute `path`, or ask an administrator to grant `read` or `write` to that user"
+            ),
+        )),
+        Err(error) => Err(from_fs(error)),
+    }
+}
+
+/// Connects with `token`, and returns the client and the name of its user.
+async fn authenticate(record: &VolumeRecord, token: &str) -> Result<(Client, String), Status> {
+    let mut config = ClientConfig::default().token(token.to_owned());
+    config.addresses.clone_from(&record.servers);
+    config.ca.clone_from(&record.ca);
+    config.request_timeout = REQUEST_TIMEOUT;
+    let fs = Builder::new().config(config).connect().await;
+    let fs = fs.map_err(from_connect)?;
+    let user = fs.whoami().await.map_err(from_connect)?.user;
+    Ok((fs, user))
+}
+
+/// Copies each new token of the same user to `token_file`, and never returns. The token of another
+/// user is ignored, because the FUSE process holds the first user's data and sessions (K1).
+async fn refresh_token(dir: &VolumeDir, token_file: &Path, mut last: Login) {
+    loop {
+        sleep(TOKEN_POLL_INTERVAL).await;
+        let Some(token) = dir.read_token().ok().filter(|token| *token != last.token) else {
+            continue;
+        };
+        let refresh = async {
+            let (fs, user) = authenticate(&dir.record, &token).await?;
+            let _ = fs.close().await;
+            if user == last.user {
+                replace_file(token_file, token.as_bytes())?;
+                tracing::info!("refreshed the token");
+            } else {
+                tracing::warn!(user, "ignoring the token of another user; recreate the pod");
+            }
+            Ok::<_, Status>(())
+        };
+        match refresh.await {
+            Ok(()) => last.token = token,
+            Err(error) => {
+                tracing::warn!("cannot use the new token yet: {}", error.message());
+                sleep(TOKEN_RETRY_BACKOFF).await;
+            }
+        }
+    }
+}
+
+/// Starts the FUSE process with `device` as its stdin, and closes this process's copy.
+fn spawn(
+    args: &MountArgs,
+    record: &VolumeRecord,
+    token_file: &Path,
+    device: OwnedFd,
+) -> io::Result<Child> {
+    let options = &record.options;
+    let mut command = Command::new(&args.arustio);
+    command.env("ARUSTIO_SERVER", record.servers.join(","));
+    command.envs(record.ca.as_ref().map(|ca| ("ARUSTIO_CA", ca)));
+    command.arg("--token-file").arg(token_file);
+    command.args(["fuse", "mount", "--foreground", "--fd", "0"]);
+    command.arg(format!("--uid={}", options.uid));
+    command.arg(format!("--gid={}", options.gid));
+    command.args(["-o", &format!("cache_dir={}", args.cache_dir.display())]);
+    if let Some(limit) = args.cache_limit {
+        let bytes = limit.get() / 100 * CACHE_PERCENT;
+        command.args(["-o", &format!("cache_size={bytes}")]);
+    }
+    command.arg("--").arg(&record.target).arg(&options.path);
+    command.stdin(device).kill_on_drop(true);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.spawn()
+}
+
+/// Copies the child's log to stderr until it ends, and returns its last line.
+async fn forward_log(stderr: ChildStderr) -> String {
+    let mut lines = BufReader::new(stderr).split(b'\n');
+    let mut last = String::new();
+    while let Ok(Some(line)) = lines.next_segment().await {
+        last = String::from_utf8_lossy(&line).into_owned();
+        let _ = writeln!(io::stderr(), "{last}");
+    }
+    last
+}

@@ -1,0 +1,422 @@
+//! The CSI driver with real FUSE mounts. The tests take the place of kubelet and csi-provisioner,
+//! and child processes take the place of mount pods.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use arustio_client::internal::mount_table::system_mounts;
+use arustio_csi::proto::controller_client::ControllerClient;
+use arustio_csi::proto::node_client::NodeClient;
+use arustio_csi::proto::volume_capability::access_mode::Mode;
+use arustio_csi::proto::volume_capability::{AccessMode, MountVolume};
+use arustio_csi::proto::{
+    CapacityRange, CreateVolumeRequest, DeleteVolumeRequest, NodePublishVolumeRequest,
+    NodeUnpublishVolumeRequest, Volume, VolumeCapability,
+};
+use arustio_testkit::test_cluster::eventually;
+use futures::future::try_join_all;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::{Child, Command};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+
+use crate::env::{TestEnv, can_mount};
+
+fn can_run_driver() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        eprintln!("skipped: the node driver needs root");
+    }
+    is_root && can_mount()
+}
+
+/// Starts `arustio-csi ROLE`, after `configure` has completed its command, and connects to it.
+async fn start(env: &TestEnv, role: &str, configure: impl Fn(&mut Command)) -> (Child, Channel) {
+    let socket = env.path(&format!("{role}.sock"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-csi-under-test"));
+    command.arg(role).arg("--endpoint").arg(&socket);
+    command.envs(env.environment()).kill_on_drop(true);
+    configure(&mut command);
+    let process = command.spawn().unwrap();
+    let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).unwrap();
+    (process, eventually(|| endpoint.connect()).await)
+}
+
+fn capability() -> VolumeCapability {
+    let mode = Mode::MultiNodeMultiWriter.into();
+    VolumeCapability {
+        mount: Some(MountVolume::default()),
+        access_mode: Some(AccessMode { mode }),
+    }
+}
+
+fn map(key: &str, value: &str) -> BTreeMap<String, String> {
+    BTreeMap::from([(key.to_owned(), value.to_owned())])
+}
+
+/// A running node driver. Its mount points are in the directory `pods`.
+struct NodeDriver {
+    process: Child,
+    client: NodeClient<Channel>,
+    pods: PathBuf,
+    state: PathBuf,
+}
+
+impl NodeDriver {
+    async fn start(env: &TestEnv) -> Self {
+        let (pods, state) = (env.path("pods"), env.path("state"));
+        fs::create_dir_all(&pods).unwrap();
+        let (process, channel) = start(env, "node", |command| {
+            command.args(["--node-name", "node", "--state-dir"]);
+            command.arg(&state).arg("--arustio");
+            command.arg(env!("CARGO_BIN_EXE_arustio-under-test"));
+        })
+        .await;
+        Self {
+            process,
+            client: NodeClient::new(channel),
+            pods,
+            state,
+        }
+    }
+
+    /// Kills the driver and starts another one.
+    async fn restart(&mut self, env: &TestEnv) {
+        self.process.kill().await.unwrap();
+        let mut new = Self::start(env).await;
+        std::mem::swap(&mut self.process, &mut new.process);
+        self.client = new.client.clone();
+        // The mounts belong to `self`.
+        new.pods = env.path("no-pods");
+    }
+
+    fn request(&self, pod: &str, path: &str, token: &str) -> NodePublishVolumeRequest {
+        NodePublishVolumeRequest {
+            volume_id: "volume".to_owned(),
+            target_path: self.pods.join(pod).display().to_string(),
+            volume_capability: Some(capability()),
+            readonly: false,
+            secrets: map("token", token),
+            volume_context: map("path", path),
+        }
+    }
+
+    async fn send(&self, request: NodePublishVolumeRequest) -> Result<PathBuf, Status> {
+        let target = PathBuf::from(&request.target_path);
+        self.client.clone().node_publish_volume(request).await?;
+        Ok(target)
+    }
+
+    async fn publish(&self, pod: &str, path: &str, token: &str) -> Result<PathBuf, Status> {
+        self.send(self.request(pod, path, token)).await
+    }
+
+    async fn unpublish(&self, pod: &str) -> Result<(), Status> {
+        let request = NodeUnpublishVolumeRequest {
+            volume_id: "volume".to_owned(),
+            target_path: self.pods.join(pod).display().to_string(),
+        };
+        let mut client = self.client.clone();
+        client.node_unpublish_volume(request).await.map(drop)
+    }
+
+    fn mounts(&self) -> Vec<PathBuf> {
+        let mounts = system_mounts().unwrap().into_iter().map(|mount| mount.path);
+        mounts.filter(|path| path.starts_with(&self.pods)).collect()
+    }
+
+    /// Asserts that no mount, mount point, record or token remains.
+    fn assert_clean(&self) {
+        assert_eq!(self.mounts(), Vec::<PathBuf>::new());
+        for dir in [&self.pods, &self.state] {
+            assert_eq!(fs::read_dir(dir).unwrap().count(), 0, "{dir:?}");
+        }
+    }
+}
+
+impl Drop for NodeDriver {
+    fn drop(&mut self) {
+        let _killed = self.process.start_kill();
+        for mount in self.mounts() {
+            let _unmounted = arustio_fuse::unmount(&mount, true);
+        }
+    }
+}
+
+/// Returns the processes that have `target` as an argument, which are those that serve it.
+fn fuse_processes(target: &Path) -> Vec<Pid> {
+    let serves = |entry: fs::DirEntry| {
+        let line = fs::read_to_string(entry.path().join("cmdline")).ok()?;
+        line.split('\0').find(|word| Path::new(word) == target)?;
+        Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)
+    };
+    let entries = fs::read_dir("/proc").unwrap();
+    entries.flatten().filter_map(serves).collect()
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str) {
+    let error = result.unwrap_err();
+    assert_eq!(error.code(), code, "{error}");
+    assert!(error.message().contains(text), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k1_each_volume_has_its_own_process_and_only_its_users_grants() {
+    if !can_run_driver() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let bob = env.user_with_grant("bob", &["read"]).await;
+    let driver = NodeDriver::start(&env).await;
+    let mut request = driver.request("writer", "/data", &ann);
+    request.volume_context.extend(map("uid", "1000"));
+    let writer = driver.send(request).await.unwrap();
+    let reader = driver.publish("reader", "/data", &bob).await.unwrap();
+    let mut request = driver.request("read-only", "/data", &ann);
+    request.readonly = true;
+    let read_only = driver.send(request).await.unwrap();
+
+    assert_eq!(fs::metadata(&writer).unwrap().uid(), 1000);
+    assert_eq!(fs::metadata(&driver.state).unwrap().mode() & 0o777, 0o700);
+    fs::write(writer.join("f"), "data").unwrap();
+    for dir in [&reader, &read_only] {
+        assert_eq!(fs::read(dir.join("f")).unwrap(), b"data");
+        let denied = fs::write(dir.join("g"), "").unwrap_err();
+        assert_eq!(denied.kind(), ErrorKind::ReadOnlyFilesystem);
+        assert_eq!(fuse_processes(dir).len(), 1);
+    }
+
+    // Publishing again refreshes the token, but cannot change the user.
+    let rotated = env.run(&["admin", "user", "rotate-token", "ann"]);
+    let mut request = driver.request("writer", "/data", &rotated.await.ok());
+    request.volume_context.extend(map("uid", "1000"));
+    let new_token = request.secrets["token"].clone();
+    driver.publish("reader", "/data", &new_token).await.unwrap();
+    fs::create_dir(writer.join("revoked")).unwrap_err();
+    driver.send(request).await.unwrap();
+    eventually(|| async { fs::create_dir(writer.join("refreshed")) }).await;
+    // The mount reads its token file again as soon as the server rejects its token.
+    env.run(&["admin", "user", "remove", "bob"]).await.ok();
+    for _ in 0..2 {
+        let denied = File::open(reader.join("f")).unwrap_err();
+        assert_eq!(denied.kind(), ErrorKind::PermissionDenied);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k2_a_failed_publish_explains_itself_and_leaves_nothing_behind() {
+    if !can_run_driver() {
+        return;
+    }
+    let mut env = TestEnv::mounted().await;
+    env.put("/data/file", b"").await;
+    let ann = env.user_with_grant("ann", &["read"]).await;
+    let eve = env.run(&["admin", "user", "add", "eve"]).await.ok();
+    let mut driver = NodeDriver::start(&env).await;
+    for (path, token, code, text) in [
+        ("/data/../x", &*ann, Code::InvalidArgument, "`path`"),
+        ("/data/file", &ann, Code::InvalidArgument, "not a directory"),
+        ("/data/none", &ann, Code::NotFound, "does not exist"),
+        ("/data", &eve, Code::NotFound, "eve has no grant"),
+        ("/data", "junk", Code::Unauthenticated, "valid access token"),
+    ] {
+        assert_fails(driver.publish("pod", path, token).await, code, text);
+        driver.assert_clean();
+    }
+    env.address = "127.0.0.1:1".to_owned();
+    driver.restart(&env).await;
+    let down = driver.publish("pod", "/data", &ann).await;
+    assert_fails(down, Code::Unavailable, "cannot reach the metadata servers");
+    driver.assert_clean();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k4_concurrent_and_repeated_calls_mount_once_and_unpublishing_flushes() {
+    if !can_run_driver() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let delay = ["fs", "set-conf", "/data", "append.delay=1m"];
+    env.run(&delay).await.ok();
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let driver = NodeDriver::start(&env).await;
+    let calls = (0..8).map(|_| driver.publish("pod", "/data", &ann));
+    let target = try_join_all(calls).await.unwrap().remove(0);
+    assert_eq!(driver.mounts(), std::slice::from_ref(&target));
+    let other = driver.publish("pod", "/", &ann).await;
+    assert_fails(other, Code::AlreadyExists, "other options");
+
+    fs::write(target.join("log"), "first,").unwrap();
+    let log = File::options().append(true).open(target.join("log"));
+    log.unwrap().write_all(b"delayed").unwrap();
+    let calls = (0..8).map(|_| driver.unpublish("pod"));
+    try_join_all(calls).await.unwrap();
+    assert_eq!(fuse_processes(&target), []);
+    driver.assert_clean();
+    let log = env.run(&["fs", "cat", "/data/log"]).await.ok();
+    assert_eq!(log, "first,delayed");
+
+    // Unpublishing never deletes files, even in a directory that is not a mount point.
+    let local = env.file("pods/local/f", b"");
+    driver.unpublish("local").await.unwrap_err();
+    assert!(Path::new(&local).exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k4_k5_open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
+    if !can_run_driver() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let mut driver = NodeDriver::start(&env).await;
+    let target = driver.publish("pod", "/data", &ann).await.unwrap();
+    let mut file = File::create(target.join("f")).unwrap();
+    file.write_all(b"before,").unwrap();
+    driver.restart(&env).await;
+    driver.publish("pod", "/data", &ann).await.unwrap();
+    file.write_all(b"after").unwrap();
+    file.sync_all().unwrap();
+    assert_eq!(driver.mounts().len(), 1);
+
+    kill_process(fuse_processes(&target)[0], Signal::KILL).unwrap();
+    let mut replaced = eventually(|| async {
+        let is_replaced = driver.mounts().len() == 2;
+        is_replaced.then_some(()).ok_or("not replaced")?;
+        File::open(target.join("f")).map_err(|_| "cannot open")
+    })
+    .await;
+    let mut text = String::new();
+    replaced.read_to_string(&mut text).unwrap();
+    assert_eq!(text, "before,after");
+    let dead = file.write_all_at(b"lost", 0).unwrap_err();
+    assert_eq!(dead.kind(), ErrorKind::NotConnected);
+
+    drop((file, replaced));
+    driver.unpublish("pod").await.unwrap();
+    driver.assert_clean();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_volume_whose_mount_point_was_removed_is_cleaned_up() {
+    if !can_run_driver() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["read"]).await;
+    let mut driver = NodeDriver::start(&env).await;
+    let target = driver.publish("pod", "/data", &ann).await.unwrap();
+    driver.process.kill().await.unwrap();
+    arustio_fuse::unmount(&target, true).unwrap();
+    fs::remove_dir(&target).unwrap();
+    env.file("state/mount-incomplete/token", b"");
+    driver.restart(&env).await;
+    eventually(|| async {
+        let remaining = fs::read_dir(&driver.state).unwrap().count();
+        (remaining == 0).then_some(()).ok_or("a record remains")
+    })
+    .await;
+    driver.assert_clean();
+}
+
+/// A running controller.
+struct Provisioner {
+    _process: Child,
+    client: ControllerClient<Channel>,
+}
+
+impl Provisioner {
+    async fn start(env: &TestEnv, token: &str) -> Self {
+        let (_process, channel) = start(env, "controller", |command| {
+            command.env("ARUSTIO_TOKEN", token);
+        })
+        .await;
+        let client = ControllerClient::new(channel);
+        Self { _process, client }
+    }
+
+    async fn create(&mut self, name: &str, required_bytes: i64) -> Result<Volume, Status> {
+        let request = CreateVolumeRequest {
+            name: name.to_owned(),
+            capacity_range: Some(CapacityRange {
+                required_bytes,
+                limit_bytes: 0,
+            }),
+            volume_capabilities: vec![capability()],
+            parameters: map("path", "/data/v"),
+            volume_content_source: None,
+        };
+        let created = self.client.create_volume(request).await?;
+        Ok(created.into_inner().volume.unwrap())
+    }
+
+    async fn delete(&mut self, id: &str) -> Result<(), Status> {
+        let volume_id = id.to_owned();
+        let request = DeleteVolumeRequest { volume_id };
+        self.client.delete_volume(request).await.map(drop)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k3_deleting_a_volume_removes_only_the_directory_that_was_created_for_it() {
+    let env = TestEnv::mounted().await;
+    let token = env.user_with_grant("csi", &["write"]).await;
+    let fs = arustio_client::connect(&env.address).await.unwrap();
+    let mut controller = Provisioner::start(&env, &token).await;
+    let volume = controller.create("pvc-1", 10).await.unwrap();
+    assert_eq!(volume.volume_context, map("path", "/data/v/pvc-1"));
+    assert_eq!(controller.create("pvc-1", 10).await.unwrap(), volume);
+    let larger = controller.create("pvc-1", 20).await;
+    assert_fails(larger, Code::AlreadyExists, "capacity");
+    let status = fs.metadata("/data/v/pvc-1").await.unwrap();
+    assert_eq!(status.mode & 0o777, 0o777);
+    let neighbor = controller.create("pvc-10", 10).await.unwrap();
+    fs.create_dir_all("/data/v/foreign").await.unwrap();
+    let kept = ["/data/f", "/data/v/pvc-10/f", "/data/v/foreign/f"];
+    for path in kept.iter().chain(&["/data/v/pvc-1/f"]) {
+        fs.write(path, "data").await.unwrap();
+    }
+    fs.symlink("/data/v/foreign", "/data/v/pvc-1/link")
+        .await
+        .unwrap();
+
+    for name in ["", "..", "../x", "a/b", ".arustio-volumes"] {
+        let created = controller.create(name, 10).await;
+        assert_fails(created, Code::InvalidArgument, "invalid volume name");
+    }
+    let adopted = controller.create("foreign", 10).await;
+    assert_fails(adopted, Code::AlreadyExists, "does not own it");
+    for id in ["claim:/data/v/foreign", "claim:/data/v", "claim:/data/f"] {
+        let deleted = controller.delete(id).await;
+        assert_fails(deleted, Code::FailedPrecondition, "does not own it");
+    }
+    controller.delete("claim:/data").await.unwrap_err();
+    for id in [
+        "/data/v/pvc-10",
+        "claim:/",
+        "claim:/data/v/pvc-1/..",
+        "claim:/data/v/pvc-1/../pvc-10",
+        "claim:/data/v/.arustio-volumes",
+        &volume.volume_id,
+        &volume.volume_id,
+    ] {
+        controller.delete(id).await.unwrap();
+    }
+    for path in ["/data/v/pvc-1", "/data/v/.arustio-volumes/pvc-1"] {
+        assert!(!fs.exists(path).await.unwrap(), "{path}");
+    }
+
+    // Without its grant, the controller must not mistake the volume for deleted.
+    env.run(&["admin", "revoke", "csi", "/data"]).await.ok();
+    let denied = controller.delete(&neighbor.volume_id).await;
+    assert_fails(denied, Code::PermissionDenied, "arustio admin grant csi");
+    for path in kept {
+        assert_eq!(fs.read_to_string(path).await.unwrap(), "data");
+    }
+    fs.close().await.unwrap();
+}
