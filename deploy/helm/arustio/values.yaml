@@ -147,3 +147,55 @@ networkPolicy:
   clients: []
   # NetworkPolicy peers that may use the port of the metrics and the console (7413).
   monitoring: []
+
+# The CSI driver, which gives pods their volumes. See docs/kubernetes-volumes.md.
+csi:
+  enabled: true
+  # Each release in a Kubernetes cluster needs its own name.
+  driverName: csi.arustio.io
+  # Kubelet's --root-dir on the nodes.
+  kubeletDir: /var/lib/kubelet
+  # The lifetime of the service account tokens of volumes. Kubelet replaces a token after 80% of it.
+  tokenExpirationSeconds: 3600
+  # Storage classes that give each claim a directory under `mount`/`directory`.
+  storageClasses: []
+  #  - name: arustio
+  #    mount: /data
+  #    directory: volumes
+  #    reclaimPolicy: Retain   # With Delete, deleting a claim deletes its files from the store.
+  #    uid: 1000               # The owner and group of files that have none.
+  #    gid: 1000
+  # The privileged driver on each node.
+  node:
+    resources:
+      requests: {cpu: 10m, memory: 32Mi}
+      limits: {memory: 256Mi}
+    nodeSelector: {kubernetes.io/os: linux}
+    tolerations: [{operator: Exists}]
+    priorityClassName: system-node-critical
+  # The unprivileged pod that serves one volume of one application pod. Changes apply to new mounts.
+  mount:
+    # A namespace that the chart creates for these pods alone. Default: FULLNAME-mounts.
+    namespace: ""
+    # The memory limit must be at least 512Mi.
+    resources:
+      requests: {cpu: 10m, memory: 64Mi}
+      limits: {memory: 1Gi}
+    # The limit for staging files and the read cache, on the node's ephemeral storage.
+    cacheSize: 10Gi
+    # How long a mount keeps serving its application after it was evicted, as in a node drain.
+    terminationGracePeriodSeconds: 600
+    priorityClassName: ""
+  # The pod that creates and deletes the directories of claims. It runs if there is a storage class.
+  controller:
+    resources:
+      requests: {cpu: 10m, memory: 32Mi}
+      limits: {memory: 512Mi}
+    nodeSelector: {}
+    tolerations: []
+  # Kubernetes' sidecar in the controller's pod.
+  provisioner:
+    image: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
+    resources:
+      requests: {cpu: 10m, memory: 32Mi}
+      limits: {memory: 512Mi}
