@@ -17,6 +17,9 @@ pub(crate) enum Command {
     Node(NodeArgs),
     /// Serve one volume; the node driver starts this command
     Mount(MountArgs),
+    /// Set up a cluster; the pods of the Helm chart run these commands
+    #[command(subcommand)]
+    Chart(crate::chart::Command),
 }
 
 #[derive(Debug, Args)]

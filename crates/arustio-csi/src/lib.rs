@@ -16,6 +16,7 @@
 
 mod args;
 mod attributes;
+mod chart;
 mod controller;
 mod fuse;
 mod handoff;
@@ -65,6 +66,7 @@ fn run(command: Command) -> anyhow::Result<()> {
     let result = match command {
         Command::Controller(args) => runtime.block_on(controller::run(args)),
         Command::Node(args) => runtime.block_on(node::run(args)),
+        Command::Chart(command) => runtime.block_on(chart::run(command)),
         Command::Mount(args) => runtime.block_on(supervisor::run(args)),
     };
     // A system call on an unresponsive mount must not prevent the exit.

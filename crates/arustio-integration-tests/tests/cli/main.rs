@@ -14,6 +14,7 @@ mod basic_usage;
 mod cache;
 mod cache_control;
 mod csi;
+mod declared_mounts;
 mod doctor;
 mod env;
 mod explain;
