@@ -1,7 +1,7 @@
 {{- $name := include "arustio.fullname" . }}
 {{- $values := .Values.block }}
 {{- $isStatefulSet := eq $values.kind "StatefulSet" }}
-{{- $hasSocket := and $values.sameHostReads (.Values.csi).enabled }}
+{{- $hasSocket := and $values.sameHostReads .Values.csi.enabled }}
 {{- $directories := list }}
 {{- $mounts := list (dict "name" (first $values.disks).name "mountPath" "/var/lib/arustio" "subPath" "state") }}
 {{- $diskNames := list }}

@@ -1,7 +1,7 @@
 {{- /* The input of `arustio-csi chart apply`, with the grants that the release's own pods need. */}}
 {{- define "arustio.declaredMounts" -}}
 {{- $declared := dict }}
-{{- $storageClasses := and (.Values.csi).enabled (.Values.csi).storageClasses | default list }}
+{{- $storageClasses := and .Values.csi.enabled .Values.csi.storageClasses | default list }}
 {{- range $index, $mount := .Values.mounts }}
 {{- if hasKey $declared .path }}
 {{- fail (printf "mounts: the path %s is listed twice" .path) }}

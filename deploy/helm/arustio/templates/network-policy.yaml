@@ -16,7 +16,7 @@ spec:
       from:
         - podSelector:
             matchLabels: *release
-        {{- if (.Values.csi).enabled }}
+        {{- if .Values.csi.enabled }}
         - namespaceSelector:
             matchLabels:
               kubernetes.io/metadata.name: {{ include "arustio.csi.mountNamespace" . }}

@@ -29,6 +29,9 @@ spec:
     statefulset.kubernetes.io/pod-name: {{ $name }}-metadata-{{ . }}
   ports:
     - {name: grpc, port: 7411, targetPort: grpc}
+    {{- if $.Values.s3.enabled }}
+    - {name: s3, port: 7414, targetPort: s3}
+    {{- end }}
 {{- end }}
 {{- if .Values.s3.enabled }}
 ---
