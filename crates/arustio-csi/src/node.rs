@@ -49,7 +49,9 @@ pub(crate) async fn run(args: NodeArgs) -> anyhow::Result<()> {
         let Some(dir) = &args.registration_dir else {
             return std::future::pending().await;
         };
-        let path = dir.join(format!("{}-reg.sock", args.plugin.driver_name));
+        // Kubelet sends the percent-encoded path as the HTTP/2 authority, in which the server
+        // accepts `%` only before an `@`.
+        let path = dir.join(format!("{}@registration.sock", args.plugin.driver_name));
         socket::serve(&path, Routes::new(RegistrationServer::new(plugin))).await
     };
     // Kubelet connects to the endpoint as soon as it sees the registration, so that starts second.
