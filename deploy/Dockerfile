@@ -7,7 +7,7 @@ ARG BASE=debian:bookworm-slim
 FROM ${BASE} AS root
 COPY image-root.sh /
 COPY bin/ /bin-of-host/
-RUN sh /image-root.sh /image /bin-of-host/arustio /bin-of-host/arustio-server && mkdir /empty
+RUN sh /image-root.sh /image /bin-of-host/* && mkdir /empty
 
 FROM scratch
 LABEL org.opencontainers.image.title="Arustio" \

@@ -21,6 +21,8 @@ pub(crate) const PROGRAMS: [&str; 2] = ["arustio", "arustio-server"];
 /// The S3 server binary, which the demo, test and benchmark programs start in addition to
 /// [`PROGRAMS`].
 pub(crate) const S3_SERVER: &str = "fake-s3";
+/// The CSI driver's binary, which only the container image has in addition to [`PROGRAMS`].
+pub(crate) const CSI_DRIVER: &str = "arustio-csi";
 
 const DEMO: (&str, &str) = ("arustio-devtools", "arustio-demo");
 const CLUSTER: (&str, &str) = ("arustio-integration-tests", "arustio-cluster");
@@ -146,7 +148,7 @@ impl Containers {
             return build_and_exec(CONTAINERS, self.profile, flags);
         }
         // An image stores real data, so it gets the same RocksDB as an installed binary.
-        let dir = build_release(&[S3_SERVER, CONTAINERS.1], RocksDb::Bundled)?;
+        let dir = build_release(&[S3_SERVER, CSI_DRIVER, CONTAINERS.1], RocksDb::Bundled)?;
         exec_program(CONTAINERS, &dir, flags)
     }
 }

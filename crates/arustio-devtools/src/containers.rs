@@ -32,7 +32,7 @@ use tokio::time::Instant;
 /// Options for the container test.
 #[derive(Debug, Clone)]
 pub struct ContainerTestOptions {
-    /// The directory that contains `arustio` and `arustio-server`.
+    /// The directory that contains `arustio`, `arustio-server` and `arustio-csi`.
     pub bin_dir: PathBuf,
     /// The directory that contains the Compose files.
     pub deploy: PathBuf,

@@ -152,7 +152,7 @@ impl Images {
     async fn prepare_build_context(&self, fixture: &Fixture) -> Result<PathBuf> {
         let context = self.dir.join("context");
         std::fs::create_dir_all(context.join("bin"))?;
-        for name in ["arustio", "arustio-server"] {
+        for name in ["arustio", "arustio-server", "arustio-csi"] {
             let from = fixture.bin_dir.join(name);
             let mut command = Command::new("strip");
             command
