@@ -1,7 +1,7 @@
-//! `cargo xtask dist`: builds the release artifacts, a tarball and a Debian package, with their
-//! checksums.
+//! `cargo xtask dist`: builds the release artifacts, a tarball, a Debian package and the Helm chart,
+//! with their checksums.
 //!
-//! Both artifacts contain the same directory tree, which is staged once. The tarball is meant for
+//! The first two contain the same directory tree, which is staged once. The tarball is meant for
 //! `/usr/local` and the package for `/usr`. File times come from the last commit, so the same
 //! commit and binaries always give the same artifacts.
 
@@ -33,7 +33,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
 ];
 const UNITS: [&str; 2] = ["arustio-server.service", "arustio-mount@.service"];
 
-/// Build a tarball and a Debian package in target/dist.
+/// Build a tarball, a Debian package and the Helm chart in target/dist.
 #[derive(Debug, Args)]
 pub(crate) struct Dist {
     /// Package the `arustio` and `arustio-server` in this directory instead of building them
@@ -64,15 +64,16 @@ impl Dist {
         let tree = staging.join(&name);
         stage(&bin_dir, &tree, time)?;
         let tarball = output.join(format!("{name}.tar.gz"));
-        Cmd::new("tar")
-            .words("--create --gzip --sort=name --owner=0 --group=0 --numeric-owner")
-            .args(["--mode=u=rwX,go=rX", &format!("--mtime=@{time}"), "--file"])
-            .arg(&tarball)
-            .arg(&name)
-            .current_dir(&staging)
-            .run()?;
+        write_archive(&tarball, &staging, &name, time)?;
+        let chart = output.join(format!("arustio-chart-{VERSION}.tgz"));
+        write_archive(
+            &chart,
+            &workspace::root()?.join("deploy/helm"),
+            "arustio",
+            time,
+        )?;
         let package = debian::build(&tree, &staging, &output, time)?;
-        write_checksums(&output, [&tarball, &package])?;
+        write_checksums(&output, [&tarball, &package, &chart])?;
 
         if self.verify {
             verify::run(&output, &package, &staging)?;
@@ -139,7 +140,19 @@ pub(crate) fn stage_binary(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-fn write_checksums(dir: &Path, artifacts: [&Path; 2]) -> Result<()> {
+/// Writes the subdirectory `name` of `parent` to a compressed tar file, with `time` as the
+/// modification time of every file.
+fn write_archive(archive: &Path, parent: &Path, name: &str, time: u64) -> Result<()> {
+    Cmd::new("tar")
+        .words("--create --gzip --sort=name --owner=0 --group=0 --numeric-owner")
+        .args(["--mode=u=rwX,go=rX", &format!("--mtime=@{time}"), "--file"])
+        .arg(archive)
+        .arg(name)
+        .current_dir(parent)
+        .run()
+}
+
+fn write_checksums(dir: &Path, artifacts: [&Path; 3]) -> Result<()> {
     let names = artifacts.iter().filter_map(|path| path.file_name());
     let checksums = Cmd::new("sha256sum").args(names).current_dir(dir).read()?;
     let checksum_file = dir.join(CHECKSUM_FILE);
