@@ -140,12 +140,15 @@ pub(crate) fn run() -> Result<()> {
 fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
     let clippy =
         Cmd::cargo("clippy --workspace --all-targets --all-features --").args(["-D", "warnings"]);
+    let csi_skipped = python::csi_sanity_unavailable();
     let compiled = standalone_checks(metadata)
         .into_iter()
         .chain(package::docs(metadata))
         .map(|command| command.arg("--quiet"))
         .chain(
             ["test-python", "test-s3", "test-console"]
+                .into_iter()
+                .chain(csi_skipped.is_none().then_some("test-csi"))
                 .map(|name| pytest(metadata, name).arg("--no-run")),
         )
         .chain(bench_command(metadata).map(|command| command.arg("--no-run")))
@@ -167,6 +170,14 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         Step::commands("s3 clients", vec![pytest(metadata, "test-s3")]),
         Step::commands("console", vec![pytest(metadata, "test-console")]),
         monitoring(metadata),
+        match python::helm_unavailable() {
+            Some(reason) => Step::skip("chart", reason),
+            None => Step::commands("chart", vec![Cmd::cargo("xtask test-chart")]),
+        },
+        match csi_skipped {
+            Some(reason) => Step::skip("csi-sanity", reason),
+            None => Step::commands("csi-sanity", vec![pytest(metadata, "test-csi")]),
+        },
         benches(metadata),
         Step::xtask_command("sim, chaos", "cargo xtask chaos", sim_and_chaos),
         demo()?,

@@ -74,13 +74,19 @@ enum Command {
     TestConsole(python::TestConsole),
     /// Test the Grafana dashboard and the alert rules with a real Prometheus
     TestMonitoring(python::TestMonitoring),
+    /// Lint the Helm chart, and test its templates and its values schema
+    TestChart(python::TestChart),
+    /// Run csi-sanity against the CSI driver, without a cluster (needs root)
+    TestCsi(python::TestCsi),
+    /// Test the Helm chart and the CSI driver on a real Kubernetes cluster (needs root)
+    Kube(python::Kube),
     /// Regenerate the pages in docs/reference from the code
     Docs,
     /// Install `arustio` and `arustio-server`
     Install(install::Install),
     /// Remove the binaries that `install` installed
     Uninstall(install::Uninstall),
-    /// Build the release artifacts: a tarball and a Debian package
+    /// Build the release artifacts: a tarball, a Debian package and the Helm chart
     Dist(dist::Dist),
     /// Build the Python wheel, which includes `arustio` and `arustio-server`
     Wheel(python::Wheel),
@@ -138,6 +144,9 @@ fn run(command: Command) -> Result<()> {
         Command::TestS3(test) => test.run(),
         Command::TestConsole(test) => test.run(),
         Command::TestMonitoring(test) => test.run(),
+        Command::TestChart(test) => test.run(),
+        Command::TestCsi(test) => test.run(),
+        Command::Kube(kube) => kube.run(),
         Command::Docs => suite::regenerate_reference(),
         Command::Install(install) => install.run(),
         Command::Uninstall(uninstall) => uninstall.run(),

@@ -3,10 +3,12 @@
 //! Its crate is not a workspace member, so that no other command needs Python or compiles PyO3. It
 //! has its own lock file and its own subdirectory of the target and build directories.
 //!
-//! The tests with S3 clients, a browser and Prometheus use the same kind of environments.
+//! The tests with S3 clients, a browser, Prometheus and Kubernetes use the same kind of
+//! environments.
 
 mod console;
 mod environment;
+mod kubernetes;
 mod monitoring;
 mod s3_clients;
 mod suite;
@@ -18,6 +20,9 @@ use anyhow::Result;
 
 pub(crate) use self::console::TestConsole;
 pub(crate) use self::environment::find_interpreter;
+pub(crate) use self::kubernetes::{
+    Kube, TestChart, TestCsi, csi_sanity_unavailable, helm_unavailable,
+};
 pub(crate) use self::monitoring::{TestMonitoring, prometheus_unavailable};
 pub(crate) use self::s3_clients::{BenchS3, TestS3};
 pub(crate) use self::suite::TestPython;

@@ -389,6 +389,17 @@ pub(crate) fn unpack_packages(packages: &[&str], dir: &Path) -> Result<()> {
     fs::remove_dir_all(&downloads).with_context(|| format!("cannot remove {}", downloads.display()))
 }
 
+/// Calls [`unpack_packages`], unless it has already succeeded for `dir`.
+pub(crate) fn unpack_packages_once(packages: &[&str], dir: &Path) -> Result<()> {
+    let _lock = files::lock_dir(dir)?;
+    let stamp = dir.join("unpacked");
+    if !stamp.exists() {
+        unpack_packages(packages, dir)?;
+        files::write(&stamp, "")?;
+    }
+    Ok(())
+}
+
 /// Returns the version of `package` that apt would install, if any.
 fn candidate(package: &str) -> Result<Option<String>> {
     let policy = Cmd::new("apt-cache").arg("policy").arg(package).read()?;

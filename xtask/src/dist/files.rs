@@ -59,6 +59,16 @@ pub(crate) fn empty_dir(dir: PathBuf) -> Result<PathBuf> {
     Ok(dir)
 }
 
+/// Creates `dir` and locks it until the result is dropped, because several clones can share the
+/// build directory.
+pub(crate) fn lock_dir(dir: &Path) -> Result<fs::File> {
+    create_dir(dir)?;
+    let context = || format!("cannot lock {}", dir.display());
+    let file = fs::File::open(dir).with_context(context)?;
+    file.lock().with_context(context)?;
+    Ok(file)
+}
+
 fn create_parent(path: &Path) -> Result<()> {
     path.parent().map_or(Ok(()), create_dir)
 }

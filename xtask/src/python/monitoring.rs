@@ -4,17 +4,15 @@
 //! package has no `promtool`.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::Args;
 
 use super::environment::Environment;
 use super::print_and_run;
 use super::s3_clients::{Binaries, path_option, suite_dirs};
-use crate::dist::files;
 use crate::shell::{Cmd, Exit, find_program, human_time};
 use crate::{setup, workspace};
 
@@ -76,15 +74,6 @@ fn ensure_program(name: &str) -> Result<PathBuf> {
         return Err(Exit::needs_user(reason).into());
     }
     let dir = workspace::build_dir(&workspace::members()?).join("prometheus");
-    files::create_dir(&dir)?;
-    // Several clones can share the build directory.
-    let lock = File::create(dir.with_extension("lock"))?;
-    lock.lock()
-        .context("cannot lock the Prometheus directory")?;
-    let stamp = dir.join("unpacked");
-    if !stamp.exists() {
-        setup::unpack_packages(&PROMETHEUS_PROGRAMS, &dir)?;
-        files::write(&stamp, "")?;
-    }
+    setup::unpack_packages_once(&PROMETHEUS_PROGRAMS, &dir)?;
     Ok(dir.join("usr/bin").join(name))
 }

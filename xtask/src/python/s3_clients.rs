@@ -65,7 +65,7 @@ pub(crate) struct BenchS3 {
 
 #[derive(Debug, Args)]
 pub(super) struct Binaries {
-    /// Use the `arustio`, `arustio-server` and `fake-s3` in this directory instead of building them
+    /// Use the binaries in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
     /// The build profile; `dev` reuses the test build
@@ -122,12 +122,15 @@ impl BenchS3 {
 impl Binaries {
     /// Builds the binaries unless `--bin-dir` is set, and returns their directory.
     pub(super) fn build(&self) -> Result<PathBuf> {
+        self.build_programs(&[&PROGRAMS[..], &[S3_SERVER]].concat())
+    }
+
+    /// Builds at least `names` unless `--bin-dir` is set, and returns their directory.
+    pub(super) fn build_programs(&self, names: &[&str]) -> Result<PathBuf> {
         match (&self.bin_dir, self.profile) {
             (Some(dir), _) => Ok(std::path::absolute(dir)?),
             (None, Profile::Dev) => programs::build_dev(),
-            (None, Profile::Release) => {
-                programs::build_optimized(&[&PROGRAMS[..], &[S3_SERVER]].concat())
-            }
+            (None, Profile::Release) => programs::build_optimized(names),
         }
     }
 }
@@ -147,7 +150,7 @@ pub(super) fn path_option(name: &str, path: &Path) -> String {
     format!("{name}={}", path.display())
 }
 
-fn prepend_path(command: Cmd, mut dirs: Vec<PathBuf>) -> Result<Cmd> {
+pub(super) fn prepend_path(command: Cmd, mut dirs: Vec<PathBuf>) -> Result<Cmd> {
     let inherited = std::env::var_os("PATH").unwrap_or_default();
     dirs.extend(std::env::split_paths(&inherited));
     Ok(command.quiet_env(&[("PATH".into(), std::env::join_paths(dirs)?)]))

@@ -1,0 +1,292 @@
+"""What the guide expects of a cluster: images, a storage class and a MinIO server.
+
+The tests inspect the node through a privileged pod, so they work on any single-node cluster.
+"""
+
+import functools
+import os
+import re
+import secrets
+import shlex
+import shutil
+import subprocess
+
+import yaml
+
+import images
+from cluster import Endpoint, open_url
+from kubernetes_api import Pod, apply, kubectl, manifest, metric_total, run
+from repository import CHART, ROOT, guide_sections
+
+RELEASE_NAMESPACE = "arustio"
+MOUNT_NAMESPACE = "arustio-mounts"
+APP_NAMESPACE = "arustio-test"
+NODE_NAMESPACE = "arustio-test-node"
+# All namespaces that the tests and the guide create, in the order of their deletion.
+NAMESPACES = ("ml", APP_NAMESPACE), (RELEASE_NAMESPACE, MOUNT_NAMESPACE), ("minio",)
+LABELS = {"arustio.io/test": "true"}
+VOLUME_DIR = "/var/lib/arustio-test"
+# For three metadata servers and three block nodes, and for the replacement of a block node.
+VOLUME_COUNT = 8
+TOOLS_IMAGE = "arustio-test/tools:1"
+# Unlike `sleep` as the first process, it exits on SIGTERM.
+IDLE = ["sh", "-c", "trap exit TERM; sleep infinity & wait"]
+
+
+class Environment:
+    def __init__(self, cluster, directory, bin_dir, load_image):
+        self.cluster, self.directory = cluster, directory
+        self.bin_dir, self._load_image = bin_dir, shlex.split(load_image)
+        self.was_created = False
+        (directory / "deploy").symlink_to(ROOT / "deploy")
+
+    @property
+    def node(self):
+        """The privileged pod, which shares the node's processes and network."""
+        return Pod(self.cluster, NODE_NAMESPACE, "node")
+
+    def pid(self, pod, programs):
+        """Returns the node's PID of one of `programs` in the pod's first container."""
+        state = pod.wait_until_ready().state()
+        name = state["spec"]["containers"][0]["name"]
+        [status] = (one for one in state["status"]["containerStatuses"] if one["name"] == name)
+        script = f"""for pid in $(pidof {programs}); do
+            if grep -q {status["containerID"].split("//")[1]} /proc/$pid/cgroup; then echo $pid; fi
+        done"""
+        return int(self.node.sh(script))
+
+    def create(self):
+        """Deletes what an earlier run has left, and sets up the cluster."""
+        nodes = [node["metadata"]["name"] for node in self.cluster.list("Node")]
+        assert len(nodes) == 1, "the tests need a cluster with one node"
+        self.delete()
+        taken = [
+            name
+            for name in sum(NAMESPACES, ())
+            if self.cluster.get("Namespace", None, name) is not None
+        ]
+        assert not taken, f"the tests would delete the namespaces {taken}; use another cluster"
+        self._load_third_party_images()
+        self.was_created = True
+        self._start_pods()
+        self._create_volumes(nodes[0])
+        for bucket in "data", "test", "private":
+            self.store.create_bucket(Bucket=bucket)
+
+    def delete(self):
+        """Deletes everything that the tests have created, if they have set up this cluster."""
+        if not self.cluster.get("Namespace", None, NODE_NAMESPACE):
+            return
+        applications, *others = NAMESPACES
+        delete = "delete", "--ignore-not-found", "--timeout=5m"
+        kubectl(*delete, "namespace", *applications)
+        run("helm", "uninstall", "arustio", "-n", RELEASE_NAMESPACE, "--ignore-not-found")
+        kubectl(*delete, "namespace", *sum(others, ()))
+        for volume in self.cluster.list("PersistentVolume"):
+            if volume["spec"].get("claimRef", {}).get("namespace") in applications:
+                self.delete_volume(volume["metadata"]["name"])
+        kubectl(*delete, "pv,storageclass", "-l", "arustio.io/test")
+        if self.cluster.get("Pod", NODE_NAMESPACE, "node"):
+            self.node.sh(
+                f"rm -rf /proc/1/root{VOLUME_DIR} /proc/1/root/run/arustio-block/arustio.*"
+            )
+        kubectl(*delete, "namespace", NODE_NAMESPACE)
+
+    def delete_volume(self, name):
+        """Deletes a PersistentVolume without the help of the driver."""
+        self.cluster.delete("PersistentVolume", None, name)
+        patch = "kubectl", "patch", "pv", name, "-p", '{"metadata": {"finalizers": null}}'
+        subprocess.run(patch, capture_output=True)
+        self.cluster.wait_until_deleted("PersistentVolume", None, name)
+
+    def load_arustio_image(self):
+        """Builds and loads the image under a new tag, and returns that tag."""
+        tag = f"test-{secrets.token_hex(4)}"
+        self._load(images.build_arustio, [f"arustio/arustio:{tag}"], self.bin_dir)
+        return tag
+
+    @functools.cached_property
+    def store_endpoint(self):
+        pod = Pod(self.cluster, "minio", "minio").state()
+        user, password = (one["value"] for one in pod["spec"]["containers"][0]["env"][:2])
+        address = self.cluster.forward("minio", "pod/minio", 9000)
+        return Endpoint(f"http://{address}", user, password)
+
+    @functools.cached_property
+    def store(self):
+        """An S3 client of MinIO, which bypasses Arustio."""
+        return self.store_endpoint.boto3(proxies={})
+
+    def stored_files(self, bucket, prefix=""):
+        """Returns the contents of the objects under `prefix`, by the rest of their keys."""
+        pages = self.store.get_paginator("list_objects_v2").paginate(Bucket=bucket, Prefix=prefix)
+        keys = [entry["Key"] for page in pages for entry in page.get("Contents", [])]
+        return {
+            key.removeprefix(prefix): self.store.get_object(Bucket=bucket, Key=key)["Body"].read()
+            for key in keys
+            if not key.endswith("/")
+        }
+
+    def store_reads(self):
+        """Returns the number of GetObject requests that MinIO has served."""
+        with open_url(f"{self.store_endpoint.url}/minio/metrics/v3/api/requests") as response:
+            text = response.read().decode()
+        return metric_total(text, "minio_api_requests_total", 'name="GetObject"')
+
+    def run_guide(self, *headings, helm_arguments=()):
+        """Runs the `sh` blocks of sections of the guide.
+
+        `helm_arguments` are added to each `helm install` and `helm upgrade`. Returns the output,
+        and the start time of each command by its text.
+        """
+        extra = shlex.join(map(str, helm_arguments))
+        prelude = f"""
+            helm() {{
+                case $1 in install | upgrade) set -- "$@" {extra} ;; esac
+                command helm "$@"
+            }}
+            exec 9>trace
+            BASH_XTRACEFD=9 PS4='$EPOCHREALTIME '
+            set -x
+        """
+        blocks = [block for heading in headings for block in guide_sections()[heading]]
+        credentials = {k: v for k, v in self.store_endpoint.env.items() if "ACCESS_KEY" in k}
+        script = self.directory / "guide.sh"
+        script.write_text("\n".join([prelude, *blocks]))
+        env = os.environ | credentials | {"LC_ALL": "C"}
+        output = run("bash", "-eo", "pipefail", script, cwd=self.directory, env=env).decode()
+        trace = re.findall(r"^([\d.]+) (.*)", (self.directory / "trace").read_text(), re.M)
+        return output, {command: float(time) for time, command in trace}
+
+    def write_diagnostics(self, path, failure):
+        """Writes `failure`, the events and all logs to `path`, and returns a summary."""
+
+        def output(*arguments):
+            result = subprocess.run(["kubectl", *arguments], capture_output=True)
+            return (result.stdout + result.stderr).decode(errors="replace")
+
+        pods = output("get", "pods", "--all-namespaces")
+        parts = [failure, pods, output("events", "--all-namespaces")]
+        for namespace in sum(NAMESPACES, ()):
+            for pod in self.cluster.list("Pod", namespace):
+                name = pod["metadata"]["name"]
+                flags = "--all-containers", "--prefix", "--tail=300", "--ignore-errors"
+                parts.append(output("logs", "-n", namespace, name, *flags))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("\n".join(parts))
+        return f"{pods}\nThe events and the logs are in {path}"
+
+    def _load(self, build, *arguments):
+        archive = self.directory / "image.tar"
+        build(archive, *arguments)
+        run(*self._load_image, archive)
+        archive.unlink()
+
+    def _load_third_party_images(self):
+        values = yaml.safe_load((CHART / "values.yaml").read_text())
+        provisioner = values["csi"]["provisioner"]["image"]
+        tools = [self.bin_dir / "arustio", *map(shutil.which, ["minio", "curl"])]
+        for name, programs, entrypoint in [
+            ("registry.k8s.io/pause:test", [], ["sleep", "infinity"]),
+            ("busybox:1.37", [], None),
+            (TOOLS_IMAGE, tools, None),
+            (provisioner, [shutil.which("csi-provisioner")], ["csi-provisioner"]),
+        ]:
+            self._load(images.build_busybox, [name], programs, entrypoint)
+
+    def _start_pods(self):
+        privileged = {"pod-security.kubernetes.io/enforce": "privileged"}
+        restricted = {"pod-security.kubernetes.io/enforce": "restricted"}
+        apply(
+            manifest("Namespace", None, NODE_NAMESPACE, labels=privileged),
+            manifest("Namespace", None, APP_NAMESPACE, labels=restricted),
+            manifest("Namespace", None, "minio"),
+        )
+        accounts = [(APP_NAMESPACE, name) for name in ("writer", "reader", "outsider")]
+        accounts += [(NODE_NAMESPACE, "node"), ("minio", "minio")]
+        token = {"serviceAccountToken": {"audience": "arustio", "path": "token"}}
+        node = {
+            "serviceAccountName": "node",
+            "hostPID": True,
+            "hostNetwork": True,
+            "dnsPolicy": "ClusterFirstWithHostNet",
+            "terminationGracePeriodSeconds": 1,
+            "containers": [
+                {
+                    "name": "node",
+                    "image": TOOLS_IMAGE,
+                    "command": IDLE,
+                    "securityContext": {"privileged": True},
+                    "volumeMounts": [
+                        {"name": "token", "mountPath": "/token"},
+                        {"name": "cache", "mountPath": "/cache"},
+                    ],
+                }
+            ],
+            "volumes": [
+                {"name": "token", "projected": {"sources": [token]}},
+                {"name": "cache", "emptyDir": {}},
+            ],
+        }
+        minio = {
+            "serviceAccountName": "minio",
+            "containers": [
+                {
+                    "name": "minio",
+                    "image": TOOLS_IMAGE,
+                    "command": ["minio", "server", "/data"],
+                    "env": [
+                        {"name": "MINIO_ROOT_USER", "value": "tester"},
+                        {"name": "MINIO_ROOT_PASSWORD", "value": secrets.token_hex(16)},
+                        {"name": "MINIO_PROMETHEUS_AUTH_TYPE", "value": "public"},
+                        {"name": "MINIO_BROWSER", "value": "off"},
+                        {"name": "HOME", "value": "/tmp"},
+                    ],
+                    "readinessProbe": {
+                        "httpGet": {"path": "/minio/health/cluster", "port": 9000},
+                        "periodSeconds": 2,
+                    },
+                    "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+                }
+            ],
+            "volumes": [{"name": "data", "emptyDir": {}}],
+        }
+        service = {"selector": {"app": "minio"}, "ports": [{"port": 9000}]}
+        apply(
+            *(manifest("ServiceAccount", *account) for account in accounts),
+            manifest("Pod", NODE_NAMESPACE, "node", spec=node),
+            manifest("Pod", "minio", "minio", labels={"app": "minio"}, spec=minio),
+            manifest("Service", "minio", "minio", spec=service),
+        )
+        self.node.wait_until_ready()
+        Pod(self.cluster, "minio", "minio").wait_until_ready()
+
+    def _create_volumes(self, node_name):
+        """Creates a default storage class with local volumes, unless the cluster has one."""
+        default = {"storageclass.kubernetes.io/is-default-class": "true"}
+        for existing in self.cluster.list("StorageClass"):
+            if default.items() <= existing["metadata"].get("annotations", {}).items():
+                return
+        name = "arustio-test-local"
+        provisioner = "kubernetes.io/no-provisioner"
+        storage_class = manifest("StorageClass", None, name, labels=LABELS, provisioner=provisioner)
+        storage_class["metadata"]["annotations"] = default
+        this_node = {"key": "kubernetes.io/hostname", "operator": "In", "values": [node_name]}
+        volumes = []
+        for index in range(VOLUME_COUNT):
+            spec = {
+                "storageClassName": name,
+                "capacity": {"storage": "20Gi"},
+                "accessModes": ["ReadWriteOnce"],
+                "local": {"path": f"{VOLUME_DIR}/{index}"},
+                "nodeAffinity": {
+                    "required": {"nodeSelectorTerms": [{"matchExpressions": [this_node]}]}
+                },
+            }
+            volume_name = f"{name}-{index}"
+            volumes.append(
+                manifest("PersistentVolume", None, volume_name, labels=LABELS, spec=spec)
+            )
+        directories = (f"/proc/1/root{VOLUME_DIR}/{index}" for index in range(VOLUME_COUNT))
+        self.node.sh(f"mkdir -p {' '.join(directories)}")
+        apply(storage_class, *volumes)

@@ -1,0 +1,133 @@
+"""Lints the chart, and checks its templates and its schema without a cluster."""
+
+import json
+import re
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+import yaml
+
+from repository import CHART, ROOT, guide_sections
+
+MOUNT = {"path": "/data", "uri": "s3://data", "credentialsSecret": "store"}
+DISK = {"name": "nvme0", "hostPath": "/mnt/nvme0", "capacity": "1TiB"}
+VALID_VALUES = {
+    "defaults": {},
+    "smallest": {
+        "metadata": {"replicas": 1},
+        "block": {"replicas": 0},
+        "s3": {"enabled": False},
+        "console": {"enabled": False},
+        "csi": {"enabled": False},
+    },
+    "every option": {
+        "metadata": {"replicas": 5, "antiAffinity": "required"},
+        "block": {"kind": "DaemonSet", "disks": [DISK, DISK | {"name": "nvme1"}]},
+        "s3": {"publicUrl": "https://s3.example.com", "tlsSecret": "tls"},
+        "mounts": [MOUNT | {"grants": [{"serviceAccount": "ml/trainer", "access": "read"}]}],
+        "warmups": [{"name": "data", "paths": ["/data"]}],
+        "csi": {"storageClasses": [{"name": "arustio", "mount": "/data"}]},
+        "serviceMonitor": {"enabled": True},
+        "networkPolicy": {"enabled": True},
+    },
+}
+# Each error must match its regular expression, in Helm 3 and in Helm 4.
+INVALID_VALUES = [
+    ({"metadata": {"replicas": 2}}, r"metadata.replicas.* must be one of.* 1, 3, 5"),
+    ({"metadata": {"replica": 3}}, r"'?replica'? (is )?not allowed"),
+    ({"metadata": {"settings": {"server.insecure": True}}}, r"server.insecure.*false"),
+    ({"block": {"kind": "Deployment"}}, r"block.kind.*StatefulSet.*DaemonSet"),
+    ({"block": {"kind": "DaemonSet"}}, r"needs a hostPath"),
+    ({"block": {"disks": []}}, r"block.disks.*1"),
+    ({"block": {"memoryCache": "1 gigabyte"}}, r"block.memoryCache.*GiB"),
+    ({"mounts": [{"path": "/data"}]}, r"mounts.0.*uri"),
+    ({"mounts": [MOUNT | {"path": "/data/../other"}]}, r"mounts.0.path"),
+    ({"mounts": [MOUNT | {"options": {"secret_access_key": "x"}}]}, r"secret_access_key"),
+    ({"mounts": [MOUNT | {"grants": [{"user": "a", "access": "all"}]}]}, r"access.*read.*write"),
+    ({"mounts": [MOUNT, MOUNT]}, r"/data is listed twice"),
+    ({"warmups": [{"name": "a", "paths": ["/data"], "shards": 0}]}, r"warmups.0.shards.*1"),
+    ({"csi": {"tokenExpirationSeconds": 60}}, r"tokenExpirationSeconds.*600"),
+    (
+        {"csi": {"storageClasses": [{"name": "a", "mount": "/data", "reclaimPolicy": "Recycle"}]}},
+        r"reclaimPolicy.*Delete",
+    ),
+]
+
+
+def helm(*arguments, values):
+    command = ["helm", *arguments, CHART, "--kube-version=1.34.0", "--namespace=arustio", "-f-"]
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
+
+
+def render(values):
+    result = helm("template", "arustio", values=values)
+    assert result.returncode == 0, result.stderr
+    return [document for document in yaml.safe_load_all(result.stdout) if document]
+
+
+def pod_specs(value):
+    """Yields every pod specification in a manifest."""
+    if isinstance(value, dict) and "containers" in value:
+        yield value
+    elif isinstance(value, dict):
+        for child in value.values():
+            yield from pod_specs(child)
+
+
+@pytest.fixture(scope="module", params=VALID_VALUES)
+def values(request):
+    return VALID_VALUES[request.param]
+
+
+def test_helm_lint_passes(values):
+    result = helm("lint", "--strict", values=values)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_the_manifests_contain_no_key_and_no_random_value(values):
+    manifests = render(values)
+    assert manifests == render(values)
+    for secret in filter(lambda manifest: manifest["kind"] == "Secret", manifests):
+        assert not secret.get("data") and not secret.get("stringData")
+
+
+def test_every_container_has_a_memory_limit_and_only_the_node_driver_is_privileged(values):
+    checked = 0
+    for manifest in render(values):
+        name = manifest["metadata"]["name"]
+        for pod in pod_specs(manifest):
+            for container in pod["containers"] + pod.get("initContainers", []):
+                checked += 1
+                assert "memory" in container["resources"]["limits"], name
+                context = pod.get("securityContext", {}) | container["securityContext"]
+                if name != "arustio-csi-node":
+                    assert context["allowPrivilegeEscalation"] is False, name
+                    assert context["capabilities"]["drop"] == ["ALL"], name
+                    assert context["runAsNonRoot"] or container["name"] == "chown", name
+    assert checked
+
+
+def test_the_options_add_their_objects():
+    optional = {"ServiceMonitor", "NetworkPolicy", "StorageClass", "CronJob", "Job"}
+    assert not optional & {manifest["kind"] for manifest in render({})}
+    assert optional <= {manifest["kind"] for manifest in render(VALID_VALUES["every option"])}
+
+
+@pytest.mark.parametrize(("invalid", "message"), INVALID_VALUES)
+def test_invalid_values_are_rejected_with_their_name(invalid, message):
+    result = helm("template", "arustio", values=invalid)
+    assert result.returncode != 0
+    assert re.search(message, result.stderr), result.stderr
+
+
+def test_the_chart_has_the_version_of_the_workspace():
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert (chart["version"], chart["appVersion"]) == (version, version)
+
+
+def test_a_stage_runs_each_section_of_the_guide_that_has_commands():
+    stages = "".join(path.read_text() for path in Path(__file__).parent.glob("stages/*.py"))
+    assert not [heading for heading in guide_sections() if f'"{heading}"' not in stages]
