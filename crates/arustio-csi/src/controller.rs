@@ -6,8 +6,7 @@
 //! directory, and is deleted after it. A directory without a marker is never adopted or deleted (K3).
 
 use arustio_client::{
-    AttributeChange, Builder, Client, DeleteOptions, ErrorKind, FileSystem as _, FsError, FsPath,
-    MkdirOptions,
+    AttributeChange, Builder, Client, DeleteOptions, FileSystem as _, FsPath, MkdirOptions,
 };
 use arustio_types::access::Access;
 use tonic::service::Routes;
@@ -27,7 +26,7 @@ use crate::proto::{
     Volume, VolumeCapability,
 };
 use crate::socket;
-use crate::status::{failure, from_connect, from_fs, invalid};
+use crate::status::{failure, from_connect, from_fs, if_exists, invalid};
 
 /// Starts the ID of a provisioned volume. The path of its directory follows.
 const VOLUME_ID_PREFIX: &str = "claim:";
@@ -252,13 +251,6 @@ async fn close<T>(fs: &Client, result: Result<T, Status>) -> Result<T, Status> {
         tracing::warn!("cannot close the client: {error}");
     }
     result
-}
-
-fn if_exists<T>(result: Result<T, FsError>) -> Result<Option<T>, Status> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some).map_err(from_fs),
-    }
 }
 
 fn require_capabilities(capabilities: &[VolumeCapability]) -> Result<(), Status> {

@@ -4,6 +4,8 @@
 //! 2. The driver mounts, sends one byte with the descriptor, and closes its own copy.
 //! 3. The mount pod reports whether it serves the descriptor.
 //!
+//! After the unmount, the mount pod connects once more if it has to report unsaved writes.
+//!
 //! A report is one line: a gRPC status code, a space and a message. The driver is privileged and
 //! does not trust the mount pod, so it only shows that message to the user.
 

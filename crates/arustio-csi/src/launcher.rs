@@ -59,6 +59,15 @@ impl Launcher {
         }
     }
 
+    /// Logs a problem of a volume, and records it as an event of the application pod.
+    pub(crate) async fn warn(&self, dir: &VolumeDir, reason: &str, problem: &str) {
+        let message = format!("the volume {:?}: {problem}", dir.record.options.path);
+        tracing::warn!(reason, target = ?dir.record.target, "{message}");
+        if let Self::Pods(pods) = self {
+            pods.record_event(dir, reason, &message).await;
+        }
+    }
+
     /// Releases the volume's process, which exits when it has no more work.
     pub(crate) async fn stop(&self, dir: &VolumeDir) {
         match self {
@@ -119,17 +128,8 @@ impl MountPods {
         Ok(())
     }
 
-    /// Records a warning event on the application pod, after its mount was replaced.
-    pub(crate) async fn report_replacement(&self, dir: &VolumeDir) {
+    async fn record_event(&self, dir: &VolumeDir, reason: &str, message: &str) {
         let Some(pod) = &dir.record.pod else { return };
-        let message = format!(
-            "The process that served {:?} exited and was replaced (mount pod {}/{}). Files that \
-             were open fail with ENOTCONN. Restart the containers that do not mount the volume \
-             with `mountPropagation: HostToContainer`.",
-            dir.record.options.path,
-            self.namespace,
-            dir.name()
-        );
         let now = humantime::format_rfc3339_seconds(SystemClock.now().into()).to_string();
         let event = json!({
             "metadata": {"generateName": "arustio-mount-"},
@@ -137,7 +137,7 @@ impl MountPods {
                 "apiVersion": "v1", "kind": "Pod",
                 "namespace": pod.namespace, "name": pod.name, "uid": pod.uid,
             },
-            "type": "Warning", "reason": "MountReplaced", "message": message,
+            "type": "Warning", "reason": reason, "message": message,
             "source": {"component": self.driver, "host": self.node},
             "firstTimestamp": now, "lastTimestamp": now, "count": 1,
         });

@@ -70,14 +70,13 @@ struct NodeService {
     ca: Option<String>,
 }
 
-#[tonic::async_trait]
-impl Node for NodeService {
-    async fn node_publish_volume(
+impl NodeService {
+    /// Validates a publish request, and returns the volume and its token.
+    fn parse_volume(
         &self,
-        request: Request<NodePublishVolumeRequest>,
-    ) -> Result<Response<NodePublishVolumeResponse>, Status> {
-        let request = request.into_inner();
-        let target = parse_target(&request.volume_id, &request.target_path)?;
+        request: NodePublishVolumeRequest,
+        target: PathBuf,
+    ) -> Result<(VolumeRecord, String), Status> {
         let capability = request.volume_capability.as_ref();
         let capability = capability.ok_or_else(|| invalid("the volume capability is missing"))?;
         let attributes = VolumeAttributes::parse(&request.volume_context)?;
@@ -91,8 +90,38 @@ impl Node for NodeService {
             servers: self.servers.clone(),
             ca: self.ca.clone(),
         };
+        Ok((record, token))
+    }
+}
+
+#[tonic::async_trait]
+impl Node for NodeService {
+    async fn node_publish_volume(
+        &self,
+        request: Request<NodePublishVolumeRequest>,
+    ) -> Result<Response<NodePublishVolumeResponse>, Status> {
+        let request = request.into_inner();
+        let target = parse_target(&request.volume_id, &request.target_path)?;
+        let volume = self.parse_volume(request, target.clone());
         let publisher = Arc::clone(&self.publisher);
-        complete(async move { publisher.publish(record, &token).await }).await?;
+        complete(async move {
+            let published = async {
+                let (record, token) = volume?;
+                publisher.publish(record, &token).await
+            };
+            match published.await {
+                // After most other codes, kubelet assumes that it has nothing to unpublish. The CSI
+                // prescribes `AlreadyExists`.
+                Err(error)
+                    if error.code() != Code::AlreadyExists
+                        && publisher.is_published(&target).await =>
+                {
+                    Err(Status::unavailable(error.message()))
+                }
+                result => result,
+            }
+        })
+        .await?;
         Ok(Response::new(NodePublishVolumeResponse {}))
     }
 

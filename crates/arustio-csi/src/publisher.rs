@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use tokio::net::UnixListener;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -38,6 +39,12 @@ const POD_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 const REPAIR_BACKOFF: Duration = Duration::from_secs(5);
 const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Each volume takes a pod slot of the node that no quota of its user counts.
+const MAX_VOLUMES_PER_POD: usize = 16;
+
+const REPLACED_MESSAGE: &str = "its process exited and was replaced. Files that were open fail \
+    with ENOTCONN. Restart the containers that do not mount the volume with `mountPropagation: \
+    HostToContainer`";
 
 /// The lock of one mount point, with the volume that is published there.
 type Slot = Arc<Mutex<Option<VolumeDir>>>;
@@ -48,6 +55,8 @@ pub(crate) struct Publisher {
     state_dir: PathBuf,
     launcher: Launcher,
     slots: parking_lot::Mutex<HashMap<PathBuf, Slot>>,
+    /// Held while a pod's volumes are counted and one is added. It is taken after a slot's lock.
+    admission: parking_lot::Mutex<()>,
     /// Excludes a second driver from `state_dir`.
     _lock: File,
 }
@@ -77,6 +86,7 @@ impl Publisher {
             state_dir: state_dir.to_owned(),
             launcher,
             slots: parking_lot::Mutex::new(slots),
+            admission: parking_lot::Mutex::new(()),
             _lock: lock,
         })
     }
@@ -87,31 +97,39 @@ impl Publisher {
         let mut slot = self.lock(&record.target).await;
         if let Some(dir) = &*slot {
             let old = &dir.record;
-            if (&old.volume_id, &old.options, &old.pod)
-                != (&record.volume_id, &record.options, &record.pod)
-            {
+            if (&old.volume_id, &old.pod) != (&record.volume_id, &record.pod) {
                 return Err(Status::already_exists(
-                    "the target path is in use for another volume, or with other options",
+                    "the target path is in use for another volume",
                 ));
             }
+            // An edit of the PersistentVolume must not let the token of a running pod expire.
             dir.write_token(token).map_err(cannot("store the token"))?;
-            // With this code, kubelet knows that it still has to unpublish the volume.
-            let attached = self.attach(dir, RESTART_TIMEOUT).await;
-            return attached.map_err(|error| Status::unavailable(error.message()));
+            if old.options != record.options {
+                return Err(Status::already_exists(
+                    "the volume is mounted with other options; recreate the pod to apply them",
+                ));
+            }
+            return self.attach(dir, RESTART_TIMEOUT).await;
         }
         match fs::create_dir(&record.target) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => created.map_err(cannot("create the mount point"))?,
         }
-        let dir = VolumeDir::create(&self.state_dir, record, token);
-        let dir = slot.insert(dir.map_err(cannot("record the volume"))?);
-        let target = dir.record.target.clone();
-        let attached = self.attach(dir, START_TIMEOUT).await;
+        let target = record.target.clone();
+        let attached = match self.admit(record, token) {
+            Ok(dir) => self.attach(slot.insert(dir), START_TIMEOUT).await,
+            Err(error) => Err(error),
+        };
         match &attached {
-            Ok(()) => tracing::info!(?target, mount = dir.name(), "published"),
+            Ok(()) => tracing::info!(?target, "published"),
             Err(_) => self.remove(&target, &mut slot).await?,
         }
         attached
+    }
+
+    /// Returns whether a volume is recorded at `target`, so that it has to be unpublished.
+    pub(crate) async fn is_published(&self, target: &Path) -> bool {
+        self.lock(target).await.is_some()
     }
 
     /// Unmounts `target` and removes it, whether or not a volume is published there.
@@ -146,6 +164,21 @@ impl Publisher {
     async fn lock(&self, target: &Path) -> OwnedMutexGuard<Option<VolumeDir>> {
         let slot = Arc::clone(self.slots.lock().entry(target.to_owned()).or_default());
         slot.lock_owned().await
+    }
+
+    /// Creates the directory of a new volume, unless its pod has too many volumes.
+    fn admit(&self, record: VolumeRecord, token: &str) -> Result<VolumeDir, Status> {
+        let _admission = self.admission.lock();
+        let entries = fs::read_dir(&self.state_dir).map_err(cannot("list the volumes"))?;
+        let dirs = entries.filter_map(|entry| VolumeDir::open(entry.ok()?.path()).ok());
+        let same_pod = dirs.filter(|dir| record.pod.is_some() && dir.record.pod == record.pod);
+        if same_pod.count() >= MAX_VOLUMES_PER_POD {
+            return Err(Status::resource_exhausted(format!(
+                "a pod can have at most {MAX_VOLUMES_PER_POD} Arustio volumes; mount a common \
+                 parent directory instead"
+            )));
+        }
+        VolumeDir::create(&self.state_dir, record, token).map_err(cannot("record the volume"))
     }
 
     /// Locks and returns the idle slots whose volumes have no process, and drops unused slots.
@@ -208,22 +241,23 @@ impl Publisher {
         };
         mount(&dir.record, Handoff::new(stream)).await?;
         if was_mounted {
-            tracing::warn!(target = ?dir.record.target, "replaced a dead mount");
-            if let Launcher::Pods(pods) = &self.launcher {
-                pods.report_replacement(dir).await;
-            }
+            let launcher = &self.launcher;
+            launcher.warn(dir, "MountReplaced", REPLACED_MESSAGE).await;
         }
         Ok(())
     }
 
     async fn remove(&self, target: &Path, slot: &mut Option<VolumeDir>) -> Result<(), Status> {
+        let served = slot.as_ref().filter(|dir| dir.is_served());
+        let listener = served.and_then(|dir| socket::listen(&dir.socket_path(), 0o666).ok());
         let removed = fuse::remove_mount_point(target).await;
         removed.map_err(cannot("remove the mount point"))?;
         let Some(dir) = &*slot else { return Ok(()) };
-        // After the unmount, the process uploads what is pending and exits.
-        let deadline = Instant::now() + FLUSH_TIMEOUT;
-        while dir.is_served() && Instant::now() < deadline {
-            sleep(FLUSH_POLL_INTERVAL).await;
+        if let Some((listener, _file)) = listener
+            && let Err(error) = wait_for_exit(dir, &listener).await
+        {
+            let launcher = &self.launcher;
+            launcher.warn(dir, "UnsavedWrites", error.message()).await;
         }
         self.launcher.stop(dir).await;
         dir.remove().map_err(cannot("remove the volume's record"))?;
@@ -231,6 +265,29 @@ impl Publisher {
         *slot = None;
         Ok(())
     }
+}
+
+/// Waits while the process of an unmounted volume uploads what is pending. Fails if data may be
+/// lost, which the process reports on `listener` before it exits.
+async fn wait_for_exit(dir: &VolumeDir, listener: &UnixListener) -> Result<(), Status> {
+    let wait = async {
+        let mut result = Ok(());
+        loop {
+            let is_last_round = !dir.is_served();
+            if let Ok(Ok((stream, _))) = timeout(FLUSH_POLL_INTERVAL, listener.accept()).await {
+                result = result.and(Handoff::new(stream).receive_report().await);
+            }
+            if is_last_round {
+                return result;
+            }
+        }
+    };
+    timeout(FLUSH_TIMEOUT, wait).await.unwrap_or_else(|_| {
+        Err(Status::data_loss(
+            "it is still uploading after it was unmounted, and loses those writes unless the store \
+             accepts them within two minutes",
+        ))
+    })
 }
 
 /// Mounts the volume for a process that has connected. The mount is aborted unless the process

@@ -44,6 +44,14 @@ pub(crate) fn from_fs(error: FsError) -> Status {
     failure(code, error)
 }
 
+/// Converts the result of an operation on the namespace, with `None` for a path that is missing.
+pub(crate) fn if_exists<T>(result: Result<T, FsError>) -> Result<Option<T>, Status> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).map_err(from_fs),
+    }
+}
+
 /// Converts an error of connecting to the cluster, and adds what to do about it.
 pub(crate) fn from_connect(error: FsError) -> Status {
     let status = from_fs(error);

@@ -8,13 +8,13 @@
 
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use arustio_client::{
-    Builder, Client, ClientConfig, ErrorKind, FileSystem as _, FsPath, StatOptions,
+    Builder, CallerIdentity, Client, ClientConfig, FileSystem as _, FsPath, StatOptions,
 };
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, Command};
@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 use crate::args::MountArgs;
 use crate::handoff::Handoff;
 use crate::socket;
-use crate::status::{failure, from_connect, from_fs, invalid};
+use crate::status::{failure, from_connect, if_exists, invalid};
 use crate::volume_dir::{VolumeDir, VolumeRecord, replace_file};
 
 const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,8 +79,30 @@ pub(crate) async fn run(args: MountArgs) -> anyhow::Result<()> {
         () = refresh_token(&dir, &token_file, login) => unreachable!("it never returns"),
     };
     log.await?;
+    if status.success() {
+        report_unsaved_files(&dir, &args.cache_dir).await;
+    }
     anyhow::ensure!(status.success(), "the FUSE process failed ({status})");
     Ok(())
+}
+
+/// Notifies the driver if the FUSE process, or one that crashed earlier, has retained staging files,
+/// because they are deleted with the pod. Those are the non-empty `staging/MOUNT/NUMBER`.
+async fn report_unsaved_files(dir: &VolumeDir, cache_dir: &Path) {
+    let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let files = entries(cache_dir.join("staging")).flat_map(|mount| entries(mount.path()));
+    let files = files.filter(|file| file.file_name().to_string_lossy().parse::<u64>().is_ok());
+    let unsaved = files.filter(|file| file.metadata().is_ok_and(|found| found.len() > 0));
+    let unsaved = unsaved.count();
+    if unsaved > 0
+        && let Some(stream) = socket::connect(&dir.socket_path()).await
+    {
+        let report = Status::data_loss(format!(
+            "the last writes to {unsaved} file(s) may be lost, because an upload failed or the \
+             mount crashed; check the results of `close` and `fsync` in the application"
+        ));
+        Handoff::new(stream).report(Some(&report)).await;
+    }
 }
 
 /// Waits until the driver passes a descriptor. Returns `None` if the volume is unpublished first.
@@ -107,36 +129,42 @@ async fn receive_mount(dir: &VolumeDir) -> Option<(Handoff, OwnedFd, Login)> {
 async fn check_access(dir: &VolumeDir) -> Result<Login, Status> {
     let path = FsPath::new(&dir.record.options.path).map_err(invalid)?;
     let token = dir.read_token()?;
-    let (fs, user) = authenticate(&dir.record, &token).await?;
+    let (fs, caller) = authenticate(&dir.record, &token).await?;
+    // Every user can see the root directory, but that is no reason to run a pod for it.
+    let has_grants = caller.admin || !caller.grants.is_empty();
+    let user = caller.user;
     let found = fs.stat(&path, StatOptions::new()).await;
     // The client has changed nothing that could be lost.
     let _ = fs.close().await;
+    let found = if_exists(found)?.filter(|_| has_grants);
     match found {
-        Ok(status) if status.is_dir() => Ok(Login { token, user }),
-        Ok(_) => Err(invalid(format!(
+        Some(status) if status.is_dir() => Ok(Login { token, user }),
+        Some(_) => Err(invalid(format!(
             "{path} is not a directory; set the volume attribute `path` to a directory"
         ))),
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(failure(
+        None => Err(failure(
             Code::NotFound,
             format!(
                 "{path} does not exist, or {user} has no grant on its mount; correct the volume \
                  attribute `path`, or ask an administrator to grant `read` or `write` to that user"
             ),
         )),
-        Err(error) => Err(from_fs(error)),
     }
 }
 
-/// Connects with `token`, and returns the client and the name of its user.
-async fn authenticate(record: &VolumeRecord, token: &str) -> Result<(Client, String), Status> {
+/// Connects with `token`, and returns the client and its user.
+async fn authenticate(
+    record: &VolumeRecord,
+    token: &str,
+) -> Result<(Client, CallerIdentity), Status> {
     let mut config = ClientConfig::default().token(token.to_owned());
     config.addresses.clone_from(&record.servers);
     config.ca.clone_from(&record.ca);
     config.request_timeout = REQUEST_TIMEOUT;
     let fs = Builder::new().config(config).connect().await;
     let fs = fs.map_err(from_connect)?;
-    let user = fs.whoami().await.map_err(from_connect)?.user;
-    Ok((fs, user))
+    let caller = fs.whoami().await.map_err(from_connect)?;
+    Ok((fs, caller))
 }
 
 /// Copies each new token of the same user to `token_file`, and never returns. The token of another
@@ -148,7 +176,7 @@ async fn refresh_token(dir: &VolumeDir, token_file: &Path, mut last: Login) {
             continue;
         };
         let refresh = async {
-            let (fs, user) = authenticate(&dir.record, &token).await?;
+            let (fs, CallerIdentity { user, .. }) = authenticate(&dir.record, &token).await?;
             let _ = fs.close().await;
             if user == last.user {
                 replace_file(token_file, token.as_bytes())?;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `volume.json` | The [`VolumeRecord`]. It is written last, so a directory without it is incomplete. |
 //! | `token` | The newest token that kubelet has sent. |
-//! | `fuse.sock` | The socket of the `handoff`, while the driver waits for a mount pod. |
+//! | `fuse.sock` | The socket of the `handoff`, while the driver waits for a mount pod to start or exit. |
 //!
 //! Only the node driver writes to it. Its parent is private to root, so the only other reader is
 //! the volume's mount pod, which gets a read-only bind mount. The mount pod holds a shared `flock`

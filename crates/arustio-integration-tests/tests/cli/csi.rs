@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use arustio_client::internal::mount_table::system_mounts;
 use arustio_csi::proto::controller_client::ControllerClient;
@@ -17,7 +18,7 @@ use arustio_csi::proto::{
     NodeUnpublishVolumeRequest, Volume, VolumeCapability,
 };
 use arustio_testkit::test_cluster::eventually;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tonic::transport::{Channel, Endpoint};
@@ -39,6 +40,11 @@ async fn start(env: &TestEnv, role: &str, configure: impl Fn(&mut Command)) -> (
     let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-csi-under-test"));
     command.arg(role).arg("--endpoint").arg(&socket);
     command.envs(env.environment()).kill_on_drop(true);
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(env.path("csi.log"));
+    command.stdout(Stdio::null()).stderr(log.unwrap());
     configure(&mut command);
     let process = command.spawn().unwrap();
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).unwrap();
@@ -121,6 +127,10 @@ impl NodeDriver {
         };
         let mut client = self.client.clone();
         client.node_unpublish_volume(request).await.map(drop)
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.state.with_file_name("csi.log")).unwrap()
     }
 
     fn mounts(&self) -> Vec<PathBuf> {
@@ -223,6 +233,7 @@ async fn k2_a_failed_publish_explains_itself_and_leaves_nothing_behind() {
         ("/data/file", &ann, Code::InvalidArgument, "not a directory"),
         ("/data/none", &ann, Code::NotFound, "does not exist"),
         ("/data", &eve, Code::NotFound, "eve has no grant"),
+        ("/", &eve, Code::NotFound, "eve has no grant"),
         ("/data", "junk", Code::Unauthenticated, "valid access token"),
     ] {
         assert_fails(driver.publish("pod", path, token).await, code, text);
@@ -250,6 +261,8 @@ async fn k4_concurrent_and_repeated_calls_mount_once_and_unpublishing_flushes() 
     assert_eq!(driver.mounts(), std::slice::from_ref(&target));
     let other = driver.publish("pod", "/", &ann).await;
     assert_fails(other, Code::AlreadyExists, "other options");
+    let no_token = driver.publish("pod", "/data", "").await;
+    assert_fails(no_token, Code::Unavailable, "the key `token`");
 
     fs::write(target.join("log"), "first,").unwrap();
     let log = File::options().append(true).open(target.join("log"));
@@ -260,6 +273,7 @@ async fn k4_concurrent_and_repeated_calls_mount_once_and_unpublishing_flushes() 
     driver.assert_clean();
     let log = env.run(&["fs", "cat", "/data/log"]).await.ok();
     assert_eq!(log, "first,delayed");
+    assert!(!driver.log().contains("UnsavedWrites"), "{}", driver.log());
 
     // Unpublishing never deletes files, even in a directory that is not a mount point.
     let local = env.file("pods/local/f", b"");
@@ -284,6 +298,7 @@ async fn k4_k5_open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
     file.sync_all().unwrap();
     assert_eq!(driver.mounts().len(), 1);
 
+    file.write_all(b",unsaved").unwrap();
     kill_process(fuse_processes(&target)[0], Signal::KILL).unwrap();
     let mut replaced = eventually(|| async {
         let is_replaced = driver.mounts().len() == 2;
@@ -300,6 +315,32 @@ async fn k4_k5_open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
     drop((file, replaced));
     driver.unpublish("pod").await.unwrap();
     driver.assert_clean();
+    for event in ["MountReplaced", "UnsavedWrites"] {
+        assert!(driver.log().contains(event), "{}", driver.log());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_cannot_have_more_than_16_volumes() {
+    if !can_run_driver() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["read"]).await;
+    let driver = NodeDriver::start(&env).await;
+    let publish = |volume: usize, pod: &str| {
+        let mut request = driver.request(&format!("{pod}-{volume}"), "/data", &ann);
+        for field in ["namespace", "name", "uid"] {
+            let key = format!("csi.storage.k8s.io/pod.{field}");
+            request.volume_context.insert(key, pod.to_owned());
+        }
+        driver.send(request)
+    };
+    let results = join_all((0..17).map(|volume| publish(volume, "a"))).await;
+    let mut errors: Vec<_> = results.into_iter().filter(Result::is_err).collect();
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    assert_fails(errors.remove(0), Code::ResourceExhausted, "at most 16");
+    publish(0, "b").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
