@@ -185,6 +185,7 @@ csi:
     cacheSize: 10Gi
     # How long a mount keeps serving its application after it was evicted, as in a node drain.
     terminationGracePeriodSeconds: 600
+    # Default: the highest priority of ordinary pods, without the right to preempt any.
     priorityClassName: ""
   # The pod that creates and deletes the directories of claims. It runs if there is a storage class.
   controller:

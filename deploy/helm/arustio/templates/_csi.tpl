@@ -50,10 +50,14 @@ spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
   terminationGracePeriodSeconds: {{ int $values.terminationGracePeriodSeconds }}
-  priorityClassName: {{ quote $values.priorityClassName }}
+  priorityClassName: {{ $values.priorityClassName | default (print .Values.csi.driverName "-mount") | quote }}
   tolerations: [{operator: Exists}]
+  # Not the user of the block nodes, which could reopen a shared cache file for writing.
   securityContext:
-    {{- include "arustio.podSecurityContext" . | nindent 4 }}
+    runAsNonRoot: true
+    runAsUser: 10002
+    runAsGroup: 10002
+    seccompProfile: {type: RuntimeDefault}
   containers:
     - name: mount
       image: {{ include "arustio.image" . | quote }}

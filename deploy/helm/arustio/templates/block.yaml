@@ -34,6 +34,8 @@
 {{- $mount := dict "name" "sockets" "mountPath" "/run/arustio-block" }}
 {{- $mounts = append $mounts $mount }}
 {{- $hostMounts = append $hostMounts $mount }}
+{{- /* Mount pods run as another user, so that they cannot reopen a shared block for writing. */}}
+{{- $_ := set $settings "frames.pass" "anyone" }}
 {{- $_ := set $settings "frames.socket" "/run/arustio-block/$(POD_NAME).sock" }}
 {{- end }}
 apiVersion: v1

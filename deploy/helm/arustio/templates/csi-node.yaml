@@ -33,6 +33,16 @@ metadata:
     # Deleting the namespace would end the mounts of running pods.
     helm.sh/resource-policy: keep
 ---
+{{- if not $csi.mount.priorityClassName }}
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  {{- include "arustio.csi.clusterMeta" (list . "mount") | nindent 2 }}
+description: Arustio's mount pods, which must outlive the pods whose volumes they serve.
+value: 1000000000
+preemptionPolicy: Never
+---
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -98,6 +108,9 @@ spec:
         request.operation == 'DELETE' || !has(object.spec.volumes) ||
         object.spec.volumes.all(volume, has(volume.emptyDir) || has(volume.hostPath))
       message: an Arustio mount pod may have only emptyDir and hostPath volumes; exclude its namespace from webhooks that add others
+      reason: Forbidden
+    - expression: request.operation == 'DELETE' || object.spec.serviceAccountName == 'default'
+      message: an Arustio mount pod must use the service account `default`
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
