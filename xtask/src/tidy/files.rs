@@ -177,6 +177,12 @@ fn has_path_under(text: &str, dir: &str) -> bool {
     })
 }
 
+/// The lines that turn `insecure` off: the setting's default, and the Helm chart's rule for it.
+const SECURE_LINES: [&str; 2] = [
+    "insecure = false",
+    r#""properties": {"server.insecure": {"const": false}},"#,
+];
+
 /// Checks that no deployment file, example or code block of a document turns on `--insecure`, as a
 /// flag, setting or variable. The prose of a document may describe it.
 pub(super) fn secure_examples(sources: &[Source]) -> Vec<Finding> {
@@ -189,7 +195,7 @@ pub(super) fn secure_examples(sources: &[Source]) -> Vec<Finding> {
             let text = line.text.trim().to_lowercase();
             if is_document && text.starts_with("```") {
                 is_example = !is_example;
-            } else if is_example && text.contains("insecure") && text != "insecure = false" {
+            } else if is_example && text.contains("insecure") && !SECURE_LINES.contains(&&*text) {
                 let message = "an example must not use --insecure; give its clients a token";
                 findings.push(Finding::new(source, line.number, message));
             }
