@@ -90,7 +90,10 @@ async fn ensure_key(objects: &impl ReleaseObjects, path: &Path, member: u64) -> 
             tracing::info!("generated the key of a new cluster");
             key
         }
-        None => bail!("no metadata server has published it; check the pod with the ordinal 0"),
+        None => bail!(
+            "no metadata server has published it; check the other servers' pods, or remove \
+             metadata.memberIds from the values if this is a new cluster"
+        ),
     };
     write_key(path, &key).with_context(failed)
 }
@@ -112,7 +115,10 @@ fn write_key(path: &Path, key: &str) -> io::Result<()> {
 fn member_id(members: &[String], ordinal: usize) -> Result<u64> {
     let id = members.get(ordinal).and_then(|it| it.split_once('='));
     id.and_then(|(id, _)| id.parse().ok()).with_context(|| {
-        format!("the pod with the ordinal {ordinal} has no member ID; set metadata.replicas with Helm instead of scaling the StatefulSet")
+        format!(
+            "the pod with the ordinal {ordinal} has no member ID; set metadata.replicas with Helm \
+             instead of scaling the StatefulSet"
+        )
     })
 }
 
@@ -150,7 +156,8 @@ mod tests {
     async fn only_the_first_member_generates_a_key_and_the_others_copy_it() {
         let (dir, objects) = (tempfile::tempdir().unwrap(), FakeObjects::default());
         let [first, second, replaced] = ["1", "2", "3"].map(|it| dir.path().join(it).join("key"));
-        ensure_key(&objects, &second, 2).await.unwrap_err();
+        let error = ensure_key(&objects, &second, 2).await.unwrap_err();
+        assert!(error.to_string().contains("metadata.memberIds"), "{error}");
         assert!(!second.exists());
         ensure_key(&objects, &first, 1).await.unwrap();
         ensure_key(&objects, &second, 2).await.unwrap();
