@@ -115,6 +115,35 @@ def test_the_options_add_their_objects():
     assert optional <= {manifest["kind"] for manifest in render(VALID_VALUES["every option"])}
 
 
+def test_warm_ups_and_storage_classes_get_grants_on_their_own_mounts_only():
+    values = VALID_VALUES["every option"]
+    values = values | {"mounts": values["mounts"] + [MOUNT | {"path": "/database"}]}
+    (config,) = (it for it in render(values) if "mounts.json" in it.get("data", {}))
+    mounts = json.loads(config["data"]["mounts.json"])
+    assert mounts["/database"]["grants"] == {}
+    assert mounts["/data"]["grants"] == {
+        "oidc:system:serviceaccount:ml:trainer": "read",
+        "oidc:system:serviceaccount:arustio:arustio-warmup": "read-fill",
+        "oidc:system:serviceaccount:arustio:arustio-csi-controller": "write",
+    }
+
+
+def test_adding_or_replacing_a_member_restarts_no_other_member():
+    def pod_template(metadata):
+        manifests = render({"metadata": metadata})
+        by_name = {(it["kind"], it["metadata"]["name"]): it for it in manifests}
+        return by_name["StatefulSet", "arustio-metadata"]["spec"]["template"]
+
+    assert pod_template({"replicas": 1}) == pod_template({"replicas": 3, "memberIds": {"1": 6}})
+
+
+def test_the_guide_deletes_no_namespace_of_an_application():
+    # That would delete its claims, and with them files in the store.
+    guide = (ROOT / "docs/kubernetes.md").read_text()
+    deleted = " ".join(re.findall(r"kubectl delete namespace ([\w -]+?) --", guide))
+    assert deleted.split() == ["arustio", "arustio-mounts"]
+
+
 @pytest.mark.parametrize(("invalid", "message"), INVALID_VALUES)
 def test_invalid_values_are_rejected_with_their_name(invalid, message):
     result = helm("template", "arustio", values=invalid)
