@@ -11,7 +11,9 @@ import shlex
 import shutil
 import subprocess
 
+import boto3
 import yaml
+from botocore.config import Config
 
 import images
 from cluster import Endpoint, open_url
@@ -115,7 +117,15 @@ class Environment:
     @functools.cached_property
     def store(self):
         """An S3 client of MinIO, which bypasses Arustio."""
-        return self.store_endpoint.boto3(proxies={})
+        endpoint = self.store_endpoint
+        # A forwarded port does not report that MinIO has closed an idle connection.
+        return boto3.client(
+            "s3",
+            endpoint_url=endpoint.url,
+            aws_access_key_id=endpoint.access_key_id,
+            aws_secret_access_key=endpoint.secret_access_key,
+            config=Config(proxies={}, retries={"total_max_attempts": 5}, read_timeout=600),
+        )
 
     def stored_files(self, bucket, prefix=""):
         """Returns the contents of the objects under `prefix`, by the rest of their keys."""

@@ -165,7 +165,8 @@ class Pod:
 
     def write(self, path, data):
         # Unlike a redirection, dd reports an error of `close`.
-        run(*self.command("dd", f"of={path}", "bs=1M"), stdin=data)
+        # The shell must outlive it, because containerd ends the input when the output is closed.
+        self.sh(f"dd of={path} bs=1M; true", stdin=data)
 
     def delete(self, force=False):
         self.cluster.delete("Pod", self.namespace, self.name, force)

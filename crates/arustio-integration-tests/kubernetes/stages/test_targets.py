@@ -3,7 +3,7 @@
 The results are printed. No test fails because of them, because they depend on the machine's load.
 """
 
-import random
+import os
 import statistics
 import time
 
@@ -37,7 +37,7 @@ def test_the_time_to_mount_a_volume(apps, release, measured):
 
 
 def test_the_throughput_of_a_claim_and_of_a_mount_on_the_host(apps, release, measured):
-    data, node = random.randbytes(FILE_MIB * MIB), release.environment.node
+    data, node = os.urandom(FILE_MIB * MIB), release.environment.node
     apps.put("file", data)
     release.cli("fs", "load", "--require-cached", f"/test/{apps.name}")
     claim = apps.create_static_claim(f"/test/{apps.name}")

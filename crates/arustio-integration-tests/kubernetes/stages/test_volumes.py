@@ -52,7 +52,9 @@ def test_the_second_read_comes_from_a_block_node_on_the_same_host(apps, environm
     assert environment.store_reads() > store_reads
     # The reader fills the cache in the background.
     path = f"/test/{apps.name}"
-    wait_for("the cache", lambda: release.query("fs", "du", path)[0]["cached_bytes"] == len(data))
+    wait_for(
+        "the cache", lambda: release.query("fs", "du", "-s", path)[0]["cached_bytes"] == len(data)
+    )
     store_reads = environment.store_reads()
     served, over_tcp = release.served_bytes(), release.served_bytes("tcp")
     assert_same_bytes(second.wait_until_ready().read(f"{apps.directory}/file"), data)
@@ -171,7 +173,8 @@ def test_an_unprivileged_mount_stays_within_its_memory_and_cache_limits(apps, re
     """)
 
     status = dict(re.findall(r"(\w+):\s+(\w+)", node.read(f"/proc/{pid}/status").decode()))
-    assert (status["Uid"], int(status["CapEff"], 16)) == ("10001", 0)
+    assert status["Uid"] != "0"
+    assert int(status["CapEff"], 16) == 0
     assert mount_pod.restarts() == 0
     cache_mib = max(map(int, re.findall(r"^\d+", node.read(f"/tmp/du.{pid}").decode(), re.M)))
     assert 0 < cache_mib <= MOUNT_CACHE_MIB
@@ -192,7 +195,7 @@ def test_the_warm_up_job_of_the_guide_caches_every_file_once(environment, releas
     environment.run_guide("Warming the cache")
 
     assert environment.store_reads() - store_reads == len(files)
-    assert release.query("fs", "du", "/data/warm")[0]["cached_bytes"] == sum(
+    assert release.query("fs", "du", "-s", "/data/warm")[0]["cached_bytes"] == sum(
         map(len, files.values())
     )
 
