@@ -137,6 +137,13 @@ def test_adding_or_replacing_a_member_restarts_no_other_member():
     assert pod_template({"replicas": 1}) == pod_template({"replicas": 3, "memberIds": {"1": 6}})
 
 
+def test_the_admission_policy_checks_a_mount_pods_variables_for_secrets():
+    (policy,) = (it for it in render({}) if it["kind"] == "ValidatingAdmissionPolicy")
+    rules = " ".join(rule["expression"] for rule in policy["spec"]["validations"])
+    for field in ("initContainers", "valueFrom.secretKeyRef", "envFrom", "secretRef"):
+        assert f".{field}" in rules
+
+
 def test_the_guide_deletes_no_namespace_of_an_application():
     # That would delete its claims, and with them files in the store.
     guide = (ROOT / "docs/kubernetes.md").read_text()
