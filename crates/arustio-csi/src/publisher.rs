@@ -45,6 +45,8 @@ const MAX_VOLUMES_PER_POD: usize = 16;
 const REPLACED_MESSAGE: &str = "its process exited and was replaced. Files that were open fail \
     with ENOTCONN. Restart the containers that do not mount the volume with `mountPropagation: \
     HostToContainer`";
+const CRASHED_MESSAGE: &str = "its process had exited before it was unmounted, so writes that \
+    were not yet uploaded are lost";
 
 /// The lock of one mount point, with the volume that is published there.
 type Slot = Arc<Mutex<Option<VolumeDir>>>;
@@ -249,6 +251,7 @@ impl Publisher {
 
     async fn remove(&self, target: &Path, slot: &mut Option<VolumeDir>) -> Result<(), Status> {
         let served = slot.as_ref().filter(|dir| dir.is_served());
+        let has_crashed = served.is_none() && fuse::mount_count(target).is_ok_and(|n| n > 0);
         let listener = served.and_then(|dir| socket::listen(&dir.socket_path(), 0o666).ok());
         let removed = fuse::remove_mount_point(target).await;
         removed.map_err(cannot("remove the mount point"))?;
@@ -258,6 +261,10 @@ impl Publisher {
         {
             let launcher = &self.launcher;
             launcher.warn(dir, "UnsavedWrites", error.message()).await;
+        }
+        if has_crashed && !dir.record.options.read_only {
+            let launcher = &self.launcher;
+            launcher.warn(dir, "UnsavedWrites", CRASHED_MESSAGE).await;
         }
         self.launcher.stop(dir).await;
         dir.remove().map_err(cannot("remove the volume's record"))?;

@@ -79,9 +79,7 @@ pub(crate) async fn run(args: MountArgs) -> anyhow::Result<()> {
         () = refresh_token(&dir, &token_file, login) => unreachable!("it never returns"),
     };
     log.await?;
-    if status.success() {
-        report_unsaved_files(&dir, &args.cache_dir).await;
-    }
+    report_unsaved_files(&dir, &args.cache_dir).await;
     anyhow::ensure!(status.success(), "the FUSE process failed ({status})");
     Ok(())
 }

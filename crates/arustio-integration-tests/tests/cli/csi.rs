@@ -321,6 +321,28 @@ async fn k4_k5_open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn k4_unpublishing_reports_a_crashed_mount_that_was_not_replaced() {
+    if !can_run_driver() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let driver = NodeDriver::start(&env).await;
+    let target = driver.publish("pod", "/data", &ann).await.unwrap();
+    // Without the grant, no replacement can start.
+    env.run(&["admin", "revoke", "ann", "/data"]).await.ok();
+    kill_process(fuse_processes(&target)[0], Signal::KILL).unwrap();
+    eventually(|| async {
+        let has_failed = driver.log().contains("cannot repair the volume");
+        has_failed.then_some(()).ok_or("no repair has failed")
+    })
+    .await;
+    driver.unpublish("pod").await.unwrap();
+    driver.assert_clean();
+    assert!(driver.log().contains("UnsavedWrites"), "{}", driver.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_pod_cannot_have_more_than_16_volumes() {
     if !can_run_driver() {
         return;
