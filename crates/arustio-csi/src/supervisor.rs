@@ -6,8 +6,10 @@
 //! while the volume is mounted: a node drain signals all pods together, and the application must be
 //! able to write while it shuts down.
 
+use std::fs::Metadata;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -36,6 +38,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The share of the cache limit that the FUSE mount may fill. Kubelet evicts a pod that exceeds the
 /// limit, and also counts directories and partially used disk blocks.
 const CACHE_PERCENT: u64 = 90;
+/// The unit of `st_blocks`.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// A token, and the name of the user that it authenticates.
 struct Login {
@@ -84,14 +88,26 @@ pub(crate) async fn run(args: MountArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Notifies the driver if the FUSE process, or one that crashed earlier, has retained staging files,
-/// because they are deleted with the pod. Those are the non-empty `staging/MOUNT/NUMBER`.
-async fn report_unsaved_files(dir: &VolumeDir, cache_dir: &Path) {
+/// Returns the staging files that FUSE processes have left when they exited or crashed. Those are
+/// the non-empty `staging/MOUNT/NUMBER`.
+fn unsaved_files(cache_dir: &Path) -> Vec<Metadata> {
     let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
     let files = entries(cache_dir.join("staging")).flat_map(|mount| entries(mount.path()));
     let files = files.filter(|file| file.file_name().to_string_lossy().parse::<u64>().is_ok());
-    let unsaved = files.filter(|file| file.metadata().is_ok_and(|found| found.len() > 0));
-    let unsaved = unsaved.count();
+    let files = files.filter_map(|file| file.metadata().ok());
+    files.filter(|file| file.len() > 0).collect()
+}
+
+/// Returns how many of the `limit` bytes in `cache_dir` a new FUSE process may use. It does not
+/// count the files of earlier processes, but kubelet does.
+fn cache_size(cache_dir: &Path, limit: u64) -> u64 {
+    let blocks: u64 = unsaved_files(cache_dir).iter().map(Metadata::blocks).sum();
+    limit.saturating_sub(blocks * STAT_BLOCK_BYTES) / 100 * CACHE_PERCENT
+}
+
+/// Notifies the driver if there are unsaved files, because they are deleted with the pod.
+async fn report_unsaved_files(dir: &VolumeDir, cache_dir: &Path) {
+    let unsaved = unsaved_files(cache_dir).len();
     if unsaved > 0
         && let Some(stream) = socket::connect(&dir.socket_path()).await
     {
@@ -211,7 +227,7 @@ fn spawn(
     command.arg(format!("--gid={}", options.gid));
     command.args(["-o", &format!("cache_dir={}", args.cache_dir.display())]);
     if let Some(limit) = args.cache_limit {
-        let bytes = limit.get() / 100 * CACHE_PERCENT;
+        let bytes = cache_size(&args.cache_dir, limit.get());
         command.args(["-o", &format!("cache_size={bytes}")]);
     }
     command.arg("--").arg(&record.target).arg(&options.path);
@@ -229,4 +245,22 @@ async fn forward_log(stderr: ChildStderr) -> String {
         let _ = writeln!(io::stderr(), "{last}");
     }
     last
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_files_of_a_crashed_process_reduce_the_cache_size() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(cache_size(dir.path(), 1_000_000), 900_000);
+        let mount = dir.path().join("staging/crashed");
+        std::fs::create_dir_all(&mount).unwrap();
+        std::fs::write(mount.join("names"), "7").unwrap();
+        std::fs::write(mount.join("7"), vec![1; 500_000]).unwrap();
+        // The space that the file takes depends on the file system.
+        let used = mount.join("7").metadata().unwrap().blocks() * STAT_BLOCK_BYTES;
+        assert_eq!(cache_size(dir.path(), 1_000_000 + used), 900_000);
+    }
 }
