@@ -358,6 +358,15 @@ async fn a_pod_cannot_have_more_than_16_volumes() {
         }
         driver.send(request)
     };
+    // Like kubelet, retry after a timeout. Starting this many mounts at once can cause one.
+    let publish = |volume: usize, pod: &'static str| {
+        eventually(move || async move {
+            match publish(volume, pod).await {
+                Err(error) if error.code() != Code::ResourceExhausted => Err(error),
+                result => Ok(result),
+            }
+        })
+    };
     let results = join_all((0..17).map(|volume| publish(volume, "a"))).await;
     let mut errors: Vec<_> = results.into_iter().filter(Result::is_err).collect();
     assert_eq!(errors.len(), 1, "{errors:?}");
