@@ -33,11 +33,17 @@ def assert_same_files(actual, expected):
 
 
 def read_tree(pod, directory):
-    """Returns the contents of the files under a directory of `pod`, by their relative paths."""
+    """Returns the contents of the files under a directory of `pod`, by their relative paths.
+
+    As in the store, the contents of a symbolic link are its target.
+    """
     archive = run(*pod.command("tar", "-cC", directory, "."))
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        files = filter(tarfile.TarInfo.isfile, tar)
-        return {file.name.removeprefix("./"): tar.extractfile(file).read() for file in files}
+        return {
+            entry.name.removeprefix("./"): entry.linkname.encode() or tar.extractfile(entry).read()
+            for entry in tar
+            if not entry.isdir()
+        }
 
 
 def inline_volume(path="/test", secret=None, **attributes):

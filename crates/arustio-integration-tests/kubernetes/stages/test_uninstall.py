@@ -2,6 +2,7 @@
 
 from environment import APP_NAMESPACE, MOUNT_NAMESPACE
 from kubernetes_api import kubectl, wait_for
+from release import DRIVER
 
 CLUSTER_KINDS = (
     "namespaces,persistentvolumes,storageclasses,csidrivers,clusterroles,clusterrolebindings,"
@@ -23,7 +24,7 @@ def test_uninstalling_leaves_no_object_process_mount_or_token(environment, relea
     assert not environment.node.sh(f"find {directories} -path '*arustio*' -type f")
     names = kubectl("get", CLUSTER_KINDS, "-oname").split()
     assert not [name for name in names if "arustio" in name and "/arustio-test" not in name]
-    assert not kubectl("get", "csinodes", "-ojsonpath={..drivers[?(@.name=='csi.arustio.io')]}")
+    assert DRIVER not in kubectl("get", "csinodes", "-ojsonpath={.items[*].spec}")
 
     environment.delete()
     assert "arustio" not in kubectl("get", CLUSTER_KINDS, "-oname")
