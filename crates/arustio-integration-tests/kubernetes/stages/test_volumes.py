@@ -7,6 +7,7 @@ import re
 from environment import APP_NAMESPACE, MOUNT_NAMESPACE, RELEASE_NAMESPACE
 from kubernetes_api import apply, kubectl, manifest, wait_for
 from release import (
+    DRIVER,
     MIB,
     MOUNT_CACHE_MIB,
     MOUNT_MEMORY_MIB,
@@ -222,16 +223,23 @@ def test_the_node_driver_cannot_read_secrets_or_create_pods_on_other_nodes(relea
     curl = f'curl -sS --cacert {account}/ca.crt -H "Authorization: Bearer $(cat {account}/token)"'
     url, node = "https://kubernetes.default.svc/api/v1/namespaces", release.environment.node
 
-    def create_pod(node_name):
+    def create_pod(node_name, **container):
         spec = {
             "nodeName": node_name,
             "automountServiceAccountToken": False,
-            "containers": [{"name": "app", "image": "busybox:1.37"}],
+            "containers": [{"name": "app", "image": "busybox:1.37", **container}],
         }
         body = json.dumps(manifest("Pod", MOUNT_NAMESPACE, "test", spec=spec)).encode()
         request = f"-H content-type:application/json -d @- {url}/{MOUNT_NAMESPACE}/pods?dryRun=All"
         return json.loads(node.sh(f"{curl} {request}", stdin=body))
 
-    assert create_pod(driver.state()["spec"]["nodeName"])["kind"] == "Pod"
+    own_node = driver.state()["spec"]["nodeName"]
+    assert create_pod(own_node)["kind"] == "Pod"
+    variable = {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "any", "key": "key"}}}
+    for container in {"env": [variable]}, {"envFrom": [{"secretRef": {"name": "any"}}]}:
+        assert "must not refer to a Secret" in create_pod(own_node, **container)["message"]
     assert "only on its own node" in create_pod("other")["message"]
     assert json.loads(node.sh(f"{curl} {url}/{RELEASE_NAMESPACE}/secrets"))["code"] == 403
+    assert not kubectl(
+        "get", "validatingadmissionpolicy", f"{DRIVER}-node", "-ojsonpath={..expressionWarnings}"
+    )

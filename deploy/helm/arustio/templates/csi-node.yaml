@@ -114,7 +114,7 @@ spec:
       reason: Forbidden
     - expression: >-
         request.operation == 'DELETE' ||
-        (object.spec.containers + (has(object.spec.initContainers) ? object.spec.initContainers : [])).all(container,
+        (dyn(object.spec.containers) + (has(object.spec.initContainers) ? dyn(object.spec.initContainers) : [])).all(container,
         (!has(container.env) || container.env.all(entry, !has(entry.valueFrom) || !has(entry.valueFrom.secretKeyRef))) &&
         (!has(container.envFrom) || container.envFrom.all(source, !has(source.secretRef))))
       message: an Arustio mount pod must not refer to a Secret in env or envFrom; exclude its namespace from webhooks that add one
