@@ -167,3 +167,10 @@ def test_the_chart_has_the_version_of_the_workspace():
 def test_a_stage_runs_each_section_of_the_guide_that_has_commands():
     stages = "".join(path.read_text() for path in Path(__file__).parent.glob("stages/*.py"))
     assert not [heading for heading in guide_sections() if f'"{heading}"' not in stages]
+
+
+@pytest.mark.parametrize("name", ["1st", "a.b", "a" * 31])
+def test_a_release_name_that_cannot_name_a_service_is_rejected(name):
+    result = helm("template", name, values={})
+    assert result.returncode != 0
+    assert "set fullnameOverride" in result.stderr

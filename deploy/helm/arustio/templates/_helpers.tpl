@@ -5,6 +5,9 @@
 {{- if gt (len $name) 30 -}}
 {{- fail (printf "the name %s has more than 30 characters; use a shorter release name, or set fullnameOverride" $name) -}}
 {{- end -}}
+{{- if not (regexMatch "^[a-z]([-a-z0-9]*[a-z0-9])?$" $name) -}}
+{{- fail (printf "the name %s is not valid for a Service; use a release name that starts with a letter and has no dots, or set fullnameOverride" $name) -}}
+{{- end -}}
 {{- $name -}}
 {{- end -}}
 
