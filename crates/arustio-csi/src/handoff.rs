@@ -4,7 +4,7 @@
 //! 2. The driver mounts, sends one byte with the descriptor, and closes its own copy.
 //! 3. The mount pod reports whether it serves the descriptor.
 //!
-//! After the unmount, the mount pod connects once more if it has to report unsaved writes.
+//! After the unmount, the mount pod connects once more and reports whether all writes were uploaded.
 //!
 //! A report is one line: a gRPC status code, a space and a message. The driver is privileged and
 //! does not trust the mount pod, so it only shows that message to the user.
@@ -34,8 +34,8 @@ impl Handoff {
         Self(BufReader::new(stream))
     }
 
-    /// Reports success, or `error`. If the driver has exited, the report is dropped, because the
-    /// next driver finds the outcome in the volume's directory.
+    /// Reports success, or `error`. If the driver has exited, the report is dropped. The next
+    /// driver checks whether the volume is served, and treats a missing final report as an error.
     pub(crate) async fn report(&mut self, error: Option<&Status>) {
         let line = match error {
             Some(error) => format!("{} {}\n", error.code() as i32, error.message()),

@@ -42,11 +42,11 @@ const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Each volume takes a pod slot of the node that no quota of its user counts.
 const MAX_VOLUMES_PER_POD: usize = 16;
 
-const REPLACED_MESSAGE: &str = "its process exited and was replaced. Files that were open fail \
-    with ENOTCONN. Restart the containers that do not mount the volume with `mountPropagation: \
-    HostToContainer`";
-const CRASHED_MESSAGE: &str = "its process had exited before it was unmounted, so writes that \
-    were not yet uploaded are lost";
+const REPLACED_MESSAGE: &str = "its process exited and was replaced. Writes that were not yet \
+    uploaded are lost, and files that were open fail with ENOTCONN. Restart the containers that do \
+    not mount the volume with `mountPropagation: HostToContainer`";
+const UNCONFIRMED_MESSAGE: &str = "its process exited without confirming its uploads, so the last \
+    writes may be lost";
 
 /// The lock of one mount point, with the volume that is published there.
 type Slot = Arc<Mutex<Option<VolumeDir>>>;
@@ -124,7 +124,7 @@ impl Publisher {
         };
         match &attached {
             Ok(()) => tracing::info!(?target, "published"),
-            Err(_) => self.remove(&target, &mut slot).await?,
+            Err(_) => self.remove(&target, &mut slot, false).await?,
         }
         attached
     }
@@ -137,7 +137,7 @@ impl Publisher {
     /// Unmounts `target` and removes it, whether or not a volume is published there.
     pub(crate) async fn unpublish(&self, target: &Path) -> Result<(), Status> {
         let mut slot = self.lock(target).await;
-        self.remove(target, &mut slot).await
+        self.remove(target, &mut slot, true).await
     }
 
     /// Replaces crashed mounts and removes abandoned volumes and mount pods. It never returns.
@@ -208,7 +208,7 @@ impl Publisher {
         let is_abandoned =
             matches!(fuse::mount_count(&target), Ok(0)) && matches!(target.try_exists(), Ok(false));
         let repaired = if is_abandoned {
-            self.remove(&target, &mut slot).await
+            self.remove(&target, &mut slot, true).await
         } else {
             self.attach(dir, RESTART_TIMEOUT).await
         };
@@ -249,22 +249,29 @@ impl Publisher {
         Ok(())
     }
 
-    async fn remove(&self, target: &Path, slot: &mut Option<VolumeDir>) -> Result<(), Status> {
+    /// Removes the mount point and its volume. If a writable volume `was_published`, it warns unless
+    /// the volume's process confirms that everything was uploaded.
+    async fn remove(
+        &self,
+        target: &Path,
+        slot: &mut Option<VolumeDir>,
+        was_published: bool,
+    ) -> Result<(), Status> {
         let served = slot.as_ref().filter(|dir| dir.is_served());
-        let has_crashed = served.is_none() && fuse::mount_count(target).is_ok_and(|n| n > 0);
         let listener = served.and_then(|dir| socket::listen(&dir.socket_path(), 0o666).ok());
         let removed = fuse::remove_mount_point(target).await;
         removed.map_err(cannot("remove the mount point"))?;
         let Some(dir) = &*slot else { return Ok(()) };
-        if let Some((listener, _file)) = listener
-            && let Err(error) = wait_for_exit(dir, &listener).await
+        let report = match listener {
+            Some((listener, _file)) => wait_for_exit(dir, &listener).await,
+            None => Err(Status::data_loss(UNCONFIRMED_MESSAGE)),
+        };
+        if let Err(error) = report
+            && was_published
+            && !dir.record.options.read_only
         {
             let launcher = &self.launcher;
             launcher.warn(dir, "UnsavedWrites", error.message()).await;
-        }
-        if has_crashed && !dir.record.options.read_only {
-            let launcher = &self.launcher;
-            launcher.warn(dir, "UnsavedWrites", CRASHED_MESSAGE).await;
         }
         self.launcher.stop(dir).await;
         dir.remove().map_err(cannot("remove the volume's record"))?;
@@ -274,18 +281,18 @@ impl Publisher {
     }
 }
 
-/// Waits while the process of an unmounted volume uploads what is pending. Fails if data may be
-/// lost, which the process reports on `listener` before it exits.
+/// Waits while the process of an unmounted volume uploads what is pending. Fails unless the
+/// process reports on `listener` that nothing was lost.
 async fn wait_for_exit(dir: &VolumeDir, listener: &UnixListener) -> Result<(), Status> {
     let wait = async {
-        let mut result = Ok(());
+        let mut report = Err(Status::data_loss(UNCONFIRMED_MESSAGE));
         loop {
             let is_last_round = !dir.is_served();
             if let Ok(Ok((stream, _))) = timeout(FLUSH_POLL_INTERVAL, listener.accept()).await {
-                result = result.and(Handoff::new(stream).receive_report().await);
+                report = Handoff::new(stream).receive_report().await;
             }
             if is_last_round {
-                return result;
+                return report;
             }
         }
     };

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use arustio_client::{
-    Builder, CallerIdentity, Client, ClientConfig, FileSystem as _, FsPath, StatOptions,
+    Builder, ByteSize, CallerIdentity, Client, ClientConfig, FileSystem as _, FsPath, StatOptions,
 };
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, Command};
@@ -38,6 +38,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The share of the cache limit that the FUSE mount may fill. Kubelet evicts a pod that exceeds the
 /// limit, and also counts directories and partially used disk blocks.
 const CACHE_PERCENT: u64 = 90;
+/// The share of the cache limit that a new FUSE process needs for a usable volume.
+const MIN_CACHE_PERCENT: u64 = 25;
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -64,6 +66,8 @@ pub(crate) async fn run(args: MountArgs) -> anyhow::Result<()> {
     let _served = dir.mark_served()?;
     let token_file = args.token_dir.join("token");
     replace_file(&token_file, login.token.as_bytes()).context("cannot store the token")?;
+    let discarded = discard_unsaved_files_if_full(&args.cache_dir, args.cache_limit)
+        .context("cannot delete the staging files of a crashed mount")?;
     let mut child = spawn(&args, &dir.record, &token_file, device)
         .with_context(|| format!("cannot run {}", args.arustio.display()))?;
     let log = tokio::spawn(forward_log(child.stderr.take().context("no stderr")?));
@@ -83,7 +87,8 @@ pub(crate) async fn run(args: MountArgs) -> anyhow::Result<()> {
         () = refresh_token(&dir, &token_file, login) => unreachable!("it never returns"),
     };
     log.await?;
-    report_unsaved_files(&dir, &args.cache_dir).await;
+    let unsaved = discarded + unsaved_files(&args.cache_dir).len();
+    send_final_report(&dir, status.success(), unsaved).await;
     anyhow::ensure!(status.success(), "the FUSE process failed ({status})");
     Ok(())
 }
@@ -105,17 +110,35 @@ fn cache_size(cache_dir: &Path, limit: u64) -> u64 {
     limit.saturating_sub(blocks * STAT_BLOCK_BYTES) / 100 * CACHE_PERCENT
 }
 
-/// Notifies the driver if there are unsaved files, because they are deleted with the pod.
-async fn report_unsaved_files(dir: &VolumeDir, cache_dir: &Path) {
-    let unsaved = unsaved_files(cache_dir).len();
-    if unsaved > 0
-        && let Some(stream) = socket::connect(&dir.socket_path()).await
-    {
-        let report = Status::data_loss(format!(
-            "the last writes to {unsaved} file(s) may be lost, because an upload failed or the \
-             mount crashed; check the results of `close` and `fsync` in the application"
-        ));
-        Handoff::new(stream).report(Some(&report)).await;
+/// Deletes the staging files of earlier processes if they leave too little of the `limit` for a new
+/// one, and returns their number. No process uploads them, and they would be deleted with the pod.
+fn discard_unsaved_files_if_full(cache_dir: &Path, limit: Option<ByteSize>) -> io::Result<usize> {
+    let is_full = |limit| cache_size(cache_dir, limit) < limit / 100 * MIN_CACHE_PERCENT;
+    if !limit.map(ByteSize::get).is_some_and(is_full) {
+        return Ok(0);
+    }
+    let count = unsaved_files(cache_dir).len();
+    tracing::warn!(
+        count,
+        "deleting the unsaved files of a crashed mount to free space"
+    );
+    std::fs::remove_dir_all(cache_dir.join("staging"))?;
+    Ok(count)
+}
+
+/// Reports to the driver, if it is listening, whether all writes were uploaded.
+async fn send_final_report(dir: &VolumeDir, exited_normally: bool, unsaved_files: usize) {
+    let error = match unsaved_files {
+        0 if exited_normally => None,
+        0 => Some("its process failed, so the last writes may be lost".to_owned()),
+        _ => Some(format!(
+            "the last writes to {unsaved_files} file(s) may be lost, because an upload failed or \
+             the mount crashed; check the results of `close` and `fsync` in the application"
+        )),
+    };
+    if let Some(stream) = socket::connect(&dir.socket_path()).await {
+        let error = error.map(Status::data_loss);
+        Handoff::new(stream).report(error.as_ref()).await;
     }
 }
 
@@ -262,5 +285,20 @@ mod tests {
         // The space that the file takes depends on the file system.
         let used = mount.join("7").metadata().unwrap().blocks() * STAT_BLOCK_BYTES;
         assert_eq!(cache_size(dir.path(), 1_000_000 + used), 900_000);
+    }
+
+    #[test]
+    fn unsaved_files_are_deleted_only_if_they_fill_the_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        let mount = dir.path().join("staging/crashed");
+        std::fs::create_dir_all(&mount).unwrap();
+        std::fs::write(mount.join("7"), vec![1; 500_000]).unwrap();
+        let used_kib = mount.join("7").metadata().unwrap().blocks() * STAT_BLOCK_BYTES / 1024;
+        let discard = |limit| discard_unsaved_files_if_full(dir.path(), limit).unwrap();
+        assert_eq!(discard(None), 0);
+        assert_eq!(discard(Some(ByteSize::kib(2 * used_kib))), 0);
+        assert!(mount.join("7").exists());
+        assert_eq!(discard(Some(ByteSize::kib(used_kib))), 1);
+        assert!(!mount.exists());
     }
 }

@@ -19,7 +19,7 @@ use arustio_csi::proto::{
 };
 use arustio_testkit::test_cluster::eventually;
 use futures::future::{join_all, try_join_all};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -244,6 +244,7 @@ async fn k2_a_failed_publish_explains_itself_and_leaves_nothing_behind() {
     let down = driver.publish("pod", "/data", &ann).await;
     assert_fails(down, Code::Unavailable, "cannot reach the metadata servers");
     driver.assert_clean();
+    assert!(!driver.log().contains("UnsavedWrites"), "{}", driver.log());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -343,6 +344,28 @@ async fn k4_unpublishing_reports_a_crashed_mount_that_was_not_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn k4_unpublishing_reports_a_mount_pod_that_is_killed_before_its_final_report() {
+    if !can_run_driver() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let driver = NodeDriver::start(&env).await;
+    let target = driver.publish("pod", "/data", &ann).await.unwrap();
+    // The supervisor leads the process group of the FUSE process.
+    let supervisor = getpgid(Some(fuse_processes(&target)[0])).unwrap();
+    kill_process(supervisor, Signal::STOP).unwrap();
+    let kill_after_unmount = async {
+        eventually(|| async { driver.mounts().is_empty().then_some(()).ok_or("mounted") }).await;
+        kill_process_group(supervisor, Signal::KILL).unwrap();
+    };
+    let (unpublished, ()) = tokio::join!(driver.unpublish("pod"), kill_after_unmount);
+    unpublished.unwrap();
+    driver.assert_clean();
+    assert!(driver.log().contains("UnsavedWrites"), "{}", driver.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_pod_cannot_have_more_than_16_volumes() {
     if !can_run_driver() {
         return;
@@ -380,7 +403,7 @@ async fn a_volume_whose_mount_point_was_removed_is_cleaned_up() {
         return;
     }
     let env = TestEnv::mounted().await;
-    let ann = env.user_with_grant("ann", &["read"]).await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
     let mut driver = NodeDriver::start(&env).await;
     let target = driver.publish("pod", "/data", &ann).await.unwrap();
     driver.process.kill().await.unwrap();
@@ -394,6 +417,8 @@ async fn a_volume_whose_mount_point_was_removed_is_cleaned_up() {
     })
     .await;
     driver.assert_clean();
+    // No driver has received the final report.
+    assert!(driver.log().contains("UnsavedWrites"), "{}", driver.log());
 }
 
 /// A running controller.
