@@ -285,14 +285,15 @@ impl Publisher {
 /// process reports on `listener` that nothing was lost.
 async fn wait_for_exit(dir: &VolumeDir, listener: &UnixListener) -> Result<(), Status> {
     let wait = async {
-        let mut report = Err(Status::data_loss(UNCONFIRMED_MESSAGE));
+        let mut report = None;
         loop {
             let is_last_round = !dir.is_served();
             if let Ok(Ok((stream, _))) = timeout(FLUSH_POLL_INTERVAL, listener.accept()).await {
-                report = Handoff::new(stream).receive_report().await;
+                // A later report is the access check of a restarted mount pod.
+                report.get_or_insert(Handoff::new(stream).receive_report().await);
             }
             if is_last_round {
-                return report;
+                return report.unwrap_or_else(|| Err(Status::data_loss(UNCONFIRMED_MESSAGE)));
             }
         }
     };
