@@ -328,6 +328,24 @@ def test_mv_keeps_empty_directories_if_two_mounts_lead_to_them(
     assert sorted(str(path.relative_to(real)) for path in real.rglob("[!.]")) == expected
 
 
+@pytest.mark.parametrize("empty", ["d", "d/e"])
+def test_mv_does_not_remove_the_root_of_the_mount_that_it_moves_into(fs, root, real, empty):
+    fs.mkdir(f"{root}/real/{empty}")
+    link = real.parent / "link"
+    link.unlink()
+    link.symlink_to(real / "d")
+    with pytest.raises(FileExistsError, match="mount point"):
+        fs.mv(f"{root}/real/d/", f"{root}/link", recursive=True)
+    assert (real / empty).is_dir()
+
+
+def test_mv_moves_the_files_of_a_directory_into_a_mount_point(fs, root, real):
+    fs.pipe(f"{root}/source/dir/a", b"a")
+    fs.mv(f"{root}/source/", f"{root}/real", recursive=True)
+    assert (real / "dir/a").read_bytes() == b"a"
+    assert not fs.exists(f"{root}/source")
+
+
 def test_mv_of_an_empty_directory_recreates_a_target_that_was_removed_in_the_store(fs, root, real):
     for name in "source", "target":
         fs.mkdir(f"{root}/real/{name}")

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import dis
 import errno
+import functools
 import hashlib
 import io
 import os
@@ -339,7 +340,8 @@ class ArustioFileSystem(AbstractFileSystem):
         mounts, each file is copied and then removed.
 
         Raises:
-            FileExistsError: A target file exists, and the paths are not all in one mount.
+            FileExistsError: A target file exists, and the paths are not all in one mount. Also if
+                a directory without files would be merged into a mount point.
             OSError: With `EXDEV` if the paths name different servers, or if a source is or
                 contains a mount point. With `ESTALE` if a source changed while it was copied.
         """
@@ -373,6 +375,8 @@ class ArustioFileSystem(AbstractFileSystem):
 
         # Two mounts can lead to the same directory, so any target may be another source or target.
         is_one_mount = self._is_one_mount([path for pair in pairs for path in pair])
+        if not is_one_mount:
+            self._reject_empty_mount_targets(pairs, directories)
 
         def move(source: str, target: str) -> None:
             if source in directories:
@@ -679,6 +683,22 @@ class ArustioFileSystem(AbstractFileSystem):
         points = set(clients.pop()._connect().mount_points())
         mounts = {max(points & {p, *_ancestors(p)}, key=len, default="/") for _, p in resolved}
         return len(mounts) == 1
+
+    def _reject_empty_mount_targets(
+        self, pairs: list[tuple[str, str]], directories: set[str]
+    ) -> None:
+        """Raises `FileExistsError` if a directory, but no file, is moved onto a mount point.
+
+        The directory could be the root of that mount, which cannot be recreated once it is removed.
+        """
+        files = (self._identity(target) for source, target in pairs if source not in directories)
+        filled = {(client, parent) for client, path in files for parent in _ancestors(path)}
+        points = functools.cache(lambda client: set(client._connect().mount_points()))
+        for source, target in pairs:
+            client, path = self._identity(target)
+            if source in directories and (client, path) not in filled and path in points(client):
+                message = "a directory without files cannot be moved onto a mount point"
+                raise FileExistsError(errno.EEXIST, message, source, None, target)
 
     def _rename(self, path1: str, path2: str, *, replace: bool = True) -> bool:
         """Renames `path1`, or returns False if `path2` is in another mount."""
