@@ -98,6 +98,13 @@ struct Site {
 }
 
 impl Site {
+    /// Returns the location of the file `key`, which is relative to the manifest's directory.
+    fn file_location(&self, key: &UfsKey) -> KeyLocation {
+        let root = &self.description.root;
+        let (directory, _) = root.rsplit_once('/').unwrap_or((root, ""));
+        KeyLocation::new(&directory.into(), key)
+    }
+
     /// Returns the current manifest. Downloads it unless the cached one has the current ETag.
     async fn manifest(&self) -> Result<Arc<Manifest>> {
         let at = self.description.location(&UfsKey::default());
@@ -139,7 +146,7 @@ impl Site {
         key: &UfsKey,
         headers: HeaderMap,
     ) -> Result<Option<HttpResponse>> {
-        let at = self.description.location(key);
+        let at = self.file_location(key);
         let url = append(&self.directory_url, key.as_str().split('/'));
         let response = self.fetcher.send(&at, method, url, headers).await?;
         match response.status().as_u16() {
@@ -158,7 +165,7 @@ impl Site {
     }
 
     fn entry(&self, key: &UfsKey, headers: &HeaderMap) -> Result<ObjectEntry> {
-        let at = self.description.location(key);
+        let at = self.file_location(key);
         let etag = header_text(headers, "etag").filter(|etag| !etag.starts_with("W/"));
         let Some(etag) = etag.filter(|etag| !etag.trim_matches('"').is_empty()) else {
             return Err(UfsError::Unsupported {
@@ -210,7 +217,7 @@ impl FileSource for Site {
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
-        let at = self.description.location(key);
+        let at = self.file_location(key);
         let cached = self.manifest.lock().clone();
         let is_listed = cached.is_some_and(|cached| cached.files.contains_key(key))
             || self.manifest().await?.files.contains_key(key);

@@ -90,6 +90,11 @@ fn redirect(from: &FakeWebServer, part: &str, to: impl std::fmt::Display) {
 }
 
 #[track_caller]
+/// Returns the start of the location of a file in the store `uri`.
+fn base(uri: &str) -> &str {
+    uri.trim_end_matches("files.txt")
+}
+
 fn assert_fails<T: std::fmt::Debug>(result: Result<T>, fragments: &[&str]) {
     let message = result.unwrap_err().to_string();
     let is_complete = fragments.iter().all(|part| message.contains(part));
@@ -304,7 +309,7 @@ async fn site_behind_tls_needs_a_trusted_certificate_and_cannot_redirect_to_http
     );
     assert_eq!(read(ufs, "a", None).await.unwrap(), b"z");
     redirect(&server, "/data/a", format!("{}/data/z", plain.endpoint()));
-    assert_fails(read(ufs, "a", None).await, &[&uri, "unencrypted"]);
+    assert_fails(read(ufs, "a", None).await, &["/data/a:", "unencrypted"]);
     assert_eq!(plain.state().requests.len(), 1);
 }
 
@@ -374,7 +379,7 @@ async fn throttled_requests_are_retried_and_then_reported() {
         server.state().throttled_requests = 2;
         assert_eq!(read(&*ufs, "z", None).await.unwrap(), b"z");
         server.state().throttled_requests = 100;
-        assert_fails(read(&*ufs, "z", None).await, &[uri, "busy", "429"]);
+        assert_fails(read(&*ufs, "z", None).await, &[base(uri), "busy", "429"]);
     }
 }
 
@@ -386,7 +391,7 @@ async fn server_that_ignores_ranges_never_yields_the_wrong_bytes() {
         let ufs = open(&request(&server, uri, &[]));
         assert_eq!(read(&*ufs, "a", Some(0..10)).await.unwrap(), b"0123456789");
         let part = read(&*ufs, "a", Some(2..5)).await;
-        assert_fails(part, &[uri, "enable Range requests"]);
+        assert_fails(part, &[base(uri), "enable Range requests"]);
     }
 }
 
@@ -395,7 +400,7 @@ async fn server_without_etags_is_rejected() {
     let server = server().await;
     server.state().ignored_headers = vec!["etag"];
     let ufs = open(&request(&server, SITE, &[]));
-    let fragments = [SITE, "enable ETags"];
+    let fragments = ["https://example.com/data/a:", "enable ETags"];
     assert_fails(list(&*ufs, UfsListOptions::all("")).await, &fragments);
     assert_fails(read(&*ufs, "a", None).await, &fragments);
 }
@@ -420,7 +425,7 @@ async fn rejected_requests_and_unusable_responses_are_explained() {
             .overrides
             .insert("/z".to_owned(), response.to_owned());
         let ufs = open(&request(&server, uri, &[]));
-        assert_fails(read(&*ufs, "z", None).await, &[uri, expected]);
+        assert_fails(read(&*ufs, "z", None).await, &[base(uri), expected]);
     }
 }
 
