@@ -595,9 +595,11 @@ impl EffectExecutor {
             Err(_) if was_in_doubt => self.delete_version(key, version).await,
             removed => removed.map_err(StopReason::from),
         };
-        // A permanent rejection means that the object was not deleted. The effect is completed
-        // anyway, and the next sync finds the object at its old path.
+        // A permanent rejection means that the object was not deleted. If a caller receives the
+        // error, the effect is completed anyway, and the next sync finds the object at its old path.
+        // Otherwise it stays pending, so that the old path does not reappear without an error.
         let rejected = match removed {
+            Err(StopReason::Failed(error)) if !self.origin.awaited => return Err(error.into()),
             Err(StopReason::Failed(error)) if error.advice() == RetryAdvice::Never => Err(error),
             removed => Ok(removed?),
         };

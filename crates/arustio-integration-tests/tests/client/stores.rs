@@ -275,6 +275,36 @@ async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
 }
 
 #[tokio::test]
+async fn u4_a_background_move_stays_pending_while_its_source_cannot_be_deleted() {
+    for is_settled in [false, true] {
+        let (cluster, fs) = TestCluster::mounted().await;
+        fs.write_new("/data/a", "moving").await.unwrap();
+        fs.rename_with(&p("/data/a"), &p("/data/b"), background_move())
+            .await
+            .unwrap();
+        let rule = cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::DeleteObject));
+        let mut rounds = RecoveryScanState::default();
+        fs.run_pending(&mut rounds, 10).await.unwrap();
+        fs.sync_all("/data").await;
+        assert_eq!(fs.names("/data").await, ["b"]);
+        let reason = fs.pending_ops().await[0].last_error.clone().unwrap();
+        assert!(reason.contains("access denied"), "{reason}");
+
+        let expected: &[&str] = if is_settled {
+            assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
+            &["a", "b"]
+        } else {
+            cluster.s3.faults().remove(rule);
+            fs.take_over_all().await;
+            &["b"]
+        };
+        assert_eq!(fs.pending_ops().await, []);
+        fs.sync_all("/data").await;
+        assert_eq!(fs.names("/data").await, expected);
+    }
+}
+
+#[tokio::test]
 async fn u4_a_full_store_delays_a_move_and_only_settle_undoes_it() {
     let (cluster, fs) = TestCluster::mounted().await;
     let full =
