@@ -407,6 +407,9 @@ impl NamespaceOps {
             self.revalidate(from, guards, true).await?,
             Presence::Present(_)
         );
+        if options.keep_parent && source_exists && from.parent() != to.parent() {
+            self.discover_siblings(from).await;
+        }
         let mut replaced = None;
         if options.replace
             && let Ok(QueryResponse::Status(status)) =
@@ -517,6 +520,9 @@ impl NamespaceOps {
                 Presence::Present(status) => file = Some(status),
                 Presence::Missing => {}
             }
+        }
+        if options.keep_parent && file.is_some() {
+            self.discover_siblings(path).await;
         }
         let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
         let build_command = |proofs| Command::Delete {

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use arustio_types::meta::command::{CreateMode, PendingOn, PendingOp};
+use arustio_types::meta::query::Page;
 use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath, UfsKey};
 use futures::TryStreamExt as _;
@@ -19,7 +20,40 @@ use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 
+/// The number of known entries above which a directory is assumed not to become empty through
+/// concurrent deletes.
+const MIN_KNOWN_SIBLINGS: usize = 64;
+
 impl NamespaceOps {
+    /// Syncs the first page of the parent of `path`, if the namespace knows only a few of its
+    /// entries. Otherwise `keep_parent` would take the directory for empty and write a marker, which
+    /// some programs read as a file. Errors are ignored, because a needless marker loses nothing.
+    pub(super) async fn discover_siblings(&self, path: &FsPath) {
+        let Some(parent) = path.parent() else {
+            return;
+        };
+        let is_unlisted = |page: &Page| {
+            let dir = &page.dir;
+            !dir.loaded && dir.source.is_none() && dir.mount.is_some() && !dir.mount_point
+        };
+        // The first query is cheap, and is the only one for most directories.
+        for limit in [1, MIN_KNOWN_SIBLINGS] {
+            let page = self
+                .metadata
+                .page(&parent, None, limit, Consistency::Linearizable);
+            let Some(page) = page.await.ok().filter(is_unlisted) else {
+                return;
+            };
+            if page.next.is_none() {
+                let listed = self.ufs_sync.prove_dir(&parent, SyncDepth::FirstEntry);
+                if let Err(error) = listed.await {
+                    tracing::debug!(%error, %parent, "failed to list the parent directory");
+                }
+                return;
+            }
+        }
+    }
+
     pub(crate) async fn has_marker(self: &Arc<Self>, dir: &FileStatus) -> Result<bool> {
         let is_recorded = dir.is_dir() && dir.source.is_some();
         if !is_recorded || !self.has_real_directories(dir).await? {

@@ -443,6 +443,23 @@ async fn u2_a_directory_that_is_emptied_with_keep_parent_survives_a_sync() {
 }
 
 #[tokio::test]
+async fn u2_keep_parent_writes_no_marker_for_an_unlisted_directory_that_has_other_objects() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    for key in ["deleted/f", "deleted/g", "last/f", "renamed/f", "renamed/g"] {
+        cluster.put(key, "bytes");
+    }
+    for path in ["/data/deleted/f", "/data/last/f"] {
+        let options = DeleteOptions::new().keep_parent(true);
+        fs.delete(&p(path), options).await.unwrap();
+    }
+    let options = RenameOptions::new().keep_parent(true);
+    fs.rename_with(&p("/data/renamed/f"), &p("/data/f"), options)
+        .await
+        .unwrap();
+    assert_eq!(cluster.keys(), ["deleted/g", "f", "last/", "renamed/g"]);
+}
+
+#[tokio::test]
 async fn u2_a_head_clears_maybe_link_for_all_clients() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("file", "b");
