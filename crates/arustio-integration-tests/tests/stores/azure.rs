@@ -6,7 +6,8 @@ use std::time::Duration;
 use arustio_client::MountControl as _;
 use arustio_testkit::test_cluster::p;
 use arustio_types::{
-    Classify as _, ErrorKind, ObjectHeaders, Source, SystemClock, UfsKey, WallClock as _, WriteId,
+    Classify as _, ErrorKind, ObjectHeaders, ObjectVersion, Source, SystemClock, Timestamp, UfsKey,
+    WallClock as _, WriteId,
 };
 use arustio_ufs::object::AzureProvider;
 use arustio_ufs::read_signer::ReadSigner;
@@ -23,12 +24,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::clients::FileSystemExt as _;
-use crate::emulators::Emulator;
+use crate::emulators::{AZURITE_ACCOUNT, Emulator};
 use crate::fixture::{Fixture, large_content, mount_request};
 
-const DEADLINE: Duration = Duration::from_secs(120);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
 
-fn request(azurite: &Emulator, uri: &str) -> OpenRequest {
+pub(crate) fn request(azurite: &Emulator, uri: &str) -> OpenRequest {
     let options = azurite.options();
     let options = options.iter().map(|(key, value)| (*key, value.as_str()));
     OpenRequest::parse(uri, options, Environment::default()).unwrap()
@@ -178,6 +179,34 @@ async fn a_signed_url_reads_one_blob_and_cannot_write() {
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+}
+
+#[tokio::test]
+async fn rejected_credentials_are_not_reported_as_a_missing_permission() {
+    let azurite = Emulator::azurite();
+    let (endpoint, owner) = (azurite.endpoint(), request(&azurite, "az://test"));
+    let source = Source {
+        key: UfsKey::new("k"),
+        version: ObjectVersion::new("1"),
+    };
+    let presigner = AzureProvider.presigner(&owner).unwrap().unwrap();
+    let expired = presigner.presign(&source, Timestamp::default(), DEADLINE);
+    let expired = expired.await.unwrap().url;
+    for (option, cause) in [
+        (("account_key", "d3Jvbmc="), "the key is wrong"),
+        (("sas_token", expired.split_once('?').unwrap().1), "expired"),
+        (("anonymous", "true"), "does not allow anonymous"),
+    ] {
+        let options = [
+            ("account", AZURITE_ACCOUNT),
+            ("endpoint", &endpoint),
+            option,
+        ];
+        let request = OpenRequest::parse("az://test", options, Environment::default());
+        let error = open(&request.unwrap()).head(&source.key).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unauthenticated, "{error}");
+        assert!(error.to_string().contains(cause), "{error}");
+    }
 }
 
 #[tokio::test]

@@ -264,13 +264,25 @@ impl Container {
                 let what = format!("the store rejected the request: {detail}; {fix}");
                 UfsError::InvalidArgument { at, what }
             }
-            ("AuthenticationFailed", _) => UfsError::Unauthenticated {
-                at,
-                detail: format!(
+            (_, 401 | 403) | ("PublicAccessNotPermitted", _) if self.anonymous => {
+                let cause = "the container does not allow anonymous requests of this kind; mount \
+                             it without anonymous=true";
+                let detail = format!("{cause}: {detail}");
+                UfsError::Unauthenticated { at, detail }
+            }
+            // A missing permission is `AuthorizationPermissionMismatch`. Azure uses the second code
+            // for its firewall, and Azurite for any credential that it rejects.
+            (code @ ("AuthenticationFailed" | "AuthorizationFailure"), _) => {
+                let firewall = match code {
+                    "AuthorizationFailure" => ", or the account's firewall blocks this host",
+                    _ => "",
+                };
+                let detail = format!(
                     "the key is wrong, or the SAS token has expired (`arustio fs update-mount` \
-                     replaces those of a mount): {detail}"
-                ),
-            },
+                     replaces those of a mount){firewall}: {detail}"
+                );
+                UfsError::Unauthenticated { at, detail }
+            }
             (_, 429 | 503) => UfsError::Busy {
                 at,
                 detail: format!("{detail}; retry later, or reduce the load on the account"),
