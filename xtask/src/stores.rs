@@ -23,8 +23,6 @@ struct Emulator {
     name: &'static str,
     version: &'static str,
     program: &'static str,
-    /// The value of `ARUSTIO_MODEL_STORE` that runs the model test against this emulator.
-    model_store: &'static str,
     /// The program that installs the emulator.
     installer: &'static str,
     /// The reason to report if `installer` is missing.
@@ -38,7 +36,6 @@ const EMULATORS: [Emulator; 2] = [
         name: "azurite",
         version: "3.35.0",
         program: "azurite-blob",
-        model_store: "azure",
         installer: "npm",
         unavailable: "Azurite cannot be installed; install Node.js and npm first",
         install_command: |version, prefix| {
@@ -50,7 +47,6 @@ const EMULATORS: [Emulator; 2] = [
         name: "fake-gcs-server",
         version: "1.56.1",
         program: "fake-gcs-server",
-        model_store: "gcs",
         installer: "go",
         unavailable: "fake-gcs-server cannot be installed; install Go first",
         install_command: |version, prefix| {
@@ -142,8 +138,10 @@ impl TestStores {
         let mut commands = vec![stores];
         for emulator in &EMULATORS {
             emulator.install()?;
+        }
+        for store in ["azure", "data-lake", "gcs"] {
             let model = Cmd::cargo("test --workspace --test model");
-            let model = model.env("ARUSTIO_MODEL_STORE", emulator.model_store);
+            let model = model.env("ARUSTIO_MODEL_STORE", store);
             commands.push(model.env("ARUSTIO_MODEL_STEPS", "1000"));
         }
         commands.into_iter().try_for_each(|command| {

@@ -234,6 +234,17 @@ impl MountTable {
         Ok(())
     }
 
+    /// Adds the properties of the store that all clients must know to the options of `request`.
+    pub(crate) async fn detect_options(&self, request: &mut OpenRequest) -> Result<()> {
+        let mapped_request = self.with_mapped_endpoint(request);
+        let detected = self.registry.detect_options(&mapped_request).await;
+        let mut options = detected.map_err(FsError::caused_by)?;
+        // The mount records the original endpoint.
+        options.extend(request.options.plain.remove_entry(ENDPOINT));
+        request.options.plain = options;
+        Ok(())
+    }
+
     /// Opens a store for probing, without caching it.
     pub(crate) fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
         let mut request = request.clone();

@@ -1,4 +1,5 @@
-//! Starts Azurite and fake-gcs-server, which `cargo xtask setup` installs.
+//! Starts Azurite and fake-gcs-server, which `cargo xtask setup` installs, and a stand-in for Azure
+//! Data Lake Storage.
 //!
 //! These helpers panic on failure, which fails the test.
 
@@ -17,6 +18,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 
+use crate::data_lake::DataLake;
 use crate::processes::user_cache;
 
 /// The container or bucket that every emulator starts with.
@@ -34,12 +36,13 @@ const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// How many ports are tried. Another process can take a free port before the emulator binds it.
 const MAX_START_ATTEMPTS: usize = 3;
 
-/// An emulator process that stores its objects in memory. Dropping it kills the process.
+/// An emulator that stores its objects in memory. Dropping it stops the emulator.
 #[derive(Debug)]
 pub struct Emulator {
-    process: Child,
+    process: Option<Child>,
+    data_lake: Option<DataLake>,
     port: u16,
-    is_azurite: bool,
+    is_azure: bool,
 }
 
 impl Emulator {
@@ -61,6 +64,17 @@ impl Emulator {
         emulator
     }
 
+    /// Starts a stand-in for an Azure account with a hierarchical namespace, in this process.
+    pub fn data_lake() -> Self {
+        let server = DataLake::start();
+        Self {
+            process: None,
+            port: server.port,
+            data_lake: Some(server),
+            is_azure: true,
+        }
+    }
+
     /// Starts fake-gcs-server with the empty bucket [`BUCKET`].
     pub fn fake_gcs() -> Self {
         let emulator = Self::start(FAKE_GCS_PROGRAM, false, |port| {
@@ -77,7 +91,7 @@ impl Emulator {
 
     /// Returns the value of the mount option `endpoint`.
     pub fn endpoint(&self) -> String {
-        if self.is_azurite {
+        if self.is_azure {
             format!("http://127.0.0.1:{}/{AZURITE_ACCOUNT}", self.port)
         } else {
             format!("http://127.0.0.1:{}", self.port)
@@ -86,26 +100,32 @@ impl Emulator {
 
     /// Returns the URI of [`BUCKET`].
     pub fn uri(&self) -> String {
-        let scheme = if self.is_azurite { "az" } else { "gs" };
+        let scheme = if self.is_azure { "az" } else { "gs" };
         format!("{scheme}://{BUCKET}")
     }
 
     /// Returns the mount options with which [`uri`](Self::uri) reaches this emulator.
     pub fn options(&self) -> Vec<(&'static str, String)> {
         let mut options = vec![("endpoint", self.endpoint())];
-        if self.is_azurite {
+        if self.is_azure {
             options.push(("account", AZURITE_ACCOUNT.to_owned()));
             options.push(("account_key", AZURITE_KEY.to_owned()));
         } else {
             options.push(("anonymous", "true".to_owned()));
         }
+        if self.data_lake.is_some() {
+            options.push(("hierarchical_namespace", "true".to_owned()));
+        }
         options
     }
 
-    /// Returns the names of all objects in [`BUCKET`] in byte order, including those that the
+    /// Returns the names of all objects in [`BUCKET`] in the store's order, including those that the
     /// backends omit from listings. Characters that XML or JSON escapes are not decoded.
+    ///
+    /// Of the real directories of a data lake, only the empty ones are included, except for the one
+    /// that holds uploads.
     pub fn object_names(&self) -> Vec<String> {
-        let (listing, before, after) = if self.is_azurite {
+        let (listing, before, after) = if self.is_azure {
             let listing = self.send_to_container("GET", "", "comp=list&restype=container", &[]);
             (listing, "<Name>", '<')
         } else {
@@ -113,7 +133,13 @@ impl Emulator {
             (listing, "\"name\":\"", '"')
         };
         let name = |rest: &str| rest.split_once(after).unwrap().0.to_owned();
-        listing.split(before).skip(1).map(name).collect()
+        let names: Vec<_> = listing.split(before).skip(1).map(name).collect();
+        let is_implied = |name: &String| {
+            let prefix = format!("{name}/");
+            name == ".arustio-uploads" || names.iter().any(|it| it.starts_with(&prefix))
+        };
+        let is_kept = |name: &&String| self.data_lake.is_none() || !is_implied(name);
+        names.iter().filter(is_kept).cloned().collect()
     }
 
     /// Creates an empty blob in Azurite as another program would, with `x-ms-` headers in the form
@@ -123,7 +149,7 @@ impl Emulator {
         self.send_to_container("PUT", &format!("/{name}"), "", &headers);
     }
 
-    fn start(program: &str, is_azurite: bool, arguments: impl Fn(u16) -> String) -> Self {
+    fn start(program: &str, is_azure: bool, arguments: impl Fn(u16) -> String) -> Self {
         let program = program_path(program);
         let shown = program.display();
         assert!(
@@ -140,9 +166,10 @@ impl Emulator {
                 .spawn()
                 .unwrap();
             let mut emulator = Self {
-                process,
+                process: Some(process),
+                data_lake: None,
                 port,
-                is_azurite,
+                is_azure,
             };
             emulator.wait_until_listening().then_some(emulator)
         });
@@ -152,7 +179,7 @@ impl Emulator {
     /// Returns `false` if the process exits first.
     fn wait_until_listening(&mut self) -> bool {
         let start = Instant::now();
-        while self.process.try_wait().unwrap().is_none() {
+        while self.process.as_mut().unwrap().try_wait().unwrap().is_none() {
             if self.connect().is_ok() {
                 return true;
             }
@@ -210,8 +237,10 @@ impl Emulator {
 impl Drop for Emulator {
     fn drop(&mut self) {
         // The process may have exited already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        if let Some(process) = &mut self.process {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
     }
 }
 

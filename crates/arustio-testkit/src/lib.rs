@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 pub mod cluster;
+mod data_lake;
 pub mod emulators;
 pub mod processes;
 pub mod scratch;

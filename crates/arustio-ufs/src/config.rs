@@ -75,7 +75,7 @@ const fn identity(key: &'static str, aliases: &'static [&'static str]) -> Option
 }
 
 /// The mount options accepted for `az://`.
-const AZURE_OPTIONS: [OptionSpec; 5] = [
+const AZURE_OPTIONS: [OptionSpec; 6] = [
     plain(
         "account",
         "The storage account. Default: the account in the URI, or `AZURE_STORAGE_ACCOUNT_NAME`.",
@@ -101,6 +101,12 @@ const AZURE_OPTIONS: [OptionSpec; 5] = [
         "anonymous",
         "Whether to send unsigned requests, for a public container. Default: false.",
         &["azure_skip_signature"],
+    ),
+    plain(
+        "hierarchical_namespace",
+        "Whether the account has a hierarchical namespace (Data Lake Storage Gen2). Mounting \
+         detects this, and uses the given value only if it cannot. Default: false.",
+        &[],
     ),
 ];
 

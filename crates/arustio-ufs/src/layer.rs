@@ -14,7 +14,7 @@ mod rooted;
 pub use limit::LimitConfig;
 pub use managed::ManagedUfs;
 pub use metrics::{Operation, UfsMetrics};
-#[cfg(feature = "hf")]
+#[cfg(any(feature = "azure", feature = "hf"))]
 pub(crate) use retry::with_retries;
 pub use rooted::Rooted;
 

@@ -49,6 +49,15 @@ pub trait UfsProvider: Send + Sync + fmt::Debug {
         Box::pin(std::future::ready(Ok(None)))
     }
 
+    /// Requests the properties of the store that all clients must know before they use it, and
+    /// returns the mount's non-secret options with those properties. Retries transient errors.
+    fn detect_options<'a>(
+        &self,
+        request: &'a OpenRequest,
+    ) -> BoxFuture<'a, Result<BTreeMap<String, String>>> {
+        Box::pin(std::future::ready(Ok(request.options.plain.clone())))
+    }
+
     /// Returns the signer of read URLs for the store, or `None` if this kind of store has no
     /// signatures. Sends no request, and fails if the options are invalid.
     fn presigner(&self, _request: &OpenRequest) -> Result<Option<Arc<dyn ReadPresigner>>> {

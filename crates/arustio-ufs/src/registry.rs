@@ -103,6 +103,12 @@ impl UfsRegistry {
         provider.resolve_commit(request).await
     }
 
+    /// Returns the options to record for a mount; see [`UfsProvider::detect_options`].
+    pub async fn detect_options(&self, request: &OpenRequest) -> Result<BTreeMap<String, String>> {
+        let provider = self.provider(request.uri.scheme())?;
+        provider.detect_options(request).await
+    }
+
     /// Returns the signer of read URLs for a store; see [`UfsProvider::presigner`].
     pub fn presigner(&self, request: &OpenRequest) -> Result<Option<Arc<dyn ReadPresigner>>> {
         self.provider(request.uri.scheme())?.presigner(request)

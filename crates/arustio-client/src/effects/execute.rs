@@ -388,7 +388,7 @@ impl EffectOrigin {
 /// Returns whether the store has real directories, as a local file system does, instead of key
 /// prefixes and empty marker objects.
 fn has_real_directories(mounted: &OpenedMount) -> bool {
-    mounted.ufs.describe().scheme == "file"
+    mounted.ufs.capabilities().real_directories
 }
 
 /// Groups `items` by depth, deepest first, because a real directory can be deleted only once it is

@@ -1,8 +1,8 @@
 //! Writes and deletes directory markers, and removes directories that nothing keeps in the store
 //! (U10).
 //!
-//! A `file://` store has no separate markers, and every directory looks as if it had one. Only an
-//! empty directory counts as marked there, because only then can its marker be deleted.
+//! A store with real directories has no separate markers, and every directory looks as if it had
+//! one. Only an empty directory counts as marked there, because only then can its marker be deleted.
 
 use std::sync::Arc;
 
@@ -260,7 +260,7 @@ impl NamespaceOps {
             return Ok(false);
         };
         let mounted = self.mounts.mounted(mount).await?;
-        Ok(mounted.entry.spec.uri.starts_with("file:"))
+        Ok(mounted.ufs.capabilities().real_directories)
     }
 }
 

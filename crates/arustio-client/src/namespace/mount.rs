@@ -47,6 +47,7 @@ impl NamespaceOps {
         self.mounts
             .pin_commit(&mut open_request, existing_spec)
             .await?;
+        self.mounts.detect_options(&mut open_request).await?;
         let mut spec = self.spec(&request, &open_request);
         match existing {
             // The metadata service decides whether this is the same mount.
@@ -77,6 +78,7 @@ impl NamespaceOps {
         let mut specs = mounts.iter().map(|entry| &entry.spec);
         let existing = specs.find(|spec| spec.path == request.path);
         self.mounts.pin_commit(&mut open_request, existing).await?;
+        self.mounts.detect_options(&mut open_request).await?;
         let mut spec = self.spec(&request, &open_request);
         spec.capabilities = self
             .probe_store(&open_request, request.readonly)
@@ -135,6 +137,7 @@ impl NamespaceOps {
     pub(crate) async fn check_mount(&self, request: MountRequest) -> Result<MountCheck> {
         let mut open_request = self.parse_mount(&request)?;
         self.mounts.pin_commit(&mut open_request, None).await?;
+        self.mounts.detect_options(&mut open_request).await?;
         self.probe_store(&open_request, request.readonly).await
     }
 

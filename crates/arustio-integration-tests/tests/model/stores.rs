@@ -112,7 +112,8 @@ impl Store {
             return std::fs::remove_dir_all(root.join(dir)).unwrap();
         }
         let prefix = format!("{dir}/");
-        for key in self.objects().await.into_keys() {
+        // A real directory can be deleted only after its entries.
+        for key in self.objects().await.into_keys().rev() {
             if key.starts_with(&prefix) {
                 self.remove(&key).await;
             }

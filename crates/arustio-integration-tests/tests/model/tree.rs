@@ -14,8 +14,8 @@ use crate::step::{ExternalChange, Step};
 pub(crate) struct TestMount {
     /// The mount point.
     pub(crate) path: &'static str,
-    /// Whether the store represents directories with marker objects instead of real directories.
-    pub(crate) uses_markers: bool,
+    /// Whether the store is an object store instead of a local directory.
+    is_object_store: bool,
     /// Whether every operation syncs with the store first (`sync.interval` is 0).
     pub(crate) always_sync: bool,
 }
@@ -30,10 +30,19 @@ pub(crate) const MOUNTS: [TestMount; 5] = [
     mount("/disk-now", false, true),
 ];
 
-const fn mount(path: &'static str, uses_markers: bool, always_sync: bool) -> TestMount {
+impl TestMount {
+    /// Returns whether the store represents directories with marker objects instead of real ones.
+    fn uses_markers(&self) -> bool {
+        let is_data_lake = std::env::var("ARUSTIO_MODEL_STORE").is_ok_and(|it| it == "data-lake");
+        // The nested mount is always a `mem://` store.
+        self.is_object_store && (!is_data_lake || self.path == "/s3/in")
+    }
+}
+
+const fn mount(path: &'static str, is_object_store: bool, always_sync: bool) -> TestMount {
     TestMount {
         path,
-        uses_markers,
+        is_object_store,
         always_sync,
     }
 }
@@ -295,7 +304,7 @@ impl Tree {
         if blocked || !(create_missing || missing.is_empty()) {
             return Err(Rejected);
         }
-        let explicit = explicit || mount_index_of(path).is_none_or(|at| !MOUNTS[at].uses_markers);
+        let explicit = explicit || mount_index_of(path).is_none_or(|at| !MOUNTS[at].uses_markers());
         for dir in missing {
             self.nodes.insert(dir.to_owned(), Node::Dir { explicit });
         }
@@ -305,7 +314,7 @@ impl Tree {
     /// Returns whether an external writer can make `change` without creating a file and a directory
     /// with the same path.
     pub(crate) fn allows_change(&self, change: &ExternalChange) -> bool {
-        let uses_markers = |path| mount_index_of(path).is_some_and(|at| MOUNTS[at].uses_markers);
+        let uses_markers = |path| mount_index_of(path).is_some_and(|at| MOUNTS[at].uses_markers());
         let blocked = |path| ancestors(path).any(|dir| self.file(dir).is_some());
         match change {
             ExternalChange::Put(path, _) => !self.is_dir(path) && !blocked(path),

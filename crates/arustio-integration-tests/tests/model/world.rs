@@ -290,7 +290,13 @@ fn start_emulator() -> Option<Emulator> {
     if name == "azure" {
         return Some(Emulator::azurite());
     }
-    assert_eq!(name, "gcs", "ARUSTIO_MODEL_STORE must be azure or gcs");
+    if name == "data-lake" {
+        return Some(Emulator::data_lake());
+    }
+    assert_eq!(
+        name, "gcs",
+        "ARUSTIO_MODEL_STORE must be azure, data-lake or gcs"
+    );
     Some(Emulator::fake_gcs())
 }
 

@@ -35,11 +35,11 @@ pub(crate) fn request(azurite: &Emulator, uri: &str) -> OpenRequest {
     OpenRequest::parse(uri, options, Environment::default()).unwrap()
 }
 
-fn open(request: &OpenRequest) -> Arc<dyn UnderFileSystem> {
+pub(crate) fn open(request: &OpenRequest) -> Arc<dyn UnderFileSystem> {
     UfsRegistry::with_all(1).open(request).unwrap().ufs
 }
 
-fn replace() -> UfsWriteOptions {
+pub(crate) fn replace() -> UfsWriteOptions {
     UfsWriteOptions::new(WriteMode::Replace, WriteId::new(1), DEADLINE)
 }
 
@@ -329,7 +329,10 @@ async fn a_new_sas_token_replaces_the_account_key_of_a_mount() {
 const DIRECTORY: &str = "x-ms-meta-hdi_isfolder:true";
 
 /// Lists with one request for each key, each of which resumes after the previous key.
-async fn list_one_by_one(ufs: &dyn UnderFileSystem, mut options: UfsListOptions) -> Vec<String> {
+pub(crate) async fn list_one_by_one(
+    ufs: &dyn UnderFileSystem,
+    mut options: UfsListOptions,
+) -> Vec<String> {
     options.limit = Some(1);
     let mut keys = Vec::new();
     loop {

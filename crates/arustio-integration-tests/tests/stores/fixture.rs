@@ -17,7 +17,8 @@ use bytes::Bytes;
 use crate::emulators::Emulator;
 
 /// The functions that start each emulator.
-pub(crate) const EMULATORS: [fn() -> Emulator; 2] = [Emulator::azurite, Emulator::fake_gcs];
+pub(crate) const EMULATORS: [fn() -> Emulator; 3] =
+    [Emulator::azurite, Emulator::data_lake, Emulator::fake_gcs];
 
 /// A running server and a mounted store.
 pub(crate) struct Fixture {

@@ -12,6 +12,7 @@ mod azure;
 #[path = "../client/clients.rs"]
 #[expect(dead_code, reason = "the target `client` uses the other helpers")]
 mod clients;
+mod data_lake;
 mod fixture;
 mod gcs;
 #[path = "../s3_endpoint/http.rs"]

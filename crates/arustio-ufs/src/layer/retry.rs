@@ -98,7 +98,7 @@ impl RetryPolicy {
 
 /// Sends a read-only `request` that does not belong to an open store, and retries it like any other
 /// read. Such requests are rare, so their jitter needs no seed.
-#[cfg(feature = "hf")]
+#[cfg(any(feature = "azure", feature = "hf"))]
 pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(
     request: impl Fn() -> F,
 ) -> Result<T> {

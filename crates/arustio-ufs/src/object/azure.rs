@@ -9,6 +9,7 @@ mod blocks;
 mod container;
 mod credentials;
 mod dialect;
+mod hierarchy;
 mod list;
 mod metadata;
 mod presign;

@@ -15,6 +15,7 @@ use percent_encoding::utf8_percent_encode;
 
 use super::credentials::AzureCredentials;
 use super::dialect::AZURE_DIALECT;
+use super::hierarchy::directory_version;
 use super::metadata::{self, Attributes, DIRECTORY_HEADER, LINK_HEADER, WRITE_ID_HEADER};
 use super::settings::AzureSettings;
 use super::shared_key;
@@ -43,6 +44,8 @@ pub(super) const API_VERSION: &str = "2023-11-03";
 pub(super) const MAX_BLOCKS: u32 = 50_000;
 /// The directory, under a mount's prefix, that holds the state of uploads. Listings omit it.
 pub(super) const UPLOADS_DIRECTORY: &str = ".arustio-uploads";
+/// The mount option that records whether the account has a hierarchical namespace.
+pub(super) const HIERARCHY_OPTION: &str = "hierarchical_namespace";
 /// Why a key for which [`is_addressable`] is false cannot be used.
 pub(super) const UNADDRESSABLE_REASON: &str =
     "Azure may alter a name that is blank, contains a backslash or ends in a dot";
@@ -59,8 +62,6 @@ pub(super) struct Container {
     pub(super) description: UfsDescription,
     /// The mount's key prefix.
     pub(super) prefix: String,
-    /// Whether the container is being mounted, so that its account has not been checked yet.
-    pub(super) is_new_mount: bool,
 }
 
 impl fmt::Debug for Container {
@@ -129,11 +130,13 @@ impl Container {
             reason: format!("failed to create the HTTP client: {error}"),
         })?;
         let anonymous = request.options.flag("anonymous")?.unwrap_or(false);
+        let is_hierarchical = request.options.flag(HIERARCHY_OPTION)?.unwrap_or(false);
         let assumed = Capabilities {
             atomic_rename: false,
             copies_through_client: true,
             list_uploads_by_prefix: false,
-            lists_trees: true,
+            lists_trees: !is_hierarchical,
+            real_directories: is_hierarchical,
             max_write: 5000 << 20,
             max_part: 4000 << 20,
             max_parts: MAX_BLOCKS,
@@ -158,7 +161,6 @@ impl Container {
                 endpoint: (!settings.is_azure).then(|| settings.endpoint.clone()),
             },
             prefix: request.uri.key_prefix(),
-            is_new_mount: measured.is_none(),
             settings,
         })
     }
@@ -171,6 +173,9 @@ impl Container {
     pub(super) fn url(&self, key: &UfsKey) -> Result<String, Fault> {
         if !is_addressable(key) {
             return Err(invalid_key(UNADDRESSABLE_REASON));
+        }
+        if self.capabilities.real_directories && key.as_str().contains("//") {
+            return Err(invalid_key("Azure would remove its empty path component"));
         }
         let key = key.as_str();
         let separator = if key.is_empty() { "" } else { "/" };
@@ -255,11 +260,24 @@ impl Container {
                 what: "an append blob or a page blob cannot be replaced; delete it first"
                     .to_owned(),
             },
-            ("LeaseIdMissing" | "SnapshotsPresent" | "BlobArchived", _) => {
+            ("DirectoryIsNotEmpty", _) => UfsError::Conflict { at },
+            (
+                "LeaseIdMissing"
+                | "SnapshotsPresent"
+                | "BlobArchived"
+                | "BlobOperationNotSupported"
+                | "OperationNotAllowedInCurrentState"
+                | "OperationNotSupportedOnDirectory",
+                _,
+            ) => {
                 let fix = match response.code.as_str() {
+                    "BlobArchived" => "move the blob to an online tier first",
+                    "BlobOperationNotSupported" => {
+                        "if the file was written with the Data Lake API, delete it first"
+                    }
                     "LeaseIdMissing" => "wait for the lease to end, or break it",
                     "SnapshotsPresent" => "delete the snapshots first",
-                    _ => "move the blob to an online tier first",
+                    _ => "check that the name is not a directory and that no parent is a file",
                 };
                 let what = format!("the store rejected the request: {detail}; {fix}");
                 UfsError::InvalidArgument { at, what }
@@ -376,6 +394,15 @@ impl Container {
     /// BlobFuse and Hadoop store the directory `a/` as an empty blob `a` with [`DIRECTORY_HEADER`].
     /// This backend presents that blob as the marker `a/`.
     pub(super) async fn directory_blob(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
+        let mut found = self.head_directory(key).await?;
+        if let Some(directory) = found.as_mut().filter(|_| self.is_real_directory(key)) {
+            directory.version = directory_version();
+        }
+        Ok(found)
+    }
+
+    /// Returns the directory blob of the marker `key`, with its ETag as the version.
+    pub(super) async fn head_directory(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
         // The blob of the mount's own directory is outside the mount.
         let name = key.as_str().strip_suffix('/');
         let Some(name) = name.filter(|name| name.len() > self.prefix.len()) else {
@@ -392,7 +419,7 @@ impl Container {
 
     /// Returns the metadata of the blob `name`, and whether it is a directory blob.
     async fn head_blob(&self, name: &UfsKey) -> Result<Option<(ObjectEntry, bool)>> {
-        if !is_addressable(name) {
+        if self.url(name).is_err() || self.is_real_directory(name) {
             return Ok(None);
         }
         let request = BlobRequest::new(Method::HEAD, name);
@@ -401,8 +428,12 @@ impl Container {
             response => response?,
         };
         let entry = self.entry(name, response.headers())?;
-        let flag = response.headers().get(DIRECTORY_HEADER);
-        let is_directory = flag.is_some_and(|flag| flag.as_bytes().eq_ignore_ascii_case(b"true"))
+        let has = |name, value: &[u8]| {
+            let found = response.headers().get(name);
+            found.is_some_and(|found| found.as_bytes().eq_ignore_ascii_case(value))
+        };
+        let is_directory = (has(DIRECTORY_HEADER, b"true")
+            || has("x-ms-resource-type", b"directory"))
             && entry.size == 0
             && entry.kind != EntryKind::Marker;
         Ok(Some((entry, is_directory)))
@@ -574,7 +605,7 @@ impl Container {
     }
 
     /// Deletes the object `key`, which for a directory marker includes its directory blob. Succeeds if
-    /// it does not exist.
+    /// it does not exist, or is a real directory that is not empty.
     pub(super) async fn delete(
         &self,
         key: &UfsKey,
@@ -582,8 +613,11 @@ impl Container {
         deadline: Duration,
     ) -> Result<()> {
         let timer = DeadlineTimer::new(deadline);
+        if self.is_real_directory(key) {
+            return self.delete_directory(key, required, deadline).await;
+        }
         self.delete_blob(key, required, deadline).await?;
-        let Some(directory) = self.directory_blob(key).await? else {
+        let Some(directory) = self.head_directory(key).await? else {
             return Ok(());
         };
         let name = UfsKey::new(key.as_str().trim_end_matches('/'));
@@ -591,7 +625,7 @@ impl Container {
             .await
     }
 
-    async fn delete_blob(
+    pub(super) async fn delete_blob(
         &self,
         key: &UfsKey,
         required: Option<&ObjectVersion>,

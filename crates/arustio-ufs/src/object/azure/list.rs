@@ -8,8 +8,8 @@
 //! - The store sorts by UTF-16 code unit, so characters above U+FFFF precede U+E000 to U+FFFF.
 //! - The directory blob `a` is listed as the directory marker `a/`, which follows `a.txt`.
 //!
-//! Accounts with a hierarchical namespace are rejected. They list directories as blobs, and not in
-//! byte order.
+//! In a hierarchical namespace, the directory `a/` may be sorted as `a` too. A recursive listing has
+//! the whole tree of `a` before `a.txt` there, so the client lists one directory at a time instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,9 @@ use futures::stream::{BoxStream, try_unfold};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-use super::container::{BlobRequest, Container, UNADDRESSABLE_REASON, is_addressable, is_reserved};
+use super::container::{
+    BlobRequest, Container, HIERARCHY_OPTION, UNADDRESSABLE_REASON, is_addressable, is_reserved,
+};
 use crate::error::{Result, UfsError};
 use crate::object::fault::{Fault, sanitize_message};
 use crate::object::http::read_body;
@@ -36,7 +38,7 @@ const MAX_NAME_BYTES: usize = 4 << 10;
 /// Maximum memory of the entries that a listing holds back, in bytes.
 const MAX_PENDING_BYTES: usize = 128 << 20;
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct EnumerationResults {
     blobs: Blobs,
@@ -83,9 +85,14 @@ struct Properties {
 }
 
 impl EnumerationResults {
-    fn has_directories(&self) -> bool {
-        let mut items = self.blobs.blob.iter().chain(&self.blobs.blob_prefix);
-        items.any(|item| item.properties.resource_type == "directory")
+    fn items(&self) -> impl Iterator<Item = &Item> {
+        self.blobs.blob.iter().chain(&self.blobs.blob_prefix)
+    }
+
+    /// Returns whether an item has a resource type, as only those of a hierarchical namespace do.
+    fn has_resource_type(&self, types: &[&str]) -> bool {
+        let mut found = self.items().map(|item| &item.properties.resource_type);
+        found.any(|it| types.contains(&it.as_str()))
     }
 }
 
@@ -141,22 +148,80 @@ pub(super) fn pages(
     options: UfsListOptions,
     keep: fn(&UfsKey) -> bool,
 ) -> BoxStream<'static, Result<ListPage>> {
-    let listing = Listing {
-        container,
-        remaining: options.limit.unwrap_or(usize::MAX).max(1),
-        options,
-        keep,
-        marker: Some(String::new()),
-        page_entries: MAX_PAGE_ENTRIES,
-        pending: BTreeMap::new(),
-        pending_bytes: 0,
-        complete_through: UfsKey::default(),
-        last: None,
-    };
+    let is_walk = container.capabilities.real_directories && !options.delimiter;
+    let listing = Listing::new(container, options, keep);
+    if is_walk {
+        let next =
+            |mut walk: Walk| async move { Ok(walk.next_page().await?.map(|page| (page, walk))) };
+        return try_unfold(Walk::new(listing), next).boxed();
+    }
     let next = |mut listing: Listing| async move {
         Ok(listing.next_page().await?.map(|page| (page, listing)))
     };
     try_unfold(listing, next).boxed()
+}
+
+/// Determines from a listing whether the account has a hierarchical namespace. Returns `None` if the
+/// response does not show that.
+pub(super) async fn reports_resource_types(container: &Arc<Container>) -> Result<Option<bool>> {
+    let options = UfsListOptions::level(&container.prefix);
+    let mut listing = Listing::new(Arc::clone(container), options, |_| true);
+    listing.page_entries = 1;
+    let results = listing.request("", "", "metadata").await?;
+    if results.items().next().is_some() {
+        return Ok(Some(results.has_resource_type(&["file", "directory"])));
+    }
+    if !container.settings.is_azure {
+        return Ok(None);
+    }
+    // Azure rejects this value for a flat namespace. Emulators ignore it.
+    let accepted = listing.request("", "", "permissions").await;
+    accepted.map(|_| Some(true))
+}
+
+/// A recursive listing of a hierarchical namespace.
+struct Walk {
+    /// The listings of the current directory and its ancestors, outermost first.
+    levels: Vec<Listing>,
+    /// The number of entries that may still be returned. Zero after the last page.
+    remaining: usize,
+}
+
+impl Walk {
+    fn new(root: Listing) -> Self {
+        Self {
+            remaining: root.remaining,
+            levels: vec![root.into_walk_level()],
+        }
+    }
+
+    async fn next_page(&mut self) -> Result<Option<ListPage>> {
+        if self.remaining == 0 {
+            return Ok(None);
+        }
+        let mut page = ListPage::default();
+        while page.entries.is_empty() {
+            let Some(level) = self.levels.last_mut() else {
+                self.remaining = 0;
+                return Ok(Some(page));
+            };
+            let Some(mut found) = level.next_page().await? else {
+                self.levels.pop();
+                continue;
+            };
+            page.entries = found.entries;
+            page.skipped.truncate(MAX_PAGE_ENTRIES);
+            page.skipped.append(&mut found.skipped);
+            if let Some(prefix) = found.common_prefixes.pop() {
+                let child = level.subdirectory(prefix, self.remaining)?;
+                self.levels.push(child);
+            }
+        }
+        page.entries.truncate(self.remaining);
+        self.remaining -= page.entries.len();
+        page.next = page.last_key();
+        Ok(Some(page))
+    }
 }
 
 struct Listing {
@@ -165,13 +230,17 @@ struct Listing {
     keep: fn(&UfsKey) -> bool,
     /// The number of entries that may still be returned. Zero after the last page.
     remaining: usize,
+    /// The number of entries that the caller is likely to need.
+    expected: usize,
+    /// Whether this is one directory of a [`Walk`]. Each common prefix then ends its page.
+    is_walk_level: bool,
     /// The marker of the next request, or `None` after the last one.
     marker: Option<String>,
     /// The number of entries to request at once.
     page_entries: usize,
     /// The entries that were received but not returned. A common prefix has no value.
     pending: BTreeMap<UfsKey, Option<ObjectEntry>>,
-    /// The approximate memory of `pending`.
+    /// The approximate memory of `pending`, including that of the outer levels of a walk.
     pending_bytes: usize,
     /// No later response contains a smaller key than this one.
     complete_through: UfsKey,
@@ -180,6 +249,45 @@ struct Listing {
 }
 
 impl Listing {
+    fn new(container: Arc<Container>, options: UfsListOptions, keep: fn(&UfsKey) -> bool) -> Self {
+        let remaining = options.limit.unwrap_or(usize::MAX).max(1);
+        Self {
+            container,
+            options,
+            keep,
+            remaining,
+            expected: remaining,
+            is_walk_level: false,
+            marker: Some(String::new()),
+            page_entries: MAX_PAGE_ENTRIES,
+            pending: BTreeMap::new(),
+            pending_bytes: 0,
+            complete_through: UfsKey::default(),
+            last: None,
+        }
+    }
+
+    fn into_walk_level(mut self) -> Self {
+        (self.options.delimiter, self.is_walk_level) = (true, true);
+        self.remaining = usize::MAX;
+        self
+    }
+
+    /// Returns the next level of a walk, which is that of the common prefix `prefix`.
+    fn subdirectory(&self, prefix: UfsKey, limit: usize) -> Result<Self> {
+        if self.options.common_prefix(&prefix).as_ref() != Some(&prefix) {
+            return Err(self.error(invalid("a directory contains itself")));
+        }
+        let options = UfsListOptions {
+            prefix,
+            limit: Some(limit),
+            ..self.options.clone()
+        };
+        let mut child = Self::new(Arc::clone(&self.container), options, self.keep);
+        child.pending_bytes = self.pending_bytes;
+        Ok(child.into_walk_level())
+    }
+
     async fn next_page(&mut self) -> Result<Option<ListPage>> {
         if self.remaining == 0 {
             return Ok(None);
@@ -205,6 +313,7 @@ impl Listing {
     fn fill(&mut self, page: &mut ListPage) {
         while self.remaining > 0
             && page.key_count() < MAX_PAGE_ENTRIES
+            && (!self.is_walk_level || page.common_prefixes.is_empty())
             && let Some(first) = self.pending.first_entry()
             && (self.marker.is_none() || *first.key() <= self.complete_through)
         {
@@ -229,23 +338,28 @@ impl Listing {
 
     /// Requests the entries at `marker`, and adds them to the pending ones.
     async fn fetch(&mut self, marker: &str) -> Result<()> {
-        if marker.is_empty() && self.container.is_new_mount {
-            self.check_flat_namespace().await?;
-        }
-        let (directories, mut results) =
-            tokio::join!(self.preceding_directory_blobs(marker), self.request(marker));
+        let (directories, mut results) = tokio::join!(
+            self.preceding_directory_blobs(marker),
+            self.request_page(marker)
+        );
         // The response may have been too large.
         if matches!(results, Err(UfsError::InvalidResponse { .. }))
             && self.page_entries > SMALL_PAGE_ENTRIES
         {
             self.page_entries = SMALL_PAGE_ENTRIES;
-            results = self.request(marker).await;
+            results = self.request_page(marker).await;
         }
-        let results = results?;
+        let results = match results {
+            // Azure rejects a prefix that leads through a file, with an undocumented error code.
+            Err(error) if !error.is_transient() && self.is_directory_missing().await => {
+                EnumerationResults::default()
+            }
+            results => results?,
+        };
         for directory in directories? {
             self.add(directory.key.clone(), Some(directory))?;
         }
-        if results.has_directories() {
+        if !self.is_hierarchical() && results.has_resource_type(&["directory"]) {
             return Err(self.hierarchical_namespace_error());
         }
         if !marker.is_empty() && results.next_marker == marker {
@@ -258,12 +372,34 @@ impl Listing {
         for item in &results.blobs.blob_prefix {
             self.add(item.name.key(), None)?;
         }
-        let items = results.blobs.blob.iter().chain(&results.blobs.blob_prefix);
         let start = self.options.prefix.as_str().len();
-        let bounds = items.map(|item| lower_bound_after(&item.name.key(), start));
+        let bound = |item| lower_bound_after(&self.sort_key(item), start);
+        let bounds = results.items().map(bound);
         self.complete_through = bounds.fold(self.complete_through.clone(), Ord::max);
         self.marker = Some(results.next_marker).filter(|marker| !marker.is_empty());
         Ok(())
+    }
+
+    fn is_hierarchical(&self) -> bool {
+        self.container.capabilities.real_directories
+    }
+
+    /// Returns the earliest name by which the store may have sorted `item`.
+    fn sort_key(&self, item: &Item) -> UfsKey {
+        let key = item.name.key();
+        match key.as_str().strip_suffix('/') {
+            Some(name) if self.is_hierarchical() => UfsKey::new(name),
+            _ => key,
+        }
+    }
+
+    /// Returns whether the prefix is in a real directory under the mount that does not exist.
+    async fn is_directory_missing(&self) -> bool {
+        let prefix = self.options.prefix.as_str();
+        let directory = &prefix[..prefix.rfind('/').map_or(0, |end| end + 1)];
+        self.is_hierarchical()
+            && directory.len() > self.container.prefix.len()
+            && matches!(self.container.head(&UfsKey::new(directory)).await, Ok(None))
     }
 
     /// Adds a blob or, without `entry`, a common prefix to the pending entries.
@@ -273,9 +409,12 @@ impl Listing {
             Some(prefix) => (prefix, None),
             None => (key, entry),
         };
+        let start = self.options.start_after.as_ref();
+        let contains_start =
+            entry.is_none() && start.is_some_and(|start| start.as_str().starts_with(key.as_str()));
         // A common prefix can appear on consecutive pages.
         if !(self.keep)(&key)
-            || Some(&key) <= self.options.start_after.as_ref()
+            || (Some(&key) <= start && !(self.is_walk_level && contains_start))
             || Some(&key) == self.last.as_ref()
         {
             return Ok(());
@@ -330,7 +469,10 @@ impl Listing {
         let Some(rest) = start.strip_prefix(prefix) else {
             return "";
         };
-        let end = rest.find(|character| ('\u{E000}'..='\u{FFFF}').contains(&character));
+        let end = rest.find(|character| match character {
+            '/' => self.is_hierarchical(),
+            _ => ('\u{E000}'..='\u{FFFF}').contains(&character),
+        });
         &start[..prefix.len() + end.unwrap_or(rest.len())]
     }
 
@@ -338,49 +480,48 @@ impl Listing {
         self.container.error(&self.options.prefix, fault)
     }
 
-    /// Fails if Get Account Information reports a hierarchical namespace. Not all credentials may
-    /// call it, so every listing is checked for directories too.
-    async fn check_flat_namespace(&self) -> Result<()> {
-        let mut request = BlobRequest::default();
-        request.query = vec![("restype", "account".into()), ("comp", "properties".into())];
-        let is_enabled = match self.container.send(request, READ_DEADLINE).await {
-            Ok(response) => response
-                .headers()
-                .get("x-ms-is-hns-enabled")
-                .is_some_and(|it| it == "true"),
-            Err(error) if error.is_transient() => return Err(error),
-            Err(_) => false,
-        };
-        if is_enabled {
-            return Err(self.hierarchical_namespace_error());
-        }
-        Ok(())
-    }
-
     fn hierarchical_namespace_error(&self) -> UfsError {
         UfsError::InvalidArgument {
             at: self.container.location(&UfsKey::default()),
-            what: "the account has a hierarchical namespace (Data Lake Storage Gen2), which \
-                   Arustio does not support; use an account with a flat namespace"
-                .to_owned(),
+            what: format!(
+                "the account has a hierarchical namespace (Data Lake Storage Gen2), but the mount \
+                 does not record that; run `arustio fs update-mount PATH -o {HIERARCHY_OPTION}=true`"
+            ),
         }
     }
 
-    async fn request(&self, marker: &str) -> Result<EnumerationResults> {
+    async fn request_page(&self, marker: &str) -> Result<EnumerationResults> {
+        let start = if marker.is_empty() { self.start() } else { "" };
+        let results = self.request(marker, start, "metadata").await;
+        if start.is_empty() || !self.is_hierarchical() {
+            return results;
+        }
+        // The meaning of `startFrom` is not clearly documented for one level of a hierarchy. Only a
+        // response that includes the start itself proves that nothing after it was skipped.
+        match results {
+            Ok(found) if found.items().any(|it| self.sort_key(it).as_str() == start) => Ok(found),
+            Err(error) if error.is_transient() => Err(error),
+            _ => self.request("", "", "metadata").await,
+        }
+    }
+
+    async fn request(
+        &self,
+        marker: &str,
+        start: &str,
+        include: &str,
+    ) -> Result<EnumerationResults> {
         // Entries that are filtered out count against the page size.
         let is_first = marker.is_empty() && self.options.start_after.is_none();
-        let size = if is_first { self.remaining } else { usize::MAX };
+        let size = if is_first { self.expected } else { usize::MAX };
         let query = [
             ("restype", "container"),
             ("comp", "list"),
-            ("include", "metadata"),
+            ("include", include),
             ("prefix", self.options.prefix.as_str()),
             ("delimiter", if self.options.delimiter { "/" } else { "" }),
             ("marker", marker),
-            (
-                "startFrom",
-                if marker.is_empty() { self.start() } else { "" },
-            ),
+            ("startFrom", start),
             ("maxresults", &size.min(self.page_entries).to_string()),
         ];
         let set = query.into_iter().filter(|(_, value)| !value.is_empty());

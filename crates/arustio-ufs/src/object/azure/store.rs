@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use arustio_types::{ObjectHeaders, ObjectVersion, UfsKey, WriteId};
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 
-use super::container::{BlobRequest, Container, MAX_BLOCKS, needs_check};
+use super::container::{BlobRequest, Container, HIERARCHY_OPTION, MAX_BLOCKS, needs_check};
+use super::hierarchy;
 use super::list::visible_pages;
 use super::metadata::{Attributes, kept_by_edit};
 use super::presign::SasSigner;
@@ -19,6 +21,7 @@ use super::upload::{BlockUpload, ResumedBlockUpload, StoredUpload, list_uploads}
 use crate::capability::Capabilities;
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, Result, UfsError};
+use crate::layer::with_retries;
 use crate::presign::ReadPresigner;
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::ResumedUpload;
@@ -55,6 +58,22 @@ impl UfsProvider for AzureProvider {
             ("endpoint", settings.endpoint),
         ];
         Ok(options.map(|(key, value)| (key.to_owned(), value)).into())
+    }
+
+    fn detect_options<'a>(
+        &self,
+        request: &'a OpenRequest,
+    ) -> BoxFuture<'a, Result<BTreeMap<String, String>>> {
+        Box::pin(async move {
+            let container = Arc::new(Container::open(request)?);
+            let detected = with_retries(|| hierarchy::detect(&container)).await?;
+            let mut options = request.options.plain.clone();
+            options.remove(HIERARCHY_OPTION);
+            if detected.unwrap_or(container.capabilities.real_directories) {
+                options.insert(HIERARCHY_OPTION.to_owned(), "true".to_owned());
+            }
+            Ok(options)
+        })
     }
 
     fn presigner(&self, request: &OpenRequest) -> Result<Option<Arc<dyn ReadPresigner>>> {
@@ -138,6 +157,15 @@ impl UnderFileSystem for AzureUfs {
             write_id: options.write_id,
             link: options.link,
         };
+        if container.is_real_directory(key) {
+            if !payload.is_empty() {
+                let what = "cannot write data to a directory".to_owned();
+                let at = container.location(key);
+                return Err(UfsError::InvalidArgument { at, what });
+            }
+            let created = container.create_directory(key, &attributes, mode, timer.remaining());
+            return created.await;
+        }
         let support = self
             .container
             .capabilities
@@ -153,6 +181,9 @@ impl UnderFileSystem for AzureUfs {
         {
             Err(UfsError::NotFound { at }) if matches!(mode, WriteMode::ReplaceIf(_)) => {
                 Err(UfsError::Conflict { at })
+            }
+            Err(UfsError::NotFound { .. }) if container.capabilities.real_directories => {
+                Err(container.file_in_path(key))
             }
             result => result,
         }
@@ -262,6 +293,17 @@ impl UnderFileSystem for AzureUfs {
             version,
             ..
         } = found.ok_or(UfsError::Stale { at })?;
+        let (headers, write_id) = (headers.unwrap_or_default(), options.write_id);
+        let attributes = Attributes {
+            headers,
+            write_id,
+            link,
+        };
+        if container.is_real_directory(target) && size == 0 {
+            let (mode, deadline) = (&options.mode, timer.remaining());
+            let created = container.create_directory(target, &attributes, mode, deadline);
+            return created.await;
+        }
         let block = size.div_ceil(MAX_BLOCKS.into()).max(MIN_COPY_BLOCK_BYTES);
         let starts = (0..size.div_ceil(block)).map(|index| index * block);
         let ranges = starts.map(|start| start..size.min(start.saturating_add(block)));
@@ -271,12 +313,6 @@ impl UnderFileSystem for AzureUfs {
         let blocks = container
             .stage_copies(target, sources, timer.remaining())
             .await?;
-        let (headers, write_id) = (headers.unwrap_or_default(), options.write_id);
-        let attributes = Attributes {
-            headers,
-            write_id,
-            link,
-        };
         if needs_check(
             container.capabilities.copy_target_if,
             options.condition_check,

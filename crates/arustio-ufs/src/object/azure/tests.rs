@@ -4,14 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_types::meta::mount::MountCapabilities;
 use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, Timestamp, UfsKey, WriteId};
 use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use crate::probe::check_list_permission;
 use crate::registry::{Environment, OpenRequest, UfsRegistry};
 use crate::secrets::Secrets;
 use crate::testing::UfsExt as _;
@@ -199,12 +197,10 @@ async fn keys_that_listings_would_hide_cannot_be_written() {
 }
 
 #[tokio::test]
-async fn a_hierarchical_namespace_is_rejected_when_mounting_or_listing() {
+async fn an_undetected_hierarchical_namespace_is_reported_by_a_listing() {
     let (url, _) = serve(|request, _| {
-        if request.contains("sig=denied") && request.contains("restype=account") {
+        if request.contains("restype=account") {
             ("403 Forbidden", "")
-        } else if request.contains("restype=account") {
-            ("200 OK\r\nx-ms-is-hns-enabled: true", "")
         } else if request.contains("prefix=d") {
             let listing = "<EnumerationResults><Blobs><Blob><Name>d</Name><Properties>\
                 <Etag>1</Etag><Content-Length>0</Content-Length>\
@@ -219,27 +215,30 @@ async fn a_hierarchical_namespace_is_rejected_when_mounting_or_listing() {
         }
     })
     .await;
-    let mut allowed = request(&url, &[("sas_token", "sig=a")], &[]);
-    let error = check_list_permission(&*open(&allowed)).await.unwrap_err();
-    assert!(
-        error.to_string().contains("hierarchical namespace"),
-        "{error}"
-    );
-
-    allowed.measured = Some(MountCapabilities::default());
-    for unchecked in [allowed, request(&url, &[("sas_token", "sig=denied")], &[])] {
-        let ufs = open(&unchecked);
-        check_list_permission(&*ufs).await.unwrap();
-        let error = ufs
-            .list(UfsListOptions::all("d"))
-            .try_next()
-            .await
-            .unwrap_err();
-        assert!(
-            error.to_string().contains("hierarchical namespace"),
-            "{error}"
-        );
+    for given in ["false", "true"] {
+        let options = [("sas_token", "sig=a"), ("hierarchical_namespace", given)];
+        let request = request(&url, &options, &[]);
+        let detected = UfsRegistry::with_all(1).detect_options(&request).await;
+        let is_recorded = detected.unwrap().contains_key("hierarchical_namespace");
+        assert_eq!(is_recorded.to_string(), given);
     }
+    let error = list(&url, UfsListOptions::all("d")).await.unwrap_err();
+    let fix = "-o hierarchical_namespace=true";
+    assert!(error.to_string().contains(fix), "{error}");
+}
+
+#[tokio::test]
+async fn a_directory_that_contains_itself_ends_a_recursive_listing() {
+    let (url, _) = serve(|_, _| {
+        let listing = "<EnumerationResults><Blobs><BlobPrefix><Name>d/</Name></BlobPrefix>\
+            </Blobs></EnumerationResults>";
+        ("200 OK\r\netag: 1", listing)
+    })
+    .await;
+    let options = [("sas_token", "sig=a"), ("hierarchical_namespace", "true")];
+    let ufs = open(&request(&url, &options, &[]));
+    let error = ufs.list(UfsListOptions::all("")).try_next().await;
+    assert!(error.unwrap_err().to_string().contains("contains itself"));
 }
 
 #[tokio::test]

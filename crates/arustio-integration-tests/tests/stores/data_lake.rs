@@ -1,0 +1,135 @@
+//! The Azure backend against a stand-in for an account with a hierarchical namespace.
+
+use std::sync::Arc;
+
+use arustio_client::{DeleteOptions, FileSystem as _, MountControl as _};
+use arustio_testkit::test_cluster::p;
+use arustio_types::{Classify as _, ErrorKind, UfsKey};
+use arustio_ufs::testing::UfsExt as _;
+use arustio_ufs::testing::conformance::{self, StoreUnderTest};
+use arustio_ufs::{UfsDeleteOptions, UfsListOptions, UfsReadOptions};
+use futures::TryStreamExt as _;
+
+use crate::azure::{DEADLINE, list_one_by_one, open, replace, request};
+use crate::clients::FileSystemExt as _;
+use crate::emulators::Emulator;
+use crate::fixture::{Fixture, mount_request};
+
+#[tokio::test]
+async fn a_hierarchical_namespace_passes_the_conformance_suite_and_the_probe() {
+    let lake = Emulator::data_lake();
+    let ufs = open(&request(&lake, "az://test/mount"));
+    conformance::all(&StoreUnderTest::new(Arc::clone(&ufs), "")).await;
+    let report = arustio_ufs::probe::probe(&*ufs, 7, DEADLINE).await.unwrap();
+    assert_eq!(report.capabilities.caveats(), [""; 0]);
+}
+
+#[tokio::test]
+async fn listings_are_in_byte_order_from_any_start() {
+    let lake = Emulator::data_lake();
+    let ufs = open(&request(&lake, "az://test/mount"));
+    let tree = "a a-b/ a-b/c a.txt a0 b-/ b.d/ b.d/b.x b.d/b/ b.d/b/z b/ b/a/ b/x c mount z/";
+    let tree: Vec<_> = tree.split(' ').collect();
+    for key in &tree {
+        let key = UfsKey::new(key);
+        ufs.write(&key, "".into(), replace()).await.unwrap();
+    }
+    let is_top = |key: &&str| !key.trim_end_matches('/').contains('/');
+    let level: Vec<_> = tree.iter().copied().filter(is_top).collect();
+    for (mut options, keys) in [
+        (UfsListOptions::all(""), &tree),
+        (UfsListOptions::level(""), &level),
+    ] {
+        assert_eq!(&list_one_by_one(&*ufs, options.clone()).await, keys);
+        // The stand-in has six variants of a listing.
+        let starts = tree.iter().chain(&["a/", "b", "b.d/b", "b/w", "n"]);
+        for start in starts.flat_map(|start| [start; 6]) {
+            options.start_after = Some(UfsKey::new(start));
+            let pages: Vec<_> = ufs.list(options.clone()).try_collect().await.unwrap();
+            let mut found = Vec::new();
+            for page in pages {
+                let entries = page.entries.into_iter().map(|entry| entry.key);
+                let mut keys: Vec<_> = entries.chain(page.common_prefixes).collect();
+                keys.sort();
+                found.extend(keys.iter().map(UfsKey::to_string));
+            }
+            let expected: Vec<_> = keys.iter().filter(|key| *key > start).copied().collect();
+            assert_eq!(found, expected, "{options:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_file_and_a_directory_never_replace_each_other() {
+    let lake = Emulator::data_lake();
+    let ufs = open(&request(&lake, "az://test"));
+    let (file, nested) = (UfsKey::new("file"), UfsKey::new("dir/file"));
+    for key in [&file, &nested] {
+        ufs.write(key, "data".into(), replace()).await.unwrap();
+    }
+    for key in ["file/", "file/child", "file/child/", "dir", "dir//file"].map(UfsKey::new) {
+        let error = ufs.write(&key, "".into(), replace()).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
+        assert_eq!(ufs.head(&key).await.unwrap(), None);
+    }
+    for marker in ["file/", "dir/"].map(UfsKey::new) {
+        let options = UfsDeleteOptions::new(None, DEADLINE);
+        ufs.delete(&marker, options).await.unwrap();
+    }
+    let under_file = UfsKey::new("file/");
+    assert!(!ufs.has_keys_with_prefix(&under_file).await.unwrap());
+    for key in [&file, &nested] {
+        let stored = ufs.read_bytes(key, UfsReadOptions::default()).await;
+        assert_eq!(stored.unwrap(), "data");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renames_and_deletes_leave_no_directories_behind() {
+    let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
+    let fs = &store.fs;
+    for dir in ["moved", "removed"] {
+        for name in ["a/b/file", "a.txt", "empty/"] {
+            store.put(&format!("{dir}/{name}"), "").await;
+        }
+    }
+    // This takes several batches.
+    for number in 0..300 {
+        store.put(&format!("moved/many/{number}/f"), "data").await;
+    }
+    fs.mv("/data/moved", "/data/new").await.unwrap();
+    fs.rm_r("/data/removed").await.unwrap();
+    assert_eq!(fs.names("/data/new/many").await.len(), 300);
+    fs.rm_r("/data/new/many").await.unwrap();
+    let options = DeleteOptions::new().keep_parent(true);
+    fs.delete(&p("/data/new/a/b/file"), options).await.unwrap();
+    fs.wait_until_no_pending_ops().await;
+    let expected = ["new/a/b", "new/a.txt", "new/empty"];
+    assert_eq!(store.emulator.object_names(), expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mounting_detects_the_type_of_namespace() {
+    const OPTION: &str = "hierarchical_namespace";
+    let store = Fixture::start(Emulator::azurite(), |_| ()).await;
+    store.put("file", "data").await;
+    let wrong = mount_request(&store.emulator, "/data", "az://test").option(OPTION, "true");
+    let updated = store.fs.update_mount(wrong).await.unwrap();
+    assert!(!updated.entry.spec.options.contains_key(OPTION));
+
+    let lake = Emulator::data_lake();
+    lake.put_blob("sas/file", &[]);
+    for name in ["key", "sas"] {
+        let uri = format!("abfss://test@devstoreaccount1.dfs.core.windows.net/{name}");
+        let mut request = mount_request(&lake, &format!("/{name}"), &uri);
+        request.options.remove(OPTION);
+        if name == "sas" {
+            // The stand-in denies Get Account Information to a SAS token.
+            request.options.remove("account_key");
+            request = request.option("sas_token", "sig=a");
+        }
+        let mounted = store.fs.mount(request.clone()).await.unwrap();
+        assert_eq!(mounted.entry.spec.options[OPTION], "true");
+        assert!(store.fs.mount(request).await.unwrap().already_mounted);
+    }
+}
