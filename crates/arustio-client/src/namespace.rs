@@ -521,7 +521,9 @@ impl NamespaceOps {
                 Presence::Missing => {}
             }
         }
-        if options.keep_parent && file.is_some() {
+        // For the same reason, the parent is not synced for a directory that may be only a prefix.
+        let is_stored = |status: &FileStatus| status.source.is_some() || options.recursive;
+        if options.keep_parent && file.as_deref().is_some_and(is_stored) {
             self.discover_siblings(path).await;
         }
         let keep_parent = options.keep_parent.then(|| self.entropy.write_id());

@@ -460,6 +460,16 @@ async fn u2_keep_parent_writes_no_marker_for_an_unlisted_directory_that_has_othe
 }
 
 #[tokio::test]
+async fn u2_keep_parent_keeps_an_unlisted_parent_of_a_directory_that_the_store_has_lost() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    cluster.put("outer/inner/f", "bytes");
+    fs.rm("/data/outer/inner/f").await.unwrap();
+    let options = DeleteOptions::new().keep_parent(true);
+    fs.delete(&p("/data/outer/inner"), options).await.unwrap();
+    assert_eq!(cluster.keys(), ["outer/"]);
+}
+
+#[tokio::test]
 async fn u2_a_head_clears_maybe_link_for_all_clients() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("file", "b");
