@@ -326,14 +326,23 @@ impl EffectRunner {
     /// metadata service stops postponing it. The service postpones completion while the store could
     /// still execute an earlier request on the same keys that got no response (see P5 in
     /// `docs/semantics.md`).
+    ///
+    /// Returns `Outcome::Pending` if a `CopyCompleted` must wait for another effect, which the caller
+    /// may have to execute.
     pub(crate) async fn retry_until_quiesced(
         &self,
         session: SessionId,
         command: Command,
     ) -> Result<Outcome> {
+        let is_for_caller = |blocker: &PendingOn| match command {
+            Command::CopyCompleted { effect, .. } => {
+                blocker.pending_op != PendingOp::Effect(effect)
+            }
+            _ => false,
+        };
         loop {
             match self.sessions.propose_in(session, command.clone()).await? {
-                Outcome::Pending(blocker) => {
+                Outcome::Pending(blocker) if !is_for_caller(&blocker) => {
                     let wait = blocker
                         .claimable_in
                         .clamp(MIN_QUIESCE_DELAY, MAX_QUIESCE_DELAY);

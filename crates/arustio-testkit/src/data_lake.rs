@@ -22,6 +22,8 @@ use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 
 const PAGE_ENTRIES: usize = 3;
+/// The metadata that simulates a lease, which ends after this number of attempts to delete the blob.
+const REJECTED_DELETES: &str = "x-ms-meta-rejected_deletes";
 const MODIFIED: &str = "Thu, 01 Jan 2026 00:00:00 GMT";
 
 type Fields = BTreeMap<String, String>;
@@ -284,6 +286,11 @@ impl Account {
         let (name, prefix) = (&request.name, format!("{}/", request.name));
         self.entries.get(name).ok_or((404, "BlobNotFound"))?;
         self.check_conditions(request)?;
+        let headers = &mut self.entries.get_mut(name).unwrap().headers;
+        if let Some(count) = headers.get_mut(REJECTED_DELETES).filter(|it| *it != "0") {
+            *count = (count.parse::<u32>().unwrap() - 1).to_string();
+            return Err((412, "LeaseIdMissing"));
+        }
         if self.entries.keys().any(|other| other.starts_with(&prefix)) {
             return Err((409, "DirectoryIsNotEmpty"));
         }

@@ -65,10 +65,6 @@ pub struct Capabilities {
     /// recursive listing of a tree then needs fewer requests than listing each directory
     /// separately.
     pub lists_trees: bool,
-    /// Whether directories are real, as in a local file system, instead of key prefixes. Each then
-    /// appears as a marker. Writing an object creates its parents, and deleting a marker has no
-    /// effect unless its directory is empty.
-    pub real_directories: bool,
     /// Maximum object size for a single-request write, in bytes. Zero if the store is read-only.
     pub max_write: u64,
     /// Minimum size of every part of a multipart upload except the last, in bytes.
@@ -100,7 +96,6 @@ impl Capabilities {
             write_id: true,
             list_uploads_by_prefix: true,
             lists_trees: false,
-            real_directories: false,
             max_write: u64::MAX,
             min_part: 1,
             max_part: u64::MAX,

@@ -178,7 +178,6 @@ impl UnderFileSystem for LocalUfs {
             replace_if: Support::Checked,
             delete_if: Support::Checked,
             atomic_rename: true,
-            real_directories: true,
             identity: IdentityKind::Unique,
             write_id: self.tree.supports_xattrs(),
             ..Capabilities::full()

@@ -388,7 +388,7 @@ impl EffectOrigin {
 /// Returns whether the store has real directories, as a local file system does, instead of key
 /// prefixes and empty marker objects.
 fn has_real_directories(mounted: &OpenedMount) -> bool {
-    mounted.ufs.capabilities().real_directories
+    mounted.entry.spec.has_real_directories()
 }
 
 /// Groups `items` by depth, deepest first, because a real directory can be deleted only once it is
@@ -600,11 +600,26 @@ impl EffectExecutor {
         // Otherwise it stays pending, so that the old path does not reappear without an error.
         let rejected = match removed {
             Err(StopReason::Failed(error)) if !self.origin.awaited => return Err(error.into()),
-            Err(StopReason::Failed(error)) if error.advice() == RetryAdvice::Never => Err(error),
+            Err(StopReason::Failed(error)) if error.advice() == RetryAdvice::Never => {
+                Err(self.explain_dropped_delete(error))
+            }
             removed => Ok(removed?),
         };
         self.finish(None).await?;
         Ok(rejected?)
+    }
+
+    /// Adds the reason why an operation fails with the `error` of an earlier operation's delete.
+    fn explain_dropped_delete(&self, error: FsError) -> FsError {
+        if !self.origin.taken_over || self.origin.is_manual {
+            return error;
+        }
+        let message = format!(
+            "{}; this delete was left from an earlier operation and has been dropped, so the file \
+             reappears; retry (`arustio fs pending --settle` drops all such deletes)",
+            error.message()
+        );
+        FsError::new(error.kind(), message)
     }
 
     /// Deletes the object at `key` if it has `version`. Any other version is left alone.

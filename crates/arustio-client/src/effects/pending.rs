@@ -162,11 +162,18 @@ pub(crate) struct PendingWait {
     blocked_by_writers: Duration,
     waits: u32,
     last_reported: Option<PendingOp>,
+    /// How a blocking operation is executed if it is taken over.
+    origin: EffectOrigin,
 }
 
 impl PendingWait {
     pub(crate) fn new() -> Self {
+        Self::with_origin(EffectOrigin::ON_DEMAND)
+    }
+
+    pub(super) fn with_origin(origin: EffectOrigin) -> Self {
         Self {
+            origin,
             started: Instant::now(),
             blocked_by_writers: Duration::ZERO,
             waits: 0,
@@ -199,10 +206,7 @@ impl PendingWait {
             return Ok(());
         }
         if blocker.claimable_in.is_zero()
-            && runner
-                .take_over(EffectOrigin::ON_DEMAND, blocker.pending_op)
-                .await?
-                == ClaimResult::Completed
+            && runner.take_over(self.origin, blocker.pending_op).await? == ClaimResult::Completed
         {
             return Ok(());
         }

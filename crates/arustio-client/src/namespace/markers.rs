@@ -260,7 +260,7 @@ impl NamespaceOps {
             return Ok(false);
         };
         let mounted = self.mounts.mounted(mount).await?;
-        Ok(mounted.ufs.capabilities().real_directories)
+        Ok(mounted.entry.spec.has_real_directories())
     }
 }
 

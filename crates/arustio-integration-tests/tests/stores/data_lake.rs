@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use arustio_client::{DeleteOptions, FileSystem as _, MountControl as _};
+use arustio_client::{
+    DeleteOptions, FileSystem as _, MountControl as _, ObjectsMove, RecoveryScanState,
+    RenameOptions,
+};
 use arustio_testkit::test_cluster::p;
 use arustio_types::{Classify as _, ErrorKind, UfsKey};
 use arustio_ufs::testing::UfsExt as _;
@@ -106,6 +109,57 @@ async fn renames_and_deletes_leave_no_directories_behind() {
     fs.wait_until_no_pending_ops().await;
     let expected = ["new/a/b", "new/a.txt", "new/empty"];
     assert_eq!(store.emulator.object_names(), expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn p2_the_name_of_a_directory_can_be_reused_before_its_objects_have_moved() {
+    // The larger directory is moved in batches.
+    for count in [1, 300] {
+        let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
+        for number in 0..count {
+            store.put(&format!("d/sub/{number}"), "old").await;
+        }
+        store.put("new/g", "new").await;
+        for (from, to) in [("/data/d", "/data/old"), ("/data/new", "/data/d")] {
+            let options = RenameOptions::new().objects(ObjectsMove::ByServer);
+            let renamed = store.fs.rename_with(&p(from), &p(to), options).await;
+            renamed.unwrap();
+        }
+        store.fs.take_over_all().await;
+        let mut names = store.emulator.object_names();
+        names.retain(|name| !name.starts_with("old/sub/"));
+        assert_eq!(names, ["d/g"]);
+        assert_eq!(store.fs.names("/data/old/sub").await.len(), count);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn u4_a_moved_directory_does_not_reappear_while_a_lease_protects_one_of_its_files() {
+    let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
+    let (fs, lake) = (&store.fs, &store.emulator);
+    lake.put_blob("a/s/f", &["x-ms-meta-rejected_deletes:4"]);
+    let options = RenameOptions::new().objects(ObjectsMove::ByServer);
+    let renamed = fs.rename_with(&p("/data/a"), &p("/data/b"), options).await;
+    renamed.unwrap();
+    let mut scans = 0;
+    while !fs.pending_ops().await.is_empty() {
+        let mut state = RecoveryScanState::default();
+        fs.run_pending(&mut state, 10).await.unwrap();
+        fs.sync_all("/data").await;
+        assert_eq!(fs.names("/data").await, ["b"]);
+        scans += 1;
+    }
+    assert!(scans > 1);
+    assert_eq!(lake.object_names(), ["b/s/f"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_root_of_a_former_mount_can_be_deleted() {
+    let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
+    let directory = ["x-ms-meta-hdi_isfolder:true"];
+    store.emulator.put_blob("sub/.arustio-uploads", &directory);
+    store.fs.rm_r("/data/sub").await.unwrap();
+    assert_eq!(store.emulator.object_names(), [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -78,8 +78,11 @@ pub(crate) fn complete_copy(
     id: EffectId,
     version: &ObjectVersion,
 ) -> Step<Outcome> {
-    let (effect, _) = completable_effect(txn, ctx, id)?;
+    let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
     let parts = rename_parts(&effect)?;
+    if mount_ctx.directories_are_real() && parts.from.as_str().ends_with('/') {
+        await_dir_emptied(txn, ctx, &mount_ctx, &parts.from)?;
+    }
     set_source(txn, parts.inode, (&parts.new_path, &parts.to), version)?;
     pending_ops::delete_effect(txn, &effect);
     let effect = Effect {
@@ -93,6 +96,28 @@ pub(crate) fn complete_copy(
     pending_ops::put_effect(txn, &effect);
     dentry::touch_path(txn, ctx, &parts.new_path)?;
     Ok(Outcome::CopyCompleted(effect))
+}
+
+/// Aborts with `Outcome::Pending` while another effect has yet to remove an object from the real
+/// directory `dir`. Deleting the directory before that would do nothing, and it would reappear.
+fn await_dir_emptied(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    dir: &UfsKey,
+) -> Step<()> {
+    let limit = 2 * ctx.limits.max_entries_per_move_step;
+    for other in pending_ops::effects_below(txn, mount_ctx.id(), dir, limit)? {
+        // An effect waits only for those on longer keys, so there is no cycle.
+        if let EffectKind::Rename { from: key, .. } | EffectKind::Delete { key, .. } = &other.kind
+            && key != dir
+            && key.as_str().starts_with(dir.as_str())
+        {
+            let other = PendingOp::Effect(other.id);
+            return Err(pending_ops::pending_outcome(txn, ctx, other)?.into());
+        }
+    }
+    Ok(())
 }
 
 /// Records `key` and `version` as the object of inode `id`. The key is stored only if it cannot be

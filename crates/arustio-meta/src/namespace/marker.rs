@@ -64,7 +64,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Ou
         && !dir.is_mount_point()
     {
         if mount_ctx.directories_are_real() {
-            let message = "a directory of a file:// store is its own marker; delete the directory";
+            let message = "a directory of this store is its own marker; delete the directory";
             return Err(Rejection::on(ErrorKind::Unsupported, path, message).into());
         }
         let mut record = dentry::dir_record(txn, dir.id)?;

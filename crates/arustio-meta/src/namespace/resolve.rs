@@ -49,7 +49,7 @@ impl MountContext {
     /// Returns `true` if the store has real directories, which exist independently of their
     /// contents and can be deleted only when empty.
     pub(crate) fn directories_are_real(&self) -> bool {
-        self.entry.spec.uri.starts_with("file:")
+        self.entry.spec.has_real_directories()
     }
 
     /// Updates this context when path resolution descends into `dir`. If the directory was renamed

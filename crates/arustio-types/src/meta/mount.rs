@@ -98,6 +98,16 @@ impl MountSpec {
         "web_identity_token_file",
     ];
 
+    /// The mount option that is `true` for an Azure account with a hierarchical namespace.
+    pub const HIERARCHY_OPTION: &str = "hierarchical_namespace";
+
+    /// Returns whether the store has real directories instead of key prefixes. They exist
+    /// independently of their contents, and can be deleted only when they are empty.
+    pub fn has_real_directories(&self) -> bool {
+        let hierarchy = self.options.get(Self::HIERARCHY_OPTION);
+        self.uri.starts_with("file:") || hierarchy.is_some_and(|value| value == "true")
+    }
+
     /// Returns whether this mount and `other` can be used from the same host or process. Only then
     /// can equal URIs refer to the same data.
     pub fn shares_host_with(&self, other: &Self) -> bool {

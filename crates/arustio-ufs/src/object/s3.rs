@@ -194,7 +194,6 @@ fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
         write_id: true,
         list_uploads_by_prefix: !settings.is_third_party,
         lists_trees: true,
-        real_directories: false,
         max_write: MAX_PUT_BYTES,
         min_part: MIN_PART_BYTES,
         max_part: MAX_PUT_BYTES,

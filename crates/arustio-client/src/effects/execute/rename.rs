@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use arustio_types::meta::command::PendingOn;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{
@@ -20,6 +21,7 @@ use super::staged_copy::{self, stage_copy};
 use super::{
     EffectExecutor, EffectOrigin, MAX_ATTEMPTS, StepResult, StopReason, has_real_directories,
 };
+use crate::effects::pending::PendingWait;
 use crate::effects::{LARGE_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
@@ -187,7 +189,7 @@ impl EffectExecutor {
     }
 
     /// Executes the per-object moves that a directory rename expanded into. The future is boxed
-    /// because this is the only point of recursion.
+    /// because it is recursive.
     fn execute_children(&self, effects: Vec<Effect>) -> BoxFuture<'_, Result<()>> {
         let origin = EffectOrigin {
             taken_over: false,
@@ -257,9 +259,19 @@ impl EffectExecutor {
 
     async fn record_copy(&self, version: ObjectVersion) -> StepResult<Option<Source>> {
         let effect = self.effect;
-        let outcome = self
-            .record(Command::CopyCompleted { effect, version })
-            .await?;
+        let command = Command::CopyCompleted { effect, version };
+        let mut wait = PendingWait::with_origin(EffectOrigin {
+            taken_over: true,
+            command_waits: false,
+            ..self.origin
+        });
+        let outcome = loop {
+            match self.record(command.clone()).await? {
+                // A real directory can be deleted only after its entries have moved.
+                Outcome::Pending(entry) => self.complete_first(&mut wait, &entry).await?,
+                outcome => break outcome,
+            }
+        };
         match outcome {
             Outcome::CopyCompleted(Effect {
                 kind: EffectKind::Delete { key, version },
@@ -268,6 +280,15 @@ impl EffectExecutor {
             Outcome::Done => Err(StopReason::Superseded),
             other => Err(unexpected("recording a copy", &other).into()),
         }
+    }
+
+    /// Executes or waits for the effect `blocker`. The future is boxed because it is recursive.
+    fn complete_first<'a>(
+        &'a self,
+        wait: &'a mut PendingWait,
+        blocker: &'a PendingOn,
+    ) -> BoxFuture<'a, Result<()>> {
+        wait.wait_or_take_over(&self.runner, blocker).boxed()
     }
 
     async fn handle_missing_source(&self, params: &RenameParams<'_>) -> StepResult<Option<Source>> {

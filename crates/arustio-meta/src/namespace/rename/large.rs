@@ -11,10 +11,8 @@
 //! be added and removed concurrently ([`move_conflicts`](crate::namespace::move_conflicts)), but
 //! never one whose object the walk would have to move.
 
-use std::time::Duration;
-
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{Outcome, PendingOn, PendingOp, Rejection};
+use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::{EffectId, ErrorKind, FsPath, SessionId};
 
@@ -24,10 +22,6 @@ use crate::namespace::resolve::{MountContext, ResolvedPath};
 use crate::namespace::tree::{self, TreeEntry};
 use crate::namespace::txn::{Context, Read, Step, Txn};
 use crate::namespace::{dentry, directory, pending_ops};
-
-/// The age after which a pending rename is considered stuck. On a local disk, no rename takes this
-/// long while a live client is executing it.
-const STUCK_AFTER_MILLIS: u64 = 20_000;
 
 /// Starts moving a large directory: records the current key prefix of its objects, and returns one
 /// effect (pending store operation) for the whole tree. Relies on the client having just synced
@@ -168,48 +162,10 @@ fn move_batch(
         let Some(rename_effect) = pin_source(txn, ctx, &tree, resolved, tree_rename.moved)? else {
             continue;
         };
-        await_dir_emptied(txn, ctx, mount_ctx, &rename_effect)?;
         moves.push(rename_effect);
         tree_rename.moved += 1;
     }
     Ok(record_effects(txn, ctx, mount_ctx.id(), moves)?)
-}
-
-/// Aborts with `Outcome::Pending` if `rename_effect` moves a directory of a `file://` store while
-/// another client is still moving a file out of it. The old directory could not be removed, because
-/// it is not empty yet.
-///
-/// Moving a file takes only a moment. A file move that has failed or is older than
-/// [`STUCK_AFTER_MILLIS`] is considered stuck and is not waited for.
-fn await_dir_emptied(
-    txn: &Txn<'_>,
-    ctx: &Context,
-    mount_ctx: &MountContext,
-    rename_effect: &EffectKind,
-) -> Step<()> {
-    if mount_ctx.directories_are_real()
-        && let EffectKind::Rename { from, .. } = rename_effect
-        && from.as_str().ends_with('/')
-    {
-        for other in pending_ops::effects_below(
-            txn,
-            mount_ctx.id(),
-            from,
-            2 * ctx.limits.max_entries_per_move_step,
-        )? {
-            let is_recent = ctx.time < other.recorded_time.saturating_add(STUCK_AFTER_MILLIS);
-            if other.recorded_at < ctx.log_index && other.last_error.is_none() && is_recent {
-                let pending = PendingOn {
-                    on: from.to_string(),
-                    what: "a file that is being moved out of the directory".to_owned(),
-                    pending_op: PendingOp::Effect(other.id),
-                    claimable_in: Duration::ZERO,
-                };
-                return Err(Outcome::Pending(pending).into());
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Removes an entry whose new path would be too long. Its object stays at the old key, where the
@@ -266,9 +222,6 @@ fn finish_tree(
         resolve_at(&tree_rename.old_path),
         tree_rename.moved,
     )?;
-    if let Some(marker_effect) = &marker_effect {
-        await_dir_emptied(txn, ctx, mount_ctx, marker_effect)?;
-    }
     Ok(record_effects(
         txn,
         ctx,

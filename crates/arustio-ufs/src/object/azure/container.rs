@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::meta::mount::MountSpec;
 use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey};
 use futures::StreamExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
@@ -45,7 +46,7 @@ pub(super) const MAX_BLOCKS: u32 = 50_000;
 /// The directory, under a mount's prefix, that holds the state of uploads. Listings omit it.
 pub(super) const UPLOADS_DIRECTORY: &str = ".arustio-uploads";
 /// The mount option that records whether the account has a hierarchical namespace.
-pub(super) const HIERARCHY_OPTION: &str = "hierarchical_namespace";
+pub(super) const HIERARCHY_OPTION: &str = MountSpec::HIERARCHY_OPTION;
 /// Why a key for which [`is_addressable`] is false cannot be used.
 pub(super) const UNADDRESSABLE_REASON: &str =
     "Azure may alter a name that is blank, contains a backslash or ends in a dot";
@@ -62,6 +63,8 @@ pub(super) struct Container {
     pub(super) description: UfsDescription,
     /// The mount's key prefix.
     pub(super) prefix: String,
+    /// Whether the account has a hierarchical namespace.
+    pub(super) is_hierarchical: bool,
 }
 
 impl fmt::Debug for Container {
@@ -136,7 +139,6 @@ impl Container {
             copies_through_client: true,
             list_uploads_by_prefix: false,
             lists_trees: !is_hierarchical,
-            real_directories: is_hierarchical,
             max_write: 5000 << 20,
             max_part: 4000 << 20,
             max_parts: MAX_BLOCKS,
@@ -161,6 +163,7 @@ impl Container {
                 endpoint: (!settings.is_azure).then(|| settings.endpoint.clone()),
             },
             prefix: request.uri.key_prefix(),
+            is_hierarchical,
             settings,
         })
     }
@@ -174,7 +177,7 @@ impl Container {
         if !is_addressable(key) {
             return Err(invalid_key(UNADDRESSABLE_REASON));
         }
-        if self.capabilities.real_directories && key.as_str().contains("//") {
+        if self.is_hierarchical && key.as_str().contains("//") {
             return Err(invalid_key("Azure would remove its empty path component"));
         }
         let key = key.as_str();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arustio_types::{ObjectVersion, UfsKey};
 
-use super::container::{BlobRequest, Container};
+use super::container::{BlobRequest, Container, UPLOADS_DIRECTORY};
 use super::list::reports_resource_types;
 use super::metadata::{Attributes, DIRECTORY_HEADER};
 use crate::deadline::DeadlineTimer;
@@ -48,7 +48,7 @@ pub(super) async fn detect(container: &Arc<Container>) -> Result<Option<bool>> {
 impl Container {
     /// Returns whether `key` is the marker of a real directory.
     pub(super) fn is_real_directory(&self, key: &UfsKey) -> bool {
-        self.capabilities.real_directories && key.as_str().ends_with('/')
+        self.is_hierarchical && key.as_str().ends_with('/')
     }
 
     /// Creates the directory of the marker `key`, if `mode` holds. Never replaces a file, or the
@@ -120,11 +120,33 @@ impl Container {
                 .delete_blob(&name, etag.as_ref(), timer.remaining())
                 .await
             {
-                Err(UfsError::Conflict { .. }) => rejected = etag,
+                Err(UfsError::Conflict { .. }) => {
+                    let has_changed = self.delete_uploads_directory(key, timer.remaining());
+                    rejected = if has_changed.await? { None } else { etag };
+                }
                 deleted => return deleted,
             }
         }
         Ok(())
+    }
+
+    /// Deletes the hidden directory that a former mount of `dir` has left, if it is empty. Returns
+    /// whether it was deleted.
+    async fn delete_uploads_directory(&self, dir: &UfsKey, deadline: Duration) -> Result<bool> {
+        let name = UfsKey::new(&format!("{dir}{UPLOADS_DIRECTORY}"));
+        let Some(found) = self
+            .head_directory(&UfsKey::new(&format!("{name}/")))
+            .await?
+        else {
+            return Ok(false);
+        };
+        match self
+            .delete_blob(&name, Some(&found.version), deadline)
+            .await
+        {
+            Err(UfsError::Conflict { .. }) => Ok(false),
+            deleted => deleted.map(|()| true),
+        }
     }
 
     /// Returns the error for a write to `key` that a file at one of its directories obstructs.

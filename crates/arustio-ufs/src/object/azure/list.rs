@@ -148,7 +148,7 @@ pub(super) fn pages(
     options: UfsListOptions,
     keep: fn(&UfsKey) -> bool,
 ) -> BoxStream<'static, Result<ListPage>> {
-    let is_walk = container.capabilities.real_directories && !options.delimiter;
+    let is_walk = container.is_hierarchical && !options.delimiter;
     let listing = Listing::new(container, options, keep);
     if is_walk {
         let next =
@@ -381,7 +381,7 @@ impl Listing {
     }
 
     fn is_hierarchical(&self) -> bool {
-        self.container.capabilities.real_directories
+        self.container.is_hierarchical
     }
 
     /// Returns the earliest name by which the store may have sorted `item`.

@@ -69,7 +69,7 @@ impl UfsProvider for AzureProvider {
             let detected = with_retries(|| hierarchy::detect(&container)).await?;
             let mut options = request.options.plain.clone();
             options.remove(HIERARCHY_OPTION);
-            if detected.unwrap_or(container.capabilities.real_directories) {
+            if detected.unwrap_or(container.is_hierarchical) {
                 options.insert(HIERARCHY_OPTION.to_owned(), "true".to_owned());
             }
             Ok(options)
@@ -182,7 +182,7 @@ impl UnderFileSystem for AzureUfs {
             Err(UfsError::NotFound { at }) if matches!(mode, WriteMode::ReplaceIf(_)) => {
                 Err(UfsError::Conflict { at })
             }
-            Err(UfsError::NotFound { .. }) if container.capabilities.real_directories => {
+            Err(UfsError::NotFound { .. }) if container.is_hierarchical => {
                 Err(container.file_in_path(key))
             }
             result => result,
