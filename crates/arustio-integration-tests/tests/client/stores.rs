@@ -263,6 +263,19 @@ async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
         reason.contains("another writer has created an object") && reason.contains("--settle"),
         "{reason}"
     );
+    // If this undid the move, its retry would replace the restored file.
+    fs.write_new("/data/new", "new").await.unwrap();
+    for _ in 0..2 {
+        let options = RenameOptions::new().replace(true);
+        let renamed = fs
+            .rename_with(&p("/data/new"), &p("/data/a"), options)
+            .await;
+        let error = renamed.unwrap_err();
+        assert!(
+            error.is_busy() && error.message().contains("--settle"),
+            "{error}"
+        );
+    }
     let report = fs.settle_pending().await.unwrap();
     assert!(
         report.failed[0].contains("the old path /data/a was restored"),

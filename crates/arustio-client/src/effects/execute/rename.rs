@@ -333,16 +333,19 @@ impl EffectExecutor {
     }
 
     /// Undoes a rename that failed with `cause` by restoring the old path, and always returns an
-    /// error. If no caller is waiting for the result, the rename is left pending instead: it has
-    /// already been reported as successful, so it must not be undone silently.
+    /// error. Only the rename's own caller or an operator may do that. Otherwise the rename stays
+    /// pending: it has been reported as successful, so another operation could replace the restored
+    /// file in the belief that the old path is free.
     async fn undo<T>(&self, params: &RenameParams<'_>, cause: FsError) -> StepResult<T> {
-        if !self.origin.awaited {
+        if !self.origin.command_waits && !self.origin.is_manual {
             let message = format!(
-                "{}; the object stays at {} until you run `arustio fs pending --settle`",
+                "{}; the object stays at {} until a retry succeeds, or `arustio fs pending \
+                 --settle` restores {}",
                 cause.message(),
-                params.from
+                params.from,
+                params.old_path
             );
-            return Err(FsError::on(cause.kind(), params.new_path, message).into());
+            return Err(FsError::busy(message).at(params.new_path).into());
         }
         let effect = self.effect;
         self.record(Command::UndoRename { effect }).await?;
