@@ -49,7 +49,11 @@ impl AzureCredentials {
     async fn secret(&self, key: &str) -> Result<Option<String>, Fault> {
         let secrets = self.secrets.current().await;
         let secrets = secrets.map_err(|error| Fault::NotAuthorized(error.kind, error.message))?;
-        Ok(secrets.reveal().get(key).cloned())
+        Ok(secrets
+            .reveal()
+            .get(key)
+            .filter(|it| !it.is_empty())
+            .cloned())
     }
 
     /// Returns the account key in Base64, or `None` if the credential is an Entra token. Fails if

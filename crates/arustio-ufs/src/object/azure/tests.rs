@@ -389,6 +389,15 @@ async fn the_cleanup_after_an_upload_is_retried() {
 }
 
 #[tokio::test]
+async fn an_empty_account_key_does_not_hide_a_sas_token() {
+    let (url, requests) = serve(|_, _| OK).await;
+    let options = [("account_key", ""), ("sas_token", "sig=a")];
+    let ufs = open(&request(&url, &options, &[]));
+    ufs.head(&UfsKey::new("k")).await.unwrap();
+    assert!(requests.lock()[0].contains("sig=a"));
+}
+
+#[tokio::test]
 async fn a_sas_token_that_is_too_long_or_a_url_is_rejected() {
     let (url, _) = serve(|_, _| OK).await;
     let long = format!("sig={}", "*!".repeat(12_000));
