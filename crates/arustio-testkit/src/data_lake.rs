@@ -311,7 +311,7 @@ impl Account {
             Some((listing, start)) => (listing.parse().unwrap(), start.to_owned()),
             None => {
                 self.listings += 1;
-                let base = if self.listings.is_multiple_of(3) {
+                let base = if is_level && self.listings.is_multiple_of(3) {
                     prefix
                 } else {
                     ""

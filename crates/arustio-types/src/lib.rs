@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+pub mod azure_keys;
 pub mod backoff;
 pub mod block;
 pub mod cgroup;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::MountControl as _;
+use arustio_client::{FileSystem as _, MountControl as _, ObjectsMove, RenameOptions};
 use arustio_testkit::test_cluster::p;
 use arustio_types::{
     Classify as _, ErrorKind, ObjectHeaders, ObjectVersion, Source, SystemClock, Timestamp, UfsKey,
@@ -408,4 +408,25 @@ async fn u3_a_blob_whose_name_ends_in_a_dot_is_reported_and_affects_no_other() {
     let report = store.fs.sync_report(&p("/data"));
     let keys: Vec<_> = report.map(|found| found.unwrap().key).collect().await;
     assert_eq!(keys, ["dir/Inc./file", "dir/end."]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn n6_a_name_that_azure_cannot_store_never_enters_the_namespace() {
+    let store = Fixture::start(Emulator::azurite(), |_| ()).await;
+    let fs = &store.fs;
+    store.put("dir/file", "data").await;
+    for name in ["end.", "back\\slash", ".arustio-uploads"] {
+        let path = format!("/data/{name}");
+        let mut errors = vec![fs.create_dir(&path).await.unwrap_err()];
+        for source in ["/data/dir", "/data/dir/file"] {
+            let options = RenameOptions::new().objects(ObjectsMove::ByServer);
+            let renamed = fs.rename_with(&p(source), &p(&path), options).await;
+            errors.push(renamed.unwrap_err());
+        }
+        for error in errors {
+            assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
+        }
+        assert!(!fs.exists(&path).await.unwrap());
+    }
+    assert_eq!(fs.pending_ops().await, []);
 }

@@ -48,7 +48,7 @@ pub(crate) fn write(
         let message = "the directory already has a marker";
         return Err(Rejection::on(ErrorKind::AlreadyExists, path, message).into());
     }
-    mount_ctx.check_key_len(path, FileKind::Directory)?;
+    mount_ctx.check_new_key(path, FileKind::Directory)?;
     let effect = directory::record_marker_effect(txn, ctx, mount_ctx, &dir, write_id)?;
     directory::mkdir_outcome(txn, ctx, &dir, vec![effect])
 }

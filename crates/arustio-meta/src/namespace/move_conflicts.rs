@@ -122,7 +122,7 @@ pub(crate) fn await_creatable(
         return Ok(Loaded::Complete);
     };
     permission::check_writable(mount_ctx, path)?;
-    mount_ctx.check_key_len(path, kind)?;
+    mount_ctx.check_new_key(path, kind)?;
     // A new directory can share its prefix with objects that have not moved away yet, but they
     // would hide a new file (U3).
     let is_leaving = pending_departure(txn, mount_ctx, &first_missing(missing)?)?.is_some();

@@ -72,7 +72,7 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs<'_>)
     }
     let target = resolve_target(txn, ctx, request, &source)?;
     if let (Some(mount_ctx), Some(_)) = (&source.mount_ctx, source.dir()) {
-        mount_ctx.check_key_len(request.to, FileKind::Directory)?;
+        mount_ctx.check_new_key(request.to, FileKind::Directory)?;
         pending_ops::await_name(txn, ctx, mount_ctx, request.to)?;
         pending_ops::await_below(txn, ctx, mount_ctx, request.from)?;
         pending_ops::await_below(txn, ctx, mount_ctx, request.to)?;
@@ -417,7 +417,7 @@ fn pin_source(
     let kind = resolved
         .dir()
         .map_or(FileKind::File, |_| FileKind::Directory);
-    mount_ctx.check_key_len(&new_path, kind)?;
+    mount_ctx.check_new_key(&new_path, kind)?;
     let mut inode = resolved.inode.clone();
     let (source, to) = match &mut inode {
         InodeRecord::File(file) => {

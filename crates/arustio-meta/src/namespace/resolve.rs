@@ -105,11 +105,21 @@ impl MountContext {
         }
     }
 
-    /// Rejects a path whose object key is too long for the store, because store operations on it
-    /// could never complete.
-    pub(crate) fn check_key_len(&self, path: &FsPath, kind: FileKind) -> Result<(), Rejection> {
-        let len = self.relative(path).len() + usize::from(kind == FileKind::Directory);
-        self.entry.spec.check_key_len(path, len)
+    /// Rejects a path whose object key the store cannot hold, because store operations on it could
+    /// never complete.
+    pub(crate) fn check_new_key(&self, path: &FsPath, kind: FileKind) -> Result<(), Rejection> {
+        let key = match kind {
+            FileKind::Directory => self.dir_key(path),
+            _ => self.file_key(path),
+        };
+        let spec = &self.entry.spec;
+        if spec.uri.starts_with("az://")
+            && let Some(reason) = arustio_types::azure_keys::rejection_reason(&key)
+        {
+            let message = format!("{reason}; choose another name");
+            return Err(Rejection::on(ErrorKind::InvalidArgument, path, message));
+        }
+        spec.check_key_len(path, key.as_str().len())
     }
 
     /// Returns the path of the file or directory with this key, or `None` if the key is not a valid

@@ -105,7 +105,7 @@ fn create(
         return Err(Rejection::on(ErrorKind::IsADirectory, path, message).into());
     }
     permission::check_writable(mount_ctx, path)?;
-    mount_ctx.check_key_len(path, FileKind::File)?;
+    mount_ctx.check_new_key(path, FileKind::File)?;
     if load(txn, path, *id)?.is_some() {
         let message = "an upload with this id exists; retry with a new id";
         return Err(Rejection::on(ErrorKind::AlreadyExists, path, message).into());

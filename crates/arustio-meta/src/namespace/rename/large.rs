@@ -146,7 +146,7 @@ fn move_batch(
         tree_rename.after = Some(node.relative.clone());
         let old = tree_rename.old_path.join_relative(&node.relative);
         let new = tree_rename.new_path.join_relative(&node.relative);
-        if !new.is_ok_and(|new| mount_ctx.check_key_len(&new, node.kind).is_ok()) {
+        if !new.is_ok_and(|new| mount_ctx.check_new_key(&new, node.kind).is_ok()) {
             drop_unmovable(txn, ctx, &node)?;
             if let (FileKind::File, Ok(old)) = (node.kind, old) {
                 let paths = (old, tree_rename.new_path.clone());

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::azure_keys::{UNADDRESSABLE_REASON, is_addressable, rejection_reason};
 use arustio_types::meta::mount::MountSpec;
 use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey};
 use futures::StreamExt as _;
@@ -43,13 +44,8 @@ use crate::ufs::{
 pub(super) const API_VERSION: &str = "2023-11-03";
 /// Maximum number of blocks in a blob.
 pub(super) const MAX_BLOCKS: u32 = 50_000;
-/// The directory, under a mount's prefix, that holds the state of uploads. Listings omit it.
-pub(super) const UPLOADS_DIRECTORY: &str = ".arustio-uploads";
 /// The mount option that records whether the account has a hierarchical namespace.
 pub(super) const HIERARCHY_OPTION: &str = MountSpec::HIERARCHY_OPTION;
-/// Why a key for which [`is_addressable`] is false cannot be used.
-pub(super) const UNADDRESSABLE_REASON: &str =
-    "Azure may alter a name that is blank, contains a backslash or ends in a dot";
 
 /// The client of one container.
 pub(super) struct Container {
@@ -189,12 +185,9 @@ impl Container {
 
     /// Rejects a key whose blob could not be addressed or would be hidden from listings.
     pub(super) fn check_writable(&self, key: &UfsKey) -> Result<()> {
-        let checked = if is_reserved(key) {
-            Err(invalid_key(&format!(
-                "the name {UPLOADS_DIRECTORY} is reserved for uploads"
-            )))
-        } else {
-            self.url(key).map(drop)
+        let checked = match rejection_reason(key) {
+            Some(reason) => Err(invalid_key(reason)),
+            None => self.url(key).map(drop),
         };
         checked.map_err(|fault| self.error(key, fault))
     }
@@ -651,18 +644,4 @@ impl Container {
 /// ignores it.
 pub(super) fn needs_check(support: Support, check: ConditionCheck) -> bool {
     support != Support::Atomic && check == ConditionCheck::WithFallback
-}
-
-/// Returns whether a request for `key` addresses the blob with exactly that name.
-pub(super) fn is_addressable(key: &UfsKey) -> bool {
-    let key = key.as_str();
-    let is_blank = !key.is_empty() && key.trim_ascii().is_empty();
-    !is_blank && !key.contains('\\') && !key.split('/').any(|name| name.ends_with('.'))
-}
-
-/// Returns whether a component of `key` is [`UPLOADS_DIRECTORY`].
-pub(super) fn is_reserved(key: &UfsKey) -> bool {
-    key.as_str()
-        .split('/')
-        .any(|name| name == UPLOADS_DIRECTORY)
 }

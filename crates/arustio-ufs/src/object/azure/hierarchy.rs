@@ -6,9 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::azure_keys::UPLOADS_DIRECTORY;
 use arustio_types::{ObjectVersion, UfsKey};
 
-use super::container::{BlobRequest, Container, UPLOADS_DIRECTORY};
+use super::container::{BlobRequest, Container};
 use super::list::reports_resource_types;
 use super::metadata::{Attributes, DIRECTORY_HEADER};
 use crate::deadline::DeadlineTimer;

@@ -15,14 +15,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arustio_types::UfsKey;
+use arustio_types::azure_keys::{UNADDRESSABLE_REASON, is_addressable, is_reserved};
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, try_unfold};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-use super::container::{
-    BlobRequest, Container, HIERARCHY_OPTION, UNADDRESSABLE_REASON, is_addressable, is_reserved,
-};
+use super::container::{BlobRequest, Container, HIERARCHY_OPTION};
 use crate::error::{Result, UfsError};
 use crate::object::fault::{Fault, sanitize_message};
 use crate::object::http::read_body;

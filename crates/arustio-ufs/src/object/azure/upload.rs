@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use arustio_types::azure_keys::UPLOADS_DIRECTORY;
 use arustio_types::{UfsKey, WriteId};
 use async_trait::async_trait;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -17,7 +18,7 @@ use http::Method;
 use parking_lot::Mutex;
 use ring::digest;
 
-use super::container::{BlobRequest, Container, MAX_BLOCKS, UPLOADS_DIRECTORY, needs_check};
+use super::container::{BlobRequest, Container, MAX_BLOCKS, needs_check};
 use super::list;
 use super::metadata::Attributes;
 use crate::deadline::DeadlineTimer;
