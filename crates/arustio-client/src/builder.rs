@@ -362,7 +362,7 @@ impl Builder {
         let effects = EffectRunner::start(
             Arc::clone(&metadata),
             sessions.clone(),
-            Arc::clone(&mounts),
+            (Arc::clone(&mounts), Arc::clone(&ufs_sync)),
             Arc::clone(&cache),
             tasks.clone(),
             Arc::clone(&entropy),

@@ -35,6 +35,7 @@ use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::store_retry::StoreRetry;
 use crate::tasks::ClientTasks;
+use crate::ufs_sync::UfsSync;
 use abandoned::{MAX_BACKGROUND_CLEANUPS, sweep_orphans};
 use pending::recover_abandoned_work;
 
@@ -93,6 +94,7 @@ pub(crate) struct EffectRunner {
     metadata: Arc<dyn MetadataClient>,
     sessions: Sessions,
     mounts: Arc<MountTable>,
+    ufs_sync: Arc<UfsSync>,
     cache: Arc<BlockCache>,
     running: InFlightEffects,
     /// The writes that have requested an intent, but may not have received its ID yet. They are
@@ -241,7 +243,7 @@ impl EffectRunner {
     pub(crate) fn start(
         metadata: Arc<dyn MetadataClient>,
         sessions: Sessions,
-        mounts: Arc<MountTable>,
+        (mounts, ufs_sync): (Arc<MountTable>, Arc<UfsSync>),
         cache: Arc<BlockCache>,
         tasks: ClientTasks,
         entropy: Arc<Entropy>,
@@ -252,6 +254,7 @@ impl EffectRunner {
             metadata,
             sessions,
             mounts,
+            ufs_sync,
             cache,
             running: InFlightEffects::default(),
             starting_writes: Mutex::default(),

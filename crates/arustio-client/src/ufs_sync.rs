@@ -271,6 +271,26 @@ impl UfsSync {
         })
     }
 
+    /// Adds `path` and its ancestors to the namespace if they are missing there and the store has
+    /// them. Errors are only logged, because the next sync does the same.
+    pub(crate) async fn restore_entry(&self, path: &FsPath) {
+        let restore = async {
+            for _ in 0..=path.depth() {
+                let generation = self.generation();
+                let QueryResponse::Absent(absent) = self.metadata.query_stat(path).await? else {
+                    break;
+                };
+                if self.sync_missing(&absent, generation, true).await? == SyncOutcome::Unchanged {
+                    break;
+                }
+            }
+            Result::<()>::Ok(())
+        };
+        if let Err(error) = restore.await {
+            tracing::warn!(%error, %path, "the path may be missing until the next sync");
+        }
+    }
+
     /// Checks the store for the first missing component of a path, and adds it to the namespace if
     /// it exists. `generation` is [`FreshnessCache::generation`] from before the namespace was
     /// queried.

@@ -383,6 +383,13 @@ impl EffectOrigin {
         command_waits: false,
         is_manual: false,
     };
+
+    /// Returns whether a change that the store rejects may be undone in the namespace. Only its own
+    /// caller or an operator may do that. It may have been reported as successful, so another
+    /// operation would assume that its old path is free, and could replace the restored file.
+    const fn may_undo(self) -> bool {
+        self.command_waits || self.is_manual
+    }
 }
 
 /// Returns whether the store has real directories, as a local file system does, instead of key
@@ -595,31 +602,27 @@ impl EffectExecutor {
             Err(_) if was_in_doubt => self.delete_version(key, version).await,
             removed => removed.map_err(StopReason::from),
         };
-        // A permanent rejection means that the object was not deleted. If a caller receives the
-        // error, the effect is completed anyway, and the next sync finds the object at its old path.
-        // Otherwise it stays pending, so that the old path does not reappear without an error.
-        let rejected = match removed {
-            Err(StopReason::Failed(error)) if !self.origin.awaited => return Err(error.into()),
-            Err(StopReason::Failed(error)) if error.advice() == RetryAdvice::Never => {
-                Err(self.explain_dropped_delete(error))
+        let rejection = match removed {
+            Err(StopReason::Failed(error)) if error.advice() == RetryAdvice::Never => error,
+            removed => {
+                removed?;
+                return self.finish(None).await;
             }
-            removed => Ok(removed?),
         };
-        self.finish(None).await?;
-        Ok(rejected?)
-    }
-
-    /// Adds the reason why an operation fails with the `error` of an earlier operation's delete.
-    fn explain_dropped_delete(&self, error: FsError) -> FsError {
-        if !self.origin.taken_over || self.origin.is_manual {
-            return error;
+        if !self.origin.may_undo() {
+            let message = format!(
+                "{}; an earlier rename or delete stays pending until a retry succeeds, or `arustio \
+                 fs pending --settle` restores its file",
+                rejection.message()
+            );
+            return Err(FsError::busy(message).into());
         }
-        let message = format!(
-            "{}; this delete was left from an earlier operation and has been dropped, so the file \
-             reappears; retry (`arustio fs pending --settle` drops all such deletes)",
-            error.message()
-        );
-        FsError::new(error.kind(), message)
+        self.finish(None).await?;
+        let root = &self.mounted.entry.spec.path;
+        if let Ok(path) = root.join_relative(key.as_str().trim_end_matches('/')) {
+            self.runner.ufs_sync.restore_entry(&path).await;
+        }
+        Err(rejection.into())
     }
 
     /// Deletes the object at `key` if it has `version`. Any other version is left alone.

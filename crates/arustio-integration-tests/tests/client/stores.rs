@@ -249,6 +249,7 @@ async fn u4_background_move_returns_before_a_server_moves_the_objects() {
 async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
+    fs.sync_all("/data").await;
     fs.rename_with(&p("/data/a"), &p("/data/b"), background_move())
         .await
         .unwrap();
@@ -283,8 +284,23 @@ async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
     );
     assert_eq!(fs.pending_ops().await, []);
     assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "moving");
-    fs.sync_all("/data").await;
+    // The destination must be visible without a sync.
+    assert_eq!(fs.names("/data").await, ["a", "b", "new"]);
     assert_eq!(fs.read_to_string("/data/b").await.unwrap(), "foreign");
+}
+
+#[tokio::test]
+async fn u4_a_move_succeeds_if_the_file_that_it_replaces_was_deleted_in_the_store() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write_new("/data/a", "moving").await.unwrap();
+    fs.write_new("/data/b", "replaced").await.unwrap();
+    let options = background_move().replace(true);
+    let renamed = fs.rename_with(&p("/data/a"), &p("/data/b"), options).await;
+    renamed.unwrap();
+    cluster.bucket().delete(BUCKET, "b");
+    fs.take_over_all().await;
+    assert_eq!(cluster.keys(), ["b"]);
+    assert_eq!(fs.read_to_string("/data/b").await.unwrap(), "moving");
 }
 
 #[tokio::test]
@@ -302,6 +318,9 @@ async fn u4_a_background_move_stays_pending_while_its_source_cannot_be_deleted()
         assert_eq!(fs.names("/data").await, ["b"]);
         let reason = fs.pending_ops().await[0].last_error.clone().unwrap();
         assert!(reason.contains("access denied"), "{reason}");
+        // If this dropped the delete, its retry would find a file at the old path.
+        let error = fs.create_dir("/data/a").await.unwrap_err();
+        assert!(error.is_busy(), "{error}");
 
         let expected: &[&str] = if is_settled {
             assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
@@ -312,7 +331,6 @@ async fn u4_a_background_move_stays_pending_while_its_source_cannot_be_deleted()
             &["b"]
         };
         assert_eq!(fs.pending_ops().await, []);
-        fs.sync_all("/data").await;
         assert_eq!(fs.names("/data").await, expected);
     }
 }

@@ -48,11 +48,11 @@ impl RenameParams<'_> {
     }
 }
 
-/// What the store has at a rename's destination key: this rename's copy, the state expected before
-/// the copy, or another writer's object.
+/// What the store has at a rename's destination key: this rename's copy, nothing or the object
+/// that it replaces (with the precondition for that), or another writer's object.
 enum Destination {
     Ours(ObjectVersion),
-    AsExpected,
+    Writable(WriteMode),
     Foreign,
 }
 
@@ -79,6 +79,8 @@ impl EffectExecutor {
     ) -> StepResult<Option<Source>> {
         // If no earlier attempt can have started, the destination's precondition is sufficient.
         let mut needs_check = resumed;
+        let replace = params.expected.cloned().map(WriteMode::ReplaceIf);
+        let mut mode = replace.unwrap_or(WriteMode::CreateOnly);
         if needs_check {
             match self.abort_uploads(params).await {
                 // Listing uploads is an optional permission, and our own requests have expired.
@@ -96,7 +98,7 @@ impl EffectExecutor {
                         let cause = FsError::on(ErrorKind::Conflict, params.new_path, message);
                         return self.undo(params, cause).await;
                     }
-                    Destination::AsExpected => {}
+                    Destination::Writable(current) => mode = current,
                 }
             }
             needs_check = true;
@@ -115,7 +117,7 @@ impl EffectExecutor {
             let deadline = self.deadline(LARGE_REQUEST_DEADLINE).await?;
             let sent = SentRequest::now(deadline);
             let copied = match staged {
-                Ok(upload) => self.copy(params, upload, deadline).await,
+                Ok(upload) => self.copy(params, upload, mode.clone(), deadline).await,
                 Err(error) => Err(error),
             };
             let (in_doubt, error) = match copied {
@@ -205,12 +207,9 @@ impl EffectExecutor {
         &self,
         params: &RenameParams<'_>,
         staged: Option<Box<dyn Upload>>,
+        mode: WriteMode,
         deadline: Duration,
     ) -> Result<Written, UfsError> {
-        let mode = match params.expected {
-            Some(version) => WriteMode::ReplaceIf(version.clone()),
-            None => WriteMode::CreateOnly,
-        };
         if let Some(upload) = staged {
             let completed = upload.complete(CompleteOptions::new(mode, deadline)).await;
             if completed.as_ref().is_err_and(|error| !error.in_doubt()) {
@@ -251,9 +250,11 @@ impl EffectExecutor {
             Some(found) if found.write_id == Some(params.write_id) => {
                 Destination::Ours(found.version)
             }
-            Some(found) if params.expected == Some(&found.version) => Destination::AsExpected,
-            None if params.expected.is_none() => Destination::AsExpected,
-            Some(_) | None => Destination::Foreign,
+            Some(found) if params.expected == Some(&found.version) => {
+                Destination::Writable(WriteMode::ReplaceIf(found.version))
+            }
+            Some(_) => Destination::Foreign,
+            None => Destination::Writable(WriteMode::CreateOnly),
         })
     }
 
@@ -333,11 +334,9 @@ impl EffectExecutor {
     }
 
     /// Undoes a rename that failed with `cause` by restoring the old path, and always returns an
-    /// error. Only the rename's own caller or an operator may do that. Otherwise the rename stays
-    /// pending: it has been reported as successful, so another operation could replace the restored
-    /// file in the belief that the old path is free.
+    /// error. If [`EffectOrigin::may_undo`] does not allow that, the rename stays pending.
     async fn undo<T>(&self, params: &RenameParams<'_>, cause: FsError) -> StepResult<T> {
-        if !self.origin.command_waits && !self.origin.is_manual {
+        if !self.origin.may_undo() {
             let message = format!(
                 "{}; the object stays at {} until a retry succeeds, or `arustio fs pending \
                  --settle` restores {}",
@@ -349,6 +348,8 @@ impl EffectExecutor {
         }
         let effect = self.effect;
         self.record(Command::UndoRename { effect }).await?;
+        // The destination's own object is still in the store, but no longer has an entry.
+        self.runner.ufs_sync.restore_entry(params.new_path).await;
         let message = format!(
             "{}; the old path {} was restored",
             cause.message(),

@@ -253,7 +253,8 @@ impl Container {
             },
             ("InvalidBlobType", _) => UfsError::InvalidArgument {
                 at,
-                what: "an append blob or a page blob cannot be replaced; delete it first"
+                what: "an append blob or a page blob cannot be replaced; delete it first, \
+                       directly in the store if a rename to it is pending"
                     .to_owned(),
             },
             ("DirectoryIsNotEmpty", _) => UfsError::Conflict { at },
