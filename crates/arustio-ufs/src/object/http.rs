@@ -77,6 +77,7 @@ pub(super) enum ClientBuildError {
 
 /// Builds an HTTP client that converts error responses from `authority`, the store's host and port,
 /// to [`ErrorResponse`], and counts the requests to it in `metrics`.
+#[cfg(any(feature = "azure", feature = "gcs"))]
 pub(super) fn client(
     authority: &str,
     metrics: Arc<UfsMetrics>,
@@ -85,7 +86,7 @@ pub(super) fn client(
     client_with(authority, metrics, dialect, ClientSetup::default())
 }
 
-/// Builds a client like [`client`], with the settings in `setup`.
+/// Builds a client like `client`, with the settings in `setup`.
 pub(super) fn client_with(
     authority: &str,
     metrics: Arc<UfsMetrics>,
