@@ -8,6 +8,8 @@
 use std::fs::File;
 
 use arustio_types::{ObjectVersion, UfsKey};
+use rustix::fs::{Access, AtFlags};
+use rustix::io::Errno;
 
 use super::commit::{lock_commits, rename_noreplace};
 use super::tree::{LocalPath, Tree};
@@ -34,7 +36,7 @@ pub(super) fn rename(
     let stale = || UfsError::Stale {
         at: tree.location(source),
     };
-    let to_error = |error: rustix::io::Errno| tree.io_error(target, error.into());
+    let to_error = |error: Errno| tree.io_error(target, error.into());
     let commit_lock = lock_commits(tree, source)?;
     deadline_timer.check(tree.location(source))?;
     let (Some(file), entry) = tree.open_object(source)?.ok_or_else(stale)? else {
@@ -61,6 +63,13 @@ pub(super) fn rename(
         return Err(UfsError::AlreadyExists {
             at: tree.location(target),
         });
+    }
+    // Tagging changes the file's version, which breaks its readers if the rename then fails.
+    for (key, dir) in [(source, &old_dir), (target, &new_dir)] {
+        let access = rustix::fs::accessat(dir, ".", Access::WRITE_OK, AtFlags::EACCESS);
+        if let Err(error @ (Errno::ACCESS | Errno::ROFS)) = access {
+            return Err(tree.io_error(key, error.into()));
+        }
     }
     match tree.set_write_id(source, &file, options.write_id) {
         // Renaming needs no write permission on the file, so a failure to tag it is not an error.

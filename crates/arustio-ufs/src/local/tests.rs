@@ -369,6 +369,41 @@ async fn u4_a_read_only_file_can_be_renamed() {
     assert!(ufs.head(&from).await.unwrap().is_none());
 }
 
+#[tokio::test]
+async fn u4_a_rename_that_is_not_permitted_keeps_the_version_of_its_source() {
+    if rustix::process::geteuid().is_root() {
+        return rerun_unprivileged(
+            "u4_a_rename_that_is_not_permitted_keeps_the_version_of_its_source",
+        );
+    }
+    let (dir, ufs) = temp_store();
+    let (from, to) = (UfsKey::new("from/f"), UfsKey::new("to/f"));
+    put(&ufs, "to/other").await;
+    put(&ufs, "from/f").await;
+    let before = ufs.head(&from).await.unwrap().unwrap();
+    for locked in ["from", "to"] {
+        let set_mode = |mode| {
+            let mode = std::fs::Permissions::from_mode(mode);
+            std::fs::set_permissions(dir.path().join(locked), mode).unwrap();
+        };
+        set_mode(0o555);
+        let options = UfsRenameOptions {
+            source_version: before.version.clone(),
+            mode: WriteMode::CreateOnly,
+            write_id: WriteId::new(3),
+            deadline: DEADLINE,
+        };
+        let error = ufs.rename(&from, &to, options).await.unwrap_err();
+        set_mode(0o755);
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+        let after = ufs.head(&from).await.unwrap().unwrap();
+        assert_eq!(
+            (&after.version, after.write_id),
+            (&before.version, before.write_id)
+        );
+    }
+}
+
 fn rerun_unprivileged(test: &str) {
     const UNPRIVILEGED_ID: u32 = 65534;
     // Copy the test binary to a directory where any user can read, write and execute.
