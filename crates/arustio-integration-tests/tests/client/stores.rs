@@ -3,8 +3,8 @@
 
 use arustio_client::types::meta::Command;
 use arustio_client::{
-    ErrorKind, FileSystem as _, ObjectsMove, PendingKind, RecoveryControl as _, RecoveryScanState,
-    RenameOptions,
+    ErrorKind, FileSystem as _, MountControl as _, MountRequest, ObjectsMove, PendingKind,
+    RecoveryControl as _, RecoveryScanState, RenameOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -287,6 +287,40 @@ async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
     // The destination must be visible without a sync.
     assert_eq!(fs.names("/data").await, ["a", "b", "new"]);
     assert_eq!(fs.read_to_string("/data/b").await.unwrap(), "foreign");
+}
+
+#[tokio::test]
+async fn u4_settle_undoes_a_move_whose_destination_cannot_be_checked() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write_new("/data/a", "moving").await.unwrap();
+    fs.rename_with(&p("/data/a"), &p("/data/b"), background_move())
+        .await
+        .unwrap();
+    let rule = FaultRule::new(FaultAction::Deny).on(S3Operation::HeadObject);
+    cluster.fault(rule.key_prefix("b"));
+    fs.settle_pending().await.unwrap();
+    assert_eq!(fs.pending_ops().await, []);
+    assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "moving");
+}
+
+#[tokio::test]
+async fn u4_a_move_onto_a_directory_that_only_the_store_has_is_undone() {
+    let (cluster, _) = TestCluster::mounted().await;
+    let dir = tempfile::tempdir().unwrap();
+    let obstacle = dir.path().join("b");
+    let create_obstacle = move |command: &Command| {
+        if matches!(command, Command::Rename { proofs, .. } if !proofs.is_empty()) {
+            std::fs::create_dir_all(&obstacle).unwrap();
+        }
+    };
+    let fs = client_with_hook(&cluster, create_obstacle).await;
+    let uri = format!("file://{}", dir.path().display());
+    fs.mount(MountRequest::new(p("/local"), uri)).await.unwrap();
+    fs.write_new("/local/a", "moving").await.unwrap();
+    fs.mv("/local/a", "/local/b").await.unwrap_err();
+    assert_eq!(fs.pending_ops().await, []);
+    assert!(fs.metadata("/local/b").await.unwrap().is_dir());
+    assert_eq!(fs.read_to_string("/local/a").await.unwrap(), "moving");
 }
 
 #[tokio::test]

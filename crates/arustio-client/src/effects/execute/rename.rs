@@ -64,8 +64,31 @@ impl EffectExecutor {
         loop {
             match self.try_rename(params, resumed).await {
                 Err(StopReason::Failed(error)) if retry.backoff(&error).await => resumed = true,
+                Err(StopReason::Failed(error))
+                    if self.origin.is_manual && error.kind() == ErrorKind::PermissionDenied =>
+                {
+                    return self.undo_if_source_is_intact(params, error).await;
+                }
                 renamed => return renamed,
             }
+        }
+    }
+
+    /// Undoes a rename whose destination cannot even be checked. An earlier attempt may have left a
+    /// copy there, but nothing is lost as long as the source has its recorded version.
+    async fn undo_if_source_is_intact<T>(
+        &self,
+        params: &RenameParams<'_>,
+        cause: FsError,
+    ) -> StepResult<T> {
+        let source = self.head(params.from).await?;
+        if source.is_none_or(|source| source.version != *params.version) {
+            return Err(cause.into());
+        }
+        match self.undo(params, cause.clone()).await {
+            // The attempt itself has undone the rename, and `cause` says so.
+            Err(StopReason::Superseded) => Err(cause.into()),
+            undone => undone,
         }
     }
 
@@ -89,7 +112,7 @@ impl EffectExecutor {
                 aborted => aborted?,
             }
         }
-        for _ in 0..MAX_ATTEMPTS {
+        for attempt in 1..=MAX_ATTEMPTS {
             if needs_check {
                 match self.check_destination(params).await? {
                     Destination::Ours(version) => return self.record_copy(version).await,
@@ -134,6 +157,10 @@ impl EffectExecutor {
             };
             match error.kind() {
                 ErrorKind::Stale => return self.handle_missing_source(params).await,
+                // Something that `head` does not show, such as a directory, has the name.
+                ErrorKind::AlreadyExists if attempt == MAX_ATTEMPTS => {
+                    return self.handle_rejection(params, error).await;
+                }
                 ErrorKind::AlreadyExists | ErrorKind::Conflict => {}
                 _ if in_doubt || error.is_upload_gone() => {}
                 _ if error.advice() == RetryAdvice::Later => {
