@@ -272,23 +272,28 @@ impl UfsSync {
     }
 
     /// Adds `path` and its ancestors to the namespace if they are missing there and the store has
-    /// them. Errors are only logged, because the next sync does the same.
-    pub(crate) async fn restore_entry(&self, path: &FsPath) {
+    /// them. Returns the first of them that is still missing. Errors are only logged, because the
+    /// next sync does the same.
+    pub(crate) async fn restore_entry(&self, path: &FsPath) -> Option<FsPath> {
         let restore = async {
+            let mut checked = None;
             for _ in 0..=path.depth() {
                 let generation = self.generation();
                 let QueryResponse::Absent(absent) = self.metadata.query_stat(path).await? else {
-                    break;
+                    return Ok(None);
                 };
-                if self.sync_missing(&absent, generation, true).await? == SyncOutcome::Unchanged {
+                let missing = Some(absent.dir.join(&absent.name)?);
+                if std::mem::replace(&mut checked, missing) == checked {
                     break;
                 }
+                self.sync_missing(&absent, generation, true).await?;
             }
-            Result::<()>::Ok(())
+            Result::<_>::Ok(checked)
         };
-        if let Err(error) = restore.await {
+        restore.await.unwrap_or_else(|error| {
             tracing::warn!(%error, %path, "the path may be missing until the next sync");
-        }
+            None
+        })
     }
 
     /// Checks the store for the first missing component of a path, and adds it to the namespace if

@@ -89,7 +89,11 @@ impl EffectRunner {
     ) -> Result<()> {
         let executed =
             self.execute_in_order(EffectOrigin::NEW, self.mark_running(effects), session);
-        executed.await.map_err(FsError::after_change_applied)
+        let executed = executed.await;
+        if executed.is_err() {
+            self.restore_hidden_entries().await;
+        }
+        executed.map_err(FsError::after_change_applied)
     }
 
     /// Executes a rename's effects (the recorded object moves) in the background, after the rename
@@ -392,6 +396,12 @@ impl EffectOrigin {
     }
 }
 
+/// Returns the error of a change that the store rejects and that stays pending. Its kind keeps callers
+/// from retrying automatically, because a retry would replace the file that an operator restores.
+fn blocked_error(message: String) -> FsError {
+    FsError::new(ErrorKind::PermissionDenied, message)
+}
+
 /// Returns whether the store has real directories, as a local file system does, instead of key
 /// prefixes and empty marker objects.
 fn has_real_directories(mounted: &OpenedMount) -> bool {
@@ -615,12 +625,12 @@ impl EffectExecutor {
                  fs pending --settle` restores its file",
                 rejection.message()
             );
-            return Err(FsError::busy(message).into());
+            return Err(blocked_error(message).into());
         }
         self.finish(None).await?;
         let root = &self.mounted.entry.spec.path;
         if let Ok(path) = root.join_relative(key.as_str().trim_end_matches('/')) {
-            self.runner.ufs_sync.restore_entry(&path).await;
+            self.runner.restore_entry(&path).await;
         }
         Err(rejection.into())
     }

@@ -346,6 +346,7 @@ impl EffectRunner {
             tokio::time::sleep(clock_skew::extend_for_skew(wait)).await;
             self.settle_items(blocked, &mut report).await;
         }
+        self.restore_hidden_entries().await;
         self.expire_uploads(|_| true, usize::MAX, &mut report)
             .await?;
         let lost = self.pending_items().await?.into_iter();

@@ -271,11 +271,8 @@ async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
         let renamed = fs
             .rename_with(&p("/data/new"), &p("/data/a"), options)
             .await;
-        let error = renamed.unwrap_err();
-        assert!(
-            error.is_busy() && error.message().contains("--settle"),
-            "{error}"
-        );
+        let error = assert_fails(renamed, ErrorKind::PermissionDenied);
+        assert!(error.message().contains("--settle"), "{error}");
     }
     let report = fs.settle_pending().await.unwrap();
     assert!(
@@ -353,8 +350,8 @@ async fn u4_a_background_move_stays_pending_while_its_source_cannot_be_deleted()
         let reason = fs.pending_ops().await[0].last_error.clone().unwrap();
         assert!(reason.contains("access denied"), "{reason}");
         // If this dropped the delete, its retry would find a file at the old path.
-        let error = fs.create_dir("/data/a").await.unwrap_err();
-        assert!(error.is_busy(), "{error}");
+        let error = assert_fails(fs.create_dir("/data/a").await, ErrorKind::PermissionDenied);
+        assert!(error.message().contains("--settle"), "{error}");
 
         let expected: &[&str] = if is_settled {
             assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);

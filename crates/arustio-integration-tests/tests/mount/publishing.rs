@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use rustix::process::Signal;
 
-use crate::fixture::{Cluster, Mount, MountOptions, assert_errno, open, read, write};
+use crate::fixture::{Cluster, Mount, MountOptions, assert_errno, eventually, open, read, write};
 use crate::isolation::{isolated, isolated_as_root};
 use crate::syscalls::{close, truncate};
 
@@ -250,6 +250,27 @@ fn m3_failed_unlink_does_not_discard_writes() {
         close(file).unwrap();
         assert_eq!(cluster.text("f"), "new");
         assert_eq!(read(mount.path("f")), "new");
+    });
+}
+
+#[test]
+fn u4_a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("f", "original");
+        let mount = cluster.mount("mount");
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::CopyObject);
+        cluster.s3.faults().add(deny);
+        fs::rename(mount.path("f"), mount.path("f.bak")).unwrap();
+        // A retry would replace the file as soon as an operator restores it.
+        assert_errno(write(mount.path("f"), "new"), Errno::ACCESS);
+        mount.assert_staged(b"new");
+        eventually(|| {
+            cluster.try_cli(&["fs", "pending", "--settle"]);
+            let restored = fs::read_to_string(mount.path("f"));
+            restored.map(|text| assert_eq!(text, "original"))
+        });
+        assert_eq!(cluster.text("f"), "original");
     });
 }
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use arustio_client::{
-    DeleteOptions, FileSystem as _, MountControl as _, ObjectsMove, RecoveryScanState,
-    RenameOptions,
+    DeleteOptions, FileSystem as _, MountControl as _, ObjectsMove, RecoveryControl as _,
+    RecoveryScanState, RenameOptions,
 };
 use arustio_testkit::test_cluster::p;
 use arustio_types::{Classify as _, ErrorKind, UfsKey};
@@ -151,6 +151,24 @@ async fn u4_a_moved_directory_does_not_reappear_while_a_lease_protects_one_of_it
     }
     assert!(scans > 1);
     assert_eq!(lake.object_names(), ["b/s/f"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn u4_the_directory_of_a_source_that_cannot_be_deleted_reappears_immediately() {
+    for objects in [ObjectsMove::BeforeReturn, ObjectsMove::ByServer] {
+        let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
+        let (fs, lease) = (&store.fs, ["x-ms-meta-rejected_deletes:100"]);
+        for name in ["a/s/f", "a/s/g"] {
+            store.emulator.put_blob(name, &lease);
+        }
+        fs.sync_all("/data").await;
+        let options = RenameOptions::new().objects(objects);
+        let renamed = fs.rename_with(&p("/data/a"), &p("/data/b"), options).await;
+        assert_eq!(renamed.is_ok(), objects == ObjectsMove::ByServer);
+        fs.settle_pending().await.unwrap();
+        assert_eq!(fs.names("/data").await, ["a", "b"]);
+        assert_eq!(fs.names("/data/a/s").await, ["f", "g"]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

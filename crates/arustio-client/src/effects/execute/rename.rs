@@ -19,7 +19,8 @@ use futures::future::BoxFuture;
 
 use super::staged_copy::{self, stage_copy};
 use super::{
-    EffectExecutor, EffectOrigin, MAX_ATTEMPTS, StepResult, StopReason, has_real_directories,
+    EffectExecutor, EffectOrigin, MAX_ATTEMPTS, StepResult, StopReason, blocked_error,
+    has_real_directories,
 };
 use crate::effects::pending::PendingWait;
 use crate::effects::{LARGE_REQUEST_DEADLINE, SentRequest};
@@ -371,12 +372,12 @@ impl EffectExecutor {
                 params.from,
                 params.old_path
             );
-            return Err(FsError::busy(message).at(params.new_path).into());
+            return Err(blocked_error(message).at(params.new_path).into());
         }
         let effect = self.effect;
         self.record(Command::UndoRename { effect }).await?;
         // The destination's own object is still in the store, but no longer has an entry.
-        self.runner.ufs_sync.restore_entry(params.new_path).await;
+        self.runner.restore_entry(params.new_path).await;
         let message = format!(
             "{}; the old path {} was restored",
             cause.message(),
