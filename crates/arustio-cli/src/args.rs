@@ -461,7 +461,7 @@ pub enum FsCommand {
     #[command(after_help = examples(&["arustio fs pending", "arustio fs pending --settle"]))]
     Pending {
         /// Complete abandoned operations and dismiss lost files; a move that cannot be completed is
-        /// rolled back
+        /// rolled back, so stop the programs that could reuse its old path first
         #[arg(long)]
         settle: bool,
     },
