@@ -631,6 +631,10 @@ impl EffectExecutor {
         let root = &self.mounted.entry.spec.path;
         if let Ok(path) = root.join_relative(key.as_str().trim_end_matches('/')) {
             self.runner.restore_entry(&path).await;
+            if self.origin.is_manual {
+                let message = format!("{}; the old path {path} was restored", rejection.message());
+                return Err(FsError::new(rejection.kind(), message).into());
+            }
         }
         Err(rejection.into())
     }

@@ -354,7 +354,8 @@ async fn u4_a_background_move_stays_pending_while_its_source_cannot_be_deleted()
         assert!(error.message().contains("--settle"), "{error}");
 
         let expected: &[&str] = if is_settled {
-            assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
+            let failed = fs.settle_pending().await.unwrap().failed;
+            assert!(failed[0].contains("/data/a was restored"), "{failed:?}");
             &["a", "b"]
         } else {
             cluster.s3.faults().remove(rule);
