@@ -87,7 +87,7 @@ impl EffectExecutor {
             return Err(cause.into());
         }
         match self.undo(params, cause.clone()).await {
-            // The attempt itself has undone the rename, and `cause` says so.
+            // The attempt itself has undone the rename, which `cause` already reports.
             Err(StopReason::Superseded) => Err(cause.into()),
             undone => undone,
         }
