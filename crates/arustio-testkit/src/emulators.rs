@@ -8,11 +8,12 @@
     reason = "test helpers panic on failure, like tests"
 )]
 
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -33,6 +34,8 @@ const AZURITE_PROGRAM: &str = "azurite-3.35.0/bin/azurite-blob";
 const FAKE_GCS_PROGRAM: &str = "fake-gcs-server-1.56.1/bin/fake-gcs-server";
 /// A timeout that only an emulator that hangs can reach.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// What Azurite and fake-gcs-server print once they have bound their port.
+const READY_MESSAGES: [&str; 2] = ["successfully listens on", "server started at"];
 /// How many ports are tried. Another process can take a free port before the emulator binds it.
 const MAX_START_ATTEMPTS: usize = 3;
 
@@ -80,7 +83,7 @@ impl Emulator {
         let emulator = Self::start(FAKE_GCS_PROGRAM, false, |port| {
             format!(
                 "-scheme http -host 127.0.0.1 -port {port} -public-host 127.0.0.1:{port} \
-                 -external-url http://127.0.0.1:{port} -backend memory -log-level error"
+                 -external-url http://127.0.0.1:{port} -backend memory"
             )
         });
         let body = format!("{{\"name\": \"{BUCKET}\"}}");
@@ -159,38 +162,23 @@ impl Emulator {
         let started = (0..MAX_START_ATTEMPTS).find_map(|_| {
             let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr();
             let port = address.unwrap().port();
+            let (output, writer) = io::pipe().unwrap();
             let process = Command::new(&program)
                 .args(arguments(port).split_whitespace())
                 .stdin(Stdio::null())
-                .stdout(Stdio::null())
+                .stdout(writer.try_clone().unwrap())
+                .stderr(writer)
                 .spawn()
                 .unwrap();
-            let mut emulator = Self {
+            let emulator = Self {
                 process: Some(process),
                 data_lake: None,
                 port,
                 is_azure,
             };
-            emulator.wait_until_listening().then_some(emulator)
+            wait_until_ready(output).then_some(emulator)
         });
-        started.expect("the emulator exited before it accepted a connection")
-    }
-
-    /// Returns `false` if the process exits first.
-    fn wait_until_listening(&mut self) -> bool {
-        let start = Instant::now();
-        while self.process.as_mut().unwrap().try_wait().unwrap().is_none() {
-            if self.connect().is_ok() {
-                return true;
-            }
-            assert!(start.elapsed() < START_TIMEOUT, "the emulator hangs");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        false
-    }
-
-    fn connect(&self) -> io::Result<TcpStream> {
-        TcpStream::connect(("127.0.0.1", self.port))
+        started.expect("the emulator exited before it bound its port")
     }
 
     /// Sends a signed request for `path` in Azurite's container. The parameters of `query` must be
@@ -224,7 +212,7 @@ impl Emulator {
             body.len()
         );
         let request = head.replace('\n', "\r\n") + body;
-        let mut stream = self.connect().unwrap();
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         stream.set_read_timeout(Some(START_TIMEOUT)).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
         let mut response = String::new();
@@ -244,6 +232,48 @@ impl Drop for Emulator {
     }
 }
 
+/// Waits until an emulator reports in its `output` that it is ready, and returns `false` if it exits
+/// first. A successful connection would not prove that: the port may belong to another process, or
+/// to a copy of the socket that reserved it, which a concurrent `fork` keeps open for a moment.
+fn wait_until_ready(output: io::PipeReader) -> bool {
+    let (ready, result) = mpsc::channel();
+    // Keep reading, so that the emulator never blocks on a full pipe.
+    std::thread::spawn(move || {
+        for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
+            let line = String::from_utf8_lossy(&line);
+            if READY_MESSAGES.iter().any(|message| line.contains(message)) {
+                let _ = ready.send(());
+            } else if !line.contains("level=INFO") {
+                eprintln!("{line}");
+            }
+        }
+    });
+    let result = result.recv_timeout(START_TIMEOUT);
+    assert_ne!(result, Err(RecvTimeoutError::Timeout), "the emulator hangs");
+    result.is_ok()
+}
+
 fn program_path(program: &str) -> PathBuf {
     user_cache().unwrap().join("arustio").join(program)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[test]
+    fn a_port_on_which_another_socket_listens_is_not_mistaken_for_the_emulator() {
+        let other = RefCell::new(None);
+        let emulator = Emulator::start("/bin/echo", false, |port| {
+            if other.borrow().is_some() {
+                return READY_MESSAGES[0].to_owned();
+            }
+            // If this fails, the port is taken anyway.
+            other.replace(Some((port, TcpListener::bind(("127.0.0.1", port)))));
+            "address already in use".to_owned()
+        });
+        assert_ne!(emulator.port, other.take().unwrap().0);
+    }
 }
