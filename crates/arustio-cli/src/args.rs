@@ -458,12 +458,19 @@ pub enum FsCommand {
         target: Option<OsString>,
     },
     /// List unfinished writes and pending store operations
-    #[command(after_help = examples(&["arustio fs pending", "arustio fs pending --settle"]))]
+    #[command(after_help = examples(&[
+        "arustio fs pending",
+        "arustio fs pending --settle",
+        "arustio fs pending --undo /data/report.bak",
+    ]))]
     Pending {
-        /// Complete abandoned operations and dismiss lost files; a move that cannot be completed is
-        /// rolled back, so stop the programs that could reuse its old path first
+        /// Complete abandoned operations and dismiss lost files
         #[arg(long)]
         settle: bool,
+        /// Restore the old path of each rename or delete at or under PATH that the store rejects;
+        /// first stop the programs that use those paths, or they can replace the restored files
+        #[arg(long, value_name = "PATH", conflicts_with = "settle")]
+        undo: Option<OsString>,
     },
     /// Copy local files into the namespace; use - to read from stdin
     #[command(alias = "copyFromLocal")]

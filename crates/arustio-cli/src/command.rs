@@ -159,8 +159,11 @@ pub(crate) async fn fs(
             target: None,
         } => sync::sync(fs, &mut out, &path, recursive, report, global.quiet).await,
         FsCommand::Sync { .. } => Err(sync::use_mirror_error()),
-        FsCommand::Pending { settle: false } => sync::pending(fs, &mut out).await,
-        FsCommand::Pending { settle: true } => sync::settle(fs, &mut out).await,
+        FsCommand::Pending {
+            settle: false,
+            undo: None,
+        } => sync::pending(fs, &mut out).await,
+        FsCommand::Pending { undo, .. } => sync::settle(fs, &mut out, undo.as_deref()).await,
     };
     // Flush first, so that partial results are printed before the error.
     let flushed = out.flush();

@@ -6,6 +6,7 @@ use arustio_client::{Builder, Client, ClientConfig, ClientKind, FsError};
 use arustio_types::meta::command::Principal;
 
 use crate::args::Global;
+use crate::output::printable;
 
 /// The file system client of one CLI invocation, with its settings.
 #[derive(Debug)]
@@ -77,7 +78,7 @@ async fn connect(kind: ClientKind, config: ClientConfig, quiet: bool) -> Result<
         .principal(principal())
         .kind(kind);
     if !quiet {
-        builder = builder.notice(Arc::new(|line| eprintln!("{line}")));
+        builder = builder.notice(Arc::new(|line| eprintln!("{}", printable(line))));
     }
     builder.connect().await
 }

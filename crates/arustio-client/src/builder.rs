@@ -177,8 +177,8 @@ impl Builder {
         self
     }
 
-    /// Sets the callback that receives a one-line message when an operation has to wait. By default
-    /// the message is logged at the `info` level.
+    /// Sets the callback that receives a one-line message when an operation has to wait, or
+    /// when a path is restored on request. By default the message is logged at the `info` level.
     #[must_use]
     pub fn notice(mut self, notice: WaitNotifier) -> Self {
         self.notice = notice;

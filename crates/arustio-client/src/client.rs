@@ -502,6 +502,12 @@ impl RecoveryControl for Client {
         report.map_err(|error| error.during("complete pending operations"))
     }
 
+    async fn undo_pending(&self, path: &FsPath) -> Result<PendingReport> {
+        self.check_open()?;
+        let report = self.services.effects.undo_pending(path).await;
+        report.map_err(|error| error.during("undo pending operations"))
+    }
+
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {
         self.check_open()?;
         let dismissed = self.services.effects.dismiss_lost_files(lost).await;

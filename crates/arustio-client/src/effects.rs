@@ -12,6 +12,7 @@ pub(crate) mod abandoned;
 pub(crate) mod execute;
 pub(crate) mod pending;
 pub(crate) mod recover;
+mod undo;
 mod uploads;
 
 use std::collections::{HashMap, HashSet};

@@ -83,10 +83,17 @@ pub(crate) fn use_mirror_error() -> FsError {
 }
 
 /// Runs `fs pending --settle`, which completes the writes and store changes that other clients
-/// abandoned. It also prints, and then removes, the reports of files that were lost during a
-/// rename.
-pub(crate) async fn settle(fs: &Client, out: &mut Output) -> Result<u8, FsError> {
-    let report = fs.settle_pending().await?;
+/// abandoned, or `fs pending --undo` for the path `undo`. Both also print, and then remove, the
+/// reports of files that were lost during a rename.
+pub(crate) async fn settle(
+    fs: &Client,
+    out: &mut Output,
+    undo: Option<&OsStr>,
+) -> Result<u8, FsError> {
+    let report = match undo {
+        Some(path) => fs.undo_pending(&fs_path(path)?).await?,
+        None => fs.settle_pending().await?,
+    };
     let lost = report.lost.iter().map(|lost| {
         let reason = lost.last_error.as_deref().unwrap_or_default();
         format!("{}: {reason}", lost.description)

@@ -20,7 +20,7 @@ use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::DetachedFile;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{
-    Classify, ContentId, EffectId, ErrorKind, Incarnation, InodeId, MountId, ObjectVersion,
+    Classify, ContentId, EffectId, ErrorKind, FsPath, Incarnation, InodeId, MountId, ObjectVersion,
     RetryAdvice, SessionId, Source, UfsKey, WriteId,
 };
 use arustio_ufs::{
@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 use super::abandoned::Abandoned;
 use super::{
-    EffectRunner, RunningGuard, SMALL_REQUEST_DEADLINE, SentRequest, has_attempt_in_doubt,
+    EffectRunner, RunningGuard, SMALL_REQUEST_DEADLINE, SentRequest, has_attempt_in_doubt, undo,
 };
 use crate::block::BlockExtent;
 use crate::error::{FsError, Result};
@@ -62,7 +62,7 @@ const MAX_ATTEMPTS: usize = 8;
 /// Why the execution of an effect (a recorded change that the store still needs) stopped early.
 #[derive(Debug)]
 enum StopReason {
-    /// Another client or server has taken over the store change, or it is already complete.
+    /// Another client or server has taken over the store change, or it is no longer pending.
     Superseded,
     /// The change was applied to the store, but an earlier request got no response and could still
     /// be executed. The change stays recorded as pending until that request has expired (see P5 in
@@ -346,9 +346,8 @@ pub(crate) struct EffectOrigin {
     /// `true` if the command that recorded the store change is still running, so that an error can
     /// be returned to the command's caller.
     command_waits: bool,
-    /// Whether an operator has requested that the pending store change be resolved, even if that
-    /// undoes a rename.
-    is_manual: bool,
+    /// Whether an operator has requested that the change be undone if the store rejects it.
+    undo_requested: bool,
 }
 
 impl EffectOrigin {
@@ -357,27 +356,27 @@ impl EffectOrigin {
         taken_over: false,
         awaited: true,
         command_waits: true,
-        is_manual: false,
+        undo_requested: false,
     };
     /// The store change belongs to a command of this client that has already returned success.
     pub(crate) const ACKNOWLEDGED: Self = Self {
         taken_over: false,
         awaited: false,
         command_waits: false,
-        is_manual: false,
+        undo_requested: false,
     };
-    /// The unfinished store change was blocking an operation of this client, so that operation took
-    /// it over.
+    /// The unfinished store change was taken over by an operation that it was blocking, or by
+    /// `arustio fs pending --settle`.
     pub(crate) const ON_DEMAND: Self = Self {
         taken_over: true,
         awaited: true,
         command_waits: false,
-        is_manual: false,
+        undo_requested: false,
     };
     /// The unfinished store change was taken over at an operator's request, by `arustio fs pending
-    /// --settle`.
-    pub(crate) const MANUAL: Self = Self {
-        is_manual: true,
+    /// --undo`.
+    pub(crate) const UNDO: Self = Self {
+        undo_requested: true,
         ..Self::ON_DEMAND
     };
     /// The unfinished store change was taken over by the background scan for abandoned work.
@@ -385,14 +384,14 @@ impl EffectOrigin {
         taken_over: true,
         awaited: false,
         command_waits: false,
-        is_manual: false,
+        undo_requested: false,
     };
 
     /// Returns whether a change that the store rejects may be undone in the namespace. Only its own
     /// caller or an operator may do that. It may have been reported as successful, so another
     /// operation would assume that its old path is free, and could replace the restored file.
     const fn may_undo(self) -> bool {
-        self.command_waits || self.is_manual
+        self.command_waits || self.undo_requested
     }
 }
 
@@ -619,24 +618,30 @@ impl EffectExecutor {
                 return self.finish(None).await;
             }
         };
+        let path = undo::path_of(&self.mounted.entry.spec.path, key);
         if !self.origin.may_undo() {
+            let name = path.map_or_else(|| key.to_string(), |path| path.to_string());
             let message = format!(
                 "{}; an earlier rename or delete stays pending until a retry succeeds, or `arustio \
-                 fs pending --settle` restores its file",
+                 fs pending --undo` restores {name}",
                 rejection.message()
             );
             return Err(blocked_error(message).into());
         }
         self.finish(None).await?;
-        let root = &self.mounted.entry.spec.path;
-        if let Ok(path) = root.join_relative(key.as_str().trim_end_matches('/')) {
+        if let Some(path) = path {
             self.runner.restore_entry(&path).await;
-            if self.origin.is_manual {
-                let message = format!("{}; the old path {path} was restored", rejection.message());
-                return Err(FsError::new(rejection.kind(), message).into());
+            if self.origin.undo_requested {
+                return Err(self.report_undo(&path, &rejection));
             }
         }
         Err(rejection.into())
+    }
+
+    /// Notifies the operator that `path` was restored at their request, because of `cause`.
+    fn report_undo(&self, path: &FsPath, cause: &FsError) -> StopReason {
+        (self.runner.waits.notice)(&format!("restored {path}: {}", cause.message()));
+        StopReason::Superseded
     }
 
     /// Deletes the object at `key` if it has `version`. Any other version is left alone.

@@ -18,7 +18,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{PendingItem, PendingKind, PendingReport};
 use crate::metadata::{clock_skew, unexpected};
 
-const POLL_BACKOFF: Backoff = Backoff {
+pub(super) const POLL_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(20),
     max: Duration::from_secs(1),
 };
@@ -129,15 +129,36 @@ pub(crate) struct PendingOpEntry {
     /// How much longer the store could still execute a request of this operation that got no
     /// response, as of when the operation was listed.
     in_doubt_for: Duration,
-    depth: usize,
+    /// The store change, or `None` for a write.
+    pub(super) effect: Option<EffectKind>,
     pub(crate) item: PendingItem,
 }
 
 impl PendingOpEntry {
     /// Returns whether there is anything to execute. Returns `false` for an entry that only reports
     /// a file that was lost during a rename.
-    fn is_work(&self) -> bool {
+    pub(super) fn is_work(&self) -> bool {
         self.item.kind != PendingKind::LostFile
+    }
+
+    /// Adds the `result` of taking this operation over to `report`. If the operation could not be
+    /// claimed yet, returns the time until it can.
+    pub(super) fn add_result(
+        &self,
+        result: Result<ClaimResult>,
+        report: &mut PendingReport,
+    ) -> Option<Duration> {
+        let description = &self.item.description;
+        match result {
+            Ok(ClaimResult::RetryAfter(time_left)) => return Some(time_left),
+            Ok(ClaimResult::Completed) => report.finished += 1,
+            Ok(ClaimResult::Rejected) => {
+                let message = format!("{description}: this client cannot open the store");
+                report.failed.push(message);
+            }
+            Err(error) => report.failed.push(format!("{description}: {error}")),
+        }
+        None
     }
 }
 
@@ -328,8 +349,7 @@ impl EffectRunner {
     }
 
     /// Completes all unfinished writes and store changes that have no live owner, for `fs pending
-    /// --settle`. Because the user waits for the report, a rename that cannot be finished is
-    /// undone.
+    /// --settle`. A change that the store rejects stays pending.
     pub(crate) async fn settle_pending(self: &Arc<Self>) -> Result<PendingReport> {
         let mut items = self.pending_items().await?;
         items.retain(PendingOpEntry::is_work);
@@ -346,7 +366,6 @@ impl EffectRunner {
             tokio::time::sleep(clock_skew::extend_for_skew(wait)).await;
             self.settle_items(blocked, &mut report).await;
         }
-        self.restore_hidden_entries().await;
         self.expire_uploads(|_| true, usize::MAX, &mut report)
             .await?;
         let lost = self.pending_items().await?.into_iter();
@@ -365,27 +384,17 @@ impl EffectRunner {
         report: &mut PendingReport,
     ) -> (Vec<PendingOpEntry>, Duration) {
         let (mut blocked, mut max_wait) = (Vec::new(), Duration::ZERO);
-        self.take_over_all(EffectOrigin::MANUAL, items, |work, result| match result {
-            Ok(ClaimResult::Completed) => report.finished += 1,
-            Ok(ClaimResult::RetryAfter(time_left)) => {
-                // Any longer wait is the lease of a client that has claimed the operation since the
-                // listing.
-                let wait = time_left.min(work.in_doubt_for);
-                if work.holder.get() == 0 && !wait.is_zero() && wait <= self.waits.pending_wait {
-                    max_wait = max_wait.max(wait);
-                    blocked.push(work);
-                }
+        self.take_over_all(EffectOrigin::ON_DEMAND, items, |work, result| {
+            let Some(time_left) = work.add_result(result, report) else {
+                return;
+            };
+            // Any longer wait is the lease of a client that has claimed the operation since the
+            // listing.
+            let wait = time_left.min(work.in_doubt_for);
+            if work.holder.get() == 0 && !wait.is_zero() && wait <= self.waits.pending_wait {
+                max_wait = max_wait.max(wait);
+                blocked.push(work);
             }
-            Ok(ClaimResult::Rejected) => {
-                let message = format!(
-                    "{}: this client cannot open the store",
-                    work.item.description
-                );
-                report.failed.push(message);
-            }
-            Err(error) => report
-                .failed
-                .push(format!("{}: {error}", work.item.description)),
         })
         .await;
         (blocked, max_wait)
@@ -414,13 +423,14 @@ impl EffectRunner {
 
     /// Takes over and completes the unfinished operations `items` concurrently, a directory's
     /// contents before the directory itself. Calls `on_result` for each item.
-    async fn take_over_all(
+    pub(super) async fn take_over_all(
         self: &Arc<Self>,
         origin: EffectOrigin,
         items: Vec<PendingOpEntry>,
         mut on_result: impl FnMut(PendingOpEntry, Result<ClaimResult>),
     ) {
-        for group in deepest_first(items, |work| work.depth) {
+        let depth = |work: &PendingOpEntry| work.effect.as_ref().map_or(usize::MAX, depth_of);
+        for group in deepest_first(items, depth) {
             let mut takeovers = futures::stream::iter(group)
                 .map(|work| async move {
                     let result = self.take_over_if_reachable(origin, &work).await;
@@ -550,7 +560,7 @@ impl EffectRunner {
                 mount: intent.mount,
                 holder: intent.holder,
                 in_doubt_for: time_until(intent.in_doubt_until),
-                depth: usize::MAX,
+                effect: None,
                 item,
             });
         }
@@ -573,7 +583,7 @@ impl EffectRunner {
                 mount: effect.mount,
                 holder: effect.executor,
                 in_doubt_for: time_until(effect.in_doubt_until),
-                depth: depth_of(&effect.kind),
+                effect: Some(effect.kind),
                 item,
             });
         }
@@ -648,7 +658,7 @@ mod tests {
             mount: MountId::new(1),
             holder: SessionId::new(1),
             in_doubt_for: Duration::ZERO,
-            depth: 0,
+            effect: None,
             item: PendingItem {
                 kind: PendingKind::Effect,
                 id,

@@ -225,8 +225,8 @@ pub trait RecoveryControl: Send + Sync + fmt::Debug {
     async fn pending(&self) -> Result<Vec<PendingItem>>;
 
     /// Completes all unfinished writes and pending store operations that no client is executing,
-    /// and returns a report that includes any failures. A rename that cannot be completed is rolled
-    /// back to the old path.
+    /// and returns a report that includes any failures. A rename or delete that the store rejects
+    /// stays pending.
     ///
     /// If a client gave up an operation after a request that got no response, the store may still
     /// execute that request. This waits up to `pending_wait` for such requests to expire.
@@ -235,6 +235,21 @@ pub trait RecoveryControl: Send + Sync + fmt::Debug {
     /// Fails if the pending operations cannot be listed. Failures of individual operations are in
     /// the report.
     async fn settle_pending(&self) -> Result<PendingReport>;
+
+    /// Retries the pending renames and deletes whose old or new path is at or under `path`, and
+    /// restores the old path of each one that the store still rejects. Waits up to `pending_wait`
+    /// for those that another client is executing.
+    ///
+    /// This has the same risk as moving the files back by hand: an application that considers an
+    /// old path free can replace the restored file. Stop such applications first.
+    ///
+    /// The report counts an undone operation as finished, and each restored path is passed to the
+    /// [`notice`](crate::Builder::notice) callback.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if no such operation is pending. Failures of individual operations are in
+    /// the report.
+    async fn undo_pending(&self, path: &FsPath) -> Result<PendingReport>;
 
     /// Removes reports of files that a rename could not move ([`LostFile`](crate::PendingKind::LostFile)) from the
     /// pending list. Call it after they have been shown to the user. Items that are no longer

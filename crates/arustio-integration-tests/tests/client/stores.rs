@@ -7,10 +7,11 @@ use arustio_client::{
     RecoveryControl as _, RecoveryScanState, RenameOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
 
 use crate::clients::{
-    FileSystemExt as _, PROFILES, SHORT_SESSION_TTL, assert_fails, client_with_hook,
+    FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, assert_fails,
+    client_with_hook, client_with_notices,
 };
 
 const NO_ENTRIES: [&str; 0] = [];
@@ -246,7 +247,7 @@ async fn u4_background_move_returns_before_a_server_moves_the_objects() {
 }
 
 #[tokio::test]
-async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
+async fn u4_failed_background_move_keeps_its_new_path_until_it_is_undone() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
     fs.sync_all("/data").await;
@@ -261,7 +262,7 @@ async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
     let pending = fs.pending_ops().await;
     let reason = pending[0].last_error.as_deref().unwrap();
     assert!(
-        reason.contains("another writer has created an object") && reason.contains("--settle"),
+        reason.contains("another writer has created an object") && reason.contains("--undo"),
         "{reason}"
     );
     // If this undid the move, its retry would replace the restored file.
@@ -272,13 +273,12 @@ async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
             .rename_with(&p("/data/new"), &p("/data/a"), options)
             .await;
         let error = assert_fails(renamed, ErrorKind::PermissionDenied);
-        assert!(error.message().contains("--settle"), "{error}");
+        assert!(error.message().contains("--undo"), "{error}");
     }
-    let report = fs.settle_pending().await.unwrap();
-    assert!(
-        report.failed[0].contains("the old path /data/a was restored"),
-        "{report:?}"
-    );
+    assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
+    assert_eq!(fs.names("/data").await, ["b", "new"]);
+    let report = fs.undo_pending(&p("/data/a")).await.unwrap();
+    assert_eq!((report.seen, report.finished), (1, 1), "{report:?}");
     assert_eq!(fs.pending_ops().await, []);
     assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "moving");
     // The destination must be visible without a sync.
@@ -287,7 +287,59 @@ async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
 }
 
 #[tokio::test]
-async fn u4_settle_undoes_a_move_whose_destination_cannot_be_checked() {
+async fn u4_undo_changes_only_the_rejected_moves_under_its_path() {
+    // The larger directory moves in batches.
+    for count in [3, 300] {
+        let (cluster, fs) = TestCluster::mounted().await;
+        (0..count).for_each(|number| cluster.put(&format!("d/{number:03}"), "moving"));
+        cluster.put("d2", "outside");
+        for (from, to) in [("/data/d", "/data/e"), ("/data/d2", "/data/e2")] {
+            let renamed = fs.rename_with(&p(from), &p(to), background_move()).await;
+            renamed.unwrap();
+        }
+        cluster.put("e/001", "foreign");
+        cluster.put("e2", "foreign");
+        assert_fails(fs.undo_pending(&p("/data/x")).await, ErrorKind::NotFound);
+        let report = fs.undo_pending(&p("/data/e")).await.unwrap();
+        assert_eq!(report.finished, report.seen, "{report:?}");
+        assert_eq!(fs.names("/data").await, ["d", "e", "e2"]);
+        assert_eq!(fs.names("/data/d").await, ["001"]);
+        assert_eq!(fs.names("/data/e").await.len(), count);
+        assert_eq!(fs.read_to_string("/data/e2").await.unwrap(), "outside");
+        assert_eq!(fs.pending_ops().await.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn u4_undo_waits_for_a_client_that_is_retrying_the_move() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write_new("/data/a", "moving").await.unwrap();
+    fs.rename_with(&p("/data/a"), &p("/data/b"), background_move())
+        .await
+        .unwrap();
+    cluster.put("b", "foreign");
+    let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::HeadObject);
+    let hang = cluster.fault(hang.times(1));
+    let killable = KillableClient::connect(&cluster).await;
+    let retrying = killable.fs.clone();
+    killable.start(async move { retrying.settle_pending().await });
+    cluster.wait_for_fault(hang).await;
+
+    let (operator, notices) = client_with_notices(&cluster, |_| ()).await;
+    let path = p("/data/a");
+    let (report, ()) = tokio::join!(operator.undo_pending(&path), async {
+        eventually(|| async { notices.lines().pop().ok_or("no notice") }).await;
+        killable.kill().await;
+    });
+    assert_eq!(report.unwrap().finished, 1);
+    let lines = notices.lines();
+    assert!(lines[0].starts_with("waiting for"), "{lines:?}");
+    assert!(lines[1].starts_with("restored /data/a: "), "{lines:?}");
+    assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "moving");
+}
+
+#[tokio::test]
+async fn u4_a_move_whose_destination_cannot_be_checked_can_be_undone() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
     fs.rename_with(&p("/data/a"), &p("/data/b"), background_move())
@@ -295,7 +347,7 @@ async fn u4_settle_undoes_a_move_whose_destination_cannot_be_checked() {
         .unwrap();
     let rule = FaultRule::new(FaultAction::Deny).on(S3Operation::HeadObject);
     cluster.fault(rule.key_prefix("b"));
-    fs.settle_pending().await.unwrap();
+    fs.undo_pending(&p("/data/b")).await.unwrap();
     assert_eq!(fs.pending_ops().await, []);
     assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "moving");
 }
@@ -336,7 +388,7 @@ async fn u4_a_move_succeeds_if_the_file_that_it_replaces_was_deleted_in_the_stor
 
 #[tokio::test]
 async fn u4_a_background_move_stays_pending_while_its_source_cannot_be_deleted() {
-    for is_settled in [false, true] {
+    for is_undone in [false, true] {
         let (cluster, fs) = TestCluster::mounted().await;
         fs.write_new("/data/a", "moving").await.unwrap();
         fs.rename_with(&p("/data/a"), &p("/data/b"), background_move())
@@ -351,11 +403,11 @@ async fn u4_a_background_move_stays_pending_while_its_source_cannot_be_deleted()
         assert!(reason.contains("access denied"), "{reason}");
         // If this dropped the delete, its retry would find a file at the old path.
         let error = assert_fails(fs.create_dir("/data/a").await, ErrorKind::PermissionDenied);
-        assert!(error.message().contains("--settle"), "{error}");
+        assert!(error.message().contains("--undo"), "{error}");
 
-        let expected: &[&str] = if is_settled {
-            let failed = fs.settle_pending().await.unwrap().failed;
-            assert!(failed[0].contains("/data/a was restored"), "{failed:?}");
+        let expected: &[&str] = if is_undone {
+            assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
+            assert_eq!(fs.undo_pending(&p("/data/a")).await.unwrap().finished, 1);
             &["a", "b"]
         } else {
             cluster.s3.faults().remove(rule);
@@ -368,7 +420,7 @@ async fn u4_a_background_move_stays_pending_while_its_source_cannot_be_deleted()
 }
 
 #[tokio::test]
-async fn u4_a_full_store_delays_a_move_and_only_settle_undoes_it() {
+async fn u4_a_full_store_delays_a_move_until_it_is_undone() {
     let (cluster, fs) = TestCluster::mounted().await;
     let full =
         || cluster.fault(FaultRule::new(FaultAction::StorageFull).on(S3Operation::CopyObject));
@@ -392,7 +444,9 @@ async fn u4_a_full_store_delays_a_move_and_only_settle_undoes_it() {
 
     full();
     assert_fails(fs.mv("/data/d", "/data/e").await, ErrorKind::NoSpace);
-    fs.settle_pending().await.unwrap();
+    assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
+    assert_eq!(fs.names("/data").await, ["b", "e"]);
+    fs.undo_pending(&p("/")).await.unwrap();
     assert_eq!(fs.pending_ops().await, []);
     assert_eq!(fs.names("/data").await, ["b", "d"]);
 }

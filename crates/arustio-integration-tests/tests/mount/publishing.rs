@@ -265,12 +265,31 @@ fn u4_a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
         // A retry would replace the file as soon as an operator restores it.
         assert_errno(write(mount.path("f"), "new"), Errno::ACCESS);
         mount.assert_staged(b"new");
-        eventually(|| {
-            cluster.try_cli(&["fs", "pending", "--settle"]);
-            let restored = fs::read_to_string(mount.path("f"));
-            restored.map(|text| assert_eq!(text, "original"))
-        });
+        cluster.cli(&["fs", "pending", "--undo", "/data/f.bak"]);
+        assert_eq!(read(mount.path("f")), "original");
         assert_eq!(cluster.text("f"), "original");
+    });
+}
+
+#[test]
+fn u4_settle_does_not_expose_the_source_of_a_rejected_move_to_an_open_file() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("f", "original");
+        let mount = cluster.mount("mount");
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::CopyObject);
+        cluster.s3.faults().add(deny);
+        fs::rename(mount.path("f"), mount.path("f.bak")).unwrap();
+        let mut file = File::create(mount.path("f")).unwrap();
+        file.write_all(b"new").unwrap();
+        assert_errno(file.sync_all(), Errno::ACCESS);
+        // The command fails once it has been able to claim the move.
+        eventually(|| match cluster.try_cli(&["fs", "pending", "--settle"]) {
+            output if output.code == 0 => Err("the move is in progress"),
+            _ => Ok(()),
+        });
+        assert_errno(close(file), Errno::ACCESS);
+        assert_eq!(read(mount.path("f.bak")), "original");
     });
 }
 

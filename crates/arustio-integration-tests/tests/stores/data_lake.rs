@@ -165,7 +165,8 @@ async fn u4_the_directory_of_a_source_that_cannot_be_deleted_reappears_immediate
         let options = RenameOptions::new().objects(objects);
         let renamed = fs.rename_with(&p("/data/a"), &p("/data/b"), options).await;
         assert_eq!(renamed.is_ok(), objects == ObjectsMove::ByServer);
-        fs.settle_pending().await.unwrap();
+        let undone = fs.undo_pending(&p("/data/b")).await;
+        assert_eq!(undone.is_ok(), objects == ObjectsMove::ByServer);
         assert_eq!(fs.names("/data").await, ["a", "b"]);
         assert_eq!(fs.names("/data/a/s").await, ["f", "g"]);
     }

@@ -66,7 +66,8 @@ impl EffectExecutor {
             match self.try_rename(params, resumed).await {
                 Err(StopReason::Failed(error)) if retry.backoff(&error).await => resumed = true,
                 Err(StopReason::Failed(error))
-                    if self.origin.is_manual && error.kind() == ErrorKind::PermissionDenied =>
+                    if self.origin.undo_requested
+                        && error.kind() == ErrorKind::PermissionDenied =>
                 {
                     return self.undo_if_source_is_intact(params, error).await;
                 }
@@ -86,11 +87,7 @@ impl EffectExecutor {
         if source.is_none_or(|source| source.version != *params.version) {
             return Err(cause.into());
         }
-        match self.undo(params, cause.clone()).await {
-            // The attempt itself has undone the rename, which `cause` already reports.
-            Err(StopReason::Superseded) => Err(cause.into()),
-            undone => undone,
-        }
+        self.undo(params, cause).await
     }
 
     /// Makes one attempt to copy the renamed object to its new key. `resumed` means that an earlier
@@ -168,10 +165,10 @@ impl EffectExecutor {
                     return Err(self.store_error(error).into());
                 }
                 // A full store is temporary, and other clients have already seen the new name (N1).
-                ErrorKind::NoSpace if !self.origin.is_manual => {
+                ErrorKind::NoSpace if !self.origin.undo_requested => {
                     let message = format!(
                         "{error}; the object moves when the store has space again, or `arustio fs \
-                         pending --settle` restores {}",
+                         pending --undo` restores {}",
                         params.old_path
                     );
                     return Err(FsError::on(ErrorKind::NoSpace, params.new_path, message).into());
@@ -361,13 +358,13 @@ impl EffectExecutor {
         self.undo(params, self.store_error(error)).await
     }
 
-    /// Undoes a rename that failed with `cause` by restoring the old path, and always returns an
-    /// error. If [`EffectOrigin::may_undo`] does not allow that, the rename stays pending.
+    /// Undoes a rename that failed with `cause` by restoring the old path, and returns the reason to
+    /// stop. If [`EffectOrigin::may_undo`] does not allow that, the rename stays pending.
     async fn undo<T>(&self, params: &RenameParams<'_>, cause: FsError) -> StepResult<T> {
         if !self.origin.may_undo() {
             let message = format!(
                 "{}; the object stays at {} until a retry succeeds, or `arustio fs pending \
-                 --settle` restores {}",
+                 --undo` restores {}",
                 cause.message(),
                 params.from,
                 params.old_path
@@ -378,6 +375,9 @@ impl EffectExecutor {
         self.record(Command::UndoRename { effect }).await?;
         // The destination's own object is still in the store, but no longer has an entry.
         self.runner.restore_entry(params.new_path).await;
+        if self.origin.undo_requested {
+            return Err(self.report_undo(params.old_path, &cause));
+        }
         let message = format!(
             "{}; the old path {} was restored",
             cause.message(),
