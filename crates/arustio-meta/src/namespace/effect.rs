@@ -201,7 +201,34 @@ pub(crate) fn undo(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outco
     touch_both_keys(txn, ctx, &mount_ctx, &parts)
 }
 
+/// Recreates the missing directories of the old path. Each one gets the mode and owner of the
+/// directory that it was renamed to, so that a private directory does not become readable.
+fn restore_dirs(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()> {
+    let ancestors = |path: &FsPath| std::iter::successors(Some(path.clone()), FsPath::parent);
+    let mut missing = Vec::new();
+    for (old, new) in ancestors(&parts.old_path).zip(ancestors(&parts.new_path)) {
+        if matches!(resolve::find(txn, &old)?, Resolution::Exists(_)) {
+            break;
+        }
+        if let Resolution::Exists(renamed) = resolve::find(txn, &new)?
+            && let Some(dir) = renamed.dir()
+        {
+            missing.push((old, dir.attributes.clone()));
+        }
+    }
+    for (path, attributes) in missing.into_iter().rev() {
+        let created = directory::ensure(txn, ctx, &path)?;
+        let mut inode = txn.linked_inode(created.id)?;
+        let restored = inode.attributes_mut();
+        restored.mode = attributes.mode;
+        (restored.owner, restored.group) = (attributes.owner, attributes.group);
+        txn.put_inode(created.id, &inode);
+    }
+    Ok(())
+}
+
 fn restore_file(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()> {
+    restore_dirs(txn, ctx, parts)?;
     unlink_new(txn, ctx, parts)?;
     let Some(mut inode) = txn.inode(parts.inode)? else {
         return Ok(());
@@ -237,6 +264,7 @@ fn restore_marker(
         dir.marker = None;
         txn.put_inode(parts.inode, &InodeRecord::Dir(dir));
     }
+    restore_dirs(txn, ctx, parts)?;
     let old = directory::ensure(txn, ctx, &parts.old_path)?;
     if let InodeRecord::Dir(mut dir) = txn.linked_inode(old.id)? {
         let derived = mount_ctx.dir_key(&parts.old_path);
