@@ -488,7 +488,7 @@ impl CacheControl for Client {
 impl RecoveryControl for Client {
     async fn pending(&self) -> Result<Vec<PendingItem>> {
         self.check_open()?;
-        let items = self.services.effects.pending_items().await;
+        let items = self.services.effects.pending_items_with_paths().await;
         let items = items.map_err(|error| error.during("list pending operations"))?;
         Ok(items
             .into_iter()
@@ -505,7 +505,7 @@ impl RecoveryControl for Client {
     async fn undo_pending(&self, path: &FsPath) -> Result<PendingReport> {
         self.check_open()?;
         let report = self.services.effects.undo_pending(path).await;
-        report.map_err(|error| error.during("undo pending operations"))
+        report.map_err(|error| error.during("undo the changes under"))
     }
 
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {

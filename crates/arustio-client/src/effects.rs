@@ -104,6 +104,7 @@ pub(crate) struct EffectRunner {
     /// The paths that an undone change could not restore, by their first missing ancestor. The
     /// pending move of a real directory hides everything under it.
     hidden_entries: Mutex<HashMap<FsPath, Vec<FsPath>>>,
+    undo_log: undo::UndoLog,
     tasks: ClientTasks,
     entropy: Arc<Entropy>,
     waits: WaitPolicy,
@@ -263,6 +264,7 @@ impl EffectRunner {
             running: InFlightEffects::default(),
             starting_writes: Mutex::default(),
             hidden_entries: Mutex::default(),
+            undo_log: undo::UndoLog::default(),
             tasks,
             entropy,
             waits,

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::io::Write as _;
 
 use arustio_client::{
-    Client, ErrorKind, FileSystem as _, FsError, MountControl as _, RecoveryControl as _,
+    Client, ErrorKind, FileSystem as _, FsError, FsPath, MountControl as _, RecoveryControl as _,
     StatOptions, SyncOptions,
 };
 use futures::TryStreamExt;
@@ -65,8 +65,8 @@ pub(crate) async fn sync(
     ))?;
     if result.unusable > 0 {
         eprintln!(
-            "{} object keys cannot be shown as paths; list them with: arustio fs sync --report \
-             {path}",
+            "object keys that cannot be shown as paths: {}; list them with: arustio fs sync \
+             --report {path}",
             result.unusable
         );
     }
@@ -110,19 +110,26 @@ pub(crate) async fn settle(
             "finished": report.finished,
             "failed": failed.len(),
             "under_way": in_progress,
+            "restored": report.restored.iter().map(FsPath::as_str).collect::<Vec<_>>(),
         }))?;
     } else {
+        let restored = match report.restored.len() {
+            0 => String::new(),
+            count => format!(", {count} restored"),
+        };
         out.line(&format!(
-            "{} finished, {} failed, {in_progress} in progress",
+            "{} finished, {} failed, {in_progress} in progress{restored}",
             report.finished,
             failed.len()
         ))?;
     }
-    Ok(if failed.is_empty() {
-        0
-    } else {
-        EXIT_PARTIAL_FAILURE
-    })
+    Ok(
+        if failed.is_empty() && (undo.is_none() || in_progress == 0) {
+            0
+        } else {
+            EXIT_PARTIAL_FAILURE
+        },
+    )
 }
 
 /// Runs `fs pending`, which lists unfinished writes (intents) and pending store operations

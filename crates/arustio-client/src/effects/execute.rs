@@ -64,6 +64,8 @@ const MAX_ATTEMPTS: usize = 8;
 enum StopReason {
     /// Another client or server has taken over the store change, or it is no longer pending.
     Superseded,
+    /// The change has to wait for another one, which the store rejects.
+    Blocked(FsError),
     /// The change was applied to the store, but an earlier request got no response and could still
     /// be executed. The change stays recorded as pending until that request has expired (see P5 in
     /// `docs/semantics.md`), and a background task then marks it as complete.
@@ -249,7 +251,15 @@ impl EffectRunner {
                         running: Mutex::new(Some(running)),
                     };
                     let to_delete = executor.run(&effect).await?;
-                    Ok(to_delete.map(|object| PendingDelete { executor, object }))
+                    let copied_to = match effect.kind {
+                        EffectKind::Rename { new_path, .. } => Some(new_path),
+                        _ => None,
+                    };
+                    Ok(to_delete.map(|object| PendingDelete {
+                        executor,
+                        object,
+                        copied_to,
+                    }))
                 }
             })
             .buffer_unordered(EFFECT_CONCURRENCY);
@@ -286,6 +296,8 @@ fn classify_delete_result(result: Result<Deleted, UfsError>) -> (bool, Result<()
 struct PendingDelete {
     executor: EffectExecutor,
     object: Source,
+    /// The new path, if this client has just copied the object for a rename.
+    copied_to: Option<FsPath>,
 }
 
 /// Deletes objects of one mount with as few requests as the store allows, and marks the pending
@@ -320,12 +332,10 @@ async fn delete_batch(deletes: Vec<PendingDelete>) -> Result<()> {
             let delete = deletes.remove(&request.key);
             std::future::ready(delete.map(|delete| (delete, result, SentRequest::now(deadline))))
         })
-        .map(
-            |(PendingDelete { executor, object }, result, sent)| async move {
-                let ended = executor.complete_delete(&object, result, sent).await;
-                executor.handle_result(ended).await
-            },
-        )
+        .map(|(delete, result, sent)| async move {
+            let ended = delete.executor.complete_delete(&delete, result, sent).await;
+            delete.executor.handle_result(ended).await
+        })
         .buffer_unordered(EFFECT_CONCURRENCY);
     let mut first_result = Ok(());
     while let Some(ended) = completions.next().await {
@@ -574,7 +584,7 @@ impl EffectExecutor {
                 });
                 Ok(T::default())
             }
-            Err(StopReason::Failed(error)) => {
+            Err(StopReason::Failed(error) | StopReason::Blocked(error)) => {
                 self.report_failure(&error).await;
                 Err(error)
             }
@@ -583,15 +593,15 @@ impl EffectExecutor {
 
     // ---- deletes ----
 
-    /// Handles the `result` of deleting `object` as part of the batch request `sent`. Retries the
+    /// Handles the `result` of `delete`, which was part of the batch request `sent`. Retries the
     /// delete if necessary, and then marks the pending store change as complete.
     async fn complete_delete(
         &self,
-        object: &Source,
+        delete: &PendingDelete,
         mut result: Result<Deleted, UfsError>,
         mut sent: SentRequest,
     ) -> StepResult {
-        let Source { key, version } = object;
+        let Source { key, version } = &delete.object;
         let mut retry = self.retry.clone();
         let removed = loop {
             let (in_doubt, removed) = classify_delete_result(result);
@@ -632,16 +642,19 @@ impl EffectExecutor {
         if let Some(path) = path {
             self.runner.restore_entry(&path).await;
             if self.origin.undo_requested {
-                return Err(self.report_undo(&path, &rejection));
+                self.runner.report_restored(&path, &rejection);
+                return Ok(());
             }
         }
-        Err(rejection.into())
-    }
-
-    /// Notifies the operator that `path` was restored at their request, because of `cause`.
-    fn report_undo(&self, path: &FsPath, cause: &FsError) -> StopReason {
-        (self.runner.waits.notice)(&format!("restored {path}: {}", cause.message()));
-        StopReason::Superseded
+        let Some(new_path) = &delete.copied_to else {
+            return Err(rejection.into());
+        };
+        let message = format!(
+            "{}; the object was copied to {new_path} and now has both names, so keep the \
+             destination",
+            rejection.message()
+        );
+        Err(FsError::new(rejection.kind(), message).into())
     }
 
     /// Deletes the object at `key` if it has `version`. Any other version is left alone.
@@ -841,7 +854,7 @@ impl EffectExecutor {
                         }
                         return Err(error.into());
                     }
-                    Err(error) if !exists => return Err(error.into()),
+                    Err(error) if !exists => return self.handle_marker_failure(error).await,
                     Err(_) => {}
                 }
             }
@@ -855,6 +868,23 @@ impl EffectExecutor {
         Err(self
             .retries_exhausted(key, "the store did not respond")
             .into())
+    }
+
+    /// Gives up a marker that the store rejects if an operator has requested that. Its directory then
+    /// exists only while it has entries (U2).
+    async fn handle_marker_failure(&self, error: FsError) -> StepResult {
+        if error.advice() != RetryAdvice::Never {
+            return Err(error.into());
+        }
+        if self.origin.undo_requested {
+            return self.finish(None).await;
+        }
+        let message = format!(
+            "{}; the directory marker stays pending until a retry succeeds, or `arustio fs pending \
+             --undo` cancels it",
+            error.message()
+        );
+        Err(FsError::new(error.kind(), message).into())
     }
 
     async fn send_marker(&self, key: &UfsKey, write_id: WriteId) -> Result<ObjectVersion> {

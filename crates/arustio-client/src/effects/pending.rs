@@ -8,12 +8,13 @@ use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
-use arustio_types::{Backoff, MountId, SessionId};
+use arustio_types::{Backoff, MountId, SessionId, UfsKey};
 use futures::StreamExt as _;
 use tokio::time::Instant;
 
 use super::EffectRunner;
 use super::execute::{EffectOrigin, deepest_first, depth_of};
+use super::undo::path_of;
 use crate::error::{FsError, Result};
 use crate::fs::{PendingItem, PendingKind, PendingReport};
 use crate::metadata::{clock_skew, unexpected};
@@ -139,6 +140,16 @@ impl PendingOpEntry {
     /// a file that was lost during a rename.
     pub(super) fn is_work(&self) -> bool {
         self.item.kind != PendingKind::LostFile
+    }
+
+    /// Returns the key that the store change applies to, if its record has no path.
+    fn subject_key(&self) -> Option<&UfsKey> {
+        match self.effect.as_ref()? {
+            EffectKind::Delete { key, .. }
+            | EffectKind::DeleteTree { prefix: key, .. }
+            | EffectKind::PutMarker { key, .. } => Some(key),
+            _ => None,
+        }
     }
 
     /// Adds the `result` of taking this operation over to `report`. If the operation could not be
@@ -514,6 +525,31 @@ impl EffectRunner {
         }
         all.sort_by_key(|entry| std::cmp::Reverse(entry.item.age));
         Ok(all)
+    }
+
+    /// Like [`pending_items`](Self::pending_items), but converts the subjects that are store keys to
+    /// paths where possible.
+    pub(crate) async fn pending_items_with_paths(&self) -> Result<Vec<PendingOpEntry>> {
+        let mut items = self.pending_items().await?;
+        if items.iter().all(|work| work.subject_key().is_none()) {
+            return Ok(items);
+        }
+        let query = self
+            .metadata
+            .checked_query(Query::Mounts, Consistency::Linearizable);
+        let roots: HashMap<_, _> = match query.await? {
+            QueryResponse::Mounts(mounts) => (mounts.into_iter())
+                .map(|mount| (mount.id, mount.spec.path))
+                .collect(),
+            other => return Err(unexpected("listing the mounts", &other)),
+        };
+        for work in &mut items {
+            let location = roots.get(&work.mount).zip(work.subject_key());
+            if let Some(path) = location.and_then(|(root, key)| path_of(root, key)) {
+                work.item.subject = path.to_string();
+            }
+        }
+        Ok(items)
     }
 
     /// Returns one page of unfinished writes and store changes, starting after the cursor `after`,

@@ -1,11 +1,11 @@
 //! Undoes renames and deletes that the store rejects, at an operator's request (U4).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use arustio_types::meta::effect::EffectKind;
-use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, UfsKey};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::EffectRunner;
@@ -13,22 +13,37 @@ use super::execute::EffectOrigin;
 use super::pending::{POLL_BACKOFF, PendingOpEntry};
 use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
-use crate::metadata::unexpected;
+
+/// Collects the paths that an undo request restores.
+#[derive(Debug, Default)]
+pub(super) struct UndoLog {
+    /// Held by the running request, so that the paths of concurrent requests are not mixed.
+    request: tokio::sync::Mutex<()>,
+    restored: Mutex<Vec<FsPath>>,
+}
 
 impl EffectRunner {
     /// Retries the pending renames and deletes at or under `scope`, and undoes those that the store
     /// still rejects. Waits up to `pending_wait` for those that another client is executing.
     pub(crate) async fn undo_pending(self: &Arc<Self>, scope: &FsPath) -> Result<PendingReport> {
+        let _request = self.undo_log.request.lock().await;
+        // A canceled request leaves its paths behind.
+        self.undo_log.restored.lock().clear();
         let mut items = self.pending_under(scope).await?;
         items.retain(PendingOpEntry::is_work);
         if items.is_empty() {
-            let message = "no rename or delete is pending at or under this path; use an old or a \
-                           new path from `arustio fs pending`";
+            let message = "nothing can be undone at or under this path; use a path that `arustio fs \
+                           pending` lists, which is the old name if a file was already copied";
             return Err(FsError::on(ErrorKind::NotFound, scope, message));
         }
         let report = self.undo_items(scope, items).await;
         self.restore_hidden_entries().await;
-        report
+        let mut restored = std::mem::take(&mut *self.undo_log.restored.lock());
+        restored.sort();
+        Ok(PendingReport {
+            restored,
+            ..report?
+        })
     }
 
     async fn undo_items(
@@ -69,36 +84,48 @@ impl EffectRunner {
         Ok(report)
     }
 
-    /// Returns the pending renames, deletes of single objects and reports of lost files whose old or
-    /// new path is at or under `scope`.
+    /// Returns the pending changes that can be undone, and the reports of lost files, whose old or
+    /// new path is at or under `scope`. Fails if `scope` is inside a large move, whose remaining files
+    /// have no effects yet.
     async fn pending_under(&self, scope: &FsPath) -> Result<Vec<PendingOpEntry>> {
-        let mut items = self.pending_items().await?;
-        let mounts = self
-            .metadata
-            .checked_query(Query::Mounts, Consistency::Linearizable);
-        let roots: HashMap<_, _> = match mounts.await? {
-            QueryResponse::Mounts(mounts) => (mounts.into_iter())
-                .map(|mount| (mount.id, mount.spec.path))
-                .collect(),
-            other => return Err(unexpected("listing the mounts", &other)),
-        };
         let covers = |path: &FsPath| path.starts_with(scope);
-        items.retain(|work| match &work.effect {
-            Some(
-                EffectKind::Rename {
-                    old_path, new_path, ..
+        let mut found = Vec::new();
+        for work in self.pending_items_with_paths().await? {
+            let is_covered = match &work.effect {
+                Some(
+                    EffectKind::Rename {
+                        old_path, new_path, ..
+                    }
+                    | EffectKind::LostFile {
+                        old_path, new_path, ..
+                    },
+                ) => covers(old_path) || covers(new_path),
+                Some(EffectKind::RenameTree(tree)) => {
+                    let (old, new) = (&tree.old_path, &tree.new_path);
+                    let is_covered = covers(old) || covers(new);
+                    if !is_covered && (scope.starts_with(old) || scope.starts_with(new)) {
+                        let message = format!(
+                            "the move of {old} to {new} is unfinished and can be undone only as a \
+                             whole; use one of those paths"
+                        );
+                        return Err(FsError::on(ErrorKind::InvalidArgument, scope, message));
+                    }
+                    is_covered
                 }
-                | EffectKind::LostFile {
-                    old_path, new_path, ..
-                },
-            ) => covers(old_path) || covers(new_path),
-            Some(EffectKind::RenameTree(tree)) => covers(&tree.old_path) || covers(&tree.new_path),
-            Some(EffectKind::Delete { key, .. }) => (roots.get(&work.mount))
-                .and_then(|root| path_of(root, key))
-                .is_some_and(|path| covers(&path)),
-            Some(EffectKind::DeleteTree { .. } | EffectKind::PutMarker { .. }) | None => false,
-        });
-        Ok(items)
+                Some(EffectKind::Delete { .. } | EffectKind::PutMarker { .. }) => {
+                    FsPath::new(&work.item.subject).is_ok_and(|path| covers(&path))
+                }
+                Some(EffectKind::DeleteTree { .. }) | None => false,
+            };
+            found.extend(is_covered.then_some(work));
+        }
+        Ok(found)
+    }
+
+    /// Reports that `path` was restored at the operator's request, because of `cause`.
+    pub(super) fn report_restored(&self, path: &FsPath, cause: &FsError) {
+        (self.waits.notice)(&format!("restored {path}: {}", cause.message()));
+        self.undo_log.restored.lock().push(path.clone());
     }
 }
 

@@ -237,18 +237,20 @@ pub trait RecoveryControl: Send + Sync + fmt::Debug {
     async fn settle_pending(&self) -> Result<PendingReport>;
 
     /// Retries the pending renames and deletes whose old or new path is at or under `path`, and
-    /// restores the old path of each one that the store still rejects. Waits up to `pending_wait`
-    /// for those that another client is executing.
+    /// restores the old path of each one that the store still rejects. A rejected directory
+    /// marker is canceled. Waits up to `pending_wait` for operations that another client is
+    /// executing.
     ///
     /// This has the same risk as moving the files back by hand: an application that considers an
     /// old path free can replace the restored file. Stop such applications first.
     ///
-    /// The report counts an undone operation as finished, and each restored path is passed to the
-    /// [`notice`](crate::Builder::notice) callback.
+    /// The report counts an undone operation as finished, and lists the restored paths. Each one
+    /// is also passed to the [`notice`](crate::Builder::notice) callback as soon as it is restored.
     ///
     /// # Errors
-    /// Returns `NotFound` if no such operation is pending. Failures of individual operations are in
-    /// the report.
+    /// Returns `NotFound` if no such operation is pending, and `InvalidArgument` if `path` is inside
+    /// a large directory whose move is unfinished. Failures of individual operations are in the
+    /// report.
     async fn undo_pending(&self, path: &FsPath) -> Result<PendingReport>;
 
     /// Removes reports of files that a rename could not move ([`LostFile`](crate::PendingKind::LostFile)) from the

@@ -274,6 +274,8 @@ pub struct PendingReport {
     /// their objects first. They are not counted in the other fields, and stay listed until they
     /// are passed to [`dismiss_lost_files`](crate::RecoveryControl::dismiss_lost_files).
     pub lost: Vec<PendingItem>,
+    /// The paths that [`undo_pending`](crate::RecoveryControl::undo_pending) restored, in order.
+    pub restored: Vec<FsPath>,
 }
 
 /// Options for [`FileSystem::delete`](crate::FileSystem::delete). All flags default to `false`.

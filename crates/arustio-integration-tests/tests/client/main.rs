@@ -44,5 +44,6 @@ mod takeover;
 mod thundering_herd;
 mod tree_changes;
 mod trees;
+mod undo;
 mod web_stores;
 mod writes;

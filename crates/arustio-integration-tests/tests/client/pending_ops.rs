@@ -61,8 +61,8 @@ async fn p1_pending_operations_are_listed_with_key_kind_age_and_last_error() {
     );
     assert_eq!(write.last_error, None);
     for (what, on) in [
-        ("deletion of f", "f"),
-        ("deletion of everything under d/", "d/"),
+        ("deletion of f", "/data/f"),
+        ("deletion of everything under d/", "/data/d"),
         ("move of g to h", "/data/h"),
     ] {
         let effect = item(what);

@@ -262,7 +262,7 @@ async fn u4_failed_background_move_keeps_its_new_path_until_it_is_undone() {
     let pending = fs.pending_ops().await;
     let reason = pending[0].last_error.as_deref().unwrap();
     assert!(
-        reason.contains("another writer has created an object") && reason.contains("--undo"),
+        reason.contains("another writer has created") && reason.contains("--undo"),
         "{reason}"
     );
     // If this undid the move, its retry would replace the restored file.
@@ -279,6 +279,7 @@ async fn u4_failed_background_move_keeps_its_new_path_until_it_is_undone() {
     assert_eq!(fs.names("/data").await, ["b", "new"]);
     let report = fs.undo_pending(&p("/data/a")).await.unwrap();
     assert_eq!((report.seen, report.finished), (1, 1), "{report:?}");
+    assert_eq!(report.restored, [p("/data/a")]);
     assert_eq!(fs.pending_ops().await, []);
     assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "moving");
     // The destination must be visible without a sync.

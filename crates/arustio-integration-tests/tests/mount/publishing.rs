@@ -265,7 +265,9 @@ fn u4_a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
         // A retry would replace the file as soon as an operator restores it.
         assert_errno(write(mount.path("f"), "new"), Errno::ACCESS);
         mount.assert_staged(b"new");
-        cluster.cli(&["fs", "pending", "--undo", "/data/f.bak"]);
+        let undone = cluster.try_cli(&["--json", "fs", "pending", "--undo", "/data/f.bak"]);
+        assert_eq!(undone.code, 0, "{undone:?}");
+        assert!(undone.stdout.contains(r#""restored":["/data/f"]"#));
         assert_eq!(read(mount.path("f")), "original");
         assert_eq!(cluster.text("f"), "original");
     });

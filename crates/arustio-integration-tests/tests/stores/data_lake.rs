@@ -154,6 +154,23 @@ async fn u4_a_moved_directory_does_not_reappear_while_a_lease_protects_one_of_it
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn u4_undoing_a_directory_does_not_undo_a_change_outside_the_path_that_blocks_it() {
+    let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
+    let (fs, lake) = (&store.fs, &store.emulator);
+    lake.put_blob("a/f", &["x-ms-meta-rejected_deletes:100"]);
+    let options = RenameOptions::new().objects(ObjectsMove::ByServer);
+    let renamed = fs.rename_with(&p("/data/a"), &p("/data/b"), options).await;
+    renamed.unwrap();
+    fs.settle_pending().await.unwrap();
+    let report = fs.undo_pending(&p("/data/b")).await.unwrap();
+    assert_eq!(fs.names("/data").await, ["b"]);
+    assert!(report.failed[0].contains("/data/a/f"), "{report:?}");
+    fs.undo_pending(&p("/data/a")).await.unwrap();
+    assert_eq!(fs.pending_ops().await, []);
+    assert_eq!(fs.names("/data/a").await, ["f"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn u4_the_directory_of_a_source_that_cannot_be_deleted_reappears_immediately() {
     for objects in [ObjectsMove::BeforeReturn, ObjectsMove::ByServer] {
         let store = Fixture::start(Emulator::data_lake(), |_| ()).await;

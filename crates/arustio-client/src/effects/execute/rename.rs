@@ -14,8 +14,8 @@ use arustio_ufs::{
     CompleteOptions, ConditionCheck, EntryKind, UfsCopyOptions, UfsError, UfsRenameOptions, Upload,
     WriteMode, Written,
 };
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
 
 use super::staged_copy::{self, stage_copy};
 use super::{
@@ -69,23 +69,29 @@ impl EffectExecutor {
                     if self.origin.undo_requested
                         && error.kind() == ErrorKind::PermissionDenied =>
                 {
-                    return self.undo_if_source_is_intact(params, error).await;
+                    return self.undo_or_drop(params, error).await;
                 }
                 renamed => return renamed,
             }
         }
     }
 
-    /// Undoes a rename whose destination cannot even be checked. An earlier attempt may have left a
-    /// copy there, but nothing is lost as long as the source has its recorded version.
-    async fn undo_if_source_is_intact<T>(
+    /// Undoes a rename whose destination is unusable, or reports the file as lost if its source is
+    /// gone. Neither changes the store, so a copy that an earlier attempt has made stays there.
+    async fn undo_or_drop(
         &self,
         params: &RenameParams<'_>,
         cause: FsError,
-    ) -> StepResult<T> {
-        let source = self.head(params.from).await?;
-        if source.is_none_or(|source| source.version != *params.version) {
-            return Err(cause.into());
+    ) -> StepResult<Option<Source>> {
+        // Restoring a name is harmless, so do that if the source cannot be checked.
+        if self.origin.may_undo()
+            && !params.is_marker()
+            && let Ok(source) = self.head(params.from).await
+            && source.is_none_or(|source| source.version != *params.version)
+        {
+            let dropped = self.drop_rename(params).await;
+            self.runner.restore_entry(params.new_path).await;
+            return dropped;
         }
         self.undo(params, cause).await
     }
@@ -115,9 +121,10 @@ impl EffectExecutor {
                 match self.check_destination(params).await? {
                     Destination::Ours(version) => return self.record_copy(version).await,
                     Destination::Foreign => {
-                        let message = "another writer has created an object at the destination";
+                        let message = "another writer has created or changed the object at the \
+                                       destination, which is never replaced";
                         let cause = FsError::on(ErrorKind::Conflict, params.new_path, message);
-                        return self.undo(params, cause).await;
+                        return self.undo_or_drop(params, cause).await;
                     }
                     Destination::Writable(current) => mode = current,
                 }
@@ -286,10 +293,10 @@ impl EffectExecutor {
     async fn record_copy(&self, version: ObjectVersion) -> StepResult<Option<Source>> {
         let effect = self.effect;
         let command = Command::CopyCompleted { effect, version };
+        // The blocker may belong to another rename, which nobody has asked to undo.
         let mut wait = PendingWait::with_origin(EffectOrigin {
-            taken_over: true,
-            command_waits: false,
-            ..self.origin
+            awaited: self.origin.awaited,
+            ..EffectOrigin::ON_DEMAND
         });
         let outcome = loop {
             match self.record(command.clone()).await? {
@@ -313,14 +320,25 @@ impl EffectExecutor {
         &'a self,
         wait: &'a mut PendingWait,
         blocker: &'a PendingOn,
-    ) -> BoxFuture<'a, Result<()>> {
-        wait.wait_or_take_over(&self.runner, blocker).boxed()
+    ) -> BoxFuture<'a, StepResult> {
+        let stop = |error: FsError| match error.kind() {
+            ErrorKind::PermissionDenied => StopReason::Blocked(error),
+            _ => StopReason::Failed(error),
+        };
+        wait.wait_or_take_over(&self.runner, blocker)
+            .map_err(stop)
+            .boxed()
     }
 
     async fn handle_missing_source(&self, params: &RenameParams<'_>) -> StepResult<Option<Source>> {
         if let Destination::Ours(version) = self.check_destination(params).await? {
             return self.record_copy(version).await;
         }
+        self.drop_rename(params).await
+    }
+
+    /// Removes the renamed file, whose source no longer exists, and records that it was lost.
+    async fn drop_rename(&self, params: &RenameParams<'_>) -> StepResult<Option<Source>> {
         // A waiting caller receives only one error, so every lost file is recorded.
         let drop_rename = Command::DropRename {
             effect: self.effect,
@@ -376,7 +394,8 @@ impl EffectExecutor {
         // The destination's own object is still in the store, but no longer has an entry.
         self.runner.restore_entry(params.new_path).await;
         if self.origin.undo_requested {
-            return Err(self.report_undo(params.old_path, &cause));
+            self.runner.report_restored(params.old_path, &cause);
+            return Err(StopReason::Superseded);
         }
         let message = format!(
             "{}; the old path {} was restored",
