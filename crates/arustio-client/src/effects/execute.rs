@@ -877,7 +877,9 @@ impl EffectExecutor {
             return Err(error.into());
         }
         if self.origin.undo_requested {
-            return self.finish(None).await;
+            self.finish(None).await?;
+            (self.runner.waits.notice)(&format!("canceled a directory marker: {}", error.message()));
+            return Ok(());
         }
         let message = format!(
             "{}; the directory marker stays pending until a retry succeeds, or `arustio fs pending \

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use arustio_types::meta::QueryResponse;
 use arustio_types::meta::effect::EffectKind;
 use arustio_types::{ErrorKind, FsPath, UfsKey};
 use parking_lot::Mutex;
@@ -38,8 +39,7 @@ impl EffectRunner {
         }
         let report = self.undo_items(scope, items).await;
         self.restore_hidden_entries().await;
-        let mut restored = std::mem::take(&mut *self.undo_log.restored.lock());
-        restored.sort();
+        let restored = self.take_restored().await;
         Ok(PendingReport {
             restored,
             ..report?
@@ -120,6 +120,23 @@ impl EffectRunner {
             found.extend(is_covered.then_some(work));
         }
         Ok(found)
+    }
+
+    /// Returns the restored paths in order, except for those that still have no entry.
+    async fn take_restored(&self) -> Vec<FsPath> {
+        let paths = std::mem::take(&mut *self.undo_log.restored.lock());
+        let mut restored = Vec::new();
+        for path in paths {
+            match self.metadata.query_stat(&path).await {
+                Ok(QueryResponse::Absent(_)) => (self.waits.notice)(&format!(
+                    "{path} is still missing: its object was deleted in the store, or the pending \
+                     move of a directory above it hides it"
+                )),
+                _ => restored.push(path),
+            }
+        }
+        restored.sort();
+        restored
     }
 
     /// Reports that `path` was restored at the operator's request, because of `cause`.

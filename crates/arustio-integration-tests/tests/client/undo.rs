@@ -75,6 +75,20 @@ async fn u4_a_file_whose_source_is_gone_is_reported_as_lost_and_not_as_restored(
 }
 
 #[tokio::test]
+async fn u4_a_delete_whose_object_is_gone_is_not_reported_as_restored() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write_new("/data/a", "moving").await.unwrap();
+    rename_in_background(&fs, "/data/a", "/data/b").await;
+    for operation in [S3Operation::DeleteObject, S3Operation::DeleteObjects] {
+        cluster.fault(deny(operation));
+    }
+    assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
+    cluster.bucket().delete(BUCKET, "a");
+    let report = fs.undo_pending(&p("/data/a")).await.unwrap();
+    assert_eq!((report.finished, report.restored), (1, vec![]));
+}
+
+#[tokio::test]
 async fn u4_undo_cancels_a_marker_that_the_store_rejects() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/d/f", "bytes").await.unwrap();
