@@ -92,6 +92,7 @@ pub(crate) async fn mount(fs: &Client, out: &mut Output, args: MountArgs) -> Res
         return check(fs, out, request).await;
     }
     let result = fs.mount(request).await?;
+    warn_if_preconditions_are_ignored(&result.entry);
     if out.is_json() {
         out.object(&mount_json(&result.entry))?;
     } else if result.already_mounted {
@@ -100,6 +101,19 @@ pub(crate) async fn mount(fs: &Client, out: &mut Output, args: MountArgs) -> Res
         out.line(&format!("mounted {}", summary(&result.entry)))?;
     }
     Ok(0)
+}
+
+/// Warns if an object store cannot protect a write from a concurrent one (U7). A directory never can.
+fn warn_if_preconditions_are_ignored(entry: &MountEntry) {
+    let (spec, capabilities) = (&entry.spec, &entry.spec.capabilities);
+    let is_safe = capabilities.create_only && capabilities.replace_if;
+    if !is_safe && !spec.readonly && capabilities.probed && !spec.uri.starts_with("file:") {
+        eprintln!(
+            "warning: {} does not enforce conditional writes, so a concurrent write that bypasses \
+             Arustio can be lost; write to it only through Arustio (details: arustio fs list -v)",
+            printable(&spec.uri)
+        );
+    }
 }
 
 /// Returns the arguments as `(path, uri)`, swapping them if the URI was given first, as with
@@ -148,6 +162,7 @@ pub(crate) async fn update(
     request.options = current.spec.options.clone();
     request.options.extend(options(&args.options)?);
     let result = fs.update_mount(request).await?;
+    warn_if_preconditions_are_ignored(&result.entry);
     if out.is_json() {
         out.object(&mount_json(&result.entry))?;
     } else {

@@ -878,7 +878,10 @@ impl EffectExecutor {
         }
         if self.origin.undo_requested {
             self.finish(None).await?;
-            (self.runner.waits.notice)(&format!("canceled a directory marker: {}", error.message()));
+            (self.runner.waits.notice)(&format!(
+                "canceled a directory marker: {}",
+                error.message()
+            ));
             return Ok(());
         }
         let message = format!(

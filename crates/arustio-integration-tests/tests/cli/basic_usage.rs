@@ -32,6 +32,16 @@ async fn the_three_commands_of_the_readme_work_as_written() {
 }
 
 #[tokio::test]
+async fn u7_mounting_warns_if_the_store_ignores_preconditions() {
+    for (profile, warns) in [(Profile::Minio, false), (Profile::NoPreconditions, true)] {
+        let env = TestEnv::with_profile(profile).await;
+        let output = env.mount("/data", "s3://test-bucket").await;
+        let has_warning = output.stderr.contains("not enforce conditional writes");
+        assert_eq!((output.code, has_warning), (0, warns), "{output:?}");
+    }
+}
+
+#[tokio::test]
 async fn u1_file_is_stored_under_its_own_path_in_aws_and_minio() {
     for profile in [Profile::Aws, Profile::Minio] {
         let env = TestEnv::with_profile(profile).await;
