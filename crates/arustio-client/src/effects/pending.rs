@@ -534,15 +534,8 @@ impl EffectRunner {
         if items.iter().all(|work| work.subject_key().is_none()) {
             return Ok(items);
         }
-        let query = self
-            .metadata
-            .checked_query(Query::Mounts, Consistency::Linearizable);
-        let roots: HashMap<_, _> = match query.await? {
-            QueryResponse::Mounts(mounts) => (mounts.into_iter())
-                .map(|mount| (mount.id, mount.spec.path))
-                .collect(),
-            other => return Err(unexpected("listing the mounts", &other)),
-        };
+        let mounts = self.metadata.query_mounts().await?.into_iter();
+        let roots: HashMap<_, _> = mounts.map(|mount| (mount.id, mount.spec.path)).collect();
         for work in &mut items {
             let location = roots.get(&work.mount).zip(work.subject_key());
             if let Some(path) = location.and_then(|(root, key)| path_of(root, key)) {

@@ -1,6 +1,7 @@
 //! Metadata queries that several parts of the client use.
 
 use arustio_types::meta::guard::MAX_GUARDS;
+use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::query::{MAX_LIST_ENTRIES, Page};
 use arustio_types::meta::{Consistency, FileStatus, Guard, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex};
@@ -10,6 +11,15 @@ use crate::error::{FsError, Result};
 use crate::fs::PathConfView;
 
 impl dyn MetadataClient {
+    /// Returns the mounts that the caller can access.
+    pub(crate) async fn query_mounts(&self) -> Result<Vec<MountEntry>> {
+        let query = self.checked_query(Query::Mounts, Consistency::Linearizable);
+        match query.await? {
+            QueryResponse::Mounts(mounts) => Ok(mounts),
+            other => Err(unexpected("listing the mounts", &other)),
+        }
+    }
+
     /// Queries the namespace for one path, without checking the store.
     pub(crate) async fn query_stat(&self, path: &FsPath) -> Result<QueryResponse> {
         self.query_stat_guarded(path, &[]).await

@@ -28,14 +28,7 @@ use crate::ufs_sync::tree::SyncDepth;
 
 impl NamespaceOps {
     pub(crate) async fn mounts(&self) -> Result<Vec<MountEntry>> {
-        match self
-            .metadata
-            .checked_query(Query::Mounts, Consistency::Linearizable)
-            .await?
-        {
-            QueryResponse::Mounts(mounts) => Ok(mounts),
-            other => Err(unexpected("listing the mounts", &other)),
-        }
+        self.metadata.query_mounts().await
     }
 
     pub(crate) async fn mount(self: &Arc<Self>, request: MountRequest) -> Result<MountOutcome> {

@@ -253,15 +253,21 @@ fn m3_failed_unlink_does_not_discard_writes() {
     });
 }
 
+/// Mounts the cluster and renames `f` to `f.bak`, which the store rejects.
+fn mount_with_rejected_move(cluster: &Cluster) -> Mount {
+    cluster.put("f", "original");
+    let mount = cluster.mount("mount");
+    let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::CopyObject);
+    cluster.s3.faults().add(deny);
+    fs::rename(mount.path("f"), mount.path("f.bak")).unwrap();
+    mount
+}
+
 #[test]
 fn u4_a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
     isolated(|| {
         let cluster = Cluster::start();
-        cluster.put("f", "original");
-        let mount = cluster.mount("mount");
-        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::CopyObject);
-        cluster.s3.faults().add(deny);
-        fs::rename(mount.path("f"), mount.path("f.bak")).unwrap();
+        let mount = mount_with_rejected_move(&cluster);
         // A retry would replace the file as soon as an operator restores it.
         assert_errno(write(mount.path("f"), "new"), Errno::ACCESS);
         mount.assert_staged(b"new");
@@ -277,11 +283,7 @@ fn u4_a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
 fn u4_settle_does_not_expose_the_source_of_a_rejected_move_to_an_open_file() {
     isolated(|| {
         let cluster = Cluster::start();
-        cluster.put("f", "original");
-        let mount = cluster.mount("mount");
-        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::CopyObject);
-        cluster.s3.faults().add(deny);
-        fs::rename(mount.path("f"), mount.path("f.bak")).unwrap();
+        let mount = mount_with_rejected_move(&cluster);
         let mut file = File::create(mount.path("f")).unwrap();
         file.write_all(b"new").unwrap();
         assert_errno(file.sync_all(), Errno::ACCESS);

@@ -293,7 +293,7 @@ impl EffectExecutor {
     async fn record_copy(&self, version: ObjectVersion) -> StepResult<Option<Source>> {
         let effect = self.effect;
         let command = Command::CopyCompleted { effect, version };
-        // The blocker may belong to another rename, which nobody has asked to undo.
+        // The blocker may belong to a rename that is outside the path of the undo request.
         let mut wait = PendingWait::with_origin(EffectOrigin {
             awaited: self.origin.awaited,
             ..EffectOrigin::ON_DEMAND
