@@ -399,16 +399,19 @@ pub(crate) fn batch_delete_unsupported<T>(
 
 /// Deletes a stream of objects in batches, falling back to individual deletes where needed. Yields
 /// one result per request, in any order. `deadline` applies to each store request separately.
+///
+/// Do not wait for another request to the store without polling the stream. Its requests in flight
+/// hold concurrency permits and can be waiting to refresh credentials, so that would deadlock.
 pub fn delete_many<'a>(
     ufs: &'a dyn UnderFileSystem,
     requests: BoxStream<'a, DeleteRequest>,
     deadline: Duration,
 ) -> BoxStream<'a, DeleteResult> {
     let batches = requests.chunks(MAX_DELETES_PER_BATCH);
+    let delete = move |batch| delete_batch_with_fallback(ufs, batch, deadline);
     batches
-        .map(move |batch| delete_batch_with_fallback(ufs, batch, deadline))
-        .buffer_unordered(DELETE_BATCH_CONCURRENCY)
-        .flatten()
+        .map(move |batch| stream::once(delete(batch)).flatten().boxed())
+        .flatten_unordered(DELETE_BATCH_CONCURRENCY)
         .boxed()
 }
 
