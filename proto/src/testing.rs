@@ -763,10 +763,13 @@ fn pending_op_command() -> impl Strategy<Value = Command> {
             .prop_map(|(effect, version)| Command::CopyCompleted { effect, version }),
         (effect_id(), of(version()))
             .prop_map(|(effect, marker)| Command::FinishEffect { effect, marker }),
-        (effect_id(), vec(inode(), 0..4))
-            .prop_map(|(effect, inodes)| Command::FreeDetached { effect, inodes }),
+        (effect_id(), vec(inode(), 0..4)).prop_map(|(effect, inodes)| Command::FreeDetached {
+            effect,
+            rejected: inodes.iter().copied().step_by(2).collect(),
+            inodes
+        }),
         effect_id().prop_map(|effect| Command::ExpandRename { effect }),
-        effect_id().prop_map(|effect| Command::UndoRename { effect }),
+        effect_id().prop_map(|effect| Command::UndoEffect { effect }),
         (effect_id(), any::<bool>())
             .prop_map(|(effect, report)| Command::DropRename { effect, report }),
         (effect_id(), TEXT).prop_map(|(effect, error)| Command::EffectFailed { effect, error }),

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::{Command, Outcome};
-use arustio_types::{ContentId, FsPath, MountId, SessionId};
+use arustio_types::{ContentId, MountId, SessionId};
 use arustio_ufs::Written;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -101,9 +101,6 @@ pub(crate) struct EffectRunner {
     /// The writes that have requested an intent, but may not have received its ID yet. They are
     /// identified by their content IDs, because all completions of one upload share a write ID.
     starting_writes: Mutex<HashSet<ContentId>>,
-    /// The paths that an undone change could not restore, by their first missing ancestor. The
-    /// pending move of a real directory hides everything under it.
-    hidden_entries: Mutex<HashMap<FsPath, Vec<FsPath>>>,
     undo_log: undo::UndoLog,
     tasks: ClientTasks,
     entropy: Arc<Entropy>,
@@ -263,7 +260,6 @@ impl EffectRunner {
             cache,
             running: InFlightEffects::default(),
             starting_writes: Mutex::default(),
-            hidden_entries: Mutex::default(),
             undo_log: undo::UndoLog::default(),
             tasks,
             entropy,
@@ -274,27 +270,6 @@ impl EffectRunner {
         tasks.background(sweep_orphans(Arc::downgrade(&runner), failed_commands));
         tasks.background(recover_abandoned_work(Arc::downgrade(&runner)));
         runner
-    }
-
-    /// Adds `path` to the namespace again after a change that removed it was undone.
-    async fn restore_entry(&self, path: &FsPath) {
-        let mut ancestors = std::iter::successors(path.parent(), FsPath::parent);
-        let missing = match ancestors.find(|dir| self.hidden_entries.lock().contains_key(dir)) {
-            None => self.ufs_sync.restore_entry(path).await,
-            hidden => hidden,
-        };
-        if let Some(missing) = missing {
-            let mut hidden = self.hidden_entries.lock();
-            hidden.entry(missing).or_default().push(path.clone());
-        }
-    }
-
-    /// Tries again to restore the paths that pending changes were hiding.
-    async fn restore_hidden_entries(&self) {
-        let hidden = std::mem::take(&mut *self.hidden_entries.lock());
-        for path in hidden.into_values().flatten() {
-            self.ufs_sync.restore_entry(&path).await;
-        }
     }
 
     /// Returns whether `blocker` is a write that may still commit. A write of another client whose

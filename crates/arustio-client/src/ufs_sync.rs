@@ -271,29 +271,21 @@ impl UfsSync {
         })
     }
 
-    /// Adds `path` and its ancestors to the namespace if they are missing there and the store has
-    /// them. Returns the first of them that is still missing. Errors are only logged, because the
-    /// next sync does the same.
-    pub(crate) async fn restore_entry(&self, path: &FsPath) -> Option<FsPath> {
-        let restore = async {
-            let mut checked = None;
-            for _ in 0..=path.depth() {
-                let generation = self.generation();
-                let QueryResponse::Absent(absent) = self.metadata.query_stat(path).await? else {
-                    return Ok(None);
-                };
-                let missing = Some(absent.dir.join(&absent.name)?);
-                if std::mem::replace(&mut checked, missing) == checked {
-                    break;
-                }
-                self.sync_missing(&absent, generation, true).await?;
+    /// Syncs the file `path` after a change to it was undone, because another application may have
+    /// created, replaced or deleted its object. Errors are only logged, because the next sync does
+    /// the same.
+    pub(crate) async fn sync_restored(&self, path: &FsPath) {
+        let sync = async {
+            let generation = self.generation();
+            match self.metadata.query_stat(path).await? {
+                QueryResponse::Absent(absent) => self.sync_missing(&absent, generation, true).await,
+                QueryResponse::Status(file) if !file.is_dir() => self.check_version(&file).await,
+                _ => Ok(SyncOutcome::Unchanged),
             }
-            Result::<_>::Ok(checked)
         };
-        restore.await.unwrap_or_else(|error| {
-            tracing::warn!(%error, %path, "the path may be missing until the next sync");
-            None
-        })
+        if let Err(error) = sync.await {
+            tracing::warn!(%error, %path, "the path may be out of date until the next sync");
+        }
     }
 
     /// Checks the store for the first missing component of a path, and adds it to the namespace if

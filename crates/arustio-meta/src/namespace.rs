@@ -53,6 +53,7 @@ mod query;
 mod removals;
 mod rename;
 mod resolve;
+mod restore;
 mod s3_keys;
 mod session;
 mod settings;

@@ -182,9 +182,14 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             effect: effect.get(),
             marker: marker.as_ref().map(Into::into),
         }),
-        Command::FreeDetached { effect, inodes } => Kind::FreeDetached(wire::FreeDetached {
+        Command::FreeDetached {
+            effect,
+            inodes,
+            rejected,
+        } => Kind::FreeDetached(wire::FreeDetached {
             effect: effect.get(),
             inodes: inodes.iter().map(|inode| inode.get()).collect(),
+            rejected: rejected.iter().map(|inode| inode.get()).collect(),
         }),
         Command::Pin(request) => Kind::Pin(request.into()),
         Command::Unpin { path } => Kind::Unpin(wire::Unpin {
@@ -193,7 +198,7 @@ fn to_wire(command: &Command) -> wire::command::Kind {
         Command::ExpandRename { effect } => Kind::ExpandRename(wire::ExpandRename {
             effect: effect.get(),
         }),
-        Command::UndoRename { effect } => Kind::UndoRename(wire::UndoRename {
+        Command::UndoEffect { effect } => Kind::UndoEffect(wire::UndoEffect {
             effect: effect.get(),
         }),
         Command::DropRename { effect, report } => Kind::DropRename(wire::DropRename {
@@ -327,15 +332,21 @@ impl TryFrom<wire::Command> for Command {
             },
             Kind::FreeDetached(free) => {
                 check_length(free.inodes.len(), MAX_FREED_INODES, "free_detached.inodes")?;
+                check_length(
+                    free.rejected.len(),
+                    MAX_FREED_INODES,
+                    "free_detached.rejected",
+                )?;
                 Self::FreeDetached {
                     effect: EffectId::new(free.effect),
                     inodes: free.inodes.into_iter().map(InodeId::new).collect(),
+                    rejected: free.rejected.into_iter().map(InodeId::new).collect(),
                 }
             }
             Kind::ExpandRename(expand) => Self::ExpandRename {
                 effect: EffectId::new(expand.effect),
             },
-            Kind::UndoRename(undo) => Self::UndoRename {
+            Kind::UndoEffect(undo) => Self::UndoEffect {
                 effect: EffectId::new(undo.effect),
             },
             Kind::DropRename(dropped) => Self::DropRename {

@@ -488,10 +488,11 @@ fn pending_op_commands() -> Vec<(&'static str, Command)> {
             Command::FreeDetached {
                 effect,
                 inodes: vec![InodeId::new(30), InodeId::new(31)],
+                rejected: Vec::new(),
             },
         ),
         ("expand_rename", Command::ExpandRename { effect }),
-        ("undo_rename", Command::UndoRename { effect }),
+        ("undo_rename", Command::UndoEffect { effect }),
         (
             "drop_rename",
             Command::DropRename {

@@ -53,7 +53,7 @@ fn max_elements(name: &str) -> usize {
         "metadata" => MAX_REQUESTS_PER_BATCH * MAX_METADATA_ENTRIES,
         "proofs" => MAX_PROOFS,
         "entries" => MAX_MERGE_ENTRIES,
-        "inodes" => MAX_FREED_INODES,
+        "inodes" | "rejected" => MAX_FREED_INODES,
         "below" => MAX_SYNCED_SUBDIRS,
         _ => DEFAULT_MAX_ELEMENTS,
     }
@@ -146,6 +146,7 @@ mod tests {
         let (effect, inodes) = (1, vec![1 << 40; inodes]);
         encode(CommandKind::FreeDetached(wire::FreeDetached {
             effect,
+            rejected: inodes.clone(),
             inodes,
         }))
     }

@@ -6,37 +6,33 @@
 //! `HEAD` of the destination decides. A request that got no response must expire before anything is
 //! recorded that it could contradict. Only recorded (key, version) pairs are touched.
 
+mod delete_tree;
 mod rename;
 mod staged_copy;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::{Effect, EffectKind};
-use arustio_types::meta::query::DetachedFile;
-use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
+use arustio_types::meta::{Command, Outcome};
 use arustio_types::{
-    Classify, ContentId, EffectId, ErrorKind, FsPath, Incarnation, InodeId, MountId, ObjectVersion,
-    RetryAdvice, SessionId, Source, UfsKey, WriteId,
+    Classify, EffectId, ErrorKind, FsPath, MountId, ObjectVersion, RetryAdvice, SessionId, Source,
+    UfsKey, WriteId,
 };
 use arustio_ufs::{
-    DeleteRequest, DeleteResult, Deleted, MAX_DELETES_PER_BATCH, ObjectEntry, Payload,
-    UfsDeleteOptions, UfsError, UfsWriteOptions, WriteMode, delete_many,
+    DeleteRequest, DeleteResult, Deleted, ObjectEntry, Payload, UfsDeleteOptions, UfsError,
+    UfsWriteOptions, WriteMode, delete_many,
 };
 use futures::StreamExt as _;
-use futures::stream::BoxStream;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::abandoned::Abandoned;
 use super::{
     EffectRunner, RunningGuard, SMALL_REQUEST_DEADLINE, SentRequest, has_attempt_in_doubt, undo,
 };
-use crate::block::BlockExtent;
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
@@ -46,15 +42,6 @@ use rename::RenameParams;
 /// The maximum number of store changes, such as object moves or deletes, that one command executes
 /// concurrently.
 const EFFECT_CONCURRENCY: usize = 128;
-/// The page size, in entries, for cleaning up a deleted directory tree. The client reads a page of
-/// entries with one query, deletes their objects from the store, and then removes the entries with
-/// one command.
-const TREE_PAGE_SIZE: usize = MAX_DELETES_PER_BATCH;
-/// The maximum number of pages of entries that are processed together when cleaning up a deleted
-/// directory tree. Their objects are deleted concurrently, which saves round trips to a
-/// high-latency store. A higher value would add load on the metadata service, because the query for
-/// each page has to skip the earlier pages.
-const MAX_TREE_PAGES_PER_BATCH: usize = 4;
 /// The number of attempts to check and change an object in the store. After that, the change stays
 /// pending for a later retry.
 const MAX_ATTEMPTS: usize = 8;
@@ -93,7 +80,7 @@ impl EffectRunner {
             self.execute_in_order(EffectOrigin::NEW, self.mark_running(effects), session);
         let executed = executed.await;
         if executed.is_err() {
-            self.restore_hidden_entries().await;
+            self.sync_conflicts().await;
         }
         executed.map_err(FsError::after_change_applied)
     }
@@ -326,12 +313,16 @@ async fn delete_batch(deletes: Vec<PendingDelete>) -> Result<()> {
         .map(|delete| (delete.object.key.clone(), delete))
         .collect();
     let requests = futures::stream::iter(requests).boxed();
-    let mut completions = delete_many(&*mounted.ufs, requests, deadline)
-        .filter_map(|DeleteResult { request, result }| {
+    let results = delete_many(&*mounted.ufs, requests, deadline).filter_map(
+        |DeleteResult { request, result }| {
             // The current time is an upper bound for when the request was sent.
             let delete = deletes.remove(&request.key);
             std::future::ready(delete.map(|delete| (delete, result, SentRequest::now(deadline))))
-        })
+        },
+    );
+    // A completion can send store requests, which must not wait for deletes that are not polled.
+    let results: Vec<_> = results.collect().await;
+    let mut completions = futures::stream::iter(results)
         .map(|(delete, result, sent)| async move {
             let ended = delete.executor.complete_delete(&delete, result, sent).await;
             delete.executor.handle_result(ended).await
@@ -466,66 +457,6 @@ struct EffectExecutor {
     running: Mutex<Option<RunningGuard>>,
 }
 
-/// Returns a stream of conditional deletes for `sources`, which ends early once `failed` is set.
-fn delete_requests(
-    sources: Vec<Source>,
-    failed: Arc<AtomicBool>,
-) -> BoxStream<'static, DeleteRequest> {
-    let requests = sources.into_iter().map(|source| DeleteRequest {
-        key: source.key,
-        required: Some(source.version),
-    });
-    let continues = move |_: &DeleteRequest| !failed.load(Ordering::Relaxed);
-    futures::stream::iter(requests.take_while(continues)).boxed()
-}
-
-/// The objects that the store will not delete unless their protection is changed: their number and
-/// the first error.
-#[derive(Debug, Default, Clone)]
-struct RejectedDeletes {
-    count: u64,
-    first_error: Option<FsError>,
-}
-
-impl RejectedDeletes {
-    fn add(&mut self, error: FsError) {
-        self.count += 1;
-        self.first_error.get_or_insert(error);
-    }
-
-    fn into_result(self) -> Result<()> {
-        match self.first_error {
-            None => Ok(()),
-            Some(error) if self.count == 1 => Err(error),
-            Some(error) => {
-                let message = format!(
-                    "{} objects could not be deleted; first error: {}",
-                    self.count,
-                    error.message()
-                );
-                Err(FsError::new(error.kind(), message))
-            }
-        }
-    }
-}
-
-/// Returns the keys of the ancestor directories of `files`, up to and including `prefix`. Each
-/// directory comes before its parent.
-fn parent_dirs(files: &[DetachedFile], prefix: &UfsKey) -> Vec<UfsKey> {
-    let mut dirs = BTreeSet::new();
-    for source in files.iter().filter_map(|file| file.source.as_ref()) {
-        let mut rest = source.key.as_str();
-        while let Some(slash) = rest.trim_end_matches('/').rfind('/') {
-            rest = &rest[..=slash];
-            if !rest.starts_with(prefix.as_str()) || !dirs.insert(rest) {
-                break;
-            }
-        }
-    }
-    // A directory sorts before its contents, so reverse the order.
-    dirs.into_iter().rev().map(UfsKey::new).collect()
-}
-
 impl EffectExecutor {
     /// Applies `effect` (a recorded change) to the store. If its last step is to delete one object,
     /// returns that object without deleting it, so that the caller can batch the delete. Otherwise
@@ -638,9 +569,9 @@ impl EffectExecutor {
             );
             return Err(blocked_error(message).into());
         }
-        self.finish(None).await?;
+        self.record_undo(&rejection).await?;
         if let Some(path) = path {
-            self.runner.restore_entry(&path).await;
+            self.runner.ufs_sync.sync_restored(&path).await;
             if self.origin.undo_requested {
                 self.runner.report_restored(&path, &rejection);
                 return Ok(());
@@ -676,162 +607,6 @@ impl EffectExecutor {
         Err(self
             .retries_exhausted(key, "the store did not respond")
             .into())
-    }
-
-    async fn delete_tree(&self, prefix: &UfsKey, root: InodeId) -> StepResult {
-        let mut rejected = RejectedDeletes::default();
-        loop {
-            // Finished entries are freed, so the next batch always starts at the first page.
-            let (files, incarnation) = self.list_detached(root).await?;
-            // The root directory is listed last, and is freed together with the effect.
-            let last_page = files.iter().any(|file| file.inode == root);
-            let inodes: Vec<_> = files.iter().map(|file| file.inode).collect();
-            let dirs = parent_dirs(&files, prefix);
-            let cached: Vec<_> = files
-                .iter()
-                .filter_map(|file| self.cached_extent(file, incarnation))
-                .collect();
-            let stored = files.into_iter().filter_map(|file| file.source);
-            for same_depth in deepest_first(stored, |source| depth_of_directory(&source.key)) {
-                self.delete_all_with_retry(&same_depth, &mut rejected)
-                    .await?;
-            }
-            self.runner.cache.mark_blocks_obsolete(cached);
-            self.delete_empty_dirs(dirs).await?;
-            if last_page {
-                // No batch follows, so the service can free these entries lazily.
-                self.finish(None).await?;
-                return Ok(rejected.into_result()?);
-            }
-            for freed in inodes.chunks(TREE_PAGE_SIZE) {
-                let (effect, inodes) = (self.effect, freed.to_vec());
-                self.record(Command::FreeDetached { effect, inodes })
-                    .await?;
-            }
-        }
-    }
-
-    /// Deletes those of `dirs` that are empty, if the store has real directories. The store created
-    /// them implicitly as parents of objects, and the next listing would add them back to the
-    /// namespace. No client can create files in them through the namespace until this store change
-    /// is complete.
-    async fn delete_empty_dirs(&self, dirs: Vec<UfsKey>) -> Result<()> {
-        if !has_real_directories(&self.mounted) {
-            return Ok(());
-        }
-        for key in dirs {
-            let deadline = self.deadline(SMALL_REQUEST_DEADLINE).await?;
-            let options = UfsDeleteOptions::new(None, deadline);
-            let removed = self.mounted.ufs.delete(&key, options).await;
-            removed.map_err(|error| self.store_error(error))?;
-        }
-        Ok(())
-    }
-
-    /// Returns the range of blocks that a deleted file may occupy in the cache, or `None` if its
-    /// cache key (content id) cannot be determined. Assumes the default block size if the file has
-    /// none recorded.
-    fn cached_extent(&self, file: &DetachedFile, incarnation: Incarnation) -> Option<BlockExtent> {
-        let derived = |source: &Source| {
-            let mount = &self.mounted.entry;
-            let (key, identity) = (&source.key, &source.version.identity);
-            let (id, generation) = (self.mounted.id(), mount.generation);
-            ContentId::derived(incarnation, id, generation, key, identity, file.size)
-        };
-        let content = file.content.or_else(|| file.source.as_ref().map(derived));
-        let size = file.block_size.unwrap_or_default();
-        Some(BlockExtent::for_content(content?, size, file.size))
-    }
-
-    /// Returns the first [`MAX_TREE_PAGES_PER_BATCH`] pages of entries of the deleted tree `root`,
-    /// and the cluster's incarnation (an ID that changes when the cluster is restored from a
-    /// backup).
-    async fn list_detached(&self, root: InodeId) -> Result<(Vec<DetachedFile>, Incarnation)> {
-        let (mut all_files, mut after) = (Vec::new(), None);
-        loop {
-            let query = Query::Detached {
-                root,
-                after,
-                limit: TREE_PAGE_SIZE,
-            };
-            let metadata = &self.runner.metadata;
-            let response = metadata
-                .checked_query(query, Consistency::Linearizable)
-                .await?;
-            let QueryResponse::Detached {
-                files,
-                next,
-                incarnation,
-            } = response
-            else {
-                return Err(unexpected("listing a deleted tree", &response));
-            };
-            all_files.extend(files);
-            after = next;
-            if after.is_none() || all_files.len() >= MAX_TREE_PAGES_PER_BATCH * TREE_PAGE_SIZE {
-                return Ok((all_files, incarnation));
-            }
-        }
-    }
-
-    async fn delete_all_with_retry(
-        &self,
-        sources: &[Source],
-        rejected: &mut RejectedDeletes,
-    ) -> StepResult {
-        let (mut retry, rejected_before) = (self.retry.clone(), rejected.clone());
-        loop {
-            match self.delete_all(sources.to_vec(), rejected).await {
-                Err(StopReason::Failed(error)) if retry.backoff(&error).await => {
-                    rejected.clone_from(&rejected_before);
-                }
-                removed => return removed,
-            }
-        }
-    }
-
-    /// Deletes the objects `sources` from the store. A delete that the store rejects permanently is
-    /// counted in `rejected`, and the others continue. Any other error is returned, but only after
-    /// every request has received a response or has expired, because a delayed request could delete
-    /// a newer object (guarantee P5).
-    async fn delete_all(&self, sources: Vec<Source>, rejected: &mut RejectedDeletes) -> StepResult {
-        let deadline = self.deadline(SMALL_REQUEST_DEADLINE).await?;
-        let failed = Arc::new(AtomicBool::new(false));
-        let requests = delete_requests(sources, Arc::clone(&failed));
-        let mut last = SentRequest::now(deadline);
-        let mut results = delete_many(&*self.mounted.ufs, requests, deadline);
-        let mut key_in_doubt = None;
-        let mut to_retry = Vec::new();
-        let mut first_result = Ok(());
-        while let Some(DeleteResult { request, result }) = results.next().await {
-            // The deadline applies to each request separately, from the time it was sent.
-            last.at = Instant::now();
-            let (in_doubt, removed) = classify_delete_result(result);
-            if in_doubt {
-                key_in_doubt = Some(request.key.clone());
-            }
-            match removed {
-                Ok(()) => {}
-                Err(_) if in_doubt => to_retry.push(request),
-                Err(error) if error.advice() == RetryAdvice::Never => {
-                    rejected.add(self.store_error(error));
-                }
-                Err(error) => {
-                    failed.store(true, Ordering::Relaxed);
-                    first_result = first_result.and(Err(self.store_error(error)));
-                }
-            }
-        }
-        if let Some(key) = key_in_doubt {
-            self.wait_for_request_expiry(last, &key).await?;
-        }
-        first_result?;
-        for DeleteRequest { key, required } in to_retry {
-            if let Some(version) = required {
-                self.delete_version(&key, &version).await?;
-            }
-        }
-        Ok(())
     }
 
     // ---- markers ----
@@ -918,6 +693,18 @@ impl EffectExecutor {
         let effect = self.effect;
         let finished = self.record(Command::FinishEffect { effect, marker });
         finished.await.map(drop)
+    }
+
+    /// Restores the entry of a change that the store has rejected with `cause`.
+    async fn record_undo(&self, cause: &FsError) -> StepResult {
+        let effect = self.effect;
+        match self.record(Command::UndoEffect { effect }).await {
+            Err(StopReason::Failed(error)) if error.kind() == ErrorKind::PermissionDenied => {
+                let message = format!("{}; {}", cause.message(), error.message());
+                Err(StopReason::Blocked(blocked_error(message)))
+            }
+            undone => undone.map(drop),
+        }
     }
 
     async fn record(&self, command: Command) -> StepResult<Outcome> {

@@ -15,12 +15,14 @@ use super::pending::{POLL_BACKOFF, PendingOpEntry};
 use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
 
-/// Collects the paths that an undo request restores.
+/// Collects the paths of undone changes.
 #[derive(Debug, Default)]
 pub(super) struct UndoLog {
     /// Held by the running request, so that the paths of concurrent requests are not mixed.
     request: tokio::sync::Mutex<()>,
     restored: Mutex<Vec<FsPath>>,
+    /// The destinations of undone renames that have another writer's object.
+    conflicts: Mutex<Vec<FsPath>>,
 }
 
 impl EffectRunner {
@@ -38,7 +40,7 @@ impl EffectRunner {
             return Err(FsError::on(ErrorKind::NotFound, scope, message));
         }
         let report = self.undo_items(scope, items).await;
-        self.restore_hidden_entries().await;
+        self.sync_conflicts().await;
         let restored = self.take_restored().await;
         Ok(PendingReport {
             restored,
@@ -137,6 +139,20 @@ impl EffectRunner {
         }
         restored.sort();
         restored
+    }
+
+    /// Queues `path`, which has another writer's object, for [`sync_conflicts`](Self::sync_conflicts).
+    pub(super) fn record_conflict(&self, path: &FsPath) {
+        self.undo_log.conflicts.lock().push(path.clone());
+    }
+
+    /// Syncs the destinations that other writers have taken. Call it after the last effect, because a
+    /// sync skips every path in a large directory that is still being moved.
+    pub(super) async fn sync_conflicts(&self) {
+        let paths = std::mem::take(&mut *self.undo_log.conflicts.lock());
+        for path in paths {
+            self.ufs_sync.sync_restored(&path).await;
+        }
     }
 
     /// Reports that `path` was restored at the operator's request, because of `cause`.

@@ -20,22 +20,161 @@ fn deny(operation: S3Operation) -> FaultRule {
     FaultRule::new(FaultAction::Deny).on(operation)
 }
 
+fn deny_deletes(cluster: &TestCluster) {
+    for operation in [S3Operation::DeleteObject, S3Operation::DeleteObjects] {
+        cluster.fault(deny(operation));
+    }
+}
+
+/// Sets the mode of each path under `/data`, and sets its owner and group to `user`.
+async fn set_permissions(fs: &Client, user: &str, modes: &[(&str, u32)]) {
+    for (name, mode) in modes {
+        let change = AttributeChange {
+            mode: Some(*mode),
+            owner: Some(user.to_owned()),
+            group: Some(user.to_owned()),
+            ..AttributeChange::default()
+        };
+        let path = p(&format!("/data/{name}"));
+        fs.set_attributes(&path, change).await.unwrap();
+    }
+}
+
+/// Asserts that each path under `/data` has its mode, and that its owner and group are `ann`.
+async fn assert_owned_by_ann(fs: &Client, modes: &[(&str, u32)]) {
+    for (name, mode) in modes {
+        let path = p(&format!("/data/{name}"));
+        let status = fs.stat(&path, StatOptions::default()).await.unwrap();
+        let found = (status.mode, &*status.owner, &*status.group);
+        assert_eq!(found, (*mode, "ann", "ann"), "{name}");
+    }
+}
+
+const PRIVATE_TREE: [(&str, u32); 4] = [
+    ("d", 0o700),
+    ("d/empty", 0o710),
+    ("d/s", 0o750),
+    ("d/s/f", 0o640),
+];
+
+/// Returns a cluster that has [`PRIVATE_TREE`], and `extra_files` further files in `d/s`.
+async fn cluster_with_private_tree(extra_files: usize) -> (TestCluster, Client) {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.create_dir_all("/data/d/empty").await.unwrap();
+    fs.write_new("/data/d/s/f", "secret").await.unwrap();
+    (0..extra_files).for_each(|number| cluster.put(&format!("d/s/{number:04}"), "extra"));
+    set_permissions(&fs, "ann", &PRIVATE_TREE).await;
+    (cluster, fs)
+}
+
+#[tokio::test]
+async fn u4_an_entry_keeps_its_permissions_if_its_delete_is_rejected() {
+    let (cluster, fs) = cluster_with_private_tree(0).await;
+    deny_deletes(&cluster);
+    assert_fails(fs.rm("/data/d/s/f").await, ErrorKind::PermissionDenied);
+    assert_fails(fs.rm("/data/d/empty").await, ErrorKind::PermissionDenied);
+    assert_owned_by_ann(&fs, &PRIVATE_TREE).await;
+    cluster.s3.faults().clear();
+    fs.rm("/data/d/s/f").await.unwrap();
+    fs.rm("/data/d/empty").await.unwrap();
+    assert_eq!(cluster.keys(), ["d/"]);
+}
+
+#[tokio::test]
+async fn u4_a_tree_keeps_its_permissions_if_its_delete_is_rejected() {
+    // The larger tree is deleted in several batches.
+    for extra_files in [0, 4100] {
+        let (cluster, fs) = cluster_with_private_tree(extra_files).await;
+        deny_deletes(&cluster);
+        assert_fails(fs.rm_r("/data/d").await, ErrorKind::PermissionDenied);
+        assert_owned_by_ann(&fs, &PRIVATE_TREE).await;
+        assert_eq!(fs.pending_ops().await, []);
+        cluster.s3.faults().clear();
+        fs.rm_r("/data/d").await.unwrap();
+        assert_eq!(cluster.keys(), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn u4_sources_that_cannot_be_deleted_return_with_their_earlier_permissions() {
+    // The larger directory is moved in several batches.
+    for extra_files in [0, 300] {
+        let (cluster, fs) = cluster_with_private_tree(extra_files).await;
+        deny_deletes(&cluster);
+        rename_in_background(&fs, "/data/d", "/data/e").await;
+        assert!(!fs.settle_pending().await.unwrap().failed.is_empty());
+        set_permissions(&fs, "bob", &[("e", 0o777), ("e/s/f", 0o666)]).await;
+        let report = fs.undo_pending(&p("/data/d")).await.unwrap();
+        assert!(report.failed.is_empty(), "{report:?}");
+        assert_owned_by_ann(&fs, &PRIVATE_TREE).await;
+    }
+}
+
+#[tokio::test]
+async fn u4_a_file_that_leaves_a_large_move_returns_into_its_private_directory() {
+    for is_deleted in [false, true] {
+        let (cluster, fs) = cluster_with_private_tree(300).await;
+        fs.create_dir_all("/data/public/s").await.unwrap();
+        rename_in_background(&fs, "/data/d", "/data/e").await;
+        deny_deletes(&cluster);
+        cluster.fault(deny(S3Operation::CopyObject));
+        let result = match is_deleted {
+            true => fs.rm("/data/e/s/f").await.map(drop),
+            false => fs.mv("/data/e/s/f", "/data/public/s/f").await,
+        };
+        assert_fails(result, ErrorKind::PermissionDenied);
+        assert_owned_by_ann(&fs, &[("d", 0o700), ("d/s", 0o750), ("d/s/f", 0o640)]).await;
+    }
+}
+
+#[tokio::test]
+async fn u4_a_destination_that_is_not_replaced_keeps_its_permissions() {
+    for cause in ["copy denied", "source deleted", "destination changed"] {
+        let (cluster, fs) = cluster_with_private_tree(0).await;
+        fs.write_new("/data/new", "public").await.unwrap();
+        let options = RenameOptions::new().objects(ObjectsMove::ByServer);
+        let (from, to) = (p("/data/new"), p("/data/d/s/f"));
+        let renamed = fs.rename_with(&from, &to, options.replace(true));
+        renamed.await.unwrap();
+        match cause {
+            "copy denied" => _ = cluster.fault(deny(S3Operation::CopyObject)),
+            "source deleted" => _ = cluster.bucket().delete(BUCKET, "new"),
+            _ => cluster.put("d/s/f", "another secret"),
+        }
+        fs.undo_pending(&to).await.unwrap();
+        assert_owned_by_ann(&fs, &PRIVATE_TREE).await;
+        let size = fs.stat(&to, StatOptions::default()).await.unwrap().size;
+        assert_eq!(size, cluster.object("d/s/f").unwrap().len() as u64);
+    }
+}
+
+#[tokio::test]
+async fn u4_undo_does_not_restore_a_file_into_a_directory_that_others_can_access() {
+    for denied in [S3Operation::CopyObject, S3Operation::DeleteObjects] {
+        let (cluster, fs) = cluster_with_private_tree(0).await;
+        cluster.fault(deny(denied));
+        cluster.fault(deny(S3Operation::DeleteObject));
+        rename_in_background(&fs, "/data/d/s", "/data/t").await;
+        assert!(!fs.settle_pending().await.unwrap().failed.is_empty());
+        fs.create_dir("/data/d/s").await.unwrap();
+        for (user, mode) in [("bob", 0o750), ("ann", 0o755)] {
+            set_permissions(&fs, user, &[("d/s", mode)]).await;
+            let report = fs.undo_pending(&p("/data/d/s")).await.unwrap();
+            assert_eq!((report.failed.len(), &*report.restored), (1, &[][..]));
+            assert!(format!("{report:?}").contains("ann:ann"), "{report:?}");
+            assert!(!fs.exists("/data/d/s/f").await.unwrap());
+        }
+        set_permissions(&fs, "ann", &[("d/s", 0o700)]).await;
+        let report = fs.undo_pending(&p("/data/d/s")).await.unwrap();
+        assert_eq!(report.restored, [p("/data/d/s/f")]);
+        assert_owned_by_ann(&fs, &[("d/s", 0o700), ("d/s/f", 0o640)]).await;
+    }
+}
+
 #[tokio::test]
 async fn u4_restored_directories_keep_their_mode_and_owner() {
     for is_acknowledged in [false, true] {
-        let (cluster, fs) = TestCluster::mounted().await;
-        fs.create_dir_all("/data/d/empty").await.unwrap();
-        fs.write_new("/data/d/s/f", "secret").await.unwrap();
-        let dirs = [("d", 0o700), ("d/empty", 0o710), ("d/s", 0o750)];
-        for (dir, mode) in dirs {
-            let change = AttributeChange {
-                mode: Some(mode),
-                owner: Some("ann".to_owned()),
-                ..AttributeChange::default()
-            };
-            let path = p(&format!("/data/{dir}"));
-            fs.set_attributes(&path, change).await.unwrap();
-        }
+        let (cluster, fs) = cluster_with_private_tree(0).await;
         for operation in [S3Operation::CopyObject, S3Operation::PutObject] {
             cluster.fault(deny(operation));
         }
@@ -47,11 +186,7 @@ async fn u4_restored_directories_keep_their_mode_and_owner() {
             let renamed = fs.mv("/data/d", "/data/e").await;
             assert_fails(renamed, ErrorKind::PermissionDenied);
         }
-        for (dir, mode) in dirs {
-            let path = p(&format!("/data/{dir}"));
-            let status = fs.stat(&path, StatOptions::default()).await.unwrap();
-            assert_eq!((status.mode, &*status.owner), (mode, "ann"), "{dir}");
-        }
+        assert_owned_by_ann(&fs, &PRIVATE_TREE).await;
     }
 }
 
@@ -79,9 +214,7 @@ async fn u4_a_delete_whose_object_is_gone_is_not_reported_as_restored() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
     rename_in_background(&fs, "/data/a", "/data/b").await;
-    for operation in [S3Operation::DeleteObject, S3Operation::DeleteObjects] {
-        cluster.fault(deny(operation));
-    }
+    deny_deletes(&cluster);
     assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
     cluster.bucket().delete(BUCKET, "a");
     let report = fs.undo_pending(&p("/data/a")).await.unwrap();
@@ -119,9 +252,7 @@ async fn u4_undo_inside_an_unfinished_large_move_names_the_whole_directory() {
 async fn u4_a_rename_whose_source_cannot_be_deleted_reports_that_both_names_exist() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
-    for operation in [S3Operation::DeleteObject, S3Operation::DeleteObjects] {
-        cluster.fault(deny(operation));
-    }
+    deny_deletes(&cluster);
     let renamed = fs.mv("/data/a", "/data/b").await;
     let error = assert_fails(renamed, ErrorKind::PermissionDenied);
     assert!(error.message().contains("copied to /data/b"), "{error}");

@@ -8,7 +8,7 @@
 //! The documentation of each item names the column families that it applies to.
 
 use arustio_types::meta::users::Grantee;
-use arustio_types::{InodeId, LogIndex, MountId, NodeId, SessionId, UfsKey, WriteId};
+use arustio_types::{EffectId, InodeId, LogIndex, MountId, NodeId, SessionId, UfsKey, WriteId};
 
 const RECORD: u8 = 0;
 /// The key prefix of all primary records, as opposed to index entries, in the `intents`, `effects`,
@@ -50,6 +50,7 @@ const COMPLETED_UPLOAD_BY_EXPIRY: u8 = 7;
 pub const COMPLETED_UPLOADS_BY_EXPIRY: &[u8] = &[COMPLETED_UPLOAD_BY_EXPIRY];
 const USER_UPLOAD_COUNT: u8 = 8;
 const MOUNT_UPLOAD_COUNT: u8 = 9;
+const UNDO_RECORD: u8 = 10;
 const PIN: u8 = 16;
 /// Key prefix, in the `jobs` column family, of the records of all pins.
 pub const ALL_PINS: &[u8] = &[PIN];
@@ -377,6 +378,12 @@ pub fn detached(root: InodeId) -> Vec<u8> {
     tagged(DETACHED, &[&root.get().to_be_bytes()])
 }
 
+/// Returns the key, in the `jobs` column family, of the record that is needed to undo the effect
+/// (pending store operation) `id`.
+pub fn undo_record(id: EffectId) -> Vec<u8> {
+    tagged(UNDO_RECORD, &[&id.get().to_be_bytes()])
+}
+
 /// Returns the key, in the `jobs` column family, of the tombstone that records when the entry
 /// `name` was removed from `dir`.
 pub fn removal(dir: InodeId, name: &str) -> Vec<u8> {
@@ -477,6 +484,8 @@ pub enum JobEntry {
     /// The record that tracks how far an unlinked directory tree has been freed. Holds the tree's
     /// root.
     Detached(InodeId),
+    /// The record that is needed to undo this effect (pending store operation).
+    Undo(EffectId),
     /// The record of a pin.
     Pin,
     /// The record of an unfinished or completed multipart upload.
@@ -493,6 +502,7 @@ pub fn job_entry(key: &[u8]) -> Option<JobEntry> {
         RECORD => JobEntry::Garbage(first?),
         REMOVAL | REMOVAL_BY_INDEX => JobEntry::Removal,
         PIN => JobEntry::Pin,
+        UNDO_RECORD => JobEntry::Undo(EffectId::new(number(rest)?)),
         DETACHED => JobEntry::Detached(first?),
         UPLOAD | COMPLETED_UPLOAD => JobEntry::Upload,
         UPLOAD_BY_EXPIRY | COMPLETED_UPLOAD_BY_EXPIRY | USER_UPLOAD_COUNT | MOUNT_UPLOAD_COUNT => {

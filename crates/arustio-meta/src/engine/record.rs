@@ -12,6 +12,7 @@ pub mod headers;
 pub mod inode;
 pub mod mount;
 pub mod session;
+pub mod undo;
 pub mod users;
 
 use arustio_proto::common::v1::Bits128;
@@ -34,6 +35,7 @@ pub use inode::{
 };
 pub use mount::{NodeOverrides, NodeRecord};
 pub use session::{Counters, IdentityRecord, SessionRecord};
+pub use undo::{DirPermissions, SavedDirs, UndoRecord};
 pub use users::{GrantsRecord, UserEntry};
 
 /// The first byte of every record. Development versions wrote 1 to 4.

@@ -15,13 +15,13 @@ use arustio_types::meta::pin::Pin;
 use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::upload::UploadRecord;
-use arustio_types::{Classify, ErrorKind, FsPath, ObjectVersion};
+use arustio_types::{Classify, EffectId, ErrorKind, FsPath, ObjectVersion};
 use serde_json::{Map, Value, json};
 
 use crate::engine::key::{AccessKey, JobEntry};
 use crate::engine::record::{
-    Counters, DentryRecord, DirRecord, FileRecord, GrantsRecord, IdentityRecord, InodeRecord,
-    Loaded, NodeRecord, Record, SessionRecord, UserEntry,
+    Counters, DentryRecord, DirPermissions, DirRecord, FileRecord, GrantsRecord, IdentityRecord,
+    InodeRecord, Loaded, NodeRecord, Record, SessionRecord, UndoRecord, UserEntry,
 };
 use crate::engine::{EngineError, Family, KvEngine, KvEngineExt as _, Scan, key};
 use crate::error::StateMachineError;
@@ -158,6 +158,9 @@ fn record_to_json(
                 JobEntry::Detached(root) => ("how far such a tree is freed", root),
                 JobEntry::Upload => return UploadRecord::decode(value).map(|found| upload(&found)),
                 JobEntry::Pin => return Pin::decode(value).map(|found| pin(&found)),
+                JobEntry::Undo(effect) => {
+                    return UndoRecord::decode(value).map(|found| undo_record(effect, &found));
+                }
                 JobEntry::UploadIndex => {
                     return Ok(json!({"job": "an index of uploads", "key": hex(record_key)}));
                 }
@@ -170,6 +173,25 @@ fn record_to_json(
         Family::Meta => meta(record_key, value),
         Family::Log => Ok(json!({"key": hex(record_key), "bytes": value.len()})),
     }
+}
+
+fn undo_record(effect: EffectId, undo: &UndoRecord) -> Value {
+    let saved_file = undo.file.as_ref().map(|record| {
+        let mut object = permissions(&(&record.attributes).into());
+        object["size"] = json!(record.size);
+        object
+    });
+    json!({
+        "job": "undo record",
+        "effect": effect.get(),
+        "file": saved_file,
+        "first_depth": undo.dirs.first_depth,
+        "directories": undo.dirs.permissions.iter().map(permissions).collect::<Vec<_>>(),
+    })
+}
+
+fn permissions(DirPermissions { mode, owner, group }: &DirPermissions) -> Value {
+    json!({"mode": format!("{mode:04o}"), "owner": owner, "group": group})
 }
 
 fn pin(pin: &Pin) -> Value {

@@ -109,7 +109,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::FinishEffect { .. }
         | Command::FreeDetached { .. }
         | Command::ExpandRename { .. }
-        | Command::UndoRename { .. }
+        | Command::UndoEffect { .. }
         | Command::DropRename { .. }
         | Command::EffectFailed { .. }
         | Command::ChangeAccess(_)
@@ -273,11 +273,13 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
         Command::FinishEffect { effect, marker } => {
             effect::finish(txn, ctx, *effect, marker.as_ref())
         }
-        Command::FreeDetached { effect, inodes } => {
-            delete::free_detached(txn, ctx, *effect, inodes)
-        }
+        Command::FreeDetached {
+            effect,
+            inodes,
+            rejected,
+        } => delete::free_detached(txn, ctx, *effect, inodes, rejected),
         Command::ExpandRename { effect } => rename::expand(txn, ctx, *effect),
-        Command::UndoRename { effect } => effect::undo(txn, ctx, *effect),
+        Command::UndoEffect { effect } => effect::undo(txn, ctx, *effect),
         Command::DropRename { effect, report } => effect::drop_rename(txn, ctx, *effect, *report),
         Command::EffectFailed { effect, error } => effect::record_failure(txn, ctx, *effect, error),
         Command::ChangeAccess(change) => users::change(txn, ctx, change),

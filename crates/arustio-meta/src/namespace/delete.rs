@@ -10,13 +10,16 @@ use std::collections::BTreeSet;
 use arustio_types::meta::command::{Outcome, Proof, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, WriteId};
+use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, UfsKey, WriteId};
 
 use super::detached::DetachedTree;
 use super::proof::Proofs;
 use super::resolve::{self, MissingPath, MountContext, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, tree};
+use super::{
+    dentry, directory, effect, inode, move_conflicts, pending_ops, permission, restore, tree,
+};
+use crate::engine::record::{InodeRecord, UndoRecord};
 
 /// The arguments of a command that deletes a file or directory.
 #[derive(Debug)]
@@ -147,16 +150,16 @@ pub(crate) fn record_delete_effect(
     let (Some(mount_ctx), Some(source)) = (&resolved.mount_ctx, source) else {
         return Ok(Vec::new());
     };
+    let undo = UndoRecord {
+        file: resolved.file().cloned(),
+        dirs: restore::save_dirs_of(txn, resolved, mount_ctx, &source)?,
+    };
     let kind = EffectKind::Delete {
         key: source.key,
         version: source.version,
     };
-    Ok(vec![pending_ops::new_effect(
-        txn,
-        ctx,
-        mount_ctx.id(),
-        kind,
-    )?])
+    let effect = restore::new_effect(txn, ctx, mount_ctx.id(), (kind, undo))?;
+    Ok(vec![effect])
 }
 
 fn delete_empty(
@@ -253,13 +256,18 @@ fn record_delete_tree_effect(
 /// Frees the records of `inodes` after the client has deleted their objects from the store. The
 /// inodes belong to the directory tree that the pending operation `effect` is deleting. Also saves
 /// the progress, so that a client that resumes the delete skips these inodes.
+///
+/// `rejected` lists those of `inodes` whose objects the store has not deleted. They return to the
+/// namespace, with the directories above them.
 pub(crate) fn free_detached(
     txn: &mut Txn<'_>,
     ctx: &Context,
     effect: EffectId,
     inodes: &[InodeId],
+    rejected: &[InodeId],
 ) -> Step<Outcome> {
     let effect = pending_ops::held_effect(txn, ctx, effect)?;
+    let mount_ctx = pending_ops::mount_of(txn, effect.mount)?;
     let EffectKind::DeleteTree { root, prefix } = effect.kind else {
         let message = "this effect does not delete a tree; this is a bug in the client";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
@@ -273,7 +281,7 @@ pub(crate) fn free_detached(
     let mut to_delete = Vec::new();
     let mut nonempty_dirs = BTreeSet::new();
     let mut progress = DetachedTree {
-        prefix: Some(prefix),
+        prefix: Some(prefix.clone()),
         ..DetachedTree::load(txn, root)?
     };
     let after = progress.last_freed.clone();
@@ -297,6 +305,15 @@ pub(crate) fn free_detached(
             break;
         }
     }
+    let rejected: BTreeSet<InodeId> = rejected.iter().copied().collect();
+    let entries = to_delete
+        .iter()
+        .map(|node| (node.id, Some(node.parent), &*node.relative));
+    for entry in entries.chain([(root, None, "")]) {
+        if rejected.contains(&entry.0) {
+            restore_detached(txn, ctx, &mount_ctx, &prefix, entry)?;
+        }
+    }
     for node in &to_delete {
         tree::free(txn, node);
     }
@@ -304,4 +321,30 @@ pub(crate) fn free_detached(
         progress.store(txn, root);
     }
     Ok(Outcome::Done)
+}
+
+/// Adds a copy of the inode `id` to the namespace. It is at the path `relative` of a deleted tree,
+/// whose objects have the key prefix `prefix`. Other commands wait for that tree, so none can have
+/// created the directories that it returns into.
+fn restore_detached(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    prefix: &UfsKey,
+    (id, parent, relative): (InodeId, Option<InodeId>, &str),
+) -> Read<()> {
+    let inode = txn.linked_inode(id)?;
+    let Some(source) = effect::detached_source(&inode, prefix, relative) else {
+        return Ok(());
+    };
+    let Some(path) = mount_ctx.path_of(&source.key) else {
+        return Ok(());
+    };
+    let ancestors = relative.split_terminator('/').count();
+    let dirs = restore::save_dirs(txn, (&inode, parent), &path, ancestors)?;
+    let file = match inode {
+        InodeRecord::File(file) => Some(file),
+        InodeRecord::Dir(_) => None,
+    };
+    restore::restore_object(txn, ctx, mount_ctx, &source, UndoRecord { file, dirs })
 }

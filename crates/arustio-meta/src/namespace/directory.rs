@@ -227,16 +227,12 @@ pub(crate) fn create_missing(
 }
 
 /// Returns the parent directory of `path`, creating it and its ancestors if they are missing.
+/// Rejects the command if a file is in the way.
 pub(crate) fn ensure_parent(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<ResolvedPath> {
-    ensure(txn, ctx, &path.parent().unwrap_or_else(FsPath::root))
-}
-
-/// Returns the directory at `path`, creating it and its ancestors if they are missing. Rejects the
-/// command if a file is in the way.
-pub(crate) fn ensure(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<ResolvedPath> {
-    match resolve::lookup(txn, path)? {
+    let parent = path.parent().unwrap_or_else(FsPath::root);
+    match resolve::lookup(txn, &parent)? {
         Ok(resolved) if resolved.dir().is_some() => Ok(resolved),
-        Ok(file) => Err(resolve::not_a_directory(path, &file).into()),
+        Ok(file) => Err(resolve::not_a_directory(&parent, &file).into()),
         Err(missing) => {
             let count = missing.names.len();
             let mut created = create_missing(txn, ctx, &missing, count, &Loaded::None)?;

@@ -13,8 +13,8 @@ use arustio_types::{
 
 use super::resolve::{self, MountContext, Resolution};
 use super::txn::{Context, Step, Txn};
-use super::{dentry, directory, pending_ops, tree};
-use crate::engine::record::{InodeRecord, Marker};
+use super::{dentry, pending_ops, restore, tree};
+use crate::engine::record::{InodeRecord, Marker, UndoRecord};
 
 /// The maximum length, in characters, of the error message that is stored with a failed store
 /// operation.
@@ -26,6 +26,7 @@ struct RenameParts {
     from: UfsKey,
     version: ObjectVersion,
     to: UfsKey,
+    expected: Option<ObjectVersion>,
     inode: InodeId,
     old_path: FsPath,
     new_path: FsPath,
@@ -48,6 +49,7 @@ fn rename_parts(effect: &Effect) -> Step<RenameParts> {
             from,
             version,
             to,
+            expected,
             inode,
             old_path,
             new_path,
@@ -56,6 +58,7 @@ fn rename_parts(effect: &Effect) -> Step<RenameParts> {
             from: from.clone(),
             version: version.clone(),
             to: to.clone(),
+            expected: expected.clone(),
             inode: *inode,
             old_path: old_path.clone(),
             new_path: new_path.clone(),
@@ -83,8 +86,15 @@ pub(crate) fn complete_copy(
     if mount_ctx.directories_are_real() && parts.from.as_str().ends_with('/') {
         await_dir_emptied(txn, ctx, &mount_ctx, &parts.from)?;
     }
+    // The replaced file no longer has an object. From now on, an undo restores the source.
+    let mut undo = restore::load_record(txn, id)?;
+    undo.file = match txn.inode(parts.inode)? {
+        Some(InodeRecord::File(file)) => Some(file),
+        _ => None,
+    };
     set_source(txn, parts.inode, (&parts.new_path, &parts.to), version)?;
     pending_ops::delete_effect(txn, &effect);
+    restore::put_record(txn, id, &undo);
     let effect = Effect {
         kind: EffectKind::Delete {
             key: parts.from.clone(),
@@ -187,100 +197,50 @@ pub(crate) fn finish(
     Ok(Outcome::Done)
 }
 
-/// Undoes a rename because another writer's object is at the destination key. The entry returns to
-/// its old path.
+/// Undoes a rename or delete that the store has rejected. The entry returns to the path of its
+/// object, and so does a file that the rename would have replaced. Rejects the command if a directory
+/// of that path has been created again with other permissions.
 pub(crate) fn undo(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outcome> {
     let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
-    let parts = rename_parts(&effect)?;
+    let undo = restore::load_record(txn, id)?;
     pending_ops::delete_effect(txn, &effect);
+    if let EffectKind::Delete { key, version } = effect.kind {
+        if let Some(path) = mount_ctx.path_of(&key) {
+            restore::check_recreated_dirs(txn, ctx, &path, &undo.dirs)?;
+        }
+        let source = Source { key, version };
+        restore::restore_object(txn, ctx, &mount_ctx, &source, undo)?;
+        dentry::touch(txn, ctx, &mount_ctx, &source.key)?;
+        return Ok(Outcome::Done);
+    }
+    let parts = rename_parts(&effect)?;
+    restore::check_recreated_dirs(txn, ctx, &parts.old_path, &undo.dirs)?;
+    let source = Source {
+        key: parts.from.clone(),
+        version: parts.version.clone(),
+    };
+    let old = (&parts.old_path, &source);
     match txn.inode(parts.inode)? {
-        Some(InodeRecord::File(_)) => restore_file(txn, ctx, &parts)?,
-        Some(InodeRecord::Dir(_)) => restore_marker(txn, ctx, &mount_ctx, &parts)?,
+        Some(InodeRecord::File(file)) => {
+            unlink_new(txn, ctx, &parts)?;
+            if !restore::link_file(txn, ctx, old, (parts.inode, file), &undo.dirs)? {
+                txn.delete_inode(parts.inode);
+            }
+        }
+        Some(InodeRecord::Dir(mut dir)) => {
+            dir.marker = None;
+            txn.put_inode(parts.inode, &InodeRecord::Dir(dir));
+            restore::restore_marker(txn, ctx, old, &undo.dirs)?;
+        }
         None => {}
     }
-    touch_both_keys(txn, ctx, &mount_ctx, &parts)
-}
-
-/// Recreates the missing directories of the old path. Each one gets the mode and owner of the
-/// directory that it was renamed to, so that a private directory does not become readable.
-fn restore_dirs(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()> {
-    let ancestors = |path: &FsPath| std::iter::successors(Some(path.clone()), FsPath::parent);
-    let mut missing = Vec::new();
-    for (old, new) in ancestors(&parts.old_path).zip(ancestors(&parts.new_path)) {
-        if matches!(resolve::find(txn, &old)?, Resolution::Exists(_)) {
-            break;
-        }
-        if let Resolution::Exists(renamed) = resolve::find(txn, &new)?
-            && let Some(dir) = renamed.dir()
-        {
-            missing.push((old, dir.attributes.clone()));
-        }
-    }
-    for (path, attributes) in missing.into_iter().rev() {
-        let created = directory::ensure(txn, ctx, &path)?;
-        let mut inode = txn.linked_inode(created.id)?;
-        let restored = inode.attributes_mut();
-        restored.mode = attributes.mode;
-        (restored.owner, restored.group) = (attributes.owner, attributes.group);
-        txn.put_inode(created.id, &inode);
-    }
-    Ok(())
-}
-
-fn restore_file(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()> {
-    restore_dirs(txn, ctx, parts)?;
-    unlink_new(txn, ctx, parts)?;
-    let Some(mut inode) = txn.inode(parts.inode)? else {
-        return Ok(());
-    };
-    let parent = directory::ensure_parent(txn, ctx, &parts.old_path)?;
-    if let InodeRecord::File(file) = &mut inode {
-        file.key = parent.key_to_record(&parts.old_path, &parts.from);
-        file.version = Some(parts.version.clone());
-    }
-    let name = parts.old_path.name().unwrap_or_default();
-    if txn.dentry(parent.id, name)?.is_some() {
-        // The effect covers this key, so no other command can have taken the name. If it is taken
-        // anyway, the next sync finds the object.
-        txn.delete_inode(parts.inode);
-        return Ok(());
-    }
-    super::inode::advance_ctime(inode.attributes_mut(), ctx.now);
-    dentry::link(txn, parent.id, name, parts.inode, &inode, ctx.log_index)?;
-    dentry::entries_changed(txn, ctx, parent.id)?;
-    Ok(())
-}
-
-/// Undoes the rename of a directory's marker (the object that represents it in the store) after the
-/// marker could not be copied. Assigns the marker back to the directory at the old path, and
-/// recreates that directory if necessary.
-fn restore_marker(
-    txn: &mut Txn<'_>,
-    ctx: &Context,
-    mount_ctx: &MountContext,
-    parts: &RenameParts,
-) -> Step<()> {
-    if let Some(InodeRecord::Dir(mut dir)) = txn.inode(parts.inode)? {
-        dir.marker = None;
-        txn.put_inode(parts.inode, &InodeRecord::Dir(dir));
-    }
-    restore_dirs(txn, ctx, parts)?;
-    let old = directory::ensure(txn, ctx, &parts.old_path)?;
-    if let InodeRecord::Dir(mut dir) = txn.linked_inode(old.id)? {
-        let derived = mount_ctx.dir_key(&parts.old_path);
-        dir.marker = Some(Marker {
-            version: parts.version.clone(),
-            key: (parts.from != derived).then(|| parts.from.clone()),
-        });
-        txn.put_inode(old.id, &InodeRecord::Dir(dir));
-    }
-    Ok(())
+    end_without_copy(txn, ctx, &mount_ctx, &parts, undo)
 }
 
 /// Drops a pending rename whose source object disappeared from the store before it was copied. If
 /// the renamed entry is a file, deletes it from the namespace and, if `report` is set, reports it
-/// as lost. If it is a directory, keeps the directory and only clears the reference to its marker
-/// object.
+/// as lost, and restores the file that it would have replaced. If it is a directory, keeps the
+/// directory and only clears the reference to its marker object.
 pub(crate) fn drop_rename(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -289,6 +249,7 @@ pub(crate) fn drop_rename(
 ) -> Step<Outcome> {
     let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
     let parts = rename_parts(&effect)?;
+    let undo = restore::load_record(txn, id)?;
     pending_ops::delete_effect(txn, &effect);
     match txn.inode(parts.inode)? {
         Some(InodeRecord::File(_)) => {
@@ -306,7 +267,7 @@ pub(crate) fn drop_rename(
         }
         None => {}
     }
-    touch_both_keys(txn, ctx, &mount_ctx, &parts)
+    end_without_copy(txn, ctx, &mount_ctx, &parts, undo)
 }
 
 fn unlink_new(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()> {
@@ -318,12 +279,24 @@ fn unlink_new(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()>
     Ok(())
 }
 
-fn touch_both_keys(
+/// Ends a rename that made no copy: restores the file that it would have replaced, if any, and
+/// protects both paths from stale listings.
+fn end_without_copy(
     txn: &mut Txn<'_>,
     ctx: &Context,
     mount_ctx: &MountContext,
     parts: &RenameParts,
+    UndoRecord { file, .. }: UndoRecord,
 ) -> Step<Outcome> {
+    if let Some(version) = parts.expected.clone() {
+        let key = parts.to.clone();
+        // The saved directories belong to the source, and those of the destination still exist.
+        let undo = UndoRecord {
+            file,
+            ..UndoRecord::default()
+        };
+        restore::restore_object(txn, ctx, mount_ctx, &Source { key, version }, undo)?;
+    }
     dentry::touch(txn, ctx, mount_ctx, &parts.from)?;
     dentry::touch(txn, ctx, mount_ctx, &parts.to)?;
     Ok(Outcome::Done)

@@ -107,6 +107,9 @@ pub(crate) fn put_effect(txn: &mut Txn<'_>, effect: &Effect) {
 
 pub(crate) fn delete_effect(txn: &mut Txn<'_>, effect: &Effect) {
     txn.delete(Family::Effects, key::pending_op(effect.id.get()));
+    if let EffectKind::Delete { .. } | EffectKind::Rename { .. } = effect.kind {
+        txn.delete(Family::Jobs, key::undo_record(effect.id));
+    }
     for index_key in index_keys(effect) {
         txn.delete(Family::Effects, index_key);
     }

@@ -19,8 +19,10 @@ use super::proof::Proofs;
 use super::resolve::{self, MissingPath, MountContext, ResolvedPath};
 use super::tree::TreeEntry;
 use super::txn::{Context, Read, Step, Txn};
-use super::{delete, dentry, directory, inode, move_conflicts, pending_ops, permission, tree};
-use crate::engine::record::{InodeRecord, Loaded, Marker};
+use super::{
+    delete, dentry, directory, inode, move_conflicts, pending_ops, permission, restore, tree,
+};
+use crate::engine::record::{InodeRecord, Loaded, Marker, UndoRecord};
 
 pub(crate) use large::{expand, move_early};
 
@@ -212,6 +214,10 @@ fn move_file(
         // If the move is undone, the entry returns to the path of its object. That differs from
         // `request.from` if an enclosing directory move has not reached the object yet.
         let object_path = mount_ctx.path_of(&object.key);
+        let undo = UndoRecord {
+            file: replaced.cloned(),
+            dirs: restore::save_dirs_of(txn, source, mount_ctx, &object)?,
+        };
         let kind = EffectKind::Rename {
             from: object.key,
             version: object.version,
@@ -222,7 +228,7 @@ fn move_file(
             old_path: object_path.unwrap_or_else(|| request.from.clone()),
             new_path: request.to.clone(),
         };
-        moved = Some((mount_ctx.id(), kind));
+        moved = Some((mount_ctx.id(), (kind, undo)));
     }
     dentry::unlink_resolved(txn, ctx, source)?;
     let name = request.to.name().unwrap_or_default();
@@ -232,21 +238,21 @@ fn move_file(
         txn.delete_inode(resolved.id);
     }
     match moved {
-        Some((mount, kind)) => Ok(record_effects(txn, ctx, mount, vec![kind])?),
+        Some((mount, moved)) => Ok(record_effects(txn, ctx, mount, vec![moved])?),
         None => Ok(Vec::new()),
     }
 }
 
-/// Records one effect (pending store operation) for each of `kinds` on `mount`, in order, and
+/// Records one effect (pending store operation) for each of `moves` on `mount`, in order, and
 /// returns them.
 fn record_effects(
     txn: &mut Txn<'_>,
     ctx: &Context,
     mount: MountId,
-    kinds: Vec<EffectKind>,
+    moves: Vec<(EffectKind, UndoRecord)>,
 ) -> Read<Vec<Effect>> {
-    let record = |kind| pending_ops::new_effect(txn, ctx, mount, kind);
-    kinds.into_iter().map(record).collect()
+    let record = |moved| restore::new_effect(txn, ctx, mount, moved);
+    moves.into_iter().map(record).collect()
 }
 
 fn move_dir(
@@ -400,7 +406,8 @@ struct TreeMove<'t> {
 }
 
 /// Stores the current key of an inode's object in its record, and returns the store operation that
-/// moves the object to its new key. Returns `None` if the inode has no object or needs no move.
+/// moves the object to its new key, with what is needed to undo it. Returns `None` if the inode has no
+/// object or needs no move.
 ///
 /// `resolved` has the inode's old path. `sequence` is added to the move's base write id to give
 /// this copy a unique id.
@@ -410,7 +417,7 @@ fn pin_source(
     tree: &TreeMove<'_>,
     resolved: ResolvedPath,
     sequence: u64,
-) -> Step<Option<EffectKind>> {
+) -> Step<Option<(EffectKind, UndoRecord)>> {
     let mount_ctx = tree.mount_ctx;
     let relative = resolved.path.relative_to(tree.old).unwrap_or_default();
     let new_path = join(tree.new, relative)?;
@@ -444,7 +451,9 @@ fn pin_source(
     }
     txn.put_inode(resolved.id, &inode);
     let write_id = WriteId::new(tree.write_id.get().wrapping_add(sequence.into()));
-    Ok(Some(EffectKind::Rename {
+    let ancestors = resolved.path.depth().saturating_sub(tree.old.depth());
+    let dirs = restore::save_dirs(txn, (&inode, resolved.parent), &resolved.path, ancestors)?;
+    let kind = EffectKind::Rename {
         from: source.key,
         version: source.version,
         to,
@@ -453,5 +462,6 @@ fn pin_source(
         inode: resolved.id,
         old_path: resolved.path,
         new_path,
-    }))
+    };
+    Ok(Some((kind, UndoRecord { file: None, dirs })))
 }

@@ -180,7 +180,7 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
         Command::AbortWrite { .. } => ["HDAHDUA" "abort i1"],
         Command::NoteInDoubt { .. } => ["HDAHDUA" "unanswered i1 9", "HDAHDUA" "unanswered e1 9"],
         Command::CopyCompleted { .. } => ["HDAHDUA" "settle e1 v=G2"],
-        Command::UndoRename { .. } => ["HDAHDUA" "undo e1"],
+        Command::UndoEffect { .. } => ["HDAHDUA" "undo e1"],
         Command::DropRename { .. } => ["HDAHDUA" "drop e1 report"],
         Command::FinishEffect { .. } => ["HDAHDUA" "finish e2"],
         Command::EffectFailed { .. } => ["HDAHDUA" "fail e2 no space"],

@@ -165,7 +165,7 @@ impl<'l> ScriptLine<'l> {
     }
 }
 
-const PAIR_KEYS: [&str; 31] = [
+const PAIR_KEYS: [&str; 32] = [
     "bytes",
     "files",
     "upload",
@@ -178,6 +178,7 @@ const PAIR_KEYS: [&str; 31] = [
     "group",
     "ttl",
     "proof",
+    "rejected",
     "type",
     "block",
     "v",
@@ -828,11 +829,15 @@ fn pending_op_command(args: &ScriptLine<'_>) -> Command {
                 .iter()
                 .map(|id| id.parse().unwrap())
                 .collect(),
+            rejected: (args.value("rejected").into_iter())
+                .flat_map(|ids| ids.split(','))
+                .map(|id| id.parse().unwrap())
+                .collect(),
         },
         "expand" => Command::ExpandRename {
             effect: effect(args.at(2)),
         },
-        "undo" => Command::UndoRename {
+        "undo" => Command::UndoEffect {
             effect: effect(args.at(2)),
         },
         "drop" => Command::DropRename {

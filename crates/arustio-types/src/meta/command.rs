@@ -322,8 +322,11 @@ pub enum Command {
     FreeDetached {
         /// The pending store operation (effect) that is deleting the tree's objects.
         effect: EffectId,
-        /// The inodes whose objects have been deleted.
+        /// The inodes whose objects have been deleted, or are in `rejected`.
         inodes: Vec<InodeId>,
+        /// Those of `inodes` whose deletion the store has rejected. They return to the namespace
+        /// with their modes and owners (guarantee U4).
+        rejected: Vec<InodeId>,
     },
     /// Schedules the next batch of a directory rename. For each object in the batch, the command
     /// records a pending operation that moves the object to its new key in the store.
@@ -331,10 +334,13 @@ pub enum Command {
         /// The pending store operation (effect) that is renaming the directory tree.
         effect: EffectId,
     },
-    /// Rolls back a rename because another writer's object is at the destination. The file returns
-    /// to its old path (guarantee U4).
-    UndoRename {
-        /// The pending rename operation (effect) to roll back.
+    /// Rolls back a rename or delete that the store has rejected. The entry returns to its old path
+    /// with its mode and owner, and so does a file that a rename would have replaced (guarantee U4).
+    ///
+    /// Fails with `PermissionDenied` if a renamed directory of the old path has been created again
+    /// with another owner or a wider mode.
+    UndoEffect {
+        /// The pending rename or delete operation (effect) to roll back.
         effect: EffectId,
     },
     /// Abandons a rename whose source object disappeared before it was copied. The file is removed

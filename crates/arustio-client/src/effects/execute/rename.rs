@@ -89,9 +89,7 @@ impl EffectExecutor {
             && let Ok(source) = self.head(params.from).await
             && source.is_none_or(|source| source.version != *params.version)
         {
-            let dropped = self.drop_rename(params).await;
-            self.runner.restore_entry(params.new_path).await;
-            return dropped;
+            return self.drop_rename(params).await;
         }
         self.undo(params, cause).await
     }
@@ -349,6 +347,7 @@ impl EffectExecutor {
             // A marker carries no data, and the directory's entries are moved separately.
             return Ok(None);
         }
+        self.runner.ufs_sync.sync_restored(params.new_path).await;
         let message = format!(
             "the object of {} was replaced or deleted in the store before it could be moved; \
              the file no longer exists (`arustio fs pending` lists all such files)",
@@ -389,10 +388,12 @@ impl EffectExecutor {
             );
             return Err(blocked_error(message).at(params.new_path).into());
         }
-        let effect = self.effect;
-        self.record(Command::UndoRename { effect }).await?;
-        // The destination's own object is still in the store, but no longer has an entry.
-        self.runner.restore_entry(params.new_path).await;
+        self.record_undo(&cause).await?;
+        if cause.kind() == ErrorKind::Conflict {
+            self.runner.record_conflict(params.new_path);
+        } else {
+            self.runner.ufs_sync.sync_restored(params.new_path).await;
+        }
         if self.origin.undo_requested {
             self.runner.report_restored(params.old_path, &cause);
             return Err(StopReason::Superseded);

@@ -459,6 +459,19 @@ fn records_with_ids_ctimes_and_parent_pointers_match_their_golden_files() {
 }
 
 #[test]
+fn the_encoding_of_an_undo_record_does_not_change() {
+    let InodeRecord::File(file) = moved_file() else {
+        unreachable!()
+    };
+    let dirs = SavedDirs {
+        first_depth: 2,
+        permissions: vec![(&attributes(0o700, "ann")).into()],
+    };
+    let file = Some(file);
+    golden("undo", &UndoRecord { file, dirs });
+}
+
+#[test]
 fn typical_file_record_is_compact() {
     assert!(file().encode().len() <= 56, "{}", file().encode().len());
 }
@@ -487,6 +500,7 @@ proptest! {
         let _ = DentryRecord::decode(&with_version);
         let _ = Intent::decode(&with_version);
         let _ = Effect::decode(&with_version);
+        let _ = UndoRecord::decode(&with_version);
         let _ = MountEntry::decode(&with_version);
         let _ = PathConf::decode(&with_version);
         let _ = SessionRecord::decode(&with_version);

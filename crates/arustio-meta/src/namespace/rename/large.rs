@@ -21,7 +21,7 @@ use crate::engine::record::InodeRecord;
 use crate::namespace::resolve::{MountContext, ResolvedPath};
 use crate::namespace::tree::{self, TreeEntry};
 use crate::namespace::txn::{Context, Read, Step, Txn};
-use crate::namespace::{dentry, directory, pending_ops};
+use crate::namespace::{dentry, directory, pending_ops, restore};
 
 /// Starts moving a large directory: records the current key prefix of its objects, and returns one
 /// effect (pending store operation) for the whole tree. Relies on the client having just synced
@@ -96,7 +96,7 @@ pub(crate) fn move_early(
         return Ok(None);
     };
     let old = ResolvedPath { path, ..resolved };
-    let Some(kind) = pin_source(
+    let Some(moved) = pin_source(
         txn,
         ctx,
         &tree_of(&tree_rename, &mount_ctx),
@@ -109,7 +109,7 @@ pub(crate) fn move_early(
     tree_rename.moved += 1;
     tree.kind = EffectKind::RenameTree(tree_rename);
     pending_ops::put_effect(txn, &tree);
-    let mut effect = pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)?;
+    let mut effect = restore::new_effect(txn, ctx, mount_ctx.id(), moved)?;
     effect.executor = SessionId::new(0);
     pending_ops::put_effect(txn, &effect);
     Ok(Some(effect.id))

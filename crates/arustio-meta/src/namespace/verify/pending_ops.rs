@@ -3,11 +3,11 @@
 
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::intent::Intent;
-use arustio_types::{MountId, SessionId};
+use arustio_types::{EffectId, MountId, SessionId};
 
 use super::{Verifier, each, malformed_key};
 use crate::engine::key::JobEntry;
-use crate::engine::record::Record;
+use crate::engine::record::{Record, UndoRecord};
 use crate::engine::{Family, key};
 use crate::namespace::pending_ops;
 use crate::namespace::txn::Read;
@@ -139,6 +139,15 @@ impl Verifier<'_> {
         Ok(())
     }
 
+    fn check_undo_record(&mut self, effect: EffectId, value: &[u8]) -> Read<()> {
+        UndoRecord::decode(value)?;
+        if self.txn.effect(effect)?.is_none() {
+            let problem = format!("effect {effect} does not exist, but has an undo record");
+            self.report.add_problem(problem);
+        }
+        Ok(())
+    }
+
     /// Checks that each directory tree queued for garbage collection exists and has no pending
     /// delete in the store, and records its root as unlinked.
     pub(super) fn check_garbage(&mut self) -> Read<()> {
@@ -147,6 +156,7 @@ impl Verifier<'_> {
                 match key::job_entry(record_key).ok_or_else(|| malformed_key(Family::Jobs))? {
                     JobEntry::Garbage(root) => root,
                     JobEntry::Pin => return self.check_pin(value),
+                    JobEntry::Undo(effect) => return self.check_undo_record(effect, value),
                     JobEntry::Removal
                     | JobEntry::Detached(_)
                     | JobEntry::Upload

@@ -192,7 +192,7 @@ impl Client {
             match self.destination(step).await {
                 Destination::Ours(version) => return self.finish_copy(step, version).await,
                 Destination::Foreign => {
-                    let undo = Command::UndoRename {
+                    let undo = Command::UndoEffect {
                         effect: step.effect.id,
                     };
                     return self
