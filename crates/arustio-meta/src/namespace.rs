@@ -60,6 +60,7 @@ mod settings;
 mod state_hash;
 pub(crate) mod tree;
 pub(crate) mod txn;
+mod undo_record;
 mod uploads;
 mod usage;
 mod users;

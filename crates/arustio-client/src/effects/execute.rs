@@ -564,7 +564,7 @@ impl EffectExecutor {
             let name = path.map_or_else(|| key.to_string(), |path| path.to_string());
             let message = format!(
                 "{}; an earlier rename or delete stays pending until a retry succeeds, or `arustio \
-                 fs pending --undo` restores {name}",
+                 fs pending --undo PATH` restores {name}",
                 rejection.message()
             );
             return Err(blocked_error(message).into());
@@ -661,7 +661,7 @@ impl EffectExecutor {
         }
         let message = format!(
             "{}; the directory marker stays pending until a retry succeeds, or `arustio fs pending \
-             --undo` cancels it",
+             --undo PATH` cancels it",
             error.message()
         );
         Err(FsError::new(error.kind(), message).into())

@@ -149,7 +149,7 @@ async fn u4_a_destination_that_is_not_replaced_keeps_its_permissions() {
 }
 
 #[tokio::test]
-async fn u4_undo_does_not_restore_a_file_into_a_directory_that_others_can_access() {
+async fn u4_undo_does_not_restore_a_file_into_a_directory_that_others_can_change() {
     for denied in [S3Operation::CopyObject, S3Operation::DeleteObjects] {
         let (cluster, fs) = cluster_with_private_tree(0).await;
         cluster.fault(deny(denied));
@@ -157,18 +157,93 @@ async fn u4_undo_does_not_restore_a_file_into_a_directory_that_others_can_access
         rename_in_background(&fs, "/data/d/s", "/data/t").await;
         assert!(!fs.settle_pending().await.unwrap().failed.is_empty());
         fs.create_dir("/data/d/s").await.unwrap();
-        for (user, mode) in [("bob", 0o750), ("ann", 0o755)] {
+        for (user, mode) in [("bob", 0o750), ("ann", 0o757)] {
             set_permissions(&fs, user, &[("d/s", mode)]).await;
             let report = fs.undo_pending(&p("/data/d/s")).await.unwrap();
             assert_eq!((report.failed.len(), &*report.restored), (1, &[][..]));
-            assert!(format!("{report:?}").contains("ann:ann"), "{report:?}");
+            assert!(
+                format!("{report:?}").contains("created again"),
+                "{report:?}"
+            );
             assert!(!fs.exists("/data/d/s/f").await.unwrap());
         }
-        set_permissions(&fs, "ann", &[("d/s", 0o700)]).await;
+        // A FUSE mount can still have the earlier owner in its cache, so the file becomes private.
+        set_permissions(&fs, "root", &[("d/s", 0o750)]).await;
         let report = fs.undo_pending(&p("/data/d/s")).await.unwrap();
         assert_eq!(report.restored, [p("/data/d/s/f")]);
-        assert_owned_by_ann(&fs, &[("d/s", 0o700), ("d/s/f", 0o640)]).await;
+        assert_owned_by_ann(&fs, &[("d/s/f", 0o600)]).await;
     }
+}
+
+#[tokio::test]
+async fn u4_undo_keeps_a_restriction_that_was_added_after_the_rename() {
+    for denied in [S3Operation::CopyObject, S3Operation::DeleteObjects] {
+        let (cluster, fs) = cluster_with_private_tree(0).await;
+        cluster.fault(deny(denied));
+        cluster.fault(deny(S3Operation::DeleteObject));
+        rename_in_background(&fs, "/data/d/s", "/data/t").await;
+        assert!(!fs.settle_pending().await.unwrap().failed.is_empty());
+        set_permissions(&fs, "ann", &[("t", 0o710), ("t/f", 0o600)]).await;
+        fs.undo_pending(&p("/data/d/s")).await.unwrap();
+        assert_owned_by_ann(&fs, &[("d/s", 0o710), ("d/s/f", 0o600)]).await;
+    }
+}
+
+#[tokio::test]
+async fn u4_an_entry_returns_as_private_if_its_private_ancestor_was_opened() {
+    for (from, to, extra_files) in [
+        ("/data/d/s/f", "/data/f", 0),
+        ("/data/d/s", "/data/t", 0),
+        ("/data/d/s", "/data/t", 300),
+        ("/data/new", "/data/d/s/f", 0),
+    ] {
+        let (cluster, fs) = cluster_with_private_tree(extra_files).await;
+        fs.write_new("/data/new", "public").await.unwrap();
+        let options = RenameOptions::new().objects(ObjectsMove::ByServer);
+        let (from, to) = (p(from), p(to));
+        let renamed = fs.rename_with(&from, &to, options.replace(true));
+        renamed.await.unwrap();
+        set_permissions(&fs, "ann", &[("d", 0o755)]).await;
+        cluster.fault(deny(S3Operation::CopyObject));
+        fs.undo_pending(&to).await.unwrap();
+        assert_owned_by_ann(&fs, &[("d/s/f", 0o600)]).await;
+    }
+}
+
+#[tokio::test]
+async fn u4_a_tree_returns_as_private_if_its_private_ancestor_was_opened() {
+    let (cluster, fs) = cluster_with_private_tree(0).await;
+    let outage = [S3Operation::DeleteObject, S3Operation::DeleteObjects]
+        .map(|operation| cluster.fault(FaultRule::new(FaultAction::SlowDown).on(operation)));
+    fs.rm_r("/data/d/s").await.unwrap_err();
+    set_permissions(&fs, "ann", &[("d", 0o755)]).await;
+    deny_deletes(&cluster);
+    outage
+        .into_iter()
+        .for_each(|rule| _ = cluster.s3.faults().remove(rule));
+    fs.settle_pending().await.unwrap();
+    fs.wait_until_no_pending_ops().await;
+    assert_owned_by_ann(&fs, &[("d/s", 0o700), ("d/s/f", 0o600)]).await;
+}
+
+#[tokio::test]
+async fn u4_directories_that_are_too_deep_to_save_return_as_private() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let deep = vec!["d"; 65].join("/");
+    cluster.put(&format!("{deep}/f"), "secret");
+    set_permissions(&fs, "bob", &[(&deep[2..], 0o755)]).await;
+    set_permissions(&fs, "ann", &[(&deep, 0o700)]).await;
+    deny_deletes(&cluster);
+    assert_fails(fs.rm_r("/data/d").await, ErrorKind::PermissionDenied);
+    assert_owned_by_ann(&fs, &[(&deep, 0o700)]).await;
+    cluster.fault(deny(S3Operation::CopyObject));
+    assert_fails(
+        fs.mv("/data/d", "/data/e").await,
+        ErrorKind::PermissionDenied,
+    );
+    let path = p(&format!("/data/{deep}"));
+    let status = fs.stat(&path, StatOptions::default()).await.unwrap();
+    assert_eq!((status.mode, &*status.owner), (0o700, ""));
 }
 
 #[tokio::test]

@@ -190,6 +190,18 @@ async fn u4_the_directory_of_a_source_that_cannot_be_deleted_reappears_immediate
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn u4_a_recursive_delete_ends_if_the_store_rejects_the_deletion_of_a_directory() {
+    let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
+    let (fs, lease) = (&store.fs, "x-ms-meta-rejected_deletes:100");
+    (store.emulator).put_blob("a", &[lease, "x-ms-meta-hdi_isfolder:true"]);
+    store.emulator.put_blob("a/kept", &[lease]);
+    store.emulator.put_blob("a/deleted", &[]);
+    fs.rm_r("/data/a").await.unwrap_err();
+    assert_eq!(fs.pending_ops().await, []);
+    assert_eq!(fs.names("/data/a").await, ["kept"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_root_of_a_former_mount_can_be_deleted() {
     let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
     let directory = ["x-ms-meta-hdi_isfolder:true"];

@@ -20,8 +20,8 @@ use serde_json::{Map, Value, json};
 
 use crate::engine::key::{AccessKey, JobEntry};
 use crate::engine::record::{
-    Counters, DentryRecord, DirPermissions, DirRecord, FileRecord, GrantsRecord, IdentityRecord,
-    InodeRecord, Loaded, NodeRecord, Record, SessionRecord, UndoRecord, UserEntry,
+    Counters, DentryRecord, DirRecord, FileRecord, GrantsRecord, IdentityRecord, InodeRecord,
+    Loaded, NodeRecord, Record, SavedDir, SavedEntry, SessionRecord, UndoRecord, UserEntry,
 };
 use crate::engine::{EngineError, Family, KvEngine, KvEngineExt as _, Scan, key};
 use crate::error::StateMachineError;
@@ -176,22 +176,25 @@ fn record_to_json(
 }
 
 fn undo_record(effect: EffectId, undo: &UndoRecord) -> Value {
-    let saved_file = undo.file.as_ref().map(|record| {
-        let mut object = permissions(&(&record.attributes).into());
-        object["size"] = json!(record.size);
-        object
-    });
     json!({
         "job": "undo record",
         "effect": effect.get(),
-        "file": saved_file,
-        "first_depth": undo.dirs.first_depth,
-        "directories": undo.dirs.permissions.iter().map(permissions).collect::<Vec<_>>(),
+        "source": saved_entry(&undo.source),
+        "replaced": undo.replaced.as_ref().map(saved_entry),
     })
 }
 
-fn permissions(DirPermissions { mode, owner, group }: &DirPermissions) -> Value {
-    json!({"mode": format!("{mode:04o}"), "owner": owner, "group": group})
+fn saved_entry(entry: &SavedEntry) -> Value {
+    let permissions = |saved: &SavedDir| {
+        let mode = format!("{:04o}", saved.mode);
+        json!({"inode": saved.inode, "mode": mode, "owner": saved.owner, "group": saved.group})
+    };
+    let file = entry.file.as_ref();
+    json!({
+        "file": file.map(|(id, file)| permissions(&SavedDir::new(*id, &file.attributes))),
+        "directories": entry.dirs.iter().map(permissions).collect::<Vec<_>>(),
+        "ancestors": {"count": entry.ancestors.count, "digest": entry.ancestors.digest},
+    })
 }
 
 fn pin(pin: &Pin) -> Value {

@@ -10,16 +10,16 @@ use std::collections::BTreeSet;
 use arustio_types::meta::command::{Outcome, Proof, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, UfsKey, WriteId};
+use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, WriteId};
 
 use super::detached::DetachedTree;
 use super::proof::Proofs;
 use super::resolve::{self, MissingPath, MountContext, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
 use super::{
-    dentry, directory, effect, inode, move_conflicts, pending_ops, permission, restore, tree,
+    dentry, directory, inode, move_conflicts, pending_ops, permission, restore, tree, undo_record,
 };
-use crate::engine::record::{InodeRecord, UndoRecord};
+use crate::engine::record::UndoRecord;
 
 /// The arguments of a command that deletes a file or directory.
 #[derive(Debug)]
@@ -151,14 +151,14 @@ pub(crate) fn record_delete_effect(
         return Ok(Vec::new());
     };
     let undo = UndoRecord {
-        file: resolved.file().cloned(),
-        dirs: restore::save_dirs_of(txn, resolved, mount_ctx, &source)?,
+        source: undo_record::save_entry(txn, resolved, mount_ctx, &source)?,
+        replaced: None,
     };
     let kind = EffectKind::Delete {
         key: source.key,
         version: source.version,
     };
-    let effect = restore::new_effect(txn, ctx, mount_ctx.id(), (kind, undo))?;
+    let effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), (kind, undo))?;
     Ok(vec![effect])
 }
 
@@ -250,7 +250,8 @@ fn record_delete_tree_effect(
         prefix,
         root: resolved.id,
     };
-    pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)
+    let undo = undo_record::for_tree(txn, &resolved.path)?;
+    undo_record::new_effect(txn, ctx, mount_ctx.id(), (kind, undo))
 }
 
 /// Frees the records of `inodes` after the client has deleted their objects from the store. The
@@ -306,12 +307,16 @@ pub(crate) fn free_detached(
         }
     }
     let rejected: BTreeSet<InodeId> = rejected.iter().copied().collect();
-    let entries = to_delete
-        .iter()
-        .map(|node| (node.id, Some(node.parent), &*node.relative));
-    for entry in entries.chain([(root, None, "")]) {
-        if rejected.contains(&entry.0) {
-            restore_detached(txn, ctx, &mount_ctx, &prefix, entry)?;
+    if let Some(root_path) = mount_ctx.path_of(&prefix).filter(|_| !rejected.is_empty()) {
+        let ancestors = undo_record::tree_ancestors(txn, effect.id, &root_path)?;
+        let entries = to_delete
+            .iter()
+            .map(|node| (node.id, Some(node.parent), &*node.relative));
+        for entry in entries.chain([(root, None, "")]) {
+            // Other commands wait for the tree, so none can have created its directories again.
+            if rejected.contains(&entry.0) {
+                restore::restore_from_tree(txn, ctx, &mount_ctx, (&prefix, ancestors), entry)?;
+            }
         }
     }
     for node in &to_delete {
@@ -321,30 +326,4 @@ pub(crate) fn free_detached(
         progress.store(txn, root);
     }
     Ok(Outcome::Done)
-}
-
-/// Adds a copy of the inode `id` to the namespace. It is at the path `relative` of a deleted tree,
-/// whose objects have the key prefix `prefix`. Other commands wait for that tree, so none can have
-/// created the directories that it returns into.
-fn restore_detached(
-    txn: &mut Txn<'_>,
-    ctx: &Context,
-    mount_ctx: &MountContext,
-    prefix: &UfsKey,
-    (id, parent, relative): (InodeId, Option<InodeId>, &str),
-) -> Read<()> {
-    let inode = txn.linked_inode(id)?;
-    let Some(source) = effect::detached_source(&inode, prefix, relative) else {
-        return Ok(());
-    };
-    let Some(path) = mount_ctx.path_of(&source.key) else {
-        return Ok(());
-    };
-    let ancestors = relative.split_terminator('/').count();
-    let dirs = restore::save_dirs(txn, (&inode, parent), &path, ancestors)?;
-    let file = match inode {
-        InodeRecord::File(file) => Some(file),
-        InodeRecord::Dir(_) => None,
-    };
-    restore::restore_object(txn, ctx, mount_ctx, &source, UndoRecord { file, dirs })
 }

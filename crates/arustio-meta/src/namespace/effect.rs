@@ -13,8 +13,8 @@ use arustio_types::{
 
 use super::resolve::{self, MountContext, Resolution};
 use super::txn::{Context, Step, Txn};
-use super::{dentry, pending_ops, restore, tree};
-use crate::engine::record::{InodeRecord, Marker, UndoRecord};
+use super::{dentry, pending_ops, restore, tree, undo_record};
+use crate::engine::record::{InodeRecord, Marker, SavedEntry};
 
 /// The maximum length, in characters, of the error message that is stored with a failed store
 /// operation.
@@ -86,15 +86,14 @@ pub(crate) fn complete_copy(
     if mount_ctx.directories_are_real() && parts.from.as_str().ends_with('/') {
         await_dir_emptied(txn, ctx, &mount_ctx, &parts.from)?;
     }
-    // The replaced file no longer has an object. From now on, an undo restores the source.
-    let mut undo = restore::load_record(txn, id)?;
-    undo.file = match txn.inode(parts.inode)? {
-        Some(InodeRecord::File(file)) => Some(file),
-        _ => None,
-    };
+    let mut undo = undo_record::load(txn, id)?;
+    undo.replaced = None;
+    if let Some(InodeRecord::File(file)) = txn.inode(parts.inode)? {
+        undo.source.file = Some((parts.inode, file));
+    }
     set_source(txn, parts.inode, (&parts.new_path, &parts.to), version)?;
     pending_ops::delete_effect(txn, &effect);
-    restore::put_record(txn, id, &undo);
+    undo_record::put(txn, id, undo);
     let effect = Effect {
         kind: EffectKind::Delete {
             key: parts.from.clone(),
@@ -199,22 +198,22 @@ pub(crate) fn finish(
 
 /// Undoes a rename or delete that the store has rejected. The entry returns to the path of its
 /// object, and so does a file that the rename would have replaced. Rejects the command if a directory
-/// of that path has been created again with other permissions.
+/// of that path has been created again, and other users can write to it.
 pub(crate) fn undo(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outcome> {
     let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
-    let undo = restore::load_record(txn, id)?;
+    let undo = undo_record::load(txn, id)?;
     pending_ops::delete_effect(txn, &effect);
     if let EffectKind::Delete { key, version } = effect.kind {
         if let Some(path) = mount_ctx.path_of(&key) {
-            restore::check_recreated_dirs(txn, ctx, &path, &undo.dirs)?;
+            restore::check_recreated_dirs(txn, &path, &undo.source)?;
         }
         let source = Source { key, version };
-        restore::restore_object(txn, ctx, &mount_ctx, &source, undo)?;
+        restore::restore_object(txn, ctx, &mount_ctx, &source, &undo.source)?;
         dentry::touch(txn, ctx, &mount_ctx, &source.key)?;
         return Ok(Outcome::Done);
     }
     let parts = rename_parts(&effect)?;
-    restore::check_recreated_dirs(txn, ctx, &parts.old_path, &undo.dirs)?;
+    restore::check_recreated_dirs(txn, &parts.old_path, &undo.source)?;
     let source = Source {
         key: parts.from.clone(),
         version: parts.version.clone(),
@@ -223,18 +222,18 @@ pub(crate) fn undo(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outco
     match txn.inode(parts.inode)? {
         Some(InodeRecord::File(file)) => {
             unlink_new(txn, ctx, &parts)?;
-            if !restore::link_file(txn, ctx, old, (parts.inode, file), &undo.dirs)? {
+            if !restore::link_file(txn, ctx, old, (parts.inode, file), &undo.source)? {
                 txn.delete_inode(parts.inode);
             }
         }
         Some(InodeRecord::Dir(mut dir)) => {
             dir.marker = None;
             txn.put_inode(parts.inode, &InodeRecord::Dir(dir));
-            restore::restore_marker(txn, ctx, old, &undo.dirs)?;
+            restore::restore_marker(txn, ctx, old, &undo.source)?;
         }
         None => {}
     }
-    end_without_copy(txn, ctx, &mount_ctx, &parts, undo)
+    end_without_copy(txn, ctx, &mount_ctx, &parts, undo.replaced)
 }
 
 /// Drops a pending rename whose source object disappeared from the store before it was copied. If
@@ -249,7 +248,7 @@ pub(crate) fn drop_rename(
 ) -> Step<Outcome> {
     let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
     let parts = rename_parts(&effect)?;
-    let undo = restore::load_record(txn, id)?;
+    let undo = undo_record::load(txn, id)?;
     pending_ops::delete_effect(txn, &effect);
     match txn.inode(parts.inode)? {
         Some(InodeRecord::File(_)) => {
@@ -267,7 +266,7 @@ pub(crate) fn drop_rename(
         }
         None => {}
     }
-    end_without_copy(txn, ctx, &mount_ctx, &parts, undo)
+    end_without_copy(txn, ctx, &mount_ctx, &parts, undo.replaced)
 }
 
 fn unlink_new(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()> {
@@ -286,16 +285,11 @@ fn end_without_copy(
     ctx: &Context,
     mount_ctx: &MountContext,
     parts: &RenameParts,
-    UndoRecord { file, .. }: UndoRecord,
+    replaced: Option<SavedEntry>,
 ) -> Step<Outcome> {
-    if let Some(version) = parts.expected.clone() {
+    if let (Some(saved), Some(version)) = (replaced, parts.expected.clone()) {
         let key = parts.to.clone();
-        // The saved directories belong to the source, and those of the destination still exist.
-        let undo = UndoRecord {
-            file,
-            ..UndoRecord::default()
-        };
-        restore::restore_object(txn, ctx, mount_ctx, &Source { key, version }, undo)?;
+        restore::restore_object(txn, ctx, mount_ctx, &Source { key, version }, &saved)?;
     }
     dentry::touch(txn, ctx, mount_ctx, &parts.from)?;
     dentry::touch(txn, ctx, mount_ctx, &parts.to)?;

@@ -107,7 +107,7 @@ pub(crate) fn put_effect(txn: &mut Txn<'_>, effect: &Effect) {
 
 pub(crate) fn delete_effect(txn: &mut Txn<'_>, effect: &Effect) {
     txn.delete(Family::Effects, key::pending_op(effect.id.get()));
-    if let EffectKind::Delete { .. } | EffectKind::Rename { .. } = effect.kind {
+    if !matches!(effect.kind, EffectKind::PutMarker { .. }) {
         txn.delete(Family::Jobs, key::undo_record(effect.id));
     }
     for index_key in index_keys(effect) {

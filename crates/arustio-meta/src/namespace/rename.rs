@@ -20,9 +20,9 @@ use super::resolve::{self, MissingPath, MountContext, ResolvedPath};
 use super::tree::TreeEntry;
 use super::txn::{Context, Read, Step, Txn};
 use super::{
-    delete, dentry, directory, inode, move_conflicts, pending_ops, permission, restore, tree,
+    delete, dentry, directory, inode, move_conflicts, pending_ops, permission, tree, undo_record,
 };
-use crate::engine::record::{InodeRecord, Loaded, Marker, UndoRecord};
+use crate::engine::record::{Ancestors, InodeRecord, Loaded, Marker, SavedEntry, UndoRecord};
 
 pub(crate) use large::{expand, move_early};
 
@@ -214,10 +214,12 @@ fn move_file(
         // If the move is undone, the entry returns to the path of its object. That differs from
         // `request.from` if an enclosing directory move has not reached the object yet.
         let object_path = mount_ctx.path_of(&object.key);
-        let undo = UndoRecord {
-            file: replaced.cloned(),
-            dirs: restore::save_dirs_of(txn, source, mount_ctx, &object)?,
-        };
+        let mut undo = undo_of_move(undo_record::save_entry(txn, source, mount_ctx, &object)?);
+        if let Some(old) = &target.replaced {
+            let entry = (old.id, &old.inode, old.parent);
+            let ancestors = undo_record::ancestors(txn, &old.path)?;
+            undo.replaced = Some(undo_record::save(txn, entry, &old.path, ancestors)?);
+        }
         let kind = EffectKind::Rename {
             from: object.key,
             version: object.version,
@@ -243,6 +245,17 @@ fn move_file(
     }
 }
 
+/// Returns the undo record of a move of `source`. It omits the file, whose own inode moves back.
+fn undo_of_move(source: SavedEntry) -> UndoRecord {
+    UndoRecord {
+        source: SavedEntry {
+            file: None,
+            ..source
+        },
+        replaced: None,
+    }
+}
+
 /// Records one effect (pending store operation) for each of `moves` on `mount`, in order, and
 /// returns them.
 fn record_effects(
@@ -251,7 +264,7 @@ fn record_effects(
     mount: MountId,
     moves: Vec<(EffectKind, UndoRecord)>,
 ) -> Read<Vec<Effect>> {
-    let record = |moved| restore::new_effect(txn, ctx, mount, moved);
+    let record = |moved| undo_record::new_effect(txn, ctx, mount, moved);
     moves.into_iter().map(record).collect()
 }
 
@@ -324,6 +337,7 @@ fn move_small_dir(
         old: request.from,
         new: request.to,
         write_id: request.write_id,
+        ancestors: undo_record::ancestors(txn, request.from)?,
     };
     let mut moves = Vec::new();
     for resolved in loaded_entries(txn, ctx, request, source, nodes)? {
@@ -403,6 +417,8 @@ struct TreeMove<'t> {
     /// The base value for the write ids of the copied objects. A write id is stored with an object
     /// to identify the write attempt that created it.
     write_id: WriteId,
+    /// The directories above `old`, as they were when the directory was renamed.
+    ancestors: Ancestors,
 }
 
 /// Stores the current key of an inode's object in its record, and returns the store operation that
@@ -451,8 +467,8 @@ fn pin_source(
     }
     txn.put_inode(resolved.id, &inode);
     let write_id = WriteId::new(tree.write_id.get().wrapping_add(sequence.into()));
-    let ancestors = resolved.path.depth().saturating_sub(tree.old.depth());
-    let dirs = restore::save_dirs(txn, (&inode, resolved.parent), &resolved.path, ancestors)?;
+    let entry = (resolved.id, &inode, resolved.parent);
+    let saved = undo_record::save(txn, entry, &resolved.path, tree.ancestors)?;
     let kind = EffectKind::Rename {
         from: source.key,
         version: source.version,
@@ -463,5 +479,5 @@ fn pin_source(
         old_path: resolved.path,
         new_path,
     };
-    Ok(Some((kind, UndoRecord { file: None, dirs })))
+    Ok(Some((kind, undo_of_move(saved))))
 }

@@ -63,11 +63,6 @@ impl MountContext {
         }
     }
 
-    /// Returns the new path of the enclosing directory whose objects are still being moved, if any.
-    pub(crate) fn moving_dir(&self) -> Option<&FsPath> {
-        self.origin.as_ref().map(|origin| &origin.dir)
-    }
-
     /// Returns the current object key of a file whose inode stores no explicit key. This is the old
     /// key while an enclosing directory is being moved.
     pub(crate) fn current_file_key(&self, path: &FsPath) -> UfsKey {

@@ -1,142 +1,101 @@
 //! Restores the entries of a delete or rename that the store has rejected (U4, ADR 0075).
 //!
-//! A store has no modes or owners, so a sync would make a private file readable. An effect that
-//! removes an entry therefore has an [`UndoRecord`], and the command that undoes the effect links
-//! the entry again before any sync can find its object.
+//! A store has no modes or owners, so a sync would make a private file readable. The command that
+//! undoes an effect therefore links the entry again from its [`undo_record`], before any sync can
+//! find the object.
+//!
+//! Users may have changed permissions while the entry was invisible, so a restored entry can lose
+//! group and other permissions. It never gains any.
 
 use arustio_types::meta::command::Rejection;
-use arustio_types::meta::effect::{Effect, EffectKind};
-use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, MountId, Source};
+use arustio_types::{ErrorKind, FsPath, InodeId, Source, UfsKey};
 
 use super::resolve::{self, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, directory, inode, pending_ops};
+use super::undo_record::{self, restriction};
+use super::{dentry, directory, effect, inode};
 use crate::engine::record::{
-    DirPermissions, FileRecord, InodeRecord, Loaded, Marker, SavedDirs, UndoRecord,
+    Ancestors, FileRecord, InodeRecord, Loaded, Marker, SavedDir, SavedEntry,
 };
-use crate::engine::{Family, key};
 
-/// The maximum number of directories in an [`UndoRecord`], which limits its size to about 35 KB.
-/// Deeper directories are restored without group and other permissions.
-const MAX_SAVED_DIRS: usize = 64;
-
-/// The permission bits of a directory's group and of all other users.
+/// The permission bits of an entry's group and of all other users.
 const GROUP_AND_OTHER: u32 = 0o077;
+/// Those of [`GROUP_AND_OTHER`] that allow writing.
+const WRITE: u32 = 0o022;
 const STICKY: u32 = 0o1000;
 
-/// Records and returns a new effect (pending store operation) that can be undone with `undo`.
-pub(crate) fn new_effect(
-    txn: &mut Txn<'_>,
-    ctx: &Context,
-    mount: MountId,
-    (kind, undo): (EffectKind, UndoRecord),
-) -> Read<Effect> {
-    let effect = pending_ops::new_effect(txn, ctx, mount, kind)?;
-    put_record(txn, effect.id, &undo);
-    Ok(effect)
-}
+/// The owners who can access every file of a FUSE mount: root, and the user who mounted it, to whom
+/// entries without an owner belong.
+const PRIVILEGED_OWNERS: [&str; 3] = ["", "root", "0"];
 
-/// Stores the undo record of the effect `id`, unless it is empty.
-pub(crate) fn put_record(txn: &mut Txn<'_>, id: EffectId, undo: &UndoRecord) {
-    if undo.file.is_some() || !undo.dirs.permissions.is_empty() {
-        txn.put(Family::Jobs, key::undo_record(id), undo);
+/// Returns the bits of [`GROUP_AND_OTHER`] that an entry of `group` can have without allowing more
+/// than an entry with `limit_mode` and `limit_group` does.
+fn allowed_bits(group: &str, (limit_mode, limit_group): (u32, &str)) -> u32 {
+    if group == limit_group {
+        return limit_mode & GROUP_AND_OTHER;
     }
+    let common = limit_mode >> 3 & limit_mode & 0o7;
+    common << 3 | common
 }
 
-/// Returns the undo record of the effect `id`, which is empty if none is stored.
-pub(crate) fn load_record(txn: &Txn<'_>, id: EffectId) -> Read<UndoRecord> {
-    Ok((txn.get(Family::Jobs, &key::undo_record(id))?).unwrap_or_default())
+/// Returns `mode` without the group and other permissions that the inode `id` has lost since it was
+/// saved with `mode` and `group`. A renamed inode can be changed at its new path.
+fn limit_to_current(txn: &Txn<'_>, id: InodeId, (mode, group): (u32, &str)) -> Read<u32> {
+    Ok(txn.inode(id)?.map_or(mode, |inode| {
+        let current = inode.attributes();
+        mode & (allowed_bits(group, (current.mode, &current.group)) | !GROUP_AND_OTHER)
+    }))
 }
 
-/// Returns the permissions of `inode`, if it is a directory, and of its `ancestors` nearest
-/// ancestors, starting with `parent`. `old_path` is the path to which the entry would return.
-pub(crate) fn save_dirs(
-    txn: &Txn<'_>,
-    (inode, mut parent): (&InodeRecord, Option<InodeId>),
-    old_path: &FsPath,
-    ancestors: usize,
-) -> Read<SavedDirs> {
-    let mut permissions = Vec::new();
-    if let InodeRecord::Dir(dir) = inode {
-        permissions.push(DirPermissions::from(&dir.attributes));
-    }
-    for _ in 0..ancestors {
-        let Some(id) = parent else { break };
-        let dir = dentry::dir_record(txn, id)?;
-        permissions.push(DirPermissions::from(&dir.attributes));
-        parent = dir.parent.map(|parent| parent.dir);
-    }
-    permissions.reverse();
-    permissions.truncate(MAX_SAVED_DIRS);
-    Ok(SavedDirs {
-        first_depth: old_path.depth().saturating_sub(ancestors) as u64,
-        permissions,
-    })
-}
-
-/// Returns the directories to save for an entry that is being deleted or renamed, and whose object
-/// is `source`. If the move of a large directory has not reached the object yet, the entry would
-/// return under that directory's old name, so they include its ancestors up to that directory.
-pub(crate) fn save_dirs_of(
-    txn: &Txn<'_>,
-    resolved: &ResolvedPath,
-    mount_ctx: &MountContext,
-    source: &Source,
-) -> Read<SavedDirs> {
-    let old_path = mount_ctx.path_of(&source.key);
-    let old_path = old_path.as_ref().unwrap_or(&resolved.path);
-    let moving = mount_ctx
-        .moving_dir()
-        .filter(|_| *old_path != resolved.path);
-    let ancestors = moving.map_or(0, |dir| resolved.path.depth().saturating_sub(dir.depth()));
-    save_dirs(txn, (&resolved.inode, resolved.parent), old_path, ancestors)
-}
-
-/// Returns the permissions with which the directory `path` is restored, or `None` if it is above
-/// the saved directories.
-fn saved_permissions(dirs: &SavedDirs, path: &FsPath) -> Option<DirPermissions> {
-    let index = usize::try_from((path.depth() as u64).checked_sub(dirs.first_depth)?).ok()?;
-    let private = || {
-        let last = dirs.permissions.last()?.clone();
-        let mode = last.mode & !GROUP_AND_OTHER;
-        Some(DirPermissions { mode, ..last })
+/// Returns the permissions with which the directory at `depth` is restored, or `None` if it has not
+/// left the namespace.
+fn saved_dir(txn: &Txn<'_>, saved: &SavedEntry, depth: usize) -> Read<Option<SavedDir>> {
+    let index = (depth as u64).checked_sub(saved.ancestors.count);
+    let Some(index) = index.filter(|_| !saved.dirs.is_empty()) else {
+        return Ok(None);
     };
-    dirs.permissions.get(index).cloned().or_else(private)
+    let index = usize::try_from(index).unwrap_or(usize::MAX);
+    let Some(mut dir) = saved.dirs.get(index).cloned() else {
+        // The path was too deep to save, so allow only the privileged owners.
+        let mode = 0o700;
+        return Ok(Some(SavedDir {
+            mode,
+            ..SavedDir::default()
+        }));
+    };
+    dir.mode = limit_to_current(txn, InodeId::new(dir.inode), (dir.mode, &dir.group))?;
+    Ok(Some(dir))
 }
 
-/// Rejects restoring `path` if one of its saved ancestors has been created again, and gives another
-/// user access that the original directory did not.
-pub(crate) fn check_recreated_dirs(
-    txn: &Txn<'_>,
-    ctx: &Context,
-    path: &FsPath,
-    dirs: &SavedDirs,
-) -> Step<()> {
-    let mut dir = resolve::root(txn)?;
-    let parent = path.parent().unwrap_or_else(FsPath::root);
-    for name in parent.components() {
-        match resolve::child(txn, &dir, name)? {
-            Some(child) if child.dir().is_some() => dir = child,
-            _ => break,
+/// Returns a mask for the modes of the entries that are restored at and above `path`. It removes the
+/// group and other permissions if a directory that protected `path` has other permissions now.
+fn mode_mask(txn: &Txn<'_>, path: &FsPath, saved: &SavedEntry) -> Read<u32> {
+    let current = undo_record::dirs_above(txn, path)?;
+    let count = usize::try_from(saved.ancestors.count).unwrap_or(usize::MAX);
+    let digest = undo_record::digest(current.get(..count).unwrap_or(&current));
+    let mut has_changed = ![0, digest].contains(&saved.ancestors.digest);
+    for (depth, dir) in current.iter().enumerate() {
+        if let Some(before) = saved_dir(txn, saved, depth)? {
+            has_changed |= ![None, restriction(dir)].contains(&restriction(&before));
         }
-        let Some(saved) = saved_permissions(dirs, &dir.path) else {
-            continue;
-        };
-        // A directory that a sync has added has no owner, and no command can remove one.
-        let owner = match saved.owner.as_str() {
-            "" if saved.mode == inode::DIR_MODE => continue,
-            "" => &ctx.user,
-            owner => owner,
-        };
-        let current = DirPermissions::from(dir.inode.attributes());
-        if current.owner != saved.owner && current.owner != owner || is_wider(&current, &saved) {
-            let dir = &dir.path;
+    }
+    Ok(if has_changed { !GROUP_AND_OTHER } else { !0 })
+}
+
+/// Rejects restoring `path` if one of its saved directories has been created again, and allows a user
+/// to delete or replace entries who could not do that in the original.
+pub(crate) fn check_recreated_dirs(txn: &Txn<'_>, path: &FsPath, saved: &SavedEntry) -> Step<()> {
+    let mut paths: Vec<FsPath> = std::iter::successors(path.parent(), FsPath::parent).collect();
+    paths.reverse();
+    let current = undo_record::dirs_above(txn, path)?;
+    for (depth, (dir, dir_path)) in current.iter().zip(paths).enumerate() {
+        if saved_dir(txn, saved, depth)?.is_some_and(|before| has_new_writers(dir, &before)) {
+            // Untrusted users choose these names, so they must not be part of a suggested command.
             let message = format!(
-                "it cannot be restored, because {dir} now has {} instead of {}, which could expose \
-                 it to other users; run `arustio fs chown {owner} {dir}` and `arustio fs chmod 700 \
-                 {dir}`, and then `arustio fs pending --undo {path}`",
-                describe(&current),
-                describe(&saved),
+                "the directory {dir_path} has been created again, and another user could replace \
+                 files that return into it; use `arustio fs chown` to make root its owner and \
+                 `arustio fs chmod` to let only root write to it, and then run `arustio fs pending \
+                 --undo PATH`"
             );
             return Err(Rejection::on(ErrorKind::PermissionDenied, path, message).into());
         }
@@ -144,32 +103,23 @@ pub(crate) fn check_recreated_dirs(
     Ok(())
 }
 
-/// Returns `true` if `current` allows a user other than the owner something that `saved` does not.
-fn is_wider(current: &DirPermissions, saved: &DirPermissions) -> bool {
-    let other = saved.mode & 0o7;
-    let allowed = if current.group == saved.group {
-        saved.mode
-    } else {
-        other << 3 | other
+/// Returns `true` if a user can delete entries of `current` who could not delete those of `before`.
+fn has_new_writers(current: &SavedDir, before: &SavedDir) -> bool {
+    let allowed = match before.mode & !current.mode & STICKY {
+        0 => allowed_bits(&current.group, (before.mode, &before.group)),
+        _ => 0,
     };
-    let loses_sticky = saved.mode & !current.mode & STICKY != 0 && current.mode & 0o022 != 0;
-    current.mode & GROUP_AND_OTHER & !allowed != 0 || loses_sticky
-}
-
-fn describe(DirPermissions { mode, owner, group }: &DirPermissions) -> String {
-    match (owner.as_str(), group.as_str()) {
-        ("", "") => format!("mode {mode:o} and no owner"),
-        _ => format!("mode {mode:o} and owner {owner}:{group}"),
-    }
+    let is_trusted = current.owner == before.owner || PRIVILEGED_OWNERS.contains(&&*current.owner);
+    !is_trusted || current.mode & WRITE & !allowed != 0
 }
 
 /// Returns the directory at `path`. Creates it and its missing ancestors with the permissions in
-/// `dirs`. Returns `None` if a file is in the way.
-pub(crate) fn restore_dirs(
+/// `saved`, limited by `mask`. Returns `None` if a file is in the way.
+fn restore_dirs(
     txn: &mut Txn<'_>,
     ctx: &Context,
     path: &FsPath,
-    dirs: &SavedDirs,
+    (saved, mask): (&SavedEntry, u32),
 ) -> Read<Option<ResolvedPath>> {
     let missing = match resolve::find(txn, path)? {
         Resolution::Exists(resolved) if resolved.dir().is_some() => return Ok(Some(resolved)),
@@ -179,43 +129,60 @@ pub(crate) fn restore_dirs(
     let count = missing.names.len();
     let mut created = directory::create_missing(txn, ctx, &missing, count, &Loaded::None)?;
     for dir in &created {
-        if let Some(DirPermissions { mode, owner, group }) = saved_permissions(dirs, &dir.path) {
+        if let Some(before) = saved_dir(txn, saved, dir.path.depth())? {
             let mut inode = txn.linked_inode(dir.id)?;
             let attributes = inode.attributes_mut();
-            (attributes.mode, attributes.owner, attributes.group) = (mode, owner, group);
+            attributes.mode = before.mode & mask;
+            (attributes.owner, attributes.group) = (before.owner, before.group);
             txn.put_inode(dir.id, &inode);
         }
     }
     Ok(created.pop())
 }
 
-/// Adds the file or directory whose object is `source` to the namespace again, as `undo` describes
-/// it. Does nothing if the object is a file that `undo` does not have, or if its path is taken.
+/// Adds the file or directory whose object is `source` to the namespace again, as a new inode. Does
+/// nothing if the object is a file that `saved` does not have, or if its path is taken.
 pub(crate) fn restore_object(
     txn: &mut Txn<'_>,
     ctx: &Context,
     mount_ctx: &MountContext,
     source: &Source,
-    undo: UndoRecord,
+    saved: &SavedEntry,
 ) -> Read<()> {
     let Some(path) = mount_ctx.path_of(&source.key) else {
         return Ok(());
     };
     if source.key.as_str().ends_with('/') {
-        return restore_marker(txn, ctx, (&path, source), &undo.dirs);
+        return restore_marker(txn, ctx, (&path, source), saved);
     }
-    let Some(file) = undo.file else {
+    let Some((old_id, mut file)) = saved.file.clone() else {
         return Ok(());
     };
+    let attributes = &mut file.attributes;
+    attributes.mode = limit_to_current(txn, old_id, (attributes.mode, &attributes.group))?;
     // The source of a rename must not share its IDs with the copy.
-    let file = FileRecord {
-        content: None,
-        block_size: None,
-        id: None,
-        ..file
-    };
+    (file.content, file.block_size, file.id) = (None, None, None);
     let id = txn.next_inode()?;
-    link_file(txn, ctx, (&path, source), (id, file), &undo.dirs).map(drop)
+    link_file(txn, ctx, (&path, source), (id, file), saved).map(drop)
+}
+
+/// Restores a copy of the inode `id` at the path of its object. It is at the path `relative` in a
+/// deleted or renamed tree, whose objects have the key prefix `prefix` and which had `ancestors`.
+pub(crate) fn restore_from_tree(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    (prefix, ancestors): (&UfsKey, Ancestors),
+    (id, parent, relative): (InodeId, Option<InodeId>, &str),
+) -> Read<()> {
+    let inode = txn.linked_inode(id)?;
+    if let Some(source) = effect::detached_source(&inode, prefix, relative)
+        && let Some(path) = mount_ctx.path_of(&source.key)
+    {
+        let saved = undo_record::save(txn, (id, &inode, parent), &path, ancestors)?;
+        restore_object(txn, ctx, mount_ctx, &source, &saved)?;
+    }
+    Ok(())
 }
 
 /// Records `source` as the marker (the object that represents a directory) of the directory `path`,
@@ -224,9 +191,10 @@ pub(crate) fn restore_marker(
     txn: &mut Txn<'_>,
     ctx: &Context,
     (path, source): (&FsPath, &Source),
-    dirs: &SavedDirs,
+    saved: &SavedEntry,
 ) -> Read<()> {
-    if let Some(resolved) = restore_dirs(txn, ctx, path, dirs)? {
+    let mask = mode_mask(txn, path, saved)?;
+    if let Some(resolved) = restore_dirs(txn, ctx, path, (saved, mask))? {
         let mut dir = dentry::dir_record(txn, resolved.id)?;
         dir.marker = Some(Marker {
             version: source.version.clone(),
@@ -244,12 +212,13 @@ pub(crate) fn link_file(
     ctx: &Context,
     (path, source): (&FsPath, &Source),
     (id, mut file): (InodeId, FileRecord),
-    dirs: &SavedDirs,
+    saved: &SavedEntry,
 ) -> Read<bool> {
     let (Some(parent), Some(name)) = (path.parent(), path.name()) else {
         return Ok(false);
     };
-    let Some(parent) = restore_dirs(txn, ctx, &parent, dirs)? else {
+    let mask = mode_mask(txn, path, saved)?;
+    let Some(parent) = restore_dirs(txn, ctx, &parent, (saved, mask))? else {
         return Ok(false);
     };
     if txn.dentry(parent.id, name)?.is_some() {
@@ -257,6 +226,7 @@ pub(crate) fn link_file(
     }
     file.key = parent.key_to_record(path, &source.key);
     file.version = Some(source.version.clone());
+    file.attributes.mode &= mask;
     inode::advance_ctime(&mut file.attributes, ctx.now);
     let inode = InodeRecord::File(file);
     dentry::link(txn, parent.id, name, id, &inode, ctx.log_index)?;
@@ -268,36 +238,42 @@ pub(crate) fn link_file(
 mod tests {
     use super::*;
 
-    fn permissions(mode: u32, group: &str) -> DirPermissions {
-        let (owner, group) = ("ann".to_owned(), group.to_owned());
-        DirPermissions { mode, owner, group }
-    }
-
-    #[test]
-    fn a_directory_is_wider_if_any_other_user_gains_access() {
-        for (saved, current, group, expected) in [
-            (0o750, 0o750, "staff", false),
-            (0o750, 0o700, "guests", false),
-            (0o755, 0o755, "guests", false),
-            (0o1777, 0o755, "staff", false),
-            (0o750, 0o751, "staff", true),
-            (0o750, 0o750, "guests", true),
-            (0o775, 0o775, "guests", true),
-            (0o1777, 0o777, "staff", true),
-        ] {
-            let wider = is_wider(&permissions(current, group), &permissions(saved, "staff"));
-            assert_eq!(wider, expected, "{saved:o} to {current:o} {group}");
+    fn dir(mode: u32, owner_and_group: &str) -> SavedDir {
+        let (owner, group) = owner_and_group.split_once(':').unwrap();
+        SavedDir {
+            inode: 0,
+            mode,
+            owner: owner.to_owned(),
+            group: group.to_owned(),
         }
     }
 
     #[test]
-    fn directories_below_the_saved_ones_are_private() {
-        let dirs = SavedDirs {
-            first_depth: 2,
-            permissions: vec![permissions(0o750, "staff"), permissions(0o755, "staff")],
-        };
-        let mode = |path| saved_permissions(&dirs, &FsPath::new(path).unwrap()).map(|dir| dir.mode);
-        let modes = ["/m", "/m/a", "/m/a/b", "/m/a/b/c"].map(mode);
-        assert_eq!(modes, [None, Some(0o750), Some(0o755), Some(0o700)]);
+    fn a_recreated_directory_must_not_have_new_writers() {
+        for (mode_before, mode, owner, expected) in [
+            (0o770, 0o775, "ann:staff", false),
+            (0o700, 0o755, "root:guests", false),
+            (0o700, 0o755, ":", false),
+            (0o777, 0o777, "ann:guests", false),
+            (0o1777, 0o755, "ann:staff", false),
+            (0o755, 0o755, "bob:staff", true),
+            (0o755, 0o775, "root:staff", true),
+            (0o775, 0o775, "ann:guests", true),
+            (0o1777, 0o777, "ann:staff", true),
+        ] {
+            let found = has_new_writers(&dir(mode, owner), &dir(mode_before, "ann:staff"));
+            assert_eq!(found, expected, "{mode_before:o} to {mode:o} {owner}");
+        }
+    }
+
+    #[test]
+    fn the_digest_changes_only_with_the_users_who_can_enter() {
+        let digest = |mode, owner| undo_record::digest(&[dir(0o755, ":"), dir(mode, owner)]);
+        assert_eq!(digest(0o711, "ann:staff"), 0);
+        assert_eq!(digest(0o700, "ann:staff"), digest(0o740, "ann:guests"));
+        assert_eq!(digest(0o750, "ann:staff"), digest(0o770, "ann:staff"));
+        assert_ne!(digest(0o700, "ann:staff"), digest(0o700, "bob:staff"));
+        assert_ne!(digest(0o700, "ann:staff"), digest(0o750, "ann:staff"));
+        assert_ne!(digest(0o750, "ann:staff"), digest(0o750, "ann:guests"));
     }
 }

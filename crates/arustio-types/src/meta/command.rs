@@ -337,8 +337,8 @@ pub enum Command {
     /// Rolls back a rename or delete that the store has rejected. The entry returns to its old path
     /// with its mode and owner, and so does a file that a rename would have replaced (guarantee U4).
     ///
-    /// Fails with `PermissionDenied` if a renamed directory of the old path has been created again
-    /// with another owner or a wider mode.
+    /// Fails with `PermissionDenied` if a renamed directory of the old path has been created again,
+    /// and other users can write to it.
     UndoEffect {
         /// The pending rename or delete operation (effect) to roll back.
         effect: EffectId,

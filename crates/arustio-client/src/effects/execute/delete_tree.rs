@@ -59,8 +59,7 @@ struct RejectedDeletes {
 
 impl RejectedDeletes {
     fn add(&mut self, key: UfsKey, error: FsError) {
-        self.batch_keys.insert(key);
-        self.count += 1;
+        self.count += u64::from(self.batch_keys.insert(key));
         self.first_error.get_or_insert(error);
     }
 
@@ -118,7 +117,7 @@ impl EffectExecutor {
                     .await?;
             }
             self.runner.cache.mark_blocks_obsolete(cached);
-            self.delete_empty_dirs(dirs).await?;
+            self.delete_empty_dirs(dirs, &mut rejected).await?;
             // The service frees the last batch lazily, but that restores nothing.
             let rejected_keys = std::mem::take(&mut rejected.batch_keys);
             if !last_page || !rejected_keys.is_empty() {
@@ -155,16 +154,25 @@ impl EffectExecutor {
     /// Deletes those of `dirs` that are empty, if the store has real directories. The store created
     /// them implicitly as parents of objects, and the next listing would add them back to the
     /// namespace. No client can create files in them through the namespace until this store change
-    /// is complete.
-    async fn delete_empty_dirs(&self, dirs: Vec<UfsKey>) -> Result<()> {
+    /// is complete. A delete that the store rejects permanently is counted in `rejected`.
+    async fn delete_empty_dirs(
+        &self,
+        dirs: Vec<UfsKey>,
+        rejected: &mut RejectedDeletes,
+    ) -> Result<()> {
         if !has_real_directories(&self.mounted) {
             return Ok(());
         }
         for key in dirs {
             let deadline = self.deadline(SMALL_REQUEST_DEADLINE).await?;
             let options = UfsDeleteOptions::new(None, deadline);
-            let removed = self.mounted.ufs.delete(&key, options).await;
-            removed.map_err(|error| self.store_error(error))?;
+            match self.mounted.ufs.delete(&key, options).await {
+                Ok(_) => {}
+                Err(error) if error.advice() == RetryAdvice::Never && !error.in_doubt() => {
+                    rejected.add(key, self.store_error(error));
+                }
+                Err(error) => return Err(self.store_error(error)),
+            }
         }
         Ok(())
     }

@@ -173,7 +173,7 @@ impl EffectExecutor {
                 ErrorKind::NoSpace if !self.origin.undo_requested => {
                     let message = format!(
                         "{error}; the object moves when the store has space again, or `arustio fs \
-                         pending --undo` restores {}",
+                         pending --undo PATH` restores {}",
                         params.old_path
                     );
                     return Err(FsError::on(ErrorKind::NoSpace, params.new_path, message).into());
@@ -381,7 +381,7 @@ impl EffectExecutor {
         if !self.origin.may_undo() {
             let message = format!(
                 "{}; the object stays at {} until a retry succeeds, or `arustio fs pending \
-                 --undo` restores {}",
+                 --undo PATH` restores {}",
                 cause.message(),
                 params.from,
                 params.old_path

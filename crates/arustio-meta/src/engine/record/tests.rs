@@ -463,12 +463,16 @@ fn the_encoding_of_an_undo_record_does_not_change() {
     let InodeRecord::File(file) = moved_file() else {
         unreachable!()
     };
-    let dirs = SavedDirs {
-        first_depth: 2,
-        permissions: vec![(&attributes(0o700, "ann")).into()],
+    let source = SavedEntry {
+        file: Some((InodeId::new(5), file)),
+        dirs: vec![SavedDir::new(InodeId::new(4), &attributes(0o700, "ann"))],
+        ancestors: Ancestors {
+            count: 2,
+            digest: 3,
+        },
     };
-    let file = Some(file);
-    golden("undo", &UndoRecord { file, dirs });
+    let replaced = Some(source.clone());
+    golden("undo", &UndoRecord { source, replaced });
 }
 
 #[test]

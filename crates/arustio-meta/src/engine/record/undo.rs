@@ -1,6 +1,7 @@
 //! The stored record of what a pending delete or rename has removed from the namespace (ADR 0075).
 
 use arustio_proto::convert::ConvertError;
+use arustio_types::InodeId;
 
 use super::Record;
 use super::inode::{Attributes, FileRecord, InodeRecord, StoredInode};
@@ -9,40 +10,57 @@ use super::inode::{Attributes, FileRecord, InodeRecord, StoredInode};
 /// It is deleted together with the effect.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UndoRecord {
-    /// The file whose object the effect deletes, or the file that a rename replaces.
-    pub file: Option<FileRecord>,
-    /// The directories of the object's old path that have left the namespace with it.
-    pub dirs: SavedDirs,
+    /// The entry whose object the effect deletes or moves.
+    pub source: SavedEntry,
+    /// The file that a rename replaces, until the copy has replaced its object.
+    pub replaced: Option<SavedEntry>,
 }
 
-/// The permissions of consecutive directories of a path.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct SavedDirs {
-    /// The number of path components of the outermost directory.
+/// A file or directory as it was at the path that it has left.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SavedEntry {
+    /// The inode of a file. `None` for a directory, and for a renamed file that has no copy yet.
+    pub file: Option<(InodeId, FileRecord)>,
+    /// The directories of the path that have left with the entry, outermost first. They include the
+    /// entry itself if it is a directory.
+    pub dirs: Vec<SavedDir>,
+    /// The directories above those.
+    pub ancestors: Ancestors,
+}
+
+/// A summary of the directories that stay in the namespace above a deleted or renamed entry.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Ancestors {
+    /// The number of these directories, including `/`.
     #[prost(uint64, tag = "1")]
-    pub first_depth: u64,
-    /// The permissions of each directory, outermost first.
-    #[prost(message, repeated, tag = "2")]
-    pub permissions: Vec<DirPermissions>,
+    pub count: u64,
+    /// A hash of the permissions of those that not all users can enter, or 0 if there is none.
+    #[prost(uint64, tag = "2")]
+    pub digest: u64,
 }
 
-/// The mode, owner and group of a directory.
+/// The inode number, mode, owner and group of a directory.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct DirPermissions {
+pub struct SavedDir {
+    /// The directory's inode number.
+    #[prost(uint64, tag = "1")]
+    pub inode: u64,
     /// The POSIX permission bits.
-    #[prost(uint32, tag = "1")]
+    #[prost(uint32, tag = "2")]
     pub mode: u32,
     /// The owner's user name, or empty if unknown.
-    #[prost(string, tag = "2")]
+    #[prost(string, tag = "3")]
     pub owner: String,
     /// The group name, or empty if unknown.
-    #[prost(string, tag = "3")]
+    #[prost(string, tag = "4")]
     pub group: String,
 }
 
-impl From<&Attributes> for DirPermissions {
-    fn from(attributes: &Attributes) -> Self {
+impl SavedDir {
+    /// Creates a snapshot of the directory `inode`, which has `attributes`.
+    pub fn new(inode: InodeId, attributes: &Attributes) -> Self {
         Self {
+            inode: inode.get(),
             mode: attributes.mode,
             owner: attributes.owner.clone(),
             group: attributes.group.clone(),
@@ -53,10 +71,51 @@ impl From<&Attributes> for DirPermissions {
 /// The stored message of an [`UndoRecord`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StoredUndo {
-    #[prost(message, optional, tag = "1")]
+    #[prost(message, required, tag = "1")]
+    source: StoredEntry,
+    #[prost(message, optional, tag = "2")]
+    replaced: Option<StoredEntry>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct StoredEntry {
+    #[prost(uint64, tag = "1")]
+    inode: u64,
+    #[prost(message, optional, tag = "2")]
     file: Option<StoredInode>,
-    #[prost(message, required, tag = "2")]
-    dirs: SavedDirs,
+    #[prost(message, repeated, tag = "3")]
+    dirs: Vec<SavedDir>,
+    #[prost(message, required, tag = "4")]
+    ancestors: Ancestors,
+}
+
+impl From<&SavedEntry> for StoredEntry {
+    fn from(entry: &SavedEntry) -> Self {
+        let (inode, file) = entry.file.clone().unzip();
+        Self {
+            inode: inode.map_or(0, InodeId::get),
+            file: file.map(|file| InodeRecord::File(file).to_message()),
+            dirs: entry.dirs.clone(),
+            ancestors: entry.ancestors,
+        }
+    }
+}
+
+impl TryFrom<StoredEntry> for SavedEntry {
+    type Error = ConvertError;
+
+    fn try_from(stored: StoredEntry) -> Result<Self, ConvertError> {
+        let file = match stored.file.map(InodeRecord::from_message).transpose()? {
+            Some(InodeRecord::File(file)) => Some((InodeId::new(stored.inode), file)),
+            Some(InodeRecord::Dir(_)) => return Err(ConvertError::Missing { field: "file" }),
+            None => None,
+        };
+        Ok(Self {
+            file,
+            dirs: stored.dirs,
+            ancestors: stored.ancestors,
+        })
+    }
 }
 
 impl Record for UndoRecord {
@@ -65,18 +124,15 @@ impl Record for UndoRecord {
 
     fn to_message(&self) -> StoredUndo {
         StoredUndo {
-            file: (self.file.clone()).map(|file| InodeRecord::File(file).to_message()),
-            dirs: self.dirs.clone(),
+            source: (&self.source).into(),
+            replaced: self.replaced.as_ref().map(StoredEntry::from),
         }
     }
 
     fn from_message(stored: StoredUndo) -> Result<Self, ConvertError> {
-        let file = match stored.file.map(InodeRecord::from_message).transpose()? {
-            Some(InodeRecord::File(file)) => Some(file),
-            Some(InodeRecord::Dir(_)) => return Err(ConvertError::Missing { field: "file" }),
-            None => None,
-        };
-        let dirs = stored.dirs;
-        Ok(Self { file, dirs })
+        Ok(Self {
+            source: stored.source.try_into()?,
+            replaced: stored.replaced.map(SavedEntry::try_from).transpose()?,
+        })
     }
 }

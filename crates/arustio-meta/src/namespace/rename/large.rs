@@ -17,11 +17,11 @@ use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::{EffectId, ErrorKind, FsPath, SessionId};
 
 use super::{Proofs, RenameArgs, TreeMove, pin_source, record_effects, resolve_node};
-use crate::engine::record::InodeRecord;
+use crate::engine::record::{Ancestors, InodeRecord};
 use crate::namespace::resolve::{MountContext, ResolvedPath};
 use crate::namespace::tree::{self, TreeEntry};
 use crate::namespace::txn::{Context, Read, Step, Txn};
-use crate::namespace::{dentry, directory, pending_ops, restore};
+use crate::namespace::{dentry, directory, pending_ops, restore, undo_record};
 
 /// Starts moving a large directory: records the current key prefix of its objects, and returns one
 /// effect (pending store operation) for the whole tree. Relies on the client having just synced
@@ -48,7 +48,13 @@ pub(super) fn begin(
         after: None,
         moved: 0,
     });
-    Ok(pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)?)
+    let undo = undo_record::for_tree(txn, request.from)?;
+    Ok(undo_record::new_effect(
+        txn,
+        ctx,
+        mount_ctx.id(),
+        (kind, undo),
+    )?)
 }
 
 /// Continues the large directory move `id` by recording a pending object rename for each entry of
@@ -62,9 +68,16 @@ pub(crate) fn expand(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Out
     let remaining = tree::walk_after(txn, tree_rename.root, tree_rename.after.as_deref())?;
     let nodes: Vec<TreeEntry> = remaining.take(limit).collect::<Read<_>>()?;
     let is_last_step = nodes.len() < limit;
-    let mut effects = move_batch(txn, ctx, &mount_ctx, &mut tree_rename, nodes)?;
+    let ancestors = undo_record::tree_ancestors(txn, id, &tree_rename.old_path)?;
+    let mut effects = move_batch(txn, ctx, &mount_ctx, (&mut tree_rename, ancestors), nodes)?;
     if is_last_step {
-        effects.extend(finish_tree(txn, ctx, &mount_ctx, &effect, &tree_rename)?);
+        effects.extend(finish_tree(
+            txn,
+            ctx,
+            &mount_ctx,
+            &effect,
+            (&tree_rename, ancestors),
+        )?);
     } else {
         let effect = Effect {
             kind: EffectKind::RenameTree(tree_rename),
@@ -96,10 +109,11 @@ pub(crate) fn move_early(
         return Ok(None);
     };
     let old = ResolvedPath { path, ..resolved };
+    let ancestors = undo_record::tree_ancestors(txn, tree.id, &tree_rename.old_path)?;
     let Some(moved) = pin_source(
         txn,
         ctx,
-        &tree_of(&tree_rename, &mount_ctx),
+        &tree_of(&tree_rename, &mount_ctx, ancestors),
         old,
         tree_rename.moved,
     )?
@@ -109,7 +123,7 @@ pub(crate) fn move_early(
     tree_rename.moved += 1;
     tree.kind = EffectKind::RenameTree(tree_rename);
     pending_ops::put_effect(txn, &tree);
-    let mut effect = restore::new_effect(txn, ctx, mount_ctx.id(), moved)?;
+    let mut effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), moved)?;
     effect.executor = SessionId::new(0);
     pending_ops::put_effect(txn, &effect);
     Ok(Some(effect.id))
@@ -125,8 +139,13 @@ fn as_tree_rename(effect: &Effect) -> Step<TreeRename> {
     }
 }
 
-fn tree_of<'t>(tree_rename: &'t TreeRename, mount_ctx: &'t MountContext) -> TreeMove<'t> {
+fn tree_of<'t>(
+    tree_rename: &'t TreeRename,
+    mount_ctx: &'t MountContext,
+    ancestors: Ancestors,
+) -> TreeMove<'t> {
     TreeMove {
+        ancestors,
         mount_ctx,
         old: &tree_rename.old_path,
         new: &tree_rename.new_path,
@@ -138,7 +157,7 @@ fn move_batch(
     txn: &mut Txn<'_>,
     ctx: &Context,
     mount_ctx: &MountContext,
-    tree_rename: &mut TreeRename,
+    (tree_rename, ancestors): (&mut TreeRename, Ancestors),
     nodes: Vec<TreeEntry>,
 ) -> Step<Vec<Effect>> {
     let mut moves = Vec::new();
@@ -147,6 +166,8 @@ fn move_batch(
         let old = tree_rename.old_path.join_relative(&node.relative);
         let new = tree_rename.new_path.join_relative(&node.relative);
         if !new.is_ok_and(|new| mount_ctx.check_new_key(&new, node.kind).is_ok()) {
+            let entry = (node.id, Some(node.parent), &*node.relative);
+            restore::restore_from_tree(txn, ctx, mount_ctx, (&tree_rename.from, ancestors), entry)?;
             drop_unmovable(txn, ctx, &node)?;
             if let (FileKind::File, Ok(old)) = (node.kind, old) {
                 let paths = (old, tree_rename.new_path.clone());
@@ -158,7 +179,7 @@ fn move_batch(
         // An entry whose old path would be too long must have been created at the new path.
         let Ok(old) = old else { continue };
         let resolved = resolve_node(txn, node, old, Some(mount_ctx.clone()))?;
-        let tree = tree_of(tree_rename, mount_ctx);
+        let tree = tree_of(tree_rename, mount_ctx, ancestors);
         let Some(rename_effect) = pin_source(txn, ctx, &tree, resolved, tree_rename.moved)? else {
             continue;
         };
@@ -168,8 +189,7 @@ fn move_batch(
     Ok(record_effects(txn, ctx, mount_ctx.id(), moves)?)
 }
 
-/// Removes an entry whose new path would be too long. Its object stays at the old key, where the
-/// next sync of the old path finds it.
+/// Removes an entry whose new path would be too long. Its object stays at the old key.
 fn drop_unmovable(txn: &mut Txn<'_>, ctx: &Context, node: &TreeEntry) -> Read<()> {
     dentry::unlink(txn, ctx, node.parent, &node.name)?;
     dentry::entries_changed(txn, ctx, node.parent)?;
@@ -186,7 +206,7 @@ fn finish_tree(
     ctx: &Context,
     mount_ctx: &MountContext,
     effect: &Effect,
-    tree_rename: &TreeRename,
+    (tree_rename, ancestors): (&TreeRename, Ancestors),
 ) -> Step<Vec<Effect>> {
     let mut record = dentry::dir_record(txn, tree_rename.root)?;
     record.origin = None;
@@ -214,7 +234,7 @@ fn finish_tree(
             directory::record_marker_effect(txn, ctx, mount_ctx, &dir, tree_rename.write_id)?;
         return Ok(vec![marker]);
     }
-    let tree = tree_of(tree_rename, mount_ctx);
+    let tree = tree_of(tree_rename, mount_ctx, ancestors);
     let marker_effect = pin_source(
         txn,
         ctx,
