@@ -190,6 +190,55 @@ async fn u4_undo_keeps_a_restriction_that_was_added_after_the_rename() {
 }
 
 #[tokio::test]
+async fn u4_undo_does_not_keep_permissions_that_were_granted_at_the_new_path() {
+    for (extra_files, denied) in [
+        (0, S3Operation::CopyObject),
+        (0, S3Operation::DeleteObjects),
+        (300, S3Operation::CopyObject),
+    ] {
+        let (cluster, fs) = cluster_with_private_tree(extra_files).await;
+        fs.create_dir("/data/vault").await.unwrap();
+        set_permissions(&fs, "ann", &[("vault", 0o700)]).await;
+        rename_in_background(&fs, "/data/d", "/data/vault/d").await;
+        let opened = ["vault/d", "vault/d/s", "vault/d/s/f"].map(|path| (path, 0o777));
+        set_permissions(&fs, "ann", &opened).await;
+        cluster.fault(deny(denied));
+        cluster.fault(deny(S3Operation::DeleteObject));
+        fs.undo_pending(&p("/data")).await.unwrap();
+        match extra_files {
+            0 => assert_owned_by_ann(&fs, &[("d", 0o700), ("d/s/f", 0o640)]).await,
+            _ => assert_owned_by_ann(&fs, &[("d", 0o700), ("d/s/f", 0o700)]).await,
+        }
+    }
+}
+
+#[tokio::test]
+async fn u4_a_source_returns_as_private_if_its_copy_has_been_deleted() {
+    let (cluster, fs) = cluster_with_private_tree(0).await;
+    cluster.fault(deny(S3Operation::DeleteObject).key_prefix("d/"));
+    rename_in_background(&fs, "/data/d/s/f", "/data/g").await;
+    assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
+    fs.rm("/data/g").await.unwrap();
+    fs.undo_pending(&p("/data/d")).await.unwrap();
+    assert_owned_by_ann(&fs, &[("d/s/f", 0o600)]).await;
+}
+
+#[tokio::test]
+async fn u4_undo_completes_a_rename_whose_copy_is_already_in_the_store() {
+    let (cluster, fs) = cluster_with_private_tree(0).await;
+    rename_in_background(&fs, "/data/d/s/f", "/data/g").await;
+    let lost_response = FaultRule::new(FaultAction::ApplyThenReset);
+    cluster.fault(lost_response.on(S3Operation::CopyObject));
+    cluster.fault(deny(S3Operation::ListMultipartUploads).skip(1));
+    assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
+    assert_eq!(cluster.object("g").unwrap(), "secret");
+    let report = fs.undo_pending(&p("/data/g")).await.unwrap();
+    assert_eq!((report.finished, report.restored), (1, vec![]));
+    assert_owned_by_ann(&fs, &[("g", 0o640)]).await;
+    assert_eq!(cluster.object("d/s/f"), None);
+}
+
+#[tokio::test]
 async fn u4_an_entry_returns_as_private_if_its_private_ancestor_was_opened() {
     for (from, to, extra_files) in [
         ("/data/d/s/f", "/data/f", 0),

@@ -21,7 +21,7 @@ use serde_json::{Map, Value, json};
 use crate::engine::key::{AccessKey, JobEntry};
 use crate::engine::record::{
     Counters, DentryRecord, DirRecord, FileRecord, GrantsRecord, IdentityRecord, InodeRecord,
-    Loaded, NodeRecord, Record, SavedDir, SavedEntry, SessionRecord, UndoRecord, UserEntry,
+    Loaded, NodeRecord, Record, SavedEntry, SessionRecord, UndoRecord, UserEntry,
 };
 use crate::engine::{EngineError, Family, KvEngine, KvEngineExt as _, Scan, key};
 use crate::error::StateMachineError;
@@ -185,14 +185,16 @@ fn undo_record(effect: EffectId, undo: &UndoRecord) -> Value {
 }
 
 fn saved_entry(entry: &SavedEntry) -> Value {
-    let permissions = |saved: &SavedDir| {
-        let mode = format!("{:04o}", saved.mode);
-        json!({"inode": saved.inode, "mode": mode, "owner": saved.owner, "group": saved.group})
-    };
-    let file = entry.file.as_ref();
+    let permissions = |inode: Option<u64>, mode: u32, owner: &str, group: &str| json!({"inode": inode, "mode": format!("{mode:04o}"), "owner": owner, "group": group});
+    let file = entry.file.as_ref().map(|FileRecord { attributes, .. }| {
+        let inode = entry.renamed.map(|inode| inode.get());
+        permissions(inode, attributes.mode, &attributes.owner, &attributes.group)
+    });
+    let dirs =
+        (entry.dirs.iter()).map(|dir| permissions(dir.inode, dir.mode, &dir.owner, &dir.group));
     json!({
-        "file": file.map(|(id, file)| permissions(&SavedDir::new(*id, &file.attributes))),
-        "directories": entry.dirs.iter().map(permissions).collect::<Vec<_>>(),
+        "file": file,
+        "directories": dirs.collect::<Vec<_>>(),
         "ancestors": {"count": entry.ancestors.count, "digest": entry.ancestors.digest},
     })
 }

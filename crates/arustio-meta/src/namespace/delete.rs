@@ -151,7 +151,7 @@ pub(crate) fn record_delete_effect(
         return Ok(Vec::new());
     };
     let undo = UndoRecord {
-        source: undo_record::save_entry(txn, resolved, mount_ctx, &source)?,
+        source: undo_record::save_entry(txn, resolved, mount_ctx, &source)?.deleted(),
         replaced: None,
     };
     let kind = EffectKind::Delete {

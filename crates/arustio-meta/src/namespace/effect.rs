@@ -88,9 +88,6 @@ pub(crate) fn complete_copy(
     }
     let mut undo = undo_record::load(txn, id)?;
     undo.replaced = None;
-    if let Some(InodeRecord::File(file)) = txn.inode(parts.inode)? {
-        undo.source.file = Some((parts.inode, file));
-    }
     set_source(txn, parts.inode, (&parts.new_path, &parts.to), version)?;
     pending_ops::delete_effect(txn, &effect);
     undo_record::put(txn, id, undo);

@@ -214,12 +214,15 @@ fn move_file(
         // If the move is undone, the entry returns to the path of its object. That differs from
         // `request.from` if an enclosing directory move has not reached the object yet.
         let object_path = mount_ctx.path_of(&object.key);
-        let mut undo = undo_of_move(undo_record::save_entry(txn, source, mount_ctx, &object)?);
-        if let Some(old) = &target.replaced {
+        let save_replaced = |old: &ResolvedPath| {
             let entry = (old.id, &old.inode, old.parent);
             let ancestors = undo_record::ancestors(txn, &old.path)?;
-            undo.replaced = Some(undo_record::save(txn, entry, &old.path, ancestors)?);
-        }
+            undo_record::save(txn, entry, &old.path, ancestors).map(SavedEntry::deleted)
+        };
+        let undo = UndoRecord {
+            source: undo_record::save_entry(txn, source, mount_ctx, &object)?,
+            replaced: target.replaced.as_ref().map(save_replaced).transpose()?,
+        };
         let kind = EffectKind::Rename {
             from: object.key,
             version: object.version,
@@ -242,17 +245,6 @@ fn move_file(
     match moved {
         Some((mount, moved)) => Ok(record_effects(txn, ctx, mount, vec![moved])?),
         None => Ok(Vec::new()),
-    }
-}
-
-/// Returns the undo record of a move of `source`. It omits the file, whose own inode moves back.
-fn undo_of_move(source: SavedEntry) -> UndoRecord {
-    UndoRecord {
-        source: SavedEntry {
-            file: None,
-            ..source
-        },
-        replaced: None,
     }
 }
 
@@ -468,7 +460,10 @@ fn pin_source(
     txn.put_inode(resolved.id, &inode);
     let write_id = WriteId::new(tree.write_id.get().wrapping_add(sequence.into()));
     let entry = (resolved.id, &inode, resolved.parent);
-    let saved = undo_record::save(txn, entry, &resolved.path, tree.ancestors)?;
+    let undo = UndoRecord {
+        source: undo_record::save(txn, entry, &resolved.path, tree.ancestors)?,
+        replaced: None,
+    };
     let kind = EffectKind::Rename {
         from: source.key,
         version: source.version,
@@ -479,5 +474,5 @@ fn pin_source(
         old_path: resolved.path,
         new_path,
     };
-    Ok(Some((kind, undo_of_move(saved))))
+    Ok(Some((kind, undo)))
 }

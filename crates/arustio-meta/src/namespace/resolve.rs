@@ -63,6 +63,11 @@ impl MountContext {
         }
     }
 
+    /// Returns `true` if the objects of the path or of an enclosing directory are still being moved.
+    pub(crate) fn is_moving(&self) -> bool {
+        self.origin.is_some()
+    }
+
     /// Returns the current object key of a file whose inode stores no explicit key. This is the old
     /// key while an enclosing directory is being moved.
     pub(crate) fn current_file_key(&self, path: &FsPath) -> UfsKey {

@@ -38,32 +38,44 @@ fn allowed_bits(group: &str, (limit_mode, limit_group): (u32, &str)) -> u32 {
     common << 3 | common
 }
 
-/// Returns `mode` without the group and other permissions that the inode `id` has lost since it was
-/// saved with `mode` and `group`. A renamed inode can be changed at its new path.
-fn limit_to_current(txn: &Txn<'_>, id: InodeId, (mode, group): (u32, &str)) -> Read<u32> {
-    Ok(txn.inode(id)?.map_or(mode, |inode| {
+/// Returns `mode` without the group and other permissions that the inode `renamed` has lost at its
+/// new path since it was saved with `mode` and `group`. If it no longer exists, that is unknown, so
+/// all of them are removed.
+fn limit_to_current(
+    txn: &Txn<'_>,
+    renamed: Option<InodeId>,
+    (mode, group): (u32, &str),
+) -> Read<u32> {
+    let Some(id) = renamed else { return Ok(mode) };
+    let allowed = txn.inode(id)?.map_or(0, |inode| {
         let current = inode.attributes();
-        mode & (allowed_bits(group, (current.mode, &current.group)) | !GROUP_AND_OTHER)
-    }))
+        allowed_bits(group, (current.mode, &current.group))
+    });
+    Ok(mode & (allowed | !GROUP_AND_OTHER))
+}
+
+/// Returns the directory at `depth` as it was saved, or `None` if it has not left the namespace.
+fn saved_dir(saved: &SavedEntry, depth: usize) -> Option<SavedDir> {
+    let index = (depth as u64).checked_sub(saved.ancestors.count)?;
+    saved.dirs.first()?;
+    let dir = usize::try_from(index)
+        .ok()
+        .and_then(|index| saved.dirs.get(index));
+    // If the path was too deep to save, allow only the privileged owners.
+    let private = || SavedDir {
+        mode: 0o700,
+        ..SavedDir::default()
+    };
+    Some(dir.cloned().unwrap_or_else(private))
 }
 
 /// Returns the permissions with which the directory at `depth` is restored, or `None` if it has not
 /// left the namespace.
-fn saved_dir(txn: &Txn<'_>, saved: &SavedEntry, depth: usize) -> Read<Option<SavedDir>> {
-    let index = (depth as u64).checked_sub(saved.ancestors.count);
-    let Some(index) = index.filter(|_| !saved.dirs.is_empty()) else {
+fn restored_dir(txn: &Txn<'_>, saved: &SavedEntry, depth: usize) -> Read<Option<SavedDir>> {
+    let Some(mut dir) = saved_dir(saved, depth) else {
         return Ok(None);
     };
-    let index = usize::try_from(index).unwrap_or(usize::MAX);
-    let Some(mut dir) = saved.dirs.get(index).cloned() else {
-        // The path was too deep to save, so allow only the privileged owners.
-        let mode = 0o700;
-        return Ok(Some(SavedDir {
-            mode,
-            ..SavedDir::default()
-        }));
-    };
-    dir.mode = limit_to_current(txn, InodeId::new(dir.inode), (dir.mode, &dir.group))?;
+    dir.mode = limit_to_current(txn, dir.inode.map(InodeId::new), (dir.mode, &dir.group))?;
     Ok(Some(dir))
 }
 
@@ -75,7 +87,7 @@ fn mode_mask(txn: &Txn<'_>, path: &FsPath, saved: &SavedEntry) -> Read<u32> {
     let digest = undo_record::digest(current.get(..count).unwrap_or(&current));
     let mut has_changed = ![0, digest].contains(&saved.ancestors.digest);
     for (depth, dir) in current.iter().enumerate() {
-        if let Some(before) = saved_dir(txn, saved, depth)? {
+        if let Some(before) = restored_dir(txn, saved, depth)? {
             has_changed |= ![None, restriction(dir)].contains(&restriction(&before));
         }
     }
@@ -89,7 +101,7 @@ pub(crate) fn check_recreated_dirs(txn: &Txn<'_>, path: &FsPath, saved: &SavedEn
     paths.reverse();
     let current = undo_record::dirs_above(txn, path)?;
     for (depth, (dir, dir_path)) in current.iter().zip(paths).enumerate() {
-        if saved_dir(txn, saved, depth)?.is_some_and(|before| has_new_writers(dir, &before)) {
+        if saved_dir(saved, depth).is_some_and(|before| has_new_writers(dir, &before)) {
             // Untrusted users choose these names, so they must not be part of a suggested command.
             let message = format!(
                 "the directory {dir_path} has been created again, and another user could replace \
@@ -129,7 +141,7 @@ fn restore_dirs(
     let count = missing.names.len();
     let mut created = directory::create_missing(txn, ctx, &missing, count, &Loaded::None)?;
     for dir in &created {
-        if let Some(before) = saved_dir(txn, saved, dir.path.depth())? {
+        if let Some(before) = restored_dir(txn, saved, dir.path.depth())? {
             let mut inode = txn.linked_inode(dir.id)?;
             let attributes = inode.attributes_mut();
             attributes.mode = before.mode & mask;
@@ -155,11 +167,9 @@ pub(crate) fn restore_object(
     if source.key.as_str().ends_with('/') {
         return restore_marker(txn, ctx, (&path, source), saved);
     }
-    let Some((old_id, mut file)) = saved.file.clone() else {
+    let Some(mut file) = saved.file.clone() else {
         return Ok(());
     };
-    let attributes = &mut file.attributes;
-    attributes.mode = limit_to_current(txn, old_id, (attributes.mode, &attributes.group))?;
     // The source of a rename must not share its IDs with the copy.
     (file.content, file.block_size, file.id) = (None, None, None);
     let id = txn.next_inode()?;
@@ -205,7 +215,8 @@ pub(crate) fn restore_marker(
     Ok(())
 }
 
-/// Links `file` as inode `id` at `path`, with the object `source`, and restores its directories.
+/// Links `file` as inode `id` at `path`, with the object `source` and the permissions in `saved`,
+/// and restores its directories.
 /// Returns `false` if the path is taken, which the effect on its key normally prevents.
 pub(crate) fn link_file(
     txn: &mut Txn<'_>,
@@ -226,8 +237,13 @@ pub(crate) fn link_file(
     }
     file.key = parent.key_to_record(path, &source.key);
     file.version = Some(source.version.clone());
-    file.attributes.mode &= mask;
-    inode::advance_ctime(&mut file.attributes, ctx.now);
+    let attributes = &mut file.attributes;
+    if let Some(before) = saved.file.as_ref().map(|file| file.attributes.clone()) {
+        attributes.mode = limit_to_current(txn, saved.renamed, (before.mode, &before.group))?;
+        (attributes.owner, attributes.group) = (before.owner, before.group);
+    }
+    attributes.mode &= mask;
+    inode::advance_ctime(attributes, ctx.now);
     let inode = InodeRecord::File(file);
     dentry::link(txn, parent.id, name, id, &inode, ctx.log_index)?;
     dentry::entries_changed(txn, ctx, parent.id)?;
@@ -241,7 +257,7 @@ mod tests {
     fn dir(mode: u32, owner_and_group: &str) -> SavedDir {
         let (owner, group) = owner_and_group.split_once(':').unwrap();
         SavedDir {
-            inode: 0,
+            inode: None,
             mode,
             owner: owner.to_owned(),
             group: group.to_owned(),

@@ -2,7 +2,7 @@
 //! them again if the store rejects the change (U4, ADR 0075).
 
 use arustio_types::meta::command::PendingOp;
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::{EffectId, FsPath, InodeId, MountId, Source};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -97,7 +97,7 @@ pub(crate) fn digest(dirs: &[SavedDir]) -> u64 {
     let restrictions = dirs.iter().filter_map(restriction);
     restrictions.fold(0, |digest, (bits, owner, group)| {
         let text = format!("{bits:o}\0{owner}\0{group}");
-        xxh3_64_with_seed(text.as_bytes(), digest).max(1)
+        xxh3_64_with_seed(text.as_bytes(), digest).clamp(1, Ancestors::CHANGED - 1)
     })
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn save(
     ancestors: Ancestors,
 ) -> Read<SavedEntry> {
     let (file, mut dirs) = match inode {
-        InodeRecord::File(file) => (Some((id, file.clone())), Vec::new()),
+        InodeRecord::File(file) => (Some(file.clone()), Vec::new()),
         InodeRecord::Dir(dir) => (None, vec![SavedDir::new(id, &dir.attributes)]),
     };
     for _ in ancestors.count..old_path.depth() as u64 {
@@ -121,6 +121,7 @@ pub(crate) fn save(
     }
     dirs.reverse();
     Ok(SavedEntry {
+        renamed: file.is_some().then_some(id),
         file,
         dirs,
         ancestors,
@@ -139,9 +140,7 @@ pub(crate) fn save_entry(
     let entry = (resolved.id, &resolved.inode, resolved.parent);
     if let Some(old_path) = mount_ctx.path_of(&source.key)
         && old_path != resolved.path
-        && let Some(PendingOp::Effect(id)) =
-            pending_ops::enclosing_tree_effect(txn, mount_ctx, &resolved.path)?
-        && let Some(EffectKind::RenameTree(tree)) = txn.effect(id)?.map(|effect| effect.kind)
+        && let Some((id, tree)) = enclosing_move(txn, mount_ctx, &resolved.path)?
     {
         return save(
             txn,
@@ -151,4 +150,39 @@ pub(crate) fn save_entry(
         );
     }
     save(txn, entry, &resolved.path, ancestors(txn, &resolved.path)?)
+}
+
+/// Returns the unfinished move of a large directory whose new path contains `path`, if any.
+fn enclosing_move(
+    txn: &Txn<'_>,
+    mount_ctx: &MountContext,
+    path: &FsPath,
+) -> Read<Option<(EffectId, TreeRename)>> {
+    let Some(PendingOp::Effect(id)) = pending_ops::enclosing_tree_effect(txn, mount_ctx, path)?
+    else {
+        return Ok(None);
+    };
+    Ok(match txn.effect(id)?.map(|effect| effect.kind) {
+        Some(EffectKind::RenameTree(tree)) if path.starts_with(&tree.new_path) => Some((id, tree)),
+        _ => None,
+    })
+}
+
+/// Records that the permissions of `path` have changed. The move of a large directory saves an entry
+/// only when it reaches it, so it can save permissions that are safe only under the new ancestors.
+/// If those restrict access differently, its remaining entries can return only as private.
+pub(crate) fn permissions_changed(
+    txn: &mut Txn<'_>,
+    mount_ctx: &MountContext,
+    path: &FsPath,
+) -> Read<()> {
+    if let Some((id, tree)) = enclosing_move(txn, mount_ctx, path)? {
+        let mut undo = load(txn, id)?;
+        let saved = &mut undo.source.ancestors.digest;
+        if ![0, *saved].contains(&ancestors(txn, &tree.new_path)?.digest) {
+            *saved = Ancestors::CHANGED;
+            put(txn, id, undo);
+        }
+    }
+    Ok(())
 }

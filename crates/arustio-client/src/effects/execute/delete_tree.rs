@@ -33,6 +33,9 @@ const TREE_PAGE_SIZE: usize = MAX_DELETES_PER_BATCH;
 /// high-latency store. A higher value would add load on the metadata service, because the query for
 /// each page has to skip the earlier pages.
 const MAX_TREE_PAGES_PER_BATCH: usize = 4;
+/// The maximum number of entries that one command restores. The metadata service resolves the whole
+/// path of each, and applies no other command in the meantime.
+const MAX_RESTORED_PER_COMMAND: usize = 64;
 
 /// Returns a stream of conditional deletes for `sources`, which ends early once `failed` is set.
 fn delete_requests(
@@ -137,7 +140,11 @@ impl EffectExecutor {
         files: &[DetachedFile],
         rejected_keys: &HashSet<UfsKey>,
     ) -> StepResult {
-        for page in files.chunks(TREE_PAGE_SIZE) {
+        let page_size = match rejected_keys.len() {
+            0..=MAX_RESTORED_PER_COMMAND => TREE_PAGE_SIZE,
+            _ => MAX_RESTORED_PER_COMMAND,
+        };
+        for page in files.chunks(page_size) {
             let rejected = page.iter().filter(|file| {
                 (file.source.as_ref()).is_some_and(|source| rejected_keys.contains(&source.key))
             });

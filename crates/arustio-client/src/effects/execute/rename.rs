@@ -69,7 +69,11 @@ impl EffectExecutor {
                     if self.origin.undo_requested
                         && error.kind() == ErrorKind::PermissionDenied =>
                 {
-                    return self.undo_or_drop(params, error).await;
+                    // A sync would add an earlier attempt's copy with the default mode.
+                    return match self.check_destination(params).await {
+                        Ok(Destination::Ours(version)) => self.record_copy(version).await,
+                        _ => self.undo_or_drop(params, error).await,
+                    };
                 }
                 renamed => return renamed,
             }
@@ -77,7 +81,7 @@ impl EffectExecutor {
     }
 
     /// Undoes a rename whose destination is unusable, or reports the file as lost if its source is
-    /// gone. Neither changes the store, so a copy that an earlier attempt has made stays there.
+    /// gone. Neither changes the store.
     async fn undo_or_drop(
         &self,
         params: &RenameParams<'_>,

@@ -464,7 +464,8 @@ fn the_encoding_of_an_undo_record_does_not_change() {
         unreachable!()
     };
     let source = SavedEntry {
-        file: Some((InodeId::new(5), file)),
+        file: Some(file),
+        renamed: Some(InodeId::new(5)),
         dirs: vec![SavedDir::new(InodeId::new(4), &attributes(0o700, "ann"))],
         ancestors: Ancestors {
             count: 2,

@@ -19,13 +19,27 @@ pub struct UndoRecord {
 /// A file or directory as it was at the path that it has left.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SavedEntry {
-    /// The inode of a file. `None` for a directory, and for a renamed file that has no copy yet.
-    pub file: Option<(InodeId, FileRecord)>,
+    /// The inode of a file, or `None` for a directory.
+    pub file: Option<FileRecord>,
+    /// The number of that inode if it has been renamed, or `None` if it has been deleted.
+    pub renamed: Option<InodeId>,
     /// The directories of the path that have left with the entry, outermost first. They include the
     /// entry itself if it is a directory.
     pub dirs: Vec<SavedDir>,
     /// The directories above those.
     pub ancestors: Ancestors,
+}
+
+impl SavedEntry {
+    /// Records that the entry's own inode is being deleted and not renamed.
+    #[must_use]
+    pub fn deleted(mut self) -> Self {
+        self.renamed = None;
+        if let (None, Some(dir)) = (&self.file, self.dirs.last_mut()) {
+            dir.inode = None;
+        }
+        self
+    }
 }
 
 /// A summary of the directories that stay in the namespace above a deleted or renamed entry.
@@ -35,16 +49,22 @@ pub struct Ancestors {
     #[prost(uint64, tag = "1")]
     pub count: u64,
     /// A hash of the permissions of those that not all users can enter, or 0 if there is none.
+    /// [`Self::CHANGED`] matches no directories.
     #[prost(uint64, tag = "2")]
     pub digest: u64,
+}
+
+impl Ancestors {
+    /// The digest with which every entry is restored as private.
+    pub const CHANGED: u64 = u64::MAX;
 }
 
 /// The inode number, mode, owner and group of a directory.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SavedDir {
-    /// The directory's inode number.
-    #[prost(uint64, tag = "1")]
-    pub inode: u64,
+    /// The directory's inode number, or `None` if it has been deleted and not renamed.
+    #[prost(uint64, optional, tag = "1")]
+    pub inode: Option<u64>,
     /// The POSIX permission bits.
     #[prost(uint32, tag = "2")]
     pub mode: u32,
@@ -60,7 +80,7 @@ impl SavedDir {
     /// Creates a snapshot of the directory `inode`, which has `attributes`.
     pub fn new(inode: InodeId, attributes: &Attributes) -> Self {
         Self {
-            inode: inode.get(),
+            inode: Some(inode.get()),
             mode: attributes.mode,
             owner: attributes.owner.clone(),
             group: attributes.group.clone(),
@@ -79,8 +99,8 @@ pub struct StoredUndo {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct StoredEntry {
-    #[prost(uint64, tag = "1")]
-    inode: u64,
+    #[prost(uint64, optional, tag = "1")]
+    renamed: Option<u64>,
     #[prost(message, optional, tag = "2")]
     file: Option<StoredInode>,
     #[prost(message, repeated, tag = "3")]
@@ -91,10 +111,9 @@ struct StoredEntry {
 
 impl From<&SavedEntry> for StoredEntry {
     fn from(entry: &SavedEntry) -> Self {
-        let (inode, file) = entry.file.clone().unzip();
         Self {
-            inode: inode.map_or(0, InodeId::get),
-            file: file.map(|file| InodeRecord::File(file).to_message()),
+            renamed: entry.renamed.map(InodeId::get),
+            file: (entry.file.clone()).map(|file| InodeRecord::File(file).to_message()),
             dirs: entry.dirs.clone(),
             ancestors: entry.ancestors,
         }
@@ -106,12 +125,13 @@ impl TryFrom<StoredEntry> for SavedEntry {
 
     fn try_from(stored: StoredEntry) -> Result<Self, ConvertError> {
         let file = match stored.file.map(InodeRecord::from_message).transpose()? {
-            Some(InodeRecord::File(file)) => Some((InodeId::new(stored.inode), file)),
+            Some(InodeRecord::File(file)) => Some(file),
             Some(InodeRecord::Dir(_)) => return Err(ConvertError::Missing { field: "file" }),
             None => None,
         };
         Ok(Self {
             file,
+            renamed: stored.renamed.map(InodeId::new),
             dirs: stored.dirs,
             ancestors: stored.ancestors,
         })
