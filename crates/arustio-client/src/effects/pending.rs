@@ -8,7 +8,7 @@ use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
-use arustio_types::{Backoff, MountId, SessionId, UfsKey};
+use arustio_types::{Backoff, ErrorKind, MountId, SessionId, UfsKey};
 use futures::StreamExt as _;
 use tokio::time::Instant;
 
@@ -194,6 +194,8 @@ pub(crate) struct PendingWait {
     blocked_by_writers: Duration,
     waits: u32,
     last_reported: Option<PendingOp>,
+    /// The last operation that was taken over and that the store denied, with its error.
+    denied: Option<(PendingOp, FsError)>,
     /// How a blocking operation is executed if it is taken over.
     origin: EffectOrigin,
 }
@@ -210,6 +212,7 @@ impl PendingWait {
             blocked_by_writers: Duration::ZERO,
             waits: 0,
             last_reported: None,
+            denied: None,
         }
     }
 
@@ -220,6 +223,9 @@ impl PendingWait {
         runner: &Arc<EffectRunner>,
         blocker: &PendingOn,
     ) -> Result<()> {
+        if let Some((_, error)) = self.denied.take_if(|(op, _)| *op == blocker.pending_op) {
+            return Err(error);
+        }
         let step_started = Instant::now();
         let is_other_writer = matches!(blocker.pending_op, PendingOp::Intent(_))
             && !blocker.claimable_in.is_zero()
@@ -237,10 +243,18 @@ impl PendingWait {
         if runner.running.wait(blocker.pending_op, time_left).await {
             return Ok(());
         }
-        if blocker.claimable_in.is_zero()
-            && runner.take_over(self.origin, blocker.pending_op).await? == ClaimResult::Completed
-        {
-            return Ok(());
+        if blocker.claimable_in.is_zero() {
+            match runner.take_over(self.origin, blocker.pending_op).await {
+                Ok(ClaimResult::Completed) => return Ok(()),
+                Ok(_) => {}
+                // A rename that has failed only to delete its source no longer blocks its
+                // destination. So fail only if the next attempt has the same blocker.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                    self.denied = Some((blocker.pending_op, error));
+                    return Ok(());
+                }
+                Err(error) => return Err(error),
+            }
         }
         if self.last_reported != Some(blocker.pending_op) {
             self.last_reported = Some(blocker.pending_op);

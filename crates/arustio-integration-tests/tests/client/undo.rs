@@ -179,13 +179,14 @@ async fn u4_undo_does_not_restore_a_file_into_a_directory_that_others_can_change
 async fn u4_undo_keeps_a_restriction_that_was_added_after_the_rename() {
     for denied in [S3Operation::CopyObject, S3Operation::DeleteObjects] {
         let (cluster, fs) = cluster_with_private_tree(0).await;
+        set_permissions(&fs, "ann", &[("d/s/f", 0o6640)]).await;
         cluster.fault(deny(denied));
         cluster.fault(deny(S3Operation::DeleteObject));
         rename_in_background(&fs, "/data/d/s", "/data/t").await;
         assert!(!fs.settle_pending().await.unwrap().failed.is_empty());
-        set_permissions(&fs, "ann", &[("t", 0o710), ("t/f", 0o600)]).await;
+        set_permissions(&fs, "ann", &[("t", 0o1710), ("t/f", 0o600)]).await;
         fs.undo_pending(&p("/data/d/s")).await.unwrap();
-        assert_owned_by_ann(&fs, &[("d/s", 0o710), ("d/s/f", 0o600)]).await;
+        assert_owned_by_ann(&fs, &[("d/s", 0o1710), ("d/s/f", 0o600)]).await;
     }
 }
 
@@ -232,10 +233,26 @@ async fn u4_undo_completes_a_rename_whose_copy_is_already_in_the_store() {
     cluster.fault(deny(S3Operation::ListMultipartUploads).skip(1));
     assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
     assert_eq!(cluster.object("g").unwrap(), "secret");
+    let outage = FaultRule::new(FaultAction::SlowDown).on(S3Operation::HeadObject);
+    let outage = cluster.fault(outage.key_prefix("g"));
+    let report = fs.undo_pending(&p("/data/g")).await.unwrap();
+    assert_eq!((report.failed.len(), report.restored), (1, vec![]));
+    cluster.s3.faults().remove(outage);
     let report = fs.undo_pending(&p("/data/g")).await.unwrap();
     assert_eq!((report.finished, report.restored), (1, vec![]));
     assert_owned_by_ann(&fs, &[("g", 0o640)]).await;
     assert_eq!(cluster.object("d/s/f"), None);
+}
+
+#[tokio::test]
+async fn u4_a_source_that_cannot_be_deleted_does_not_block_the_first_write_to_its_new_path() {
+    let (cluster, fs) = cluster_with_private_tree(0).await;
+    deny_deletes(&cluster);
+    rename_in_background(&fs, "/data/d/s/f", "/data/g").await;
+    fs.overwrite("/data/g", "new").await.unwrap();
+    assert_eq!(cluster.object("g").unwrap(), "new");
+    let written = fs.write_new("/data/d/s/f", "new").await;
+    assert_fails(written, ErrorKind::PermissionDenied);
 }
 
 #[tokio::test]

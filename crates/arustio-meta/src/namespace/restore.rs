@@ -23,6 +23,8 @@ const GROUP_AND_OTHER: u32 = 0o077;
 /// Those of [`GROUP_AND_OTHER`] that allow writing.
 const WRITE: u32 = 0o022;
 const STICKY: u32 = 0o1000;
+/// The setuid and setgid bits.
+const SET_IDS: u32 = 0o6000;
 
 /// The owners who can access every file of a FUSE mount: root, and the user who mounted it, to whom
 /// entries without an owner belong.
@@ -38,20 +40,21 @@ fn allowed_bits(group: &str, (limit_mode, limit_group): (u32, &str)) -> u32 {
     common << 3 | common
 }
 
-/// Returns `mode` without the group and other permissions that the inode `renamed` has lost at its
-/// new path since it was saved with `mode` and `group`. If it no longer exists, that is unknown, so
-/// all of them are removed.
+/// Returns `mode` with the restrictions that the inode `renamed` has gained at its new path since it
+/// was saved with `mode` and `group`. If it no longer exists, those are unknown, so only the owner's
+/// permissions remain.
 fn limit_to_current(
     txn: &Txn<'_>,
     renamed: Option<InodeId>,
     (mode, group): (u32, &str),
 ) -> Read<u32> {
     let Some(id) = renamed else { return Ok(mode) };
-    let allowed = txn.inode(id)?.map_or(0, |inode| {
-        let current = inode.attributes();
-        allowed_bits(group, (current.mode, &current.group))
-    });
-    Ok(mode & (allowed | !GROUP_AND_OTHER))
+    let Some(inode) = txn.inode(id)? else {
+        return Ok(mode & !(GROUP_AND_OTHER | SET_IDS));
+    };
+    let current = inode.attributes();
+    let allowed = allowed_bits(group, (current.mode, &current.group)) | current.mode & SET_IDS;
+    Ok(mode & (allowed | !(GROUP_AND_OTHER | SET_IDS)) | current.mode & STICKY)
 }
 
 /// Returns the directory at `depth` as it was saved, or `None` if it has not left the namespace.

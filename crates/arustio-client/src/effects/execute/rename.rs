@@ -72,6 +72,9 @@ impl EffectExecutor {
                     // A sync would add an earlier attempt's copy with the default mode.
                     return match self.check_destination(params).await {
                         Ok(Destination::Ours(version)) => self.record_copy(version).await,
+                        Err(unknown) if unknown.kind() != ErrorKind::PermissionDenied => {
+                            Err(unknown.into())
+                        }
                         _ => self.undo_or_drop(params, error).await,
                     };
                 }
