@@ -306,7 +306,7 @@ pub fn freshness() -> impl Strategy<Value = Freshness> {
     })
 }
 
-/// Generates an arbitrary write intent (the record of a write in progress).
+/// Generates an arbitrary write intent.
 pub fn intent() -> impl Strategy<Value = Intent> {
     (
         (intent_id(), mount_id(), path(), key(), of(version())),
@@ -392,7 +392,7 @@ fn effect_kind() -> impl Strategy<Value = EffectKind> {
     ]
 }
 
-/// Generates an arbitrary effect (the record of a change that the object store still needs).
+/// Generates an arbitrary effect.
 pub fn effect() -> impl Strategy<Value = Effect> {
     (
         (effect_id(), mount_id(), effect_kind(), any::<u64>()),

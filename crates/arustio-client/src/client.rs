@@ -140,8 +140,8 @@ impl Client {
         self.services.metadata.whoami().await
     }
 
-    /// Takes over and finishes up to `limit` pending operations (unfinished writes and store
-    /// changes) that dead clients have abandoned, and reports the result.
+    /// Takes over and finishes up to `limit` pending operations that dead clients have abandoned,
+    /// and reports the result.
     ///
     /// This is meant for daemons that call it periodically. Pass the same `rounds` to every call:
     /// it tracks which operations are not due for another attempt yet.

@@ -42,8 +42,8 @@ use pending::recover_abandoned_work;
 
 /// The maximum deadline of a mutating store request that transfers little or no data.
 pub(crate) const SMALL_REQUEST_DEADLINE: Duration = Duration::from_secs(20);
-/// The minimum delay between attempts to mark a write or store change as complete. The metadata
-/// service postpones completion for as long as the store could still execute a request that got no
+/// The minimum delay between attempts to mark an intent or effect as complete. The metadata service
+/// postpones completion for as long as the store could still execute a request that got no
 /// response.
 const MIN_QUIESCE_DELAY: Duration = Duration::from_millis(10);
 const MAX_QUIESCE_DELAY: Duration = Duration::from_secs(5);
@@ -68,7 +68,7 @@ pub type WaitNotifier = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// How long a client's operations wait and retry, and how they report a wait.
 pub(crate) struct WaitPolicy {
-    /// How long a command waits for an unfinished write or store change on the same keys.
+    /// How long a command waits for an intent or effect on the same keys.
     pending_wait: Duration,
     /// How long a command waits for another client's unfinished write to the same path.
     busy_timeout: Duration,
@@ -89,8 +89,8 @@ impl WaitPolicy {
     }
 }
 
-/// Executes effects (recorded changes that the object store still needs, such as deleting objects),
-/// and completes the writes and effects that other clients left unfinished.
+/// Executes [`Effect`](arustio_types::meta::effect::Effect)s, and completes the intents and effects
+/// that other clients left unfinished.
 pub(crate) struct EffectRunner {
     metadata: Arc<dyn MetadataClient>,
     sessions: Sessions,
@@ -105,8 +105,7 @@ pub(crate) struct EffectRunner {
     tasks: ClientTasks,
     entropy: Arc<Entropy>,
     waits: WaitPolicy,
-    /// Limits background cleanup: one permit per abandoned write or store change that is being
-    /// retried.
+    /// Limits background cleanup: one permit per abandoned intent or effect that is being retried.
     cleanup_permits: Arc<Semaphore>,
 }
 
@@ -118,9 +117,8 @@ impl std::fmt::Debug for EffectRunner {
     }
 }
 
-/// The intents (writes in progress) and effects (changes that the store still needs) that tasks of
-/// this client are working on. Those tasks wait for each other here instead of taking over each
-/// other's work.
+/// The intents and effects that tasks of this client are working on. Those tasks wait for each
+/// other here instead of taking over each other's work.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct InFlightEffects(Arc<Mutex<HashMap<PendingOp, InFlight>>>);
 
@@ -130,12 +128,11 @@ struct InFlight {
     /// that wait for it.
     ended: watch::Sender<()>,
     /// Whether the task is a write that may still commit, as opposed to the cleanup of a write or
-    /// the execution of a recorded store change.
+    /// the execution of an effect.
     is_writer: bool,
 }
 
-/// Marks a pending operation (an unfinished write or store change) as in progress in this client
-/// until the guard is dropped.
+/// Marks a pending operation as in progress in this client until the guard is dropped.
 #[derive(Debug)]
 pub(crate) struct RunningGuard {
     running: InFlightEffects,
@@ -143,8 +140,8 @@ pub(crate) struct RunningGuard {
 }
 
 impl InFlightEffects {
-    /// Marks `pending_op` (an unfinished write or store change) as in progress until the guard is
-    /// dropped. Returns `None` if another task of this client is already working on it.
+    /// Marks `pending_op` as in progress until the guard is dropped. Returns `None` if another task
+    /// of this client is already working on it.
     pub(crate) fn try_begin(&self, pending_op: PendingOp) -> Option<RunningGuard> {
         let mut running = self.0.lock();
         if running.contains_key(&pending_op) {
@@ -161,21 +158,19 @@ impl InFlightEffects {
         })
     }
 
-    /// Returns whether a task of this client is working on `pending_op`, an unfinished write or
-    /// store change.
+    /// Returns whether a task of this client is working on `pending_op`, an intent or effect.
     pub(crate) fn contains(&self, pending_op: PendingOp) -> bool {
         self.0.lock().contains_key(&pending_op)
     }
 
     /// Returns whether the task that works on `pending_op` is a write that may still commit, as
-    /// opposed to a cleanup or a store change. Returns `None` if no task of this client works on
-    /// it.
+    /// opposed to a cleanup or an effect. Returns `None` if no task of this client works on it.
     pub(crate) fn is_writer(&self, pending_op: PendingOp) -> Option<bool> {
         self.0.lock().get(&pending_op).map(|work| work.is_writer)
     }
 
     /// Waits up to `max_wait` for the task of this client that is working on `pending_op`, an
-    /// unfinished write or store change. Returns `false` immediately if there is no such task.
+    /// intent or effect. Returns `false` immediately if there is no such task.
     pub(crate) async fn wait(&self, pending_op: PendingOp, max_wait: Duration) -> bool {
         let subscribe = |work: &InFlight| work.ended.subscribe();
         let Some(mut ended) = self.0.lock().get(&pending_op).map(subscribe) else {
@@ -328,7 +323,7 @@ impl EffectRunner {
         recorded
     }
 
-    /// Submits `command`, which marks a write or store change as complete, and retries until the
+    /// Submits `command`, which marks an intent or effect as complete, and retries until the
     /// metadata service stops postponing it. The service postpones completion while the store could
     /// still execute an earlier request on the same keys that got no response (see P5 in
     /// `docs/semantics.md`).

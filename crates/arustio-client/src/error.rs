@@ -50,7 +50,7 @@ impl FsError {
         }))
     }
 
-    /// Creates the `Conflict` error for a timed-out wait for an unfinished write or store change.
+    /// Creates the `Conflict` error for a timed-out wait for a pending operation.
     /// [`is_busy`](Self::is_busy) returns `true` for it.
     pub fn busy(message: impl Into<String>) -> Self {
         let mut error = Self::new(ErrorKind::Conflict, message);
@@ -150,8 +150,8 @@ impl FsError {
         self.0.kind
     }
 
-    /// Returns `true` if the operation timed out while it waited for an unfinished write or store
-    /// change. That distinguishes this `Conflict` error from one that a failed precondition caused.
+    /// Returns `true` if the operation timed out while it waited for a pending operation. That
+    /// distinguishes this `Conflict` error from one that a failed precondition caused.
     pub fn is_busy(&self) -> bool {
         self.0.busy
     }

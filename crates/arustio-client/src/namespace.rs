@@ -360,7 +360,7 @@ impl NamespaceOps {
     ///
     /// Like the other mutations, this must run to completion even if its caller is canceled
     /// ([`ClientTasks::run_to_completion`](crate::tasks::ClientTasks::run_to_completion)).
-    /// Otherwise the store changes that it has recorded would stay pending until this client exits.
+    /// Otherwise the effects that it has recorded would stay pending until this client exits.
     pub(crate) async fn mkdir(
         self: &Arc<Self>,
         path: &FsPath,
@@ -601,7 +601,7 @@ impl NamespaceOps {
     /// would stay in the store and reappear at the old path.
     ///
     /// A missing path is not an error here. The delete or rename command rejects a missing path
-    /// itself, unless a write or store change is pending on that path.
+    /// itself, unless an intent or effect is pending on that path.
     ///
     /// If the namespace has a directory at `path`, the store is checked only if `check_directory`
     /// is set.

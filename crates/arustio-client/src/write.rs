@@ -45,8 +45,7 @@ use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 use writer::Writer;
 
-/// The state that all steps of a write share, once its intent (the metadata record of a write in
-/// progress) has been created.
+/// The state that all steps of a write share, once its intent has been created.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     write_path: Arc<WritePath>,
@@ -85,8 +84,8 @@ impl PendingWrite {
         }
     }
 
-    /// Returns a reference to this write's intent (its metadata record) in the form that identifies
-    /// any unfinished operation.
+    /// Returns a reference to this write's intent in the form that identifies any unfinished
+    /// operation.
     pub(crate) fn pending_op(&self) -> PendingOp {
         PendingOp::Intent(self.grant.intent)
     }

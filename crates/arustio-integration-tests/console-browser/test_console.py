@@ -19,7 +19,7 @@ PAGES = {
     "Pins": "/data/set/hot.bin",
     "Clients": "Disconnected",
     "Servers": "Serving",
-    "Pending operations": "There are no unfinished writes",
+    "Pending operations": "There are no pending operations",
 }
 
 

@@ -17,7 +17,7 @@ use super::field::{
 use super::headers::decode_headers;
 use crate::meta::v1 as wire;
 
-/// Maximum number of multipart upload IDs in one intent (the record of a write in progress).
+/// Maximum number of multipart upload IDs in one intent.
 const MAX_UPLOADS: usize = 4096;
 
 impl From<&PendingOp> for wire::PendingOp {

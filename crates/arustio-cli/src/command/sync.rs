@@ -82,9 +82,9 @@ pub(crate) fn use_mirror_error() -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message).during("sync")
 }
 
-/// Runs `fs pending --settle`, which completes the writes and store changes that other clients
-/// abandoned, or `fs pending --undo` for the path `undo`. Both also print, and then remove, the
-/// reports of files that were lost during a rename.
+/// Runs `fs pending --settle`, which completes the pending operations that other clients abandoned,
+/// or `fs pending --undo` for the path `undo`. Both also print, and then remove, the reports of
+/// files that were lost during a rename.
 pub(crate) async fn settle(
     fs: &Client,
     out: &mut Output,
@@ -132,8 +132,7 @@ pub(crate) async fn settle(
     )
 }
 
-/// Runs `fs pending`, which lists unfinished writes (intents) and pending store operations
-/// (effects).
+/// Runs `fs pending`, which lists the pending operations.
 pub(crate) async fn pending(fs: &Client, out: &mut Output) -> Result<u8, FsError> {
     for item in fs.pending().await? {
         if out.is_json() {

@@ -40,8 +40,7 @@ pub struct ClusterSummary {
     pub pending: u64,
     /// The number of those pending operations whose last attempt failed.
     pub failing_pending: u64,
-    /// Whether there are more unfinished writes and outstanding store changes than `pending`
-    /// counts.
+    /// Whether there are more pending operations than `pending` counts.
     pub has_more_pending: bool,
     /// Whether the leader rejects new files because its disk is nearly full.
     pub is_disk_full: bool,

@@ -45,9 +45,9 @@ pub struct StateReport {
     pub names: u64,
     /// The number of mounts.
     pub mounts: u64,
-    /// The number of intents (writes that were started but not finished).
+    /// The number of intents.
     pub intents: u64,
-    /// The number of effects (recorded changes that the object store still needs).
+    /// The number of effects.
     pub effects: u64,
     /// The number of client sessions.
     pub sessions: u64,

@@ -26,9 +26,9 @@ use crate::error::Result;
 use crate::fs::{LeaseHolder, PendingItem};
 use crate::metadata::{clock_skew, unexpected};
 
-/// The maximum number of abandoned writes and store changes that this client retries in the
-/// background during an outage. Work beyond this is only released, and is finished by a server or
-/// by the next client that uses the path.
+/// The maximum number of abandoned intents and effects that this client retries in the background
+/// during an outage. Work beyond this is only released, and is finished by a server or by the next
+/// client that uses the path.
 pub(crate) const MAX_BACKGROUND_CLEANUPS: usize = 1024;
 
 /// The upper bound for the `late_request` setting of an exited client, which is how long the store
@@ -36,32 +36,29 @@ pub(crate) const MAX_BACKGROUND_CLEANUPS: usize = 1024;
 /// day, the maximum length of a session.
 const MAX_LATE_REQUEST: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The backoff between background attempts to finish an abandoned write or store change, each of
-/// which costs two metadata commands. An operation that needs the path does not wait for the next
+/// The backoff between background attempts to finish an abandoned intent or effect, each of which
+/// costs two metadata commands. An operation that needs the path does not wait for the next
 /// attempt: it claims the work itself.
 const BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(250),
     max: Duration::from_secs(5),
 };
 
-/// An intent (a write in progress) or an effect (a change that the store still needs) whose task
-/// stopped before finishing it.
+/// An intent or an effect whose task stopped before finishing it.
 #[derive(Debug)]
 pub(super) struct Abandoned {
     pub(super) pending_op: PendingOp,
-    /// The client session that owns the abandoned write or store change. It may have expired.
+    /// The client session that owns the abandoned intent or effect. It may have expired.
     pub(super) session: SessionId,
     pub(super) running: Option<RunningGuard>,
     /// The last store request that got no response and so may still be executed, if any.
     pub(super) in_doubt: Option<SentRequest>,
-    /// Why the work was abandoned. For an unfinished store change, users see this as its last
-    /// error.
+    /// Why the work was abandoned. For an effect, users see this as its last error.
     pub(super) reason: String,
 }
 
 impl Abandoned {
-    /// Describes an abandoned effect (a change that the store still needs) for which no store
-    /// request is awaiting a response.
+    /// Describes an abandoned effect for which no store request is awaiting a response.
     pub(super) fn effect(id: EffectId, session: SessionId, running: Option<RunningGuard>) -> Self {
         Self {
             pending_op: PendingOp::Effect(id),
@@ -73,9 +70,8 @@ impl Abandoned {
     }
 }
 
-/// A writer's ownership of its intent (the metadata record of a write in progress). Dropping it
-/// before [`set_ended`](Self::set_ended) starts a background cleanup of the intent, so no failure
-/// path can leave the file's path blocked.
+/// A writer's ownership of its intent. Dropping it before [`set_ended`](Self::set_ended) starts a
+/// background cleanup of the intent, so no failure path can leave the file's path blocked.
 #[derive(Debug)]
 pub(crate) struct IntentGuard {
     runner: Arc<EffectRunner>,
@@ -87,8 +83,7 @@ pub(crate) struct IntentGuard {
 }
 
 impl IntentGuard {
-    /// Takes ownership of an intent (the metadata record of a write in progress) that `session` has
-    /// just recorded.
+    /// Takes ownership of an intent that `session` has just recorded.
     pub(crate) fn new(runner: &Arc<EffectRunner>, intent: IntentId, session: SessionId) -> Self {
         let pending_op = PendingOp::Intent(intent);
         let running = runner.running.try_begin(pending_op);
@@ -113,8 +108,8 @@ impl IntentGuard {
         *self.in_doubt.lock()
     }
 
-    /// Records that the intent (the metadata record of this write) no longer exists or that another
-    /// session holds it, so that dropping the guard starts no cleanup.
+    /// Records that the intent no longer exists or that another session holds it, so that dropping
+    /// the guard starts no cleanup.
     pub(crate) fn set_ended(&self) {
         self.ended.store(true, Ordering::Relaxed);
     }
@@ -143,8 +138,8 @@ impl Drop for IntentGuard {
 }
 
 impl EffectRunner {
-    /// Lets other clients claim an unfinished write or store change, and also retries it in this
-    /// client. Both happen in the background.
+    /// Lets other clients claim an intent or effect, and also retries it in this client. Both
+    /// happen in the background.
     pub(super) fn abandon(self: &Arc<Self>, work: Abandoned) {
         // Without a runtime the session is not renewed either, and its expiry releases the work.
         if tokio::runtime::Handle::try_current().is_err() {
@@ -157,10 +152,9 @@ impl EffectRunner {
         });
     }
 
-    /// Releases the unfinished write or store change `work`, so that other clients can claim it. If
-    /// one of its store requests got no response, they must first wait for that request to expire.
-    /// If the release fails, [`sweep_orphans`] or the expiry of the session releases the work
-    /// later.
+    /// Releases the intent or effect `work`, so that other clients can claim it. If one of its
+    /// store requests got no response, they must first wait for that request to expire. If the
+    /// release fails, [`sweep_orphans`] or the expiry of the session releases the work later.
     pub(super) async fn release(&self, work: &Abandoned) {
         if let Err(error) = self.try_release(work).await {
             tracing::debug!(pending_op = ?work.pending_op, %error, "cannot release abandoned work yet");
@@ -188,8 +182,8 @@ impl EffectRunner {
         self.sessions.propose_in(session, command).await.map(drop)
     }
 
-    /// Claims and completes the abandoned write or store change `work` in a background task. If a
-    /// store request got no response, the task first waits for that request to expire (see P5 in
+    /// Claims and completes the abandoned intent or effect `work` in a background task. If a store
+    /// request got no response, the task first waits for that request to expire (see P5 in
     /// `docs/semantics.md`). The task retries during outages, and leaves the work to other clients
     /// after a permanent error.
     pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
@@ -214,8 +208,8 @@ impl EffectRunner {
         });
     }
 
-    /// Ends the sessions of an exited client, and returns that client's unfinished writes and store
-    /// changes. This client finishes them in the background.
+    /// Ends the sessions of an exited client, and returns that client's intents and effects. This
+    /// client finishes them in the background.
     pub(crate) async fn revoke_sessions(
         self: &Arc<Self>,
         exited: LeaseHolder,
@@ -249,8 +243,8 @@ impl EffectRunner {
         Ok(inherited)
     }
 
-    /// Starts the cleanup of every unfinished write or store change that the current session holds
-    /// but no task is working on.
+    /// Starts the cleanup of every intent or effect that the current session holds but no task is
+    /// working on.
     async fn abandon_orphans(self: &Arc<Self>) -> Result<()> {
         let Some(session) = self.sessions.fence().await? else {
             return Ok(());
@@ -303,9 +297,9 @@ async fn claim_until_ended(runner: Weak<EffectRunner>, pending_op: PendingOp) {
     }
 }
 
-/// Cleans up unfinished writes and store changes that this client's session owns but that no task
-/// is working on. The search runs after each command that failed with an unknown outcome, because
-/// the command may have recorded or claimed work whose ID this client never received.
+/// Cleans up intents and effects that this client's session owns but that no task is working on.
+/// The search runs after each command that failed with an unknown outcome, because the command may
+/// have recorded or claimed work whose ID this client never received.
 pub(crate) async fn sweep_orphans(
     runner: Weak<EffectRunner>,
     mut failed_commands: watch::Receiver<()>,

@@ -39,22 +39,22 @@ use crate::mounts::OpenedMount;
 use crate::store_retry::StoreRetry;
 use rename::RenameParams;
 
-/// The maximum number of store changes, such as object moves or deletes, that one command executes
+/// The maximum number of effects, such as object moves or deletes, that one command executes
 /// concurrently.
 const EFFECT_CONCURRENCY: usize = 128;
-/// The number of attempts to check and change an object in the store. After that, the change stays
+/// The number of attempts to check and change an object in the store. After that, the effect stays
 /// pending for a later retry.
 const MAX_ATTEMPTS: usize = 8;
 
-/// Why the execution of an effect (a recorded change that the store still needs) stopped early.
+/// Why the execution of an effect stopped early.
 #[derive(Debug)]
 enum StopReason {
-    /// Another client or server has taken over the store change, or it is no longer pending.
+    /// Another client or server has taken over the effect, or it is no longer pending.
     Superseded,
-    /// The change has to wait for another one, which the store rejects.
+    /// The effect has to wait for another one, which the store rejects.
     Blocked(FsError),
-    /// The change was applied to the store, but an earlier request got no response and could still
-    /// be executed. The change stays recorded as pending until that request has expired (see P5 in
+    /// The effect was applied to the store, but an earlier request got no response and could still
+    /// be executed. The effect stays recorded as pending until that request has expired (see P5 in
     /// `docs/semantics.md`), and a background task then marks it as complete.
     Deferred,
     Failed(FsError),
@@ -69,8 +69,7 @@ impl From<FsError> for StopReason {
 type StepResult<T = ()> = Result<T, StopReason>;
 
 impl EffectRunner {
-    /// Executes effects (recorded changes that the store still needs) that `session` holds. Tries
-    /// all of them and returns the first error.
+    /// Executes effects that `session` holds. Tries all of them and returns the first error.
     pub(crate) async fn execute(
         self: &Arc<Self>,
         effects: Vec<Effect>,
@@ -85,8 +84,8 @@ impl EffectRunner {
         executed.map_err(FsError::after_change_applied)
     }
 
-    /// Executes a rename's effects (the recorded object moves) in the background, after the rename
-    /// has returned success. An effect that fails stays pending and records its error.
+    /// Executes a rename's effects in the background, after the rename has returned success. An
+    /// effect that fails stays pending and records its error.
     pub(crate) fn execute_in_background(
         self: &Arc<Self>,
         effects: Vec<Effect>,
@@ -102,9 +101,8 @@ impl EffectRunner {
         });
     }
 
-    /// Marks `effects` (recorded store changes) as running in this client, and returns each with
-    /// the guard that holds that mark. Omits those that another task of this client is already
-    /// executing.
+    /// Marks `effects` as running in this client, and returns each with the guard that holds that
+    /// mark. Omits those that another task of this client is already executing.
     fn mark_running(&self, effects: Vec<Effect>) -> Vec<(Effect, RunningGuard)> {
         let mark_running = |effect: Effect| {
             let running = self.running.try_begin(PendingOp::Effect(effect.id))?;
@@ -113,8 +111,8 @@ impl EffectRunner {
         effects.into_iter().filter_map(mark_running).collect()
     }
 
-    /// Executes the store changes in `started`, which are already marked as running, in an order
-    /// that suits the store.
+    /// Executes the effects in `started`, which are already marked as running, in an order that
+    /// suits the store.
     ///
     /// If the store has real directories, files are processed first, and then directories, deepest
     /// first. Otherwise directory markers (empty objects that represent directories) are processed
@@ -160,9 +158,9 @@ impl EffectRunner {
         first_result
     }
 
-    /// Executes recorded store changes that do not depend on each other. A change that another
-    /// client or server has taken over counts as a success. Execution continues if the future is
-    /// dropped, so that requests in flight run to completion.
+    /// Executes effects that do not depend on each other. An effect that another client or server
+    /// has taken over counts as a success. Execution continues if the future is dropped, so that
+    /// requests in flight run to completion.
     pub(crate) async fn execute_group(
         self: &Arc<Self>,
         origin: EffectOrigin,
@@ -180,9 +178,8 @@ impl EffectRunner {
         self.tasks.run_to_completion(work).await
     }
 
-    /// Records the error of a failed effect (a change that the store still needs) and lets other
-    /// clients claim it. After an outage, this client keeps retrying its own effects in the
-    /// background.
+    /// Records the error of a failed effect and lets other clients claim it. After an outage, this
+    /// client keeps retrying its own effects in the background.
     async fn effect_failed(
         self: &Arc<Self>,
         mut work: Abandoned,
@@ -204,8 +201,8 @@ impl EffectRunner {
         }
     }
 
-    /// Executes recorded store changes concurrently. If the last step of a change is to delete an
-    /// object, that delete is postponed, and all such deletes are then sent in one batch per mount.
+    /// Executes effects concurrently. If the last step of an effect is to delete an object, that
+    /// delete is postponed, and all such deletes are then sent in one batch per mount.
     async fn execute_concurrently(
         self: Arc<Self>,
         origin: EffectOrigin,
@@ -335,52 +332,50 @@ async fn delete_batch(deletes: Vec<PendingDelete>) -> Result<()> {
     first_result
 }
 
-/// How this client came to execute an effect (a recorded change that the store still needs), which
-/// determines how failures are handled.
+/// How this client came to execute an effect, which determines how failures are handled.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EffectOrigin {
-    /// Whether this client took over the store change from another owner, which may have died at
-    /// any step.
+    /// Whether this client took over the effect from another owner, which may have died at any
+    /// step.
     taken_over: bool,
-    /// Whether a caller is waiting for the store change and receives its result.
+    /// Whether a caller is waiting for the effect and receives its result.
     pub(super) awaited: bool,
-    /// `true` if the command that recorded the store change is still running, so that an error can
-    /// be returned to the command's caller.
+    /// `true` if the command that recorded the effect is still running, so that an error can be
+    /// returned to the command's caller.
     command_waits: bool,
-    /// Whether an operator has requested that the change be undone if the store rejects it.
+    /// Whether an operator has requested that the effect be undone if the store rejects it.
     undo_requested: bool,
 }
 
 impl EffectOrigin {
-    /// The store change belongs to a command of this client that is waiting for it.
+    /// The effect belongs to a command of this client that is waiting for it.
     pub(crate) const NEW: Self = Self {
         taken_over: false,
         awaited: true,
         command_waits: true,
         undo_requested: false,
     };
-    /// The store change belongs to a command of this client that has already returned success.
+    /// The effect belongs to a command of this client that has already returned success.
     pub(crate) const ACKNOWLEDGED: Self = Self {
         taken_over: false,
         awaited: false,
         command_waits: false,
         undo_requested: false,
     };
-    /// The unfinished store change was taken over by an operation that it was blocking, or by
-    /// `arustio fs pending --settle`.
+    /// The effect was taken over by an operation that it was blocking, or by `arustio fs pending
+    /// --settle`.
     pub(crate) const ON_DEMAND: Self = Self {
         taken_over: true,
         awaited: true,
         command_waits: false,
         undo_requested: false,
     };
-    /// The unfinished store change was taken over at an operator's request, by `arustio fs pending
-    /// --undo`.
+    /// The effect was taken over at an operator's request, by `arustio fs pending --undo`.
     pub(crate) const UNDO: Self = Self {
         undo_requested: true,
         ..Self::ON_DEMAND
     };
-    /// The unfinished store change was taken over by the background scan for abandoned work.
+    /// The effect was taken over by the background scan for abandoned work.
     pub(crate) const BACKGROUND: Self = Self {
         taken_over: true,
         awaited: false,
@@ -388,7 +383,7 @@ impl EffectOrigin {
         undo_requested: false,
     };
 
-    /// Returns whether a change that the store rejects may be undone in the namespace. Only its own
+    /// Returns whether an effect that the store rejects may be undone in the namespace. Only its own
     /// caller or an operator may do that. It may have been reported as successful, so another
     /// operation would assume that its old path is free, and could replace the restored file.
     const fn may_undo(self) -> bool {
@@ -396,7 +391,7 @@ impl EffectOrigin {
     }
 }
 
-/// Returns the error of a change that the store rejects and that stays pending. Its kind keeps callers
+/// Returns the error of an effect that the store rejects and that stays pending. Its kind keeps callers
 /// from retrying automatically, because a retry would replace the file that an operator restores.
 fn blocked_error(message: String) -> FsError {
     FsError::new(ErrorKind::PermissionDenied, message)
@@ -421,8 +416,8 @@ pub(super) fn deepest_first<T>(
     groups.into_values()
 }
 
-/// Returns the depth of the directory that `effect` (a recorded store change) moves, or
-/// `usize::MAX` if it moves no directory.
+/// Returns the depth of the directory that `effect` moves, or `usize::MAX` if it moves no
+/// directory.
 pub(super) fn depth_of(effect: &EffectKind) -> usize {
     match effect {
         EffectKind::Rename { from, .. } => depth_of_directory(from),
@@ -446,21 +441,20 @@ struct EffectExecutor {
     mounted: Arc<OpenedMount>,
     origin: EffectOrigin,
     effect: EffectId,
-    /// The initial state for retrying failed store requests. Each step of the store change starts
-    /// with a clone of it.
+    /// The initial state for retrying failed store requests. Each step of the effect starts with a
+    /// clone of it.
     retry: StoreRetry,
     /// The last store request that got no response and may still be executed. It is cleared once
     /// that request has expired.
     in_doubt: Mutex<Option<SentRequest>>,
-    /// The guard that marks the store change as running in this client. `None` once the change is
+    /// The guard that marks the effect as running in this client. `None` once the effect is
     /// abandoned.
     running: Mutex<Option<RunningGuard>>,
 }
 
 impl EffectExecutor {
-    /// Applies `effect` (a recorded change) to the store. If its last step is to delete one object,
-    /// returns that object without deleting it, so that the caller can batch the delete. Otherwise
-    /// returns `None`.
+    /// Applies `effect` to the store. If its last step is to delete one object, returns that object
+    /// without deleting it, so that the caller can batch the delete. Otherwise returns `None`.
     async fn run(&self, effect: &Effect) -> Result<Option<Source>> {
         let done = match &effect.kind {
             EffectKind::Delete { key, version } => Ok(Some(Source {
@@ -501,9 +495,9 @@ impl EffectExecutor {
         self.handle_result(done).await
     }
 
-    /// Converts the result of executing a recorded store change. A failure is saved in the change's
-    /// record and returned. A change that another client took over, or that will be completed in
-    /// the background, counts as a success.
+    /// Converts the result of executing an effect. A failure is saved in the effect's record and
+    /// returned. An effect that another client took over, or that will be completed in the
+    /// background, counts as a success.
     async fn handle_result<T: Default>(&self, done: StepResult<T>) -> Result<T> {
         match done {
             Ok(done) => Ok(done),
@@ -525,7 +519,7 @@ impl EffectExecutor {
     // ---- deletes ----
 
     /// Handles the `result` of `delete`, which was part of the batch request `sent`. Retries the
-    /// delete if necessary, and then marks the pending store change as complete.
+    /// delete if necessary, and then marks the effect as complete.
     async fn complete_delete(
         &self,
         delete: &PendingDelete,
@@ -695,7 +689,7 @@ impl EffectExecutor {
         finished.await.map(drop)
     }
 
-    /// Restores the entry of a change that the store has rejected with `cause`.
+    /// Restores the entry of an effect that the store has rejected with `cause`.
     async fn record_undo(&self, cause: &FsError) -> StepResult {
         let effect = self.effect;
         match self.record(Command::UndoEffect { effect }).await {
@@ -726,9 +720,9 @@ impl EffectExecutor {
     /// there was such a request.
     ///
     /// If `succeeded` is `true`, meaning that a retry of the request has succeeded, this returns
-    /// `StopReason::Deferred` without waiting, and a background task completes the store change.
-    /// The exception is a client with no `store_timeout`, which always waits because it may exit
-    /// right after the operation.
+    /// `StopReason::Deferred` without waiting, and a background task completes the effect. The
+    /// exception is a client with no `store_timeout`, which always waits because it may exit right
+    /// after the operation.
     async fn await_expiry_or_defer(&self, key: &UfsKey, succeeded: bool) -> StepResult<bool> {
         let Some(sent) = *self.in_doubt.lock() else {
             return Ok(false);
@@ -771,8 +765,8 @@ impl EffectExecutor {
         )
     }
 
-    /// Saves `error` in the record of the pending store change and lets other clients claim the
-    /// change, so that they need not wait for this client to exit.
+    /// Saves `error` in the record of the effect and lets other clients claim it, so that they need
+    /// not wait for this client to exit.
     async fn report_failure(&self, error: &FsError) {
         let work = self.take_abandoned();
         self.runner.effect_failed(work, self.origin, error).await;

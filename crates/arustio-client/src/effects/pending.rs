@@ -28,23 +28,23 @@ const RETRY_BACKOFF: Backoff = Backoff {
     initial: Duration::from_secs(1),
     max: Duration::from_secs(60),
 };
-/// The interval between a client's scans for writes and store changes that other clients left
+/// The interval between a client's scans for intents and effects that other clients left
 /// unfinished.
 const RECOVERY_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_RECOVERIES_PER_SCAN: usize = 16;
-/// The number of abandoned writes and store changes that this client takes over and completes
+/// The number of abandoned intents and effects that this client takes over and completes
 /// concurrently.
 const TAKEOVER_CONCURRENCY: usize = 32;
 
-/// The state that a recovery service keeps between scans for unfinished writes and store changes:
-/// which operations it has seen, and when each may be retried.
+/// The state that a recovery service keeps between scans for intents and effects: which operations
+/// it has seen, and when each may be retried.
 ///
 /// An operation without an owner is tried as soon as a scan finds it. An operation with an owner is
 /// not tried until the following scan, because the owner is probably still working on it.
 #[derive(Debug, Default)]
 pub struct RecoveryScanState {
-    /// The highest ID of an intent (the record of a write in progress) that a scan has seen. IDs
-    /// only increase, so all lower ones have been seen too.
+    /// The highest ID of an intent that a scan has seen. IDs only increase, so all lower ones have
+    /// been seen too.
     last_seen_intent: u64,
     last_seen_effect: u64,
     retries: HashMap<PendingOp, RetrySchedule>,
@@ -109,18 +109,16 @@ impl RecoveryScanState {
     }
 }
 
-/// The state of one scan over all pending operations (unfinished writes and store changes).
+/// The state of one scan over all pending operations.
 #[derive(Debug)]
 struct RecoveryScan {
     now: Instant,
-    /// The highest IDs that had been seen when the scan started: of an intent (a write in
-    /// progress), and of an effect (a change that the store still needs).
+    /// The highest intent ID and effect ID that had been seen when the scan started.
     last_seen: (u64, u64),
     previous_retries: HashMap<PendingOp, RetrySchedule>,
 }
 
-/// A pending intent (a write in progress) or effect (a change that the store still needs), with its
-/// description for users.
+/// A pending intent or effect, with its description for users.
 #[derive(Debug)]
 pub(crate) struct PendingOpEntry {
     pub(crate) pending_op: PendingOp,
@@ -130,7 +128,7 @@ pub(crate) struct PendingOpEntry {
     /// How much longer the store could still execute a request of this operation that got no
     /// response, as of when the operation was listed.
     in_doubt_for: Duration,
-    /// The store change, or `None` for a write.
+    /// The effect, or `None` for an intent.
     pub(super) effect: Option<EffectKind>,
     pub(crate) item: PendingItem,
 }
@@ -142,7 +140,7 @@ impl PendingOpEntry {
         self.item.kind != PendingKind::LostFile
     }
 
-    /// Returns the key that the store change applies to, if its record has no path.
+    /// Returns the key that the effect applies to, if its record has no path.
     fn subject_key(&self) -> Option<&UfsKey> {
         match self.effect.as_ref()? {
             EffectKind::Delete { key, .. }
@@ -173,7 +171,7 @@ impl PendingOpEntry {
     }
 }
 
-/// The result of an attempt to take over and complete an unfinished write or store change.
+/// The result of an attempt to take over and complete an intent or effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClaimResult {
     /// The operation is complete, through this attempt or earlier.
@@ -185,8 +183,8 @@ pub(crate) enum ClaimResult {
     Rejected,
 }
 
-/// The state of one command's wait for the unfinished writes and store changes that block it. The
-/// wait has a timeout, and the user is notified once for each blocking operation.
+/// The state of one command's wait for the intents and effects that block it. The wait has a
+/// timeout, and the user is notified once for each blocking operation.
 #[derive(Debug)]
 pub(crate) struct PendingWait {
     started: Instant,
@@ -286,7 +284,7 @@ fn busy_error(blocker: &PendingOn, waited: Duration) -> FsError {
 }
 
 impl EffectRunner {
-    /// Claims an unfinished write or store change for this client's session, and completes it.
+    /// Claims an intent or effect for this client's session, and completes it.
     pub(super) async fn take_over(
         self: &Arc<Self>,
         origin: EffectOrigin,
@@ -320,8 +318,8 @@ impl EffectRunner {
         }
     }
 
-    /// Scans for unfinished writes and store changes without a live owner, and takes over and
-    /// completes at most `limit` of them. Expired multipart uploads count toward that limit.
+    /// Scans for intents and effects without a live owner, and takes over and completes at most
+    /// `limit` of them. Expired multipart uploads count toward that limit.
     pub(crate) async fn run_pending(
         self: &Arc<Self>,
         scan_state: &mut RecoveryScanState,
@@ -373,8 +371,8 @@ impl EffectRunner {
         Ok(report)
     }
 
-    /// Completes all unfinished writes and store changes that have no live owner, for `fs pending
-    /// --settle`. A change that the store rejects stays pending.
+    /// Completes all intents and effects that have no live owner, for `fs pending --settle`. An
+    /// effect that the store rejects stays pending.
     pub(crate) async fn settle_pending(self: &Arc<Self>) -> Result<PendingReport> {
         let mut items = self.pending_items().await?;
         items.retain(PendingOpEntry::is_work);
@@ -468,9 +466,8 @@ impl EffectRunner {
         }
     }
 
-    /// Releases the pending store changes `effects` from `session`, so that a server takes them
-    /// over immediately. Returns the changes that were not released, which the caller must execute
-    /// itself.
+    /// Releases `effects` from `session`, so that a server takes them over immediately. Returns
+    /// those that were not released, which the caller must execute itself.
     ///
     /// Nothing is released in two cases:
     /// - The mount has no credentials of its own, so a server could open the store only with its
@@ -525,8 +522,7 @@ impl EffectRunner {
         }
     }
 
-    /// Returns all pending intents (writes in progress) and effects (changes that the store still
-    /// needs), oldest first.
+    /// Returns all pending intents and effects, oldest first.
     pub(crate) async fn pending_items(&self) -> Result<Vec<PendingOpEntry>> {
         let (mut all, mut after) = (Vec::new(), None);
         loop {
@@ -559,8 +555,8 @@ impl EffectRunner {
         Ok(items)
     }
 
-    /// Returns one page of unfinished writes and store changes, starting after the cursor `after`,
-    /// and the cursor for the next page if there is one.
+    /// Returns one page of intents and effects, starting after the cursor `after`, and the cursor
+    /// for the next page if there is one.
     pub(super) async fn pending_page(
         &self,
         after: Option<PendingOp>,
@@ -634,9 +630,9 @@ impl EffectRunner {
     }
 }
 
-/// Periodically completes the unfinished writes and store changes of dead clients. It covers only
-/// the open stores that this client accesses with its own credentials, because servers cannot
-/// access those stores to do the recovery.
+/// Periodically completes the intents and effects of dead clients. It covers only the open stores
+/// that this client accesses with its own credentials, because servers cannot access those stores
+/// to do the recovery.
 pub(crate) async fn recover_abandoned_work(runner: Weak<EffectRunner>) {
     let mut scan_state = RecoveryScanState::default();
     loop {
@@ -656,8 +652,7 @@ pub(crate) async fn recover_abandoned_work(runner: Weak<EffectRunner>) {
     }
 }
 
-/// Returns the key or path that an effect (a recorded store change) applies to, and a one-line
-/// description for users.
+/// Returns the key or path that an effect applies to, and a one-line description for users.
 fn describe(kind: &EffectKind) -> (String, String) {
     match kind {
         EffectKind::Delete { key, .. } => (key.to_string(), format!("deletion of {key}")),

@@ -22,9 +22,8 @@ use crate::metadata::unexpected;
 use crate::ufs_sync::probe::link_target;
 
 impl EffectRunner {
-    /// Completes an intent (the record of an unfinished write) that `session` has taken over:
-    /// publishes the file if the store has it, and otherwise clears the intent. If that fails, lets
-    /// other sessions claim the intent again.
+    /// Completes an intent that `session` has taken over: publishes the file if the store has it,
+    /// and otherwise clears the intent. If that fails, lets other sessions claim the intent again.
     pub(crate) async fn recover(
         self: &Arc<Self>,
         intent: Intent,

@@ -15,7 +15,7 @@ use super::pending::{POLL_BACKOFF, PendingOpEntry};
 use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
 
-/// Collects the paths of undone changes.
+/// Collects the paths of undone effects.
 #[derive(Debug, Default)]
 pub(super) struct UndoLog {
     /// Held by the running request, so that the paths of concurrent requests are not mixed.
@@ -86,7 +86,7 @@ impl EffectRunner {
         Ok(report)
     }
 
-    /// Returns the pending changes that can be undone, and the reports of lost files, whose old or
+    /// Returns the effects that can be undone, and the reports of lost files, whose old or
     /// new path is at or under `scope`. Fails if `scope` is inside a large move, whose remaining files
     /// have no effects yet.
     async fn pending_under(&self, scope: &FsPath) -> Result<Vec<PendingOpEntry>> {

@@ -262,8 +262,7 @@ pub struct RenameSummary {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PendingReport {
-    /// The number of unfinished writes (intents) and pending store changes (effects) that were
-    /// examined.
+    /// The number of pending operations that were examined.
     pub seen: usize,
     /// The number of operations that this client took over and completed.
     pub finished: usize,
@@ -485,7 +484,8 @@ impl LeaseHolder {
 pub struct PendingItem {
     /// The kind of the item.
     pub kind: PendingKind,
-    /// The ID of the record of the unfinished write (intent) or pending store change (effect).
+    /// The ID of the [`Intent`](arustio_types::meta::intent::Intent) or
+    /// [`Effect`](arustio_types::meta::effect::Effect).
     pub id: u64,
     /// The affected path, or the store key if the path is not known.
     pub subject: String,

@@ -156,8 +156,7 @@ impl Sessions {
     }
 
     /// Proposes a command under the current session, opening one if necessary. Returns the outcome
-    /// and the session, which owns any record of unfinished work that the command created: an
-    /// intent (a write in progress) or an effect (a change that the store still needs).
+    /// and the session, which owns any intent or effect that the command recorded.
     pub(crate) async fn propose(&self, command: Command) -> Result<(Outcome, SessionId)> {
         let mut reopened = false;
         loop {
@@ -176,8 +175,8 @@ impl Sessions {
         }
     }
 
-    /// Proposes a follow-up command for an unfinished write (intent) or pending store change
-    /// (effect) under `session`, which owns it. Fails with `Unknown` if that session has expired.
+    /// Proposes a follow-up command for an intent or effect under `session`, which owns it. Fails
+    /// with `Unknown` if that session has expired.
     pub(crate) async fn propose_in(&self, session: SessionId, command: Command) -> Result<Outcome> {
         let proposed = self.send(session, &command).await?;
         if proposed.outcome == Outcome::SessionExpired {

@@ -140,8 +140,8 @@ impl PendingWrite {
     }
 
     /// Publishes the stored object in the namespace, and returns the file's status. `in_doubt` is
-    /// the last request that got no response. If there is one, the intent (the metadata record of
-    /// this write) is kept, so that the store can be checked after that request has expired.
+    /// the last request that got no response. If there is one, the intent is kept, so that the
+    /// store can be checked after that request has expired.
     pub(crate) async fn publish(
         &self,
         length: u64,
@@ -196,8 +196,8 @@ impl PendingWrite {
     }
 
     /// Updates the file's entry in the namespace from the store, after the write's precondition has
-    /// failed. The intent (the metadata record of this write) must be cleared first, because a sync
-    /// skips any path with a write in progress.
+    /// failed. The intent must be cleared first, because a sync skips any path with a write in
+    /// progress.
     pub(super) async fn refresh_name(&self) -> Result<()> {
         let (Some(dir), Some(name)) = (self.path.parent(), self.path.name()) else {
             return Ok(());
@@ -218,8 +218,7 @@ impl PendingWrite {
         }
     }
 
-    /// Removes the intent (the metadata record of this write), once no request of this write can
-    /// still change the store.
+    /// Removes the intent, once no request of this write can still change the store.
     pub(crate) async fn clear_intent(&self) -> Result<()> {
         let abort = Command::AbortWrite {
             intent: self.grant.intent,

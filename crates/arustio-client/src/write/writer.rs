@@ -415,8 +415,8 @@ impl WriteState {
         self.clean_up().await
     }
 
-    /// Aborts any multipart upload and then clears the intent (the metadata record of this write).
-    /// The order matters: the intent must stay for as long as an upload can still be completed.
+    /// Aborts any multipart upload and then clears the intent. The order matters: the intent must
+    /// stay for as long as an upload can still be completed.
     async fn clean_up(&mut self) -> Result<()> {
         if self.write.intent.has_ended() {
             return Ok(());

@@ -18,7 +18,7 @@ const NODE_STATES = {
   down: ["bad", "Down"],
   s3: ["neutral", "S3 server"],
 };
-const PENDING_KINDS = { intent: "Write", effect: "Store change", lost: "Lost file" };
+const PENDING_KINDS = { intent: "Write", effect: "Effect", lost: "Lost file" };
 
 const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
 const hitRatio = (traffic) => ratio(traffic.hit_bytes, traffic.read_bytes);
@@ -234,7 +234,7 @@ export async function pending({ get }) {
     table({
       ...(await get("pending")),
       label: "Pending operations",
-      empty: "There are no unfinished writes and no pending store changes.",
+      empty: "There are no pending operations.",
       columns: [
         ["Path", (it) => mono(it.subject), "text"],
         ["Kind", (it) => badge(it.error || it.kind === "lost" ? "bad" : "neutral", PENDING_KINDS[it.kind])],

@@ -35,15 +35,15 @@ struct Outcome {
     recovery: Duration,
 }
 
-/// The observed lifetime of one unfinished write or pending object store change: when it was
-/// created, and when it was last seen unfinished.
+/// The observed lifetime of one intent or effect: when it was created, and when it was last seen
+/// unfinished.
 struct PendingSpan {
     created: Instant,
     last_seen: Instant,
     item: PendingItem,
 }
 
-/// All unfinished writes and store changes that were observed during the run, by kind and ID.
+/// All intents and effects that were observed during the run, by kind and ID.
 type PendingSpans = Mutex<BTreeMap<(&'static str, u64), PendingSpan>>;
 
 /// Injects the fault of each of `rounds` under load and runs all checks. Writes logs and operation

@@ -112,8 +112,7 @@ async fn probe(client: &Client, recorder: &Recorder, deadline: Instant) -> Resul
     Ok(())
 }
 
-/// Waits until every operation has returned and the metadata service records no unfinished write or
-/// store change.
+/// Waits until every operation has returned and the metadata service records no intent or effect.
 pub(crate) async fn wait_until_idle(
     testbed: &Testbed,
     recorder: &Recorder,

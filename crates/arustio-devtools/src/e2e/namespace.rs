@@ -168,9 +168,9 @@ async fn remove(fixture: &mut Fixture) -> Result<StepCounters> {
     Ok(counters)
 }
 
-/// Waits until all writes and object store changes have finished, and then verifies the listing of
-/// the whole mount. Also verifies the contents of the files under `dir`, both through a client and
-/// directly in the bucket.
+/// Waits until all intents and effects have finished, and then verifies the listing of the whole
+/// mount. Also verifies the contents of the files under `dir`, both through a client and directly
+/// in the bucket.
 async fn wait_and_verify(fixture: &Fixture, dir: &str) -> Result<StepCounters> {
     eventually("operations are still pending", async || {
         let output = fixture.arustio(&["fs", "pending"]).await?;

@@ -33,7 +33,7 @@ use tokio::task::JoinHandle;
 use crate::process::Process;
 
 /// The session TTL of clients that a test kills. Other clients wait at most this long before taking
-/// over their unfinished writes and store changes.
+/// over their intents and effects.
 pub(crate) const SHORT_SESSION_TTL: Duration = Duration::from_secs(5);
 
 /// One store that enforces all request preconditions, and one that does not.
@@ -478,8 +478,8 @@ impl FileSystemExt for Client {
         .await;
     }
 
-    /// Completes the writes and store changes that dead clients left unfinished, as a server's
-    /// recovery does, until none remain.
+    /// Completes the intents and effects that dead clients left unfinished, as a server's recovery
+    /// does, until none remain.
     async fn take_over_all(&self) {
         let rounds = tokio::sync::Mutex::new(arustio_client::RecoveryScanState::default());
         eventually(async || {

@@ -426,7 +426,7 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
 }
 
 /// The number of files in a large directory. It is too many for one metadata command to record a
-/// separate pending object store change for each file.
+/// separate effect for each file.
 const LARGE_DIR_FILES: usize = 600;
 
 fn fill(cluster: &TestCluster, dir: &str) {

@@ -146,7 +146,7 @@ fn report_mismatches(subject: &str, mismatches: Vec<String>) -> Result<(), Strin
 
 /// Compares the real system with the expected state in `tree`, using the client with index
 /// `client`. Covers the whole namespace, the contents of every `stride`-th file, and the objects in
-/// all stores. Also checks that no write or store change is unfinished.
+/// all stores. Also checks that no intent or effect is unfinished.
 pub(crate) async fn everything(
     world: &World,
     tree: &Tree,

@@ -136,28 +136,27 @@ pub fn mount(id: MountId) -> Vec<u8> {
     id.get().to_be_bytes().to_vec()
 }
 
-/// Returns the key of a pending operation's record: an unfinished write in the `intents` column
-/// family, or a change that the object store still needs in `effects`.
+/// Returns the key of a pending operation's record: an intent or an effect, each in its own column
+/// family.
 pub fn pending_op(id: u64) -> Vec<u8> {
     tagged(RECORD, &[&id.to_be_bytes()])
 }
 
-/// Returns the index key that links an object key to the pending operation `id`: an unfinished
-/// write in the `intents` column family, or a change that the object store still needs in
-/// `effects`.
+/// Returns the index key that links an object key to the pending operation `id`: an intent or an
+/// effect, each in its own column family.
 pub fn pending_op_by_key(mount: MountId, key: &UfsKey, id: u64) -> Vec<u8> {
     let (mount, id) = (mount.get().to_be_bytes(), id.to_be_bytes());
     tagged(BY_KEY, &[&mount, key.as_str().as_bytes(), &[0], &id])
 }
 
-/// Returns the index prefix of all unfinished writes (in the `intents` column family) or pending
-/// store changes (in `effects`) on exactly this object key.
+/// Returns the index prefix of all intents or effects, depending on the column family, on exactly
+/// this object key.
 pub fn pending_ops_on_key(mount: MountId, key: &str) -> Vec<u8> {
     tagged(BY_KEY, &[&mount.get().to_be_bytes(), key.as_bytes(), &[0]])
 }
 
-/// Returns the index prefix of all unfinished writes (in the `intents` column family) or pending
-/// store changes (in `effects`) on object keys that start with `prefix`.
+/// Returns the index prefix of all intents or effects, depending on the column family, on object
+/// keys that start with `prefix`.
 pub fn pending_ops_under(mount: MountId, prefix: &str) -> Vec<u8> {
     tagged(BY_KEY, &[&mount.get().to_be_bytes(), prefix.as_bytes()])
 }
@@ -379,7 +378,7 @@ pub fn detached(root: InodeId) -> Vec<u8> {
 }
 
 /// Returns the key, in the `jobs` column family, of the record that is needed to undo the effect
-/// (pending store operation) `id`.
+/// `id`.
 pub fn undo_record(id: EffectId) -> Vec<u8> {
     tagged(UNDO_RECORD, &[&id.get().to_be_bytes()])
 }
@@ -484,7 +483,7 @@ pub enum JobEntry {
     /// The record that tracks how far an unlinked directory tree has been freed. Holds the tree's
     /// root.
     Detached(InodeId),
-    /// The record that is needed to undo this effect (pending store operation).
+    /// The record that is needed to undo this effect.
     Undo(EffectId),
     /// The record of a pin.
     Pin,

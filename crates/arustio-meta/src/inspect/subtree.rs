@@ -93,8 +93,8 @@ fn dump_record(
     Ok(1)
 }
 
-/// Returns the namespace paths of the objects that `effect` (a pending change to the object store)
-/// applies to. `mounts` maps each mount to its mount point.
+/// Returns the namespace paths of the objects that `effect` applies to. `mounts` maps each mount to
+/// its mount point.
 fn affected_paths(effect: &Effect, mounts: &BTreeMap<MountId, FsPath>) -> Vec<FsPath> {
     let keys = match &effect.kind {
         EffectKind::Delete { key, .. } | EffectKind::PutMarker { key, .. } => vec![key],

@@ -31,8 +31,8 @@ pub(crate) struct DeleteArgs<'c> {
     pub(crate) keep_parent: Option<WriteId>,
 }
 
-/// Deletes a file, an empty directory or a whole tree from the namespace, and records effects
-/// (pending store operations) to delete its objects.
+/// Deletes a file, an empty directory or a whole tree from the namespace, and records effects to
+/// delete its objects.
 pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs<'_>) -> Step<Outcome> {
     let resolved = match resolve::lookup(txn, request.path)? {
         Ok(resolved) => resolved,
@@ -139,8 +139,7 @@ fn delete_file(
     Ok(Outcome::Deleted { effects, names: 1 })
 }
 
-/// Records an effect (pending store operation) that deletes `source`, the object of `resolved`, if
-/// there is one.
+/// Records an effect that deletes `source`, the object of `resolved`, if there is one.
 pub(crate) fn record_delete_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -22,8 +22,8 @@ pub(crate) struct MkdirArgs<'c> {
     pub(crate) proofs: &'c [Proof],
 }
 
-/// Creates a directory. Under a mount, also records an effect (a pending store operation) to write
-/// the marker object that represents the directory in the store (guarantee U2).
+/// Creates a directory. Under a mount, also records an effect to write the marker object that
+/// represents the directory in the store (guarantee U2).
 pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, request: &MkdirArgs<'_>) -> Step<Outcome> {
     match resolve::lookup(txn, request.path)? {
         Ok(resolved) => mkdir_existing(txn, ctx, request, &resolved),
@@ -90,8 +90,7 @@ fn mkdir_missing(
     }
 }
 
-/// Records and returns an effect (a pending store operation) to write the marker object that
-/// represents `dir` in the store.
+/// Records and returns an effect to write the marker object that represents `dir` in the store.
 pub(crate) fn record_marker_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -109,7 +108,7 @@ pub(crate) fn record_marker_effect(
 
 /// Keeps the parent directory of `removed` from disappearing from the object store when its last
 /// entry is removed. If the parent is now empty and has no directory marker object, records and
-/// returns a pending store operation that writes one. Does nothing if `write_id` is `None`.
+/// returns an effect that writes one. Does nothing if `write_id` is `None`.
 pub(crate) fn keep_parent(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -32,9 +32,9 @@ struct RenameParts {
     new_path: FsPath,
 }
 
-/// Returns the effect (pending store operation) `id` and its mount if the caller is allowed to
-/// complete it. Aborts the command if the caller's session does not hold the effect, or if a store
-/// request for it got no response and could still execute.
+/// Returns the effect `id` and its mount if the caller is allowed to complete it. Aborts the
+/// command if the caller's session does not hold the effect, or if a store request for it got no
+/// response and could still execute.
 fn completable_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<(Effect, MountContext)> {
     let effect = pending_ops::held_effect(txn, ctx, id)?;
     let target = pending_ops::describe_target(txn, &effect)?;
@@ -150,9 +150,9 @@ fn set_source(
     Ok(())
 }
 
-/// Completes an effect (a pending store operation) that the caller has applied to the store, or
-/// dismisses the report of a lost file. `marker` is the version of the directory object that a
-/// `PutMarker` effect wrote. Rejects rename effects.
+/// Completes an effect that the caller has applied to the store, or dismisses the report of a lost
+/// file. `marker` is the version of the directory object that a `PutMarker` effect wrote. Rejects
+/// rename effects.
 pub(crate) fn finish(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -293,9 +293,8 @@ fn end_without_copy(
     Ok(Outcome::Done)
 }
 
-/// Records that the caller failed to execute an effect (a pending store operation), and stores
-/// `error` with it. The effect stays pending, but the caller no longer holds it, so another client
-/// can claim it immediately.
+/// Records that the caller failed to execute an effect, and stores `error` with it. The effect
+/// stays pending, but the caller no longer holds it, so another client can claim it immediately.
 pub(crate) fn record_failure(
     txn: &mut Txn<'_>,
     ctx: &Context,

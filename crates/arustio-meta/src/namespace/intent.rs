@@ -226,8 +226,7 @@ fn prepare_create(
     Ok((mount_ctx.clone(), loaded))
 }
 
-/// Adds a multipart upload's id to the caller's intent (the record of its unfinished write), before
-/// the first part is sent.
+/// Adds a multipart upload's id to the caller's intent, before the first part is sent.
 pub(crate) fn record_upload(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -523,10 +522,9 @@ fn committed_status(txn: &Txn<'_>, ctx: &Context, path: &FsPath) -> Step<FileSta
     }
 }
 
-/// Deletes an intent (the record of an unfinished write) without publishing a file. This is used
-/// when the write's object can no longer appear in the store, and to clean up after a write that is
-/// already visible. Aborts the command while a store request that got no response could still
-/// execute.
+/// Deletes an intent without publishing a file. This is used when the write's object can no longer
+/// appear in the store, and to clean up after a write that is already visible. Aborts the command
+/// while a store request that got no response could still execute.
 pub(crate) fn abort(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Outcome> {
     let intent = pending_ops::held_intent(txn, ctx, id)?;
     let target = intent.path.to_string();
@@ -535,8 +533,8 @@ pub(crate) fn abort(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Outc
     Ok(Outcome::Done)
 }
 
-/// Deletes an intent (the record of an unfinished write). Also marks the file's path as changed, so
-/// that a store listing that started before this command cannot overwrite or recreate its entry.
+/// Deletes an intent. Also marks the file's path as changed, so that a store listing that started
+/// before this command cannot overwrite or recreate its entry.
 fn clear_intent(txn: &mut Txn<'_>, ctx: &Context, intent: &Intent) -> Step<()> {
     pending_ops::delete_intent(txn, intent);
     dentry::touch_path(txn, ctx, &intent.path)?;

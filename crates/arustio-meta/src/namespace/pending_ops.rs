@@ -42,8 +42,7 @@ pub(crate) fn delete_intent(txn: &mut Txn<'_>, intent: &Intent) {
     );
 }
 
-/// Records and returns a new effect (a change that the object store still needs), which the
-/// caller's session is to execute (guarantee P1).
+/// Records and returns a new effect, which the caller's session is to execute (guarantee P1).
 pub(crate) fn new_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -115,8 +114,8 @@ pub(crate) fn delete_effect(txn: &mut Txn<'_>, effect: &Effect) {
     }
 }
 
-/// Returns the keys of the index entries for an effect (a pending store operation). The index is
-/// used to look up effects by the object key or prefix that they apply to.
+/// Returns the keys of the index entries for an effect. The index is used to look up effects by the
+/// object key or prefix that they apply to.
 pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
     let (mount, id) = (effect.mount, effect.id.get());
     match &effect.kind {
@@ -169,8 +168,7 @@ pub(crate) fn intent_on_key(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read
     id.map_or(Ok(None), |id| txn.intent(IntentId::new(id)))
 }
 
-/// Returns `true` if an effect (a recorded change that the store still needs) is pending on exactly
-/// this object key.
+/// Returns `true` if an effect is pending on exactly this object key.
 pub(crate) fn has_effect(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read<bool> {
     let prefix = key::pending_ops_on_key(mount, key.as_str());
     Ok(first_id(txn, Family::Effects, &prefix)?.is_some())
@@ -253,8 +251,7 @@ pub(crate) fn first_below(
     Ok(None)
 }
 
-/// Returns up to `limit` effects (pending store operations) on single objects whose keys are under
-/// `prefix`, in key order.
+/// Returns up to `limit` effects on single objects whose keys are under `prefix`, in key order.
 pub(crate) fn effects_below(
     txn: &Txn<'_>,
     mount: MountId,
@@ -337,8 +334,8 @@ pub(crate) fn pending_outcome(
     }))
 }
 
-/// Returns the path that identifies an effect (a pending store operation) in messages, or its
-/// object key if the key maps to no path.
+/// Returns the path that identifies an effect in messages, or its object key if the key maps to no
+/// path.
 pub(crate) fn describe_target(txn: &Txn<'_>, effect: &Effect) -> Read<String> {
     let key = match &effect.kind {
         EffectKind::Delete { key, .. } | EffectKind::PutMarker { key, .. } => key,
@@ -404,8 +401,8 @@ pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, pending_op: PendingOp) -> 
     }
 }
 
-/// Returns the intent (the record of an unfinished write) `id`, which the caller's session must
-/// hold. Aborts with `Outcome::Superseded` if it no longer exists or has another holder.
+/// Returns the intent `id`, which the caller's session must hold. Aborts with `Outcome::Superseded`
+/// if it no longer exists or has another holder.
 pub(crate) fn held_intent(txn: &Txn<'_>, ctx: &Context, id: IntentId) -> Step<Intent> {
     let intent = txn.intent(id)?.ok_or(Outcome::Superseded)?;
     if intent.holder == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
@@ -415,8 +412,8 @@ pub(crate) fn held_intent(txn: &Txn<'_>, ctx: &Context, id: IntentId) -> Step<In
     }
 }
 
-/// Returns the effect (pending store operation) `id`, which the caller's session must be executing.
-/// Aborts with `Outcome::Superseded` if it no longer exists or another session has taken it over.
+/// Returns the effect `id`, which the caller's session must be executing. Aborts with
+/// `Outcome::Superseded` if it no longer exists or another session has taken it over.
 pub(crate) fn held_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<Effect> {
     let effect = txn.effect(id)?.ok_or(Outcome::Superseded)?;
     if effect.executor == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
@@ -491,8 +488,7 @@ pub(crate) fn record_in_doubt(
     Ok(Outcome::Done)
 }
 
-/// Returns a mount's intents (unfinished writes) and effects (pending store operations, including
-/// reports of lost files). Reads at most `limit` entries of each index.
+/// Returns a mount's intents and effects. Reads at most `limit` entries of each index.
 pub(crate) fn list_for_mount(
     txn: &Txn<'_>,
     mount: MountId,

@@ -251,9 +251,8 @@ fn open_mount(view: &QueryView<'_>, mount: MountId) -> Read<QueryResponse> {
     })
 }
 
-/// Returns a page of the pending operations that follow `after`: first intents (unfinished writes),
-/// then effects (changes that a store still needs), each oldest first. It omits the operations on
-/// mounts that the caller cannot write to.
+/// Returns a page of the pending operations that follow `after`: first intents, then effects, each
+/// oldest first. It omits the operations on mounts that the caller cannot write to.
 fn list_pending(
     view: &QueryView<'_>,
     after: Option<PendingOp>,

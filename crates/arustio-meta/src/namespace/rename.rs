@@ -44,8 +44,7 @@ struct RenameTarget {
     replaced: Option<ResolvedPath>,
 }
 
-/// Renames a file or directory in the namespace, and records effects (pending store operations) to
-/// move its objects.
+/// Renames a file or directory in the namespace, and records effects to move its objects.
 pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs<'_>) -> Step<Outcome> {
     let source = match resolve::lookup(txn, request.from)? {
         Ok(resolved) => resolved,
@@ -248,8 +247,7 @@ fn move_file(
     }
 }
 
-/// Records one effect (pending store operation) for each of `moves` on `mount`, in order, and
-/// returns them.
+/// Records one effect for each of `moves` on `mount`, in order, and returns them.
 fn record_effects(
     txn: &mut Txn<'_>,
     ctx: &Context,

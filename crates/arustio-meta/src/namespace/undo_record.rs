@@ -18,7 +18,7 @@ const MAX_SAVED_DIRS: usize = 64;
 /// The permission bits that allow a directory's group and all other users to enter it.
 const SEARCH: u32 = 0o011;
 
-/// Records and returns a new effect (pending store operation) that can be undone with `undo`.
+/// Records and returns a new effect that can be undone with `undo`.
 pub(crate) fn new_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -74,9 +74,9 @@ pub struct VerifyReport {
     pub names: u64,
     /// The number of mounts.
     pub mounts: u64,
-    /// The number of intents (unfinished writes).
+    /// The number of intents.
     pub intents: u64,
-    /// The number of effects (pending store operations).
+    /// The number of effects.
     pub effects: u64,
     /// The number of client sessions.
     pub sessions: u64,

@@ -58,7 +58,7 @@ fn write(world: &mut World, at: &str, begin: &str, commit: &str) -> FileStatus {
     stat(world, at)
 }
 
-/// Completes all pending store operations, and calls `after_step` after every command.
+/// Completes all effects, and calls `after_step` after every command.
 fn drain(world: &mut World, mut after_step: impl FnMut(&mut World)) {
     for _ in 0..100 {
         let pending = world.run("pending");

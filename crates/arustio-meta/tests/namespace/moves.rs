@@ -22,7 +22,7 @@ struct Harness {
     written: u32,
     /// Maps the version of each copied object to the version that it was copied from.
     copied_from: BTreeMap<String, String>,
-    /// The text description of each effect (a change that the store still needs), by effect ID.
+    /// The text description of each effect, by effect ID.
     pending: BTreeMap<String, String>,
 }
 
@@ -98,8 +98,7 @@ impl Harness {
         }
     }
 
-    /// Runs a scripted command, remembers the pending store operations in its response, and returns
-    /// the response.
+    /// Runs a scripted command, remembers the effects in its response, and returns the response.
     fn run(&mut self, line: &str) -> String {
         let response = self.world.run(line);
         for effect in response.lines() {
@@ -116,9 +115,9 @@ impl Harness {
         response
     }
 
-    /// Runs a scripted command like a real client: executes any pending store operation that blocks
-    /// the command, then retries. Asserts that the command never has to wait for an operation on a
-    /// whole directory tree.
+    /// Runs a scripted command like a real client: executes any effect that blocks the command,
+    /// then retries. Asserts that the command never has to wait for an operation on a whole
+    /// directory tree.
     fn run_until_unblocked(&mut self, line: &str) -> String {
         loop {
             let response = self.run(line);
@@ -187,7 +186,7 @@ impl Harness {
         files.map(bytes).collect()
     }
 
-    /// Executes one of the pending store operations, chosen by the random index `which`.
+    /// Executes one of the effects, chosen by the random index `which`.
     fn execute_one(&mut self, which: Index) {
         let ids: Vec<String> = self.pending.keys().cloned().collect();
         self.execute(which.get::<String>(&ids));

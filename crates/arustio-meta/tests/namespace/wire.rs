@@ -15,7 +15,7 @@ use arustio_types::{
 };
 use proptest::prelude::*;
 
-/// Returns a namespace with files, directories, an unfinished write and pending store operations.
+/// Returns a namespace with files, directories, an intent and effects.
 fn populated(limits: Limits) -> World {
     let mut world = World::with(limits);
     for line in [

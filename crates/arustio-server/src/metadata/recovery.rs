@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 /// recovery round.
 const MAX_OPS_PER_ROUND: usize = 256;
 
-/// Every `interval`, completes the writes and object store changes that crashed clients left
-/// unfinished, until `stop` is canceled.
+/// Every `interval`, completes the intents and effects that crashed clients left unfinished, until
+/// `stop` is canceled.
 ///
 /// Recovery runs only while `is_leader` returns `true`, because one server per group is enough.
 pub(crate) async fn recover(

@@ -100,11 +100,11 @@ pub enum Command {
         /// How long the session stays valid without being renewed.
         ttl: Duration,
     },
-    /// Renews the client's session. This also renews its lease on every unfinished write (intent)
-    /// and pending store operation (effect) that it holds.
+    /// Renews the client's session. This also renews its lease on every intent and effect that it
+    /// holds.
     KeepSession,
-    /// Closes the client's session. Its unfinished writes and pending store operations stay
-    /// reserved until the session's lease runs out. After that, other sessions can take them over.
+    /// Closes the client's session. Its intents and effects stay reserved until the session's lease
+    /// runs out. After that, other sessions can take them over.
     CloseSession,
     /// Closes the sessions of a client that has exited, and shortens their leases so that other
     /// clients can take over its unfinished work sooner (ADR 0045).
@@ -135,8 +135,7 @@ pub enum Command {
     Unmount {
         /// The mount point to remove.
         path: FsPath,
-        /// Whether to unmount even if the mount has unfinished writes (intents) or pending store
-        /// operations (effects), which are then abandoned.
+        /// Whether to unmount even if the mount has intents or effects, which are then abandoned.
         force: bool,
     },
 
@@ -181,7 +180,7 @@ pub enum Command {
     BeginWrite(BeginWrite),
     /// Records the ID of a multipart upload, before its first part is sent.
     RecordUpload {
-        /// The intent (the record of a write in progress) that the multipart upload belongs to.
+        /// The intent that the multipart upload belongs to.
         intent: IntentId,
         /// The upload ID that the store assigned.
         upload_id: String,
@@ -191,16 +190,16 @@ pub enum Command {
     /// expected version. The command then points the file at the new data and deletes the record of
     /// the write in progress.
     CommitWrite(CommitWrite),
-    /// Clears an intent (the record of a write in progress) after the sender has established that
-    /// its object was not written and never will be.
+    /// Clears an intent after the sender has established that its object was not written and never
+    /// will be.
     AbortWrite {
-        /// The intent (the record of a write in progress) to clear.
+        /// The intent to clear.
         intent: IntentId,
     },
-    /// Records that a store request for an unfinished write (intent) or pending store operation
-    /// (effect) is in doubt: it got no response, and the store may still execute it (guarantee P5).
+    /// Records that a store request for an intent or effect is in doubt: it got no response, and
+    /// the store may still execute it (guarantee P5).
     NoteInDoubt {
-        /// The unfinished write or pending store operation that the in-doubt request was sent for.
+        /// The intent or effect that the in-doubt request was sent for.
         pending_op: PendingOp,
         /// How long from now the request may still reach the store.
         in_doubt_for: Duration,
@@ -215,8 +214,8 @@ pub enum Command {
     /// Unlike [`BeginWrite`](Self::BeginWrite), it leaves creating parent directories to the commit.
     BeginCompletion(BeginWrite),
 
-    /// Removes a file or directory from the namespace, and records pending store operations
-    /// (effects) that delete its objects from the store.
+    /// Removes a file or directory from the namespace, and records effects that delete its objects
+    /// from the store.
     Delete {
         /// The path to remove.
         path: FsPath,
@@ -235,8 +234,8 @@ pub enum Command {
         /// written with this write ID.
         keep_parent: Option<WriteId>,
     },
-    /// Renames a file or directory within one mount, and records pending store operations (effects)
-    /// that copy its objects to their new keys and delete the old ones (guarantee U4).
+    /// Renames a file or directory within one mount, and records effects that copy its objects to
+    /// their new keys and delete the old ones (guarantee U4).
     Rename {
         /// The source path.
         from: FsPath,
@@ -292,26 +291,24 @@ pub enum Command {
     /// Updates the namespace with the result of listing a key range in a store (guarantees L1, L2).
     Merge(Merge),
 
-    /// Makes the caller's session the owner of an unfinished write or a pending store operation.
-    /// This is allowed if the operation has no owner, or if the owner's lease has expired
-    /// (guarantees P4 and W3).
+    /// Makes the caller's session the owner of an intent or effect. This is allowed if the
+    /// operation has no owner, or if the owner's lease has expired (guarantees P4 and W3).
     Claim {
-        /// The unfinished write or pending store operation to take over.
+        /// The intent or effect to take over.
         pending_op: PendingOp,
     },
     /// Records that the object of a renamed file has been copied to its new key and verified. From
     /// now on, readers use the copy. The only remaining step of the rename is to delete the old
     /// object (guarantee U4).
     CopyCompleted {
-        /// The pending rename operation (effect) that made the copy.
+        /// The rename effect that made the copy.
         effect: EffectId,
         /// The object version of the copy.
         version: ObjectVersion,
     },
-    /// Completes a pending store operation (effect), after its object has been deleted or its
-    /// directory marker written.
+    /// Completes an effect, after its object has been deleted or its directory marker written.
     FinishEffect {
-        /// The pending store operation (effect) to mark as complete.
+        /// The effect to mark as complete.
         effect: EffectId,
         /// The version of the marker object that now represents the directory in the store. Set
         /// only if the completed operation was to write that marker.
@@ -320,7 +317,7 @@ pub enum Command {
     /// Frees some inodes of a deleted directory tree, after their objects have been deleted from
     /// the store.
     FreeDetached {
-        /// The pending store operation (effect) that is deleting the tree's objects.
+        /// The effect that is deleting the tree's objects.
         effect: EffectId,
         /// The inodes whose objects have been deleted, or are in `rejected`.
         inodes: Vec<InodeId>,
@@ -331,7 +328,7 @@ pub enum Command {
     /// Schedules the next batch of a directory rename. For each object in the batch, the command
     /// records a pending operation that moves the object to its new key in the store.
     ExpandRename {
-        /// The pending store operation (effect) that is renaming the directory tree.
+        /// The effect that is renaming the directory tree.
         effect: EffectId,
     },
     /// Rolls back a rename or delete that the store has rejected. The entry returns to its old path
@@ -340,23 +337,23 @@ pub enum Command {
     /// Fails with `PermissionDenied` if a renamed directory of the old path has been created again,
     /// and other users can write to it.
     UndoEffect {
-        /// The pending rename or delete operation (effect) to roll back.
+        /// The rename or delete effect to roll back.
         effect: EffectId,
     },
     /// Abandons a rename whose source object disappeared before it was copied. The file is removed
     /// from the namespace and reported as lost (guarantee U4).
     DropRename {
-        /// The pending rename operation (effect) to abandon.
+        /// The rename effect to abandon.
         effect: EffectId,
         /// If `true`, the lost file is shown in the list of pending operations. Set this if the
         /// rename call has already returned success, so that the loss can no longer be reported as
         /// an error.
         report: bool,
     },
-    /// Records that the store rejected the request of a pending operation (effect). The operation
-    /// stays pending, with the error attached.
+    /// Records that the store rejected the request of an effect. The effect stays pending, with the
+    /// error attached.
     EffectFailed {
-        /// The pending store operation (effect) that the store rejected.
+        /// The effect that the store rejected.
         effect: EffectId,
         /// A one-line error message that contains no secrets.
         error: String,
@@ -415,8 +412,7 @@ impl Command {
     }
 }
 
-/// The ID of a pending operation, which is either an unfinished write (an intent) or a change that
-/// the store still needs (an effect).
+/// The ID of a pending operation, which is either an intent or an [`Effect`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PendingOp {
     /// An intent: a write that has started but not finished.
@@ -468,7 +464,7 @@ pub struct BeginWrite {
 /// The arguments of [`Command::CommitWrite`], which publishes a written file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CommitWrite {
-    /// The intent (the in-progress record) of the write to publish.
+    /// The intent of the write to publish.
     pub intent: IntentId,
     /// The file's size in bytes.
     pub length: u64,
@@ -545,8 +541,7 @@ pub enum Outcome {
     Unmounted {
         /// The ID of the removed mount, so that the caller can evict its cached blocks.
         mount: MountId,
-        /// A one-line description of each unfinished write and pending store operation that the
-        /// unmount abandoned.
+        /// A one-line description of each intent and effect that the unmount abandoned.
         abandoned: Vec<String>,
     },
     /// The directory was created in the namespace. The caller still has to execute `effects`, which
@@ -572,8 +567,8 @@ pub enum Outcome {
         /// The number of files and directories that were removed.
         names: u64,
     },
-    /// The file or directory was renamed in the namespace. The pending store operations in
-    /// `effects` move its objects to their new keys.
+    /// The file or directory was renamed in the namespace. Its `effects` move its objects to their
+    /// new keys.
     Renamed {
         /// The object copies and deletions that the rename still needs in the store. The caller's
         /// session is responsible for them.
@@ -583,7 +578,7 @@ pub enum Outcome {
     Merged(MergeReport),
     /// The caller's session has taken over this unfinished write (intent).
     IntentClaimed(Intent),
-    /// The caller's session has taken over this pending store operation (effect).
+    /// The caller's session has taken over this effect.
     EffectClaimed(Effect),
     /// The copy step of a rename was recorded, and readers now use the new key. The value is the
     /// remaining store operation, which deletes the old object.
@@ -602,11 +597,11 @@ pub enum Outcome {
         /// The name in `dir` to check in the store, or `None` to list the whole directory.
         name: Option<String>,
     },
-    /// An unfinished write or pending store operation affects an object key that the command needs.
-    /// The caller must complete it or wait for it, and then retry (guarantee P2).
+    /// An intent or effect applies to an object key that the command needs. The caller must
+    /// complete it or wait for it, and then retry (guarantee P2).
     Pending(PendingOn),
-    /// The caller no longer holds this unfinished write or pending store operation: another session
-    /// has taken it over, or it has already completed (guarantee P4).
+    /// The caller no longer holds this intent or effect: another session has taken it over, or it
+    /// has already completed (guarantee P4).
     Superseded,
     /// The request's session is unknown or has expired (guarantee N2).
     SessionExpired,
@@ -638,14 +633,14 @@ impl Outcome {
     }
 }
 
-/// The unfinished write or pending store operation that blocks a command.
+/// The intent or effect that blocks a command.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PendingOn {
     /// The path or object key that the operation applies to.
     pub on: String,
     /// A one-line, human-readable description of the operation.
     pub what: String,
-    /// The ID of the unfinished write or pending store operation that blocks the command.
+    /// The ID of the intent or effect that blocks the command.
     pub pending_op: PendingOp,
     /// How long until another session can take over the blocking operation, which is when its
     /// owner's lease expires. Zero if it can be taken over now.

@@ -9,7 +9,7 @@ use crate::path::FsPath;
 /// deleted file. It is recorded in the same transaction as the namespace change that requires it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Effect {
-    /// The ID of this pending store operation.
+    /// The ID of this effect.
     pub id: EffectId,
     /// The mount whose store this pending operation changes.
     pub mount: MountId,
@@ -22,18 +22,17 @@ pub struct Effect {
     /// no response. It is in milliseconds on the cluster clock, which is replicated through the
     /// Raft log.
     pub in_doubt_until: u64,
-    /// The metadata log index at which this pending store operation was recorded.
+    /// The metadata log index at which this effect was recorded.
     pub recorded_at: LogIndex,
-    /// When this pending store operation was recorded. It is in milliseconds on the cluster clock,
-    /// which is replicated through the Raft log.
+    /// When this effect was recorded. It is in milliseconds on the cluster clock, which is
+    /// replicated through the Raft log.
     pub recorded_time: u64,
     /// The error message from the last failed attempt, if the store rejected one.
     pub last_error: Option<String>,
 }
 
-/// The kind and arguments of a pending store operation ([`Effect`]). Each operation changes only
-/// the object versions that were recorded for it, so it never touches another writer's object
-/// (guarantee P3).
+/// The kind and arguments of an [`Effect`]. Each effect changes only the object versions that were
+/// recorded for it, so it never touches another writer's object (guarantee P3).
 #[derive(Debug, Clone, PartialEq)]
 pub enum EffectKind {
     /// Deletes one version of an object.
@@ -128,7 +127,7 @@ pub struct TreeRename {
 }
 
 impl EffectKind {
-    /// Returns a short name for this kind of pending store operation, such as `delete-tree`.
+    /// Returns a short name for this kind of effect, such as `delete-tree`.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Delete { .. } => "delete",
@@ -140,8 +139,8 @@ impl EffectKind {
         }
     }
 
-    /// Returns `true` if this pending store operation affects `key`, so that other operations on
-    /// `key` must wait for it to complete (guarantee P2).
+    /// Returns `true` if this effect applies to `key`, so that other operations on `key` must wait
+    /// for it to complete (guarantee P2).
     pub fn covers(&self, key: &UfsKey) -> bool {
         match self {
             Self::Delete { key: own, .. } | Self::PutMarker { key: own, .. } => own == key,

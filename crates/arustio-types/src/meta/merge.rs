@@ -119,8 +119,8 @@ pub struct MergeReport {
     /// no longer has them.
     pub removed: u64,
     /// The names of the entries that were not updated from the store listing. Each of them changed
-    /// after the listing started, or has an unfinished write or pending store operation. The caller
-    /// must check each one in the store again.
+    /// after the listing started, or has an intent or effect. The caller must check each one in the
+    /// store again.
     pub skipped: Vec<String>,
     /// Subdirectories that no longer exist in the store, but are too large to remove from the
     /// namespace in one command. They are removed after further `Merge` commands have emptied them.

@@ -80,8 +80,7 @@ pub enum Query {
         /// The path whose settings to return.
         path: FsPath,
     },
-    /// Requests one page of the unfinished writes (intents) and pending store operations (effects),
-    /// oldest first.
+    /// Requests one page of the intents and effects, oldest first.
     Pending {
         /// The operation after which the page starts, or `None` for the first page.
         after: Option<PendingOp>,
@@ -151,11 +150,11 @@ pub enum QueryResponse {
         /// their defaults.
         origins: Vec<Origin>,
     },
-    /// One page of the unfinished writes and pending store operations.
+    /// One page of the intents and effects.
     Pending {
         /// The unfinished writes in this page.
         intents: Vec<Intent>,
-        /// The pending store operations in this page.
+        /// The effects in this page.
         effects: Vec<Effect>,
         /// The current time on the cluster clock that the Raft log carries, in milliseconds, for
         /// computing the ages of the pending operations.

@@ -18,7 +18,7 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(10);
 /// How long before its expiry a certificate is reported, at most. The limit is a quarter of the
 /// lifetime for short-lived certificates, because automatic renewal starts at a third or earlier.
 const MAX_EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 86_400);
-/// The age at which a pending store change is reported even if it has not failed.
+/// The age at which an effect is reported even if it has not failed.
 const MAX_EFFECT_AGE: Duration = Duration::from_secs(3_600);
 /// The age at which an unfinished write is reported. Large uploads take hours.
 const MAX_INTENT_AGE: Duration = Duration::from_secs(86_400);

@@ -160,8 +160,8 @@ impl EffectExecutor {
 
     /// Deletes those of `dirs` that are empty, if the store has real directories. The store created
     /// them implicitly as parents of objects, and the next listing would add them back to the
-    /// namespace. No client can create files in them through the namespace until this store change
-    /// is complete. A delete that the store rejects permanently is counted in `rejected`.
+    /// namespace. No client can create files in them through the namespace until this effect is
+    /// complete. A delete that the store rejects permanently is counted in `rejected`.
     async fn delete_empty_dirs(
         &self,
         dirs: Vec<UfsKey>,

@@ -203,9 +203,8 @@ impl EffectExecutor {
             .await
     }
 
-    /// Expands a directory rename into one effect (recorded store change) per object, in batches,
-    /// and executes those. An object that cannot be moved stays pending and does not block the
-    /// others.
+    /// Expands a directory rename into one effect per object, in batches, and executes those. An
+    /// object that cannot be moved stays pending and does not block the others.
     pub(super) async fn rename_tree(&self) -> StepResult {
         let (effect, mut first_result) = (self.effect, Ok(()));
         loop {

@@ -92,10 +92,10 @@ pub struct Counters {
     /// The next session ID.
     #[prost(uint64, tag = "3", default = "1")]
     pub session: u64,
-    /// The next ID for an intent (the record of an unfinished write).
+    /// The next ID for an intent.
     #[prost(uint64, tag = "4", default = "1")]
     pub intent: u64,
-    /// The next ID for an effect (a recorded change that the object store still needs).
+    /// The next ID for an effect.
     #[prost(uint64, tag = "5", default = "1")]
     pub effect: u64,
     /// The next block node ID.

@@ -6,8 +6,8 @@ use arustio_types::InodeId;
 use super::Record;
 use super::inode::{Attributes, FileRecord, InodeRecord, StoredInode};
 
-/// What is needed to undo an effect (a pending store operation) and cannot be read from the store.
-/// It is deleted together with the effect.
+/// What is needed to undo an effect and cannot be read from the store. It is deleted together with
+/// the effect.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UndoRecord {
     /// The entry whose object the effect deletes or moves.

@@ -24,8 +24,8 @@ use crate::namespace::txn::{Context, Read, Step, Txn};
 use crate::namespace::{dentry, directory, pending_ops, restore, undo_record};
 
 /// Starts moving a large directory: records the current key prefix of its objects, and returns one
-/// effect (pending store operation) for the whole tree. Relies on the client having just synced
-/// with the store, so that everything under the directory is loaded.
+/// effect for the whole tree. Relies on the client having just synced with the store, so that
+/// everything under the directory is loaded.
 pub(super) fn begin(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -55,8 +55,7 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Checks that no object key has two intents (records of unfinished writes). They would be
-    /// adjacent in the index.
+    /// Checks that no object key has two intents. They would be adjacent in the index.
     fn check_one_intent_per_key(&mut self) -> Read<()> {
         let mut previous: Vec<u8> = Vec::new();
         each(self.engine, Family::Intents, &[], &mut |record_key, _| {

@@ -116,8 +116,8 @@ struct ClientState {
     rng: StdRng,
     session: Option<Lease>,
     sequence: u64,
-    /// Writes that are committed, but whose intents (records of a write in progress) cannot be
-    /// deleted yet, because a store request that got no response could still execute.
+    /// Writes that are committed, but whose intents cannot be deleted yet, because a store request
+    /// that got no response could still execute.
     published: Vec<(IntentId, SessionId)>,
     /// Whether the client has finished its workload.
     finished: bool,

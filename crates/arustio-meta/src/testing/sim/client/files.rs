@@ -380,8 +380,8 @@ impl Client {
         }
     }
 
-    /// Deletes the intents (records of a write in progress) of committed writes. These intents were
-    /// kept after the commit because a store request had received no response.
+    /// Deletes the intents of committed writes. These intents were kept after the commit because a
+    /// store request had received no response.
     async fn clear_published_intents(&self) {
         let leftover = std::mem::take(&mut self.state.borrow_mut().published);
         for (intent, session) in leftover {

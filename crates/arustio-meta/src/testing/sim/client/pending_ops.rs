@@ -9,14 +9,13 @@ use arustio_types::{ObjectVersion, SessionId, Timestamp, UfsKey, WriteId};
 use super::{Client, NoOutcome};
 use crate::testing::sim::store::{Operation, Reply};
 
-/// Maximum number of attempts at a pending store operation before it is left for another client to
-/// take over.
+/// Maximum number of attempts at an effect before it is left for another client to take over.
 const MAX_STORE_ATTEMPTS: u32 = 6;
 /// Maximum number of attempts to mark a write or store operation as complete. An attempt fails
 /// while a store request that got no response could still execute.
 const MAX_COMPLETION_ATTEMPTS: u32 = 40;
 
-/// An effect (a pending store operation) and the session that executes it.
+/// An effect and the session that executes it.
 pub(super) type HeldEffect = (Effect, SessionId);
 
 /// The error for a pending operation that this client stopped working on: another session took it
