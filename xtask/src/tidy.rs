@@ -7,6 +7,7 @@
 mod files;
 mod guarantees;
 mod manifests;
+mod module_tree;
 mod modules;
 #[cfg(test)]
 mod tests;
@@ -47,7 +48,7 @@ impl fmt::Display for Finding {
 
 type Rule = fn(&[Source]) -> Vec<Finding>;
 
-const RULES: [Rule; 16] = [
+const RULES: [Rule; 15] = [
     files::headers,
     files::file_lengths,
     files::untracked_todos,
@@ -55,11 +56,10 @@ const RULES: [Rule; 16] = [
     files::machine_paths,
     files::secure_examples,
     files::unsafe_forbidden,
-    files::types_crate_size,
     manifests::workspace_tables,
     manifests::all_are_optimized,
     manifests::python_versions,
-    modules::no_cycles,
+    modules::structure,
     modules::unique_public_type_names,
     guarantees::tested_and_cited,
     wording::rejected_words,

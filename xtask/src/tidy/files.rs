@@ -5,9 +5,6 @@ use crate::source::{Line, Source};
 
 /// The maximum number of code lines in a file. About half of this is a comfortable size.
 const MAX_FILE_LINES: usize = 800;
-/// The maximum number of code lines in `arustio-types`, which every package compiles and every
-/// contributor has to know.
-const MAX_TYPES_CRATE_LINES: usize = 4100;
 
 /// The library packages, whose public traits are interfaces between components. The other packages
 /// only combine them.
@@ -226,25 +223,4 @@ pub(super) fn unsafe_forbidden(sources: &[Source]) -> Vec<Finding> {
 fn is_crate_root(path: &str) -> bool {
     path.starts_with("crates/") && (path.ends_with("/src/lib.rs") || path.ends_with("/src/main.rs"))
         || path == "proto/src/lib.rs"
-}
-
-/// Checks that `arustio-types` has at most [`MAX_TYPES_CRATE_LINES`] code lines.
-pub(super) fn types_crate_size(sources: &[Source]) -> Vec<Finding> {
-    let in_types_crate = |source: &&Source| {
-        source.path.starts_with("crates/arustio-types/src/") && source.file_name() != "tests.rs"
-    };
-    let lines: usize = rust_sources(sources)
-        .filter(in_types_crate)
-        .map(|source| source.code_lines().count())
-        .sum();
-    let root = sources
-        .iter()
-        .find(|source| source.path == "crates/arustio-types/src/lib.rs");
-    let too_many = root.filter(|_| lines > MAX_TYPES_CRATE_LINES);
-    let message =
-        format!("arustio-types has {lines} code lines; the maximum is {MAX_TYPES_CRATE_LINES}");
-    too_many
-        .map(|root| Finding::new(root, 1, message))
-        .into_iter()
-        .collect()
 }

@@ -1,86 +1,115 @@
-//! Lint rules for module structure: no dependency cycles and no duplicate public type names.
+//! Lint rules for module structure: few top-level modules, no dependency cycles and no duplicate
+//! public type names.
 //!
-//! Without cycles, each module of a library can be read and tested with only its dependencies. The
-//! check covers the top-level modules and their `crate::module` references outside of tests. A
-//! top-level module that only declares other modules is a group, and each of its members is checked
-//! as a module of its own. Unique type names ensure that a search finds exactly one type.
+//! Without cycles, each module can be read and tested with only its dependencies. The check covers
+//! the top-level modules of each crate, and the members of each group, which is a module that only
+//! declares other modules. Among its siblings, a module stands for everything in its directory.
+//! Unique type names ensure that a search finds exactly one type.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Finding;
-use crate::source::{Line, Source};
+use super::module_tree::{self, ModuleTree, Reference};
+use crate::source::Source;
 
-/// The crates whose modules must not form dependency cycles.
-const LIBRARIES: [&str; 10] = [
-    "arustio-auth",
-    "arustio-block",
-    "arustio-cli",
-    "arustio-client",
-    "arustio-frames",
-    "arustio-fuse",
-    "arustio-meta",
-    "arustio-server",
-    "arustio-types",
-    "arustio-ufs",
-];
-/// The crate root modules, which may refer to every module.
-const ROOTS: [&str; 2] = ["lib", "main"];
+/// The maximum number of top-level modules of a crate. A longer list no longer gives an overview.
+const MAX_TOP_LEVEL_MODULES: usize = 25;
 
-pub(super) fn no_cycles(sources: &[Source]) -> Vec<Finding> {
-    LIBRARIES
-        .into_iter()
-        .flat_map(|library| find_cycles(library, sources))
-        .collect()
+/// A dependency of one module on a sibling.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Edge<'t> {
+    from: &'t [String],
+    to: &'t [String],
 }
 
-fn find_cycles(library: &str, sources: &[Source]) -> Vec<Finding> {
-    let dir = format!("crates/{library}/src/");
-    let groups: BTreeSet<&str> = sources
-        .iter()
-        .filter(|source| is_group(source))
-        .filter_map(|source| source.path.strip_prefix(&dir)?.strip_suffix(".rs"))
-        .collect();
-    let mut uses: Vec<(String, String, &Source, usize)> = Vec::new();
-    for source in sources.iter().filter(|source| source.is_rust()) {
-        let Some(path) = source.path.strip_prefix(&dir) else {
-            continue;
-        };
-        let module = module_name(path.split(['/', '.']), &groups);
-        if ROOTS.contains(&module.as_str())
-            || path.ends_with("tests.rs")
-            || path.contains("/tests/")
-        {
-            continue;
-        }
-        let code = source.code_lines();
-        for line in code.take_while(|line| !line.text.contains("#[cfg(test)]")) {
-            let referenced = referenced_modules(line, &groups).filter(|other| *other != module);
-            uses.extend(referenced.map(|other| (module.clone(), other, source, line.number)));
+/// Checks the number of top-level modules of each crate, and that its modules have no cycles.
+pub(super) fn structure(sources: &[Source]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for tree in module_tree::read_all(sources) {
+        findings.extend(too_many_modules(&tree));
+        findings.extend(cycles(&tree));
+    }
+    findings
+}
+
+fn too_many_modules(tree: &ModuleTree<'_>) -> Option<Finding> {
+    let count = tree.modules.keys().filter(|path| path.len() == 1).count();
+    let message = format!(
+        "the crate has {count} top-level modules; the maximum is {MAX_TOP_LEVEL_MODULES}, so group \
+         them by role"
+    );
+    (count > MAX_TOP_LEVEL_MODULES).then(|| Finding::new(tree.root, 1, message))
+}
+
+/// Reports the first reference of each dependency that is part of a cycle.
+fn cycles(tree: &ModuleTree<'_>) -> Vec<Finding> {
+    let mut edges = BTreeMap::new();
+    for (path, module) in &tree.modules {
+        for reference in &module.references {
+            if let Some(edge) = sibling_edge(tree, path, resolve(tree, reference)) {
+                edges.entry(edge).or_insert(reference);
+            }
         }
     }
-    // Repeatedly remove references that cannot be part of a cycle: those from a module that nothing
-    // refers to, and those to a module that refers to nothing.
-    loop {
-        let referenced: BTreeSet<String> =
-            uses.iter().map(|(_, other, ..)| other.clone()).collect();
-        let referrers: BTreeSet<String> = uses.iter().map(|(module, ..)| module.clone()).collect();
-        let before = uses.len();
-        uses.retain(|(module, other, ..)| referenced.contains(module) && referrers.contains(other));
-        if uses.len() == before {
-            break;
+    let mut findings = Vec::new();
+    for (edge, reference) in &edges {
+        if reachable(&edges, edge.to).contains(edge.from) {
+            let message = format!(
+                "`{}` depends on `{}`, which creates a dependency cycle",
+                edge.from.join("::"),
+                edge.to.join("::")
+            );
+            findings.push(Finding::new(reference.source, reference.line, message));
         }
     }
-    let first: BTreeMap<_, _> = uses
-        .into_iter()
-        .rev()
-        .map(|(module, referenced, source, line)| ((module, referenced), (source, line)))
-        .collect();
-    let finding = |((module, referenced), (source, line)): ((String, String), (&Source, usize))| {
-        let message =
-            format!("`{module}` depends on `{referenced}`, which creates a dependency cycle");
-        Finding::new(source, line, message)
+    findings
+}
+
+/// Returns the target of a reference, following a re-export in the crate root.
+fn resolve<'t>(tree: &'t ModuleTree<'_>, reference: &'t Reference<'_>) -> &'t [String] {
+    let target = &reference.target[..];
+    let Some(first) = target.first() else {
+        return target;
     };
-    first.into_iter().map(finding).collect()
+    if tree.modules.contains_key(&target[..1]) {
+        return target;
+    }
+    let mut exports = tree.modules[&Vec::new()].references.iter();
+    let export = exports.find(|export| export.name == *first && export.target.len() > 1);
+    export.map_or(target, |export| &export.target)
+}
+
+/// Returns the two siblings that contain `module` and `target`, if they are top-level modules or
+/// members of a group.
+fn sibling_edge<'t>(
+    tree: &ModuleTree<'_>,
+    module: &'t [String],
+    target: &'t [String],
+) -> Option<Edge<'t>> {
+    let depth = module.iter().zip(target).position(|(a, b)| a != b)?;
+    let edge = Edge {
+        from: &module[..=depth],
+        to: &target[..=depth],
+    };
+    let is_checked = depth == 0 || !tree.modules[&module[..depth]].has_items;
+    (is_checked && tree.modules.contains_key(edge.to)).then_some(edge)
+}
+
+/// Returns the modules that `start` depends on, directly or indirectly.
+fn reachable<'t>(
+    edges: &BTreeMap<Edge<'t>, &Reference<'_>>,
+    start: &'t [String],
+) -> BTreeSet<&'t [String]> {
+    let mut reached = BTreeSet::new();
+    let mut pending = vec![start];
+    while let Some(module) = pending.pop() {
+        for edge in edges.keys().filter(|edge| edge.from == module) {
+            if reached.insert(edge.to) {
+                pending.push(edge.to);
+            }
+        }
+    }
+    reached
 }
 
 /// Checks that no two public types have the same name. Type aliases are exempt, because each crate
@@ -117,30 +146,4 @@ fn public_type(text: &str) -> Option<&str> {
     let name = rest.split(|c: char| !(c.is_alphanumeric() || c == '_'));
     let name = name.take(1).find(|name| !name.is_empty());
     name.filter(|_| ["struct", "enum", "trait", "union"].contains(&kind))
-}
-
-/// Returns whether a file contains nothing but module declarations.
-fn is_group(source: &Source) -> bool {
-    let mut lines = source.code_lines();
-    lines.all(|line| line.text.contains("mod ") && line.text.ends_with(';'))
-}
-
-/// Returns the first segment of a module path, or its first two segments if the first is a group.
-fn module_name<'a>(mut segments: impl Iterator<Item = &'a str>, groups: &BTreeSet<&str>) -> String {
-    let first = segments.next().unwrap_or_default();
-    match segments.next() {
-        Some(member) if groups.contains(first) => format!("{first}::{member}"),
-        _ => first.to_owned(),
-    }
-}
-
-/// Returns the modules that a line refers to, such as `error` for `use crate::error::Result;`.
-fn referenced_modules(line: Line<'_>, groups: &BTreeSet<&str>) -> impl Iterator<Item = String> {
-    let paths = line.text.split("crate::").skip(1).filter_map(|rest| {
-        rest.split(|c: char| !(c.is_alphanumeric() || "_:".contains(c)))
-            .next()
-    });
-    paths
-        .filter(|path| path.starts_with(char::is_lowercase))
-        .map(|path| module_name(path.split("::"), groups))
 }

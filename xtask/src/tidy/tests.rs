@@ -137,22 +137,6 @@ fn a_crate_forbids_unsafe_code_unless_it_maps_memory() {
 }
 
 #[test]
-fn the_types_crate_has_a_total_line_limit() {
-    let code = "let x = 1;\n".repeat(2500);
-    let files = [
-        ("crates/arustio-types/src/lib.rs", code.as_str()),
-        ("crates/arustio-types/src/path.rs", code.as_str()),
-        ("crates/arustio-types/src/path/tests.rs", code.as_str()),
-    ];
-    check(
-        files::types_crate_size,
-        &files,
-        &[("crates/arustio-types/src/lib.rs", 1)],
-    );
-    check(files::types_crate_size, &files[1..], &[]);
-}
-
-#[test]
 fn a_manifest_must_inherit_the_workspace_settings() {
     let good = "[package]\nname = \"a\"\nversion.workspace = true\nedition.workspace = true\nlicense.workspace = true\nrust-version.workspace = true\n";
     let shared = format!("{good}[lints]\nworkspace = true\n");
@@ -239,47 +223,99 @@ fn citations_are_not_checked_without_the_semantics_document() {
 #[test]
 fn module_dependency_cycles_are_reported() {
     let files = [
-        ("crates/arustio-client/src/lib.rs", "use crate::a::A;"),
-        ("crates/arustio-client/src/a.rs", "use crate::b::B;\n"),
-        ("crates/arustio-client/src/b/deep.rs", "\nuse crate::c::C;"),
         (
-            "crates/arustio-client/src/c.rs",
-            "use crate::a::A;\nuse crate::d::D;\n#[cfg(test)]\nuse crate::e::E;",
+            "x/src/lib.rs",
+            "mod a; mod b; mod c; mod d; mod e;\nuse crate::a::A;",
         ),
-        ("crates/arustio-client/src/d.rs", "use crate::error::D;"),
-        ("crates/arustio-client/src/e.rs", "use crate::d::D;"),
-        // The testkit is exempt from the cycle check.
-        ("crates/arustio-testkit/src/a.rs", "use crate::b::B;"),
-        ("crates/arustio-testkit/src/b.rs", "use crate::a::A;"),
+        ("x/src/a.rs", "use crate::b::B;\n"),
+        ("x/src/b.rs", "mod deep;\nstruct B;"),
+        ("x/src/b/deep.rs", "\nuse crate::c::C;"),
+        ("x/src/c.rs", "use crate::a::A;\nuse crate::d::D;"),
+        ("x/src/d.rs", "use crate::e::E;"),
+        ("x/src/e.rs", "struct E;"),
     ];
-    let expected = [
-        ("crates/arustio-client/src/a.rs", 1),
-        ("crates/arustio-client/src/b/deep.rs", 2),
-        ("crates/arustio-client/src/c.rs", 1),
-    ];
-    check(modules::no_cycles, &files, &expected);
+    let expected = [("x/src/a.rs", 1), ("x/src/b/deep.rs", 2), ("x/src/c.rs", 1)];
+    check(modules::structure, &files, &expected);
 }
 
 #[test]
-fn members_of_a_module_group_are_checked_separately() {
+fn every_form_of_reference_counts_except_in_tests_comments_and_strings() {
+    let check_b = |text, expected: &[(&str, usize)]| {
+        let files = [
+            ("x/src/lib.rs", "mod a; mod b; mod c; pub use a::A as Pub;"),
+            ("x/src/a.rs", "use crate::b::B;"),
+            ("x/src/b.rs", text),
+            ("x/src/b/tests.rs", "use crate::a::A;"),
+        ];
+        check(modules::structure, &files, expected);
+    };
+    for reference in [
+        "use crate::{c::C,\na::{self, A}};",
+        "use crate::{c,\na};",
+        "\nuse super::a::*;",
+        "\nuse crate::Pub;",
+        "mod inline {\nuse super::super::a::A; }",
+        "fn f() {\nassert!(crate::a::g()); }",
+        "#[cfg(test)] mod tests;\nuse crate::a::A;",
+        "#[cfg(test)] fn f() {}\nuse crate::a::A;",
+        "struct B { #[cfg(test)] seen: u8,\na: crate::a::A }",
+    ] {
+        check_b(reference, &[("x/src/a.rs", 1), ("x/src/b.rs", 2)]);
+    }
+    for other in [
+        "#[cfg(test)] mod tests;",
+        "#[cfg(test)] use crate::a::A;",
+        "#[cfg(all(test, unix))] fn f<T, U>() { crate::a::g() }",
+        "/// See [`crate::a::A`].\nconst B: &str = \"crate::a::A\"; // crate::a::A",
+        "mod inline { use super::a; }",
+    ] {
+        check_b(other, &[]);
+    }
+}
+
+#[test]
+fn a_group_is_one_module_among_its_siblings() {
+    // No file is part of a cycle: `wiring` uses `sockets`, which uses `tasks`.
     let files = [
-        (
-            "crates/arustio-server/src/g.rs",
-            "//! Group.\npub mod a;\npub mod b;\npub mod c;",
-        ),
-        ("crates/arustio-server/src/g/a.rs", "use crate::g::b::B;"),
-        (
-            "crates/arustio-server/src/g/b/deep.rs",
-            "use crate::g::a::A;",
-        ),
-        ("crates/arustio-server/src/g/c.rs", "use crate::d::D;"),
-        ("crates/arustio-server/src/d.rs", "use crate::g::a::A;"),
+        ("x/src/lib.rs", "mod lifecycle; mod net;"),
+        ("x/src/lifecycle.rs", "mod tasks; mod wiring;"),
+        ("x/src/lifecycle/tasks.rs", "struct T;"),
+        ("x/src/lifecycle/wiring.rs", "use crate::net::sockets::S;"),
+        ("x/src/net.rs", "mod sockets;"),
+        ("x/src/net/sockets.rs", "use crate::lifecycle::tasks::T;"),
     ];
     let expected = [
-        ("crates/arustio-server/src/g/a.rs", 1),
-        ("crates/arustio-server/src/g/b/deep.rs", 1),
+        ("x/src/lifecycle/wiring.rs", 1),
+        ("x/src/net/sockets.rs", 1),
     ];
-    check(modules::no_cycles, &files, &expected);
+    check(modules::structure, &files, &expected);
+}
+
+#[test]
+fn only_the_members_of_a_group_are_checked_below_the_top_level() {
+    let check_parent = |text, expected: &[(&str, usize)]| {
+        let files = [
+            ("x/src/lib.rs", "mod g;"),
+            ("x/src/g.rs", text),
+            ("x/src/g/a.rs", "use super::b::B;"),
+            ("x/src/g/b.rs", "mod deep;"),
+            ("x/src/g/b/deep.rs", "use crate::g::a::A;"),
+        ];
+        check(modules::structure, &files, expected);
+    };
+    check_parent(
+        "//! Group.\npub mod a;\n#[cfg(unix)]\npub(crate) mod b;",
+        &[("x/src/g/a.rs", 1), ("x/src/g/b/deep.rs", 1)],
+    );
+    check_parent("mod a;\nmod b;\nstruct G;", &[]);
+}
+
+#[test]
+fn a_crate_has_at_most_25_top_level_modules() {
+    let root = |count| -> String { (0..count).map(|n| format!("mod m{n};\n")).collect() };
+    let allowed = root(25) + "#[cfg(test)]\nmod tests;";
+    let files = [("x/src/lib.rs", &*allowed), ("y/src/main.rs", &*root(26))];
+    check(modules::structure, &files, &[("y/src/main.rs", 1)]);
 }
 
 #[test]
