@@ -172,8 +172,8 @@ mod tests {
         assert_eq!(flags("xtask"), ["--bin xtask"]);
         let client = flags("arustio-client");
         let has = |flag: &str| client.iter().any(|other| other == flag);
-        assert!(has("--test servers") && has("--test client"), "{client:?}");
-        assert!(!has("--test ufs_s3"), "{client:?}");
+        assert!(has("--test servers") && has("--test library"), "{client:?}");
+        assert!(!has("--test programs"), "{client:?}");
     }
 
     #[test]
@@ -181,12 +181,12 @@ mod tests {
         let metadata = workspace::members().unwrap();
         let mut tested = tested_crates(&metadata).unwrap();
         assert_eq!(findings(&metadata, &tested).unwrap(), [""; 0]);
-        tested.remove("client");
+        tested.remove("library");
         tested.insert("mount".into(), Vec::new());
         tested.insert("typo".into(), vec!["arustio-typo".into()]);
         let found = findings(&metadata, &tested).unwrap();
         let expected = [
-            "client belongs to no crate",
+            "library belongs to no crate",
             "mount belongs to no crate",
             "unknown test target typo",
             "unknown crate arustio-typo",

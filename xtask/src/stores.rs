@@ -140,7 +140,7 @@ impl TestStores {
             emulator.install()?;
         }
         for store in ["azure", "data-lake", "gcs"] {
-            let model = Cmd::cargo("test --workspace --test model");
+            let model = Cmd::cargo("test --workspace --test library model::");
             let model = model.env("ARUSTIO_MODEL_STORE", store);
             commands.push(model.env("ARUSTIO_MODEL_STEPS", "1000"));
         }

@@ -42,7 +42,8 @@ impl Test {
 /// Runs the tests that compare `docs/reference` with the code, in the mode that rewrites the pages.
 pub(crate) fn regenerate_reference() -> Result<()> {
     let env = setup::ensure_build_tools()?;
-    let tests = Cmd::cargo("test --workspace --test reference").env("ARUSTIO_UPDATE_DOCS", "1");
+    let tests =
+        Cmd::cargo("test --workspace --test programs reference::").env("ARUSTIO_UPDATE_DOCS", "1");
     eprintln!("$ {tests}");
     tests.quiet_env(&env).run()
 }

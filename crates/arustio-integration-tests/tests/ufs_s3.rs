@@ -1,8 +1,6 @@
 //! Tests of the S3 backend of `arustio-ufs` against every profile of the fake S3 server: the
 //! conformance suite that all backends must pass, and S3-specific failure modes.
 
-#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
-
 use std::sync::Arc;
 use std::time::Duration;
 

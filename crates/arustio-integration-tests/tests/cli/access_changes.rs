@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 use tokio_rustls::TlsAcceptor;
 
-use crate::env::{CommandOutput, TestEnv, can_mount, server_command};
+use crate::cli::env::{CommandOutput, TestEnv, can_mount, server_command};
 
 /// Runs a command line with the server's local token, even if a login is stored.
 async fn as_root(env: &TestEnv, line: &str) -> CommandOutput {

@@ -24,7 +24,7 @@ use tokio::process::{Child, Command};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::env::{TestEnv, can_mount};
+use crate::cli::env::{TestEnv, can_mount};
 
 fn can_run_driver() -> bool {
     let is_root = rustix::process::geteuid().is_root();

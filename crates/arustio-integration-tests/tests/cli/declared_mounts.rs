@@ -4,7 +4,7 @@ use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::env::{CommandOutput, TestEnv};
+use crate::cli::env::{CommandOutput, TestEnv};
 
 async fn apply(env: &TestEnv, mounts: &Value) -> CommandOutput {
     let file = env.file("mounts.json", mounts.to_string().as_bytes());

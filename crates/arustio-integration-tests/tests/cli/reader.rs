@@ -3,7 +3,7 @@
 use arustio_testkit::test_cluster::BUCKET;
 use serde_json::Value;
 
-use crate::env::{CommandOutput, TestEnv, can_mount};
+use crate::cli::env::{CommandOutput, TestEnv, can_mount};
 
 impl TestEnv {
     /// Creates a user with a grant on `/data`, and returns the user's token.

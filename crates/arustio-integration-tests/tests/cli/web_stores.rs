@@ -2,7 +2,7 @@
 
 use arustio_ufs::testing::web_server::FakeWebServer;
 
-use crate::env::TestEnv;
+use crate::cli::env::TestEnv;
 
 const CA_PEM: &[u8] = include_bytes!("../../../arustio-ufs/testdata/tls/authority.pem");
 

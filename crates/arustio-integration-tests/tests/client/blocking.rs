@@ -6,7 +6,7 @@ use arustio_client::{Builder, ErrorKind, MountControl as _, blocking};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use tokio::runtime::Runtime;
 
-use crate::clients::{FileSystemExt as _, assert_fails, multipart_content};
+use crate::client::clients::{FileSystemExt as _, assert_fails, multipart_content};
 
 /// Starts a cluster on a runtime of its own, and connects a blocking client to it.
 fn start() -> (Runtime, TestCluster, blocking::Client) {

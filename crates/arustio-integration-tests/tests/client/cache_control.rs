@@ -12,7 +12,7 @@ use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, TestServer, eventually, p};
 use futures::TryStreamExt as _;
 
-use crate::nodes::{admin, wait_for_node_state};
+use crate::client::nodes::{admin, wait_for_node_state};
 
 const MIB: u64 = 1 << 20;
 const FILE: u64 = MIB / 4;

@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::{RwLock, watch};
 use tokio::task::JoinHandle;
 
-use crate::process::Process;
+use super::process::Process;
 
 /// The session TTL of clients that a test kills. Other clients wait at most this long before taking
 /// over their intents and effects.

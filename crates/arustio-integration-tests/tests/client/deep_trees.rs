@@ -13,7 +13,7 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::path::MAX_PATH;
 use futures::TryStreamExt as _;
 
-use crate::clients::FileSystemExt as _;
+use crate::client::clients::FileSystemExt as _;
 
 /// The stack size for these tests: half the default for threads. An unoptimized build needs more
 /// than 512 KiB even for a flat tree.

@@ -7,7 +7,7 @@ use arustio_client::{
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{SECRET, TestCluster, p};
 
-use crate::clients::{FileSystemExt as _, SHORT_SESSION_TTL, assert_fails};
+use crate::client::clients::{FileSystemExt as _, SHORT_SESSION_TTL, assert_fails};
 
 /// Formats `error` and all its causes with both `Display` and `Debug`, as a careless program might
 /// log them.

@@ -7,7 +7,7 @@ use arustio_client::{
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
-use crate::clients::{FileSystemExt as _, assert_fails, multipart_content};
+use crate::client::clients::{FileSystemExt as _, assert_fails, multipart_content};
 
 fn attributes() -> ObjectAttributes {
     let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());

@@ -16,7 +16,7 @@ use arustio_types::meta::{Command, FileStatus, Guard};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::clients::{
+use crate::client::clients::{
     FileSystemExt as _, KillableClient, PausingClient, assert_fails, client_with_hook,
     counted_client,
 };

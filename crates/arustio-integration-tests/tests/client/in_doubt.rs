@@ -11,7 +11,7 @@ use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::{ManualClock, SystemClock, Timestamp, WallClock as _};
 use bytes::Bytes;
 
-use crate::clients::{
+use crate::client::clients::{
     FileSystemExt as _, SHORT_SESSION_TTL, assert_fails, client_with_notices, multipart_content,
 };
 

@@ -14,7 +14,7 @@ use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::{Command, FileStatus};
 use futures::TryStreamExt as _;
 
-use crate::clients::{FileSystemExt as _, assert_fails, client_with_hook};
+use crate::client::clients::{FileSystemExt as _, assert_fails, client_with_hook};
 
 async fn link(fs: &Client, target: &str, path: &str) -> Result<FileStatus> {
     fs.symlink_with(target, &p(path), CreateOptions::default())

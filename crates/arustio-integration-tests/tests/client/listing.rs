@@ -15,7 +15,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::clients::{FileSystemExt as _, counted_client};
+use crate::client::clients::{FileSystemExt as _, counted_client};
 
 const DIRS: usize = 3;
 const FILES: usize = 1100;

@@ -23,8 +23,8 @@ use futures::TryStreamExt as _;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::clients::FileSystemExt as _;
-use crate::fake_blocks::{FakeBlocks, ResponseOverrides};
+use crate::client::clients::FileSystemExt as _;
+use crate::client::fake_blocks::{FakeBlocks, ResponseOverrides};
 
 const MIB: usize = 1 << 20;
 

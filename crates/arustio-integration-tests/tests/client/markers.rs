@@ -8,7 +8,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p, with_timeout};
 use tempfile::TempDir;
 
-use crate::clients::{FileSystemExt as _, PROFILES, PausingClient};
+use crate::client::clients::{FileSystemExt as _, PROFILES, PausingClient};
 
 async fn has_marker(fs: &Client, path: &str) -> bool {
     let status = fs.metadata(path).await.unwrap();

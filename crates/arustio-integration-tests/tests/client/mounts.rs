@@ -10,7 +10,7 @@ use arustio_client::{
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
 
-use crate::clients::{FileSystemExt as _, KillableClient, assert_fails};
+use crate::client::clients::{FileSystemExt as _, KillableClient, assert_fails};
 
 #[tokio::test]
 async fn n8_handles_that_are_open_become_stale() {

@@ -15,7 +15,7 @@ use arustio_types::meta::upload::UploadStep;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 
-use crate::clients::{
+use crate::client::clients::{
     CommandLoss, FileSystemExt as _, KillableClient, assert_fails, client_with_loss,
     multipart_content,
 };
@@ -350,7 +350,7 @@ async fn s7_an_upload_whose_id_was_never_recorded_is_freed_and_others_are_spared
     let lost = FaultRule::new(FaultAction::ApplyThenReset).on(S3Operation::CreateMultipartUpload);
     cluster.fault(lost.times(1));
     let (sender, created) = std::sync::mpsc::channel();
-    let creator = crate::clients::client_with_hook(&cluster, move |command| {
+    let creator = crate::client::clients::client_with_hook(&cluster, move |command| {
         if let Command::ChangeUpload(change) = command {
             sender.send(change.clone()).unwrap();
         }

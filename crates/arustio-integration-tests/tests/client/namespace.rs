@@ -23,7 +23,7 @@ use arustio_ufs::{UfsError, UnderFileSystem};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::clients::FileSystemExt as _;
+use crate::client::clients::FileSystemExt as _;
 
 const PATHS: [&str; 3] = ["/data/a", "/data/b", "/data/d/c"];
 const CLIENTS: u64 = 4;

@@ -33,10 +33,10 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use tonic::transport::Endpoint;
 
-use crate::clients::{FileSystemExt as _, builder_with_view};
-use crate::fake_blocks::{FakeBlocks, ResponseOverrides};
-use crate::no_blocks::NoBlocks;
-use crate::process::Process;
+use crate::client::clients::{FileSystemExt as _, builder_with_view};
+use crate::client::fake_blocks::{FakeBlocks, ResponseOverrides};
+use crate::client::no_blocks::NoBlocks;
+use crate::client::process::Process;
 
 const BLOCK: u64 = 64 << 10;
 const BLOCKS: u64 = 128;

@@ -12,7 +12,7 @@ use arustio_testkit::s3::{ObjectAttributes, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
 use futures::TryStreamExt as _;
 
-use crate::clients::{
+use crate::client::clients::{
     FileSystemExt as _, KillableClient, assert_fails, client_with_hook, counted_client,
     multipart_content,
 };

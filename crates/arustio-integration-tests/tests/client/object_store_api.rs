@@ -16,7 +16,7 @@ use object_store::{
     Error, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion, integration,
 };
 
-use crate::clients::FileSystemExt as _;
+use crate::client::clients::FileSystemExt as _;
 
 async fn start() -> (TestCluster, Client, ArustioStore) {
     let (cluster, fs) = TestCluster::mounted().await;

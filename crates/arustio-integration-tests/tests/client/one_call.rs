@@ -8,7 +8,7 @@ use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use futures::TryStreamExt as _;
 use tokio::runtime::Runtime;
 
-use crate::clients::{FileSystemExt as _, PausingClient, assert_fails, multipart_content};
+use crate::client::clients::{FileSystemExt as _, PausingClient, assert_fails, multipart_content};
 
 #[tokio::test]
 async fn written_files_are_read_back_through_any_path_type() {

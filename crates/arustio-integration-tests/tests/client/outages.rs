@@ -17,7 +17,7 @@ use arustio_testkit::test_cluster::{
 };
 use tokio::sync::Notify;
 
-use crate::clients::{
+use crate::client::clients::{
     CommandLoss, FileSystemExt as _, KillableClient, assert_fails, client_with_hook,
     client_with_loss, multipart_content,
 };

@@ -5,7 +5,7 @@ use arustio_client::{Client, CreateOptions, ErrorKind, FileSystem as _, FileWrit
 use arustio_testkit::test_cluster::{TestCluster, p};
 use futures::TryStreamExt as _;
 
-use crate::clients::{FileSystemExt as _, assert_fails};
+use crate::client::clients::{FileSystemExt as _, assert_fails};
 
 async fn create(fs: &Client, path: &str) -> Box<dyn FileWriter> {
     let options = CreateOptions::new().parents(true);

@@ -7,7 +7,7 @@ use arustio_client::{CreateOptions, ErrorKind, FileSystem as _, PendingKind};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p, with_timeout};
 
-use crate::clients::{
+use crate::client::clients::{
     FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, assert_fails,
     client_with_hook, client_with_notices,
 };

@@ -5,7 +5,7 @@ use arustio_client::{Client, ErrorKind, MountControl as _, Result};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
-use crate::clients::{FileSystemExt as _, assert_fails};
+use crate::client::clients::{FileSystemExt as _, assert_fails};
 
 const NO_KEYS: [&str; 0] = [];
 

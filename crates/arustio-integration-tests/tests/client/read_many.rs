@@ -13,8 +13,8 @@ use arustio_client::{
 use arustio_testkit::test_cluster::{TestCluster, TestServer, p};
 use futures::TryStreamExt as _;
 
-use crate::clients::builder_with_view;
-use crate::nodes::{admin, wait_for_node_state};
+use crate::client::clients::builder_with_view;
+use crate::client::nodes::{admin, wait_for_node_state};
 
 const FILE_BYTES: usize = 10 << 10;
 const HOUR: Duration = Duration::from_secs(3600);

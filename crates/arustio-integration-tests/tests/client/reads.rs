@@ -11,7 +11,7 @@ use arustio_client::{
 use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use futures::StreamExt as _;
 
-use crate::clients::{FileSystemExt as _, KillableClient, SHORT_SESSION_TTL, assert_fails};
+use crate::client::clients::{FileSystemExt as _, KillableClient, SHORT_SESSION_TTL, assert_fails};
 
 const MIB: usize = 1 << 20;
 

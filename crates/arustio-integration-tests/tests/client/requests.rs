@@ -11,7 +11,7 @@ use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::{Client, FileSystem as _, MountControl as _, StatOptions, UsageOptions};
 use arustio_testkit::test_cluster::{TestCluster, p};
 
-use crate::clients::FileSystemExt as _;
+use crate::client::clients::FileSystemExt as _;
 
 const MIB: usize = 1 << 20;
 const PERFORMANCE_DOC: &str = include_str!("../../../../docs/performance.md");

@@ -9,7 +9,7 @@ use arustio_client::{
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
 
-use crate::clients::{
+use crate::client::clients::{
     FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, assert_fails,
     client_with_hook, client_with_notices,
 };

@@ -16,7 +16,7 @@ use arustio_types::Timestamp;
 use arustio_types::meta::Command;
 use arustio_types::meta::command::AttributeChange;
 
-use crate::clients::{
+use crate::client::clients::{
     FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, client_with_hook,
     multipart_content,
 };

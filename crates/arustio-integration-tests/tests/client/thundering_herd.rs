@@ -20,10 +20,10 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::join_all;
 
-use crate::clients::{FileSystemExt as _, KillableClient, builder_with_view};
-use crate::fake_blocks::{FakeBlocks, ResponseOverrides};
-use crate::no_blocks::NoBlocks;
-use crate::nodes::{admin, wait_for_node_state};
+use crate::client::clients::{FileSystemExt as _, KillableClient, builder_with_view};
+use crate::client::fake_blocks::{FakeBlocks, ResponseOverrides};
+use crate::client::no_blocks::NoBlocks;
+use crate::client::nodes::{admin, wait_for_node_state};
 
 const MIB: usize = 1 << 20;
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,7 +12,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use futures::{FutureExt as _, TryStreamExt as _};
 
-use crate::clients::{FileSystemExt as _, PausingClient};
+use crate::client::clients::{FileSystemExt as _, PausingClient};
 
 #[tokio::test]
 async fn l3_mkdir_with_parents_recreates_a_directory_that_was_deleted_in_the_bucket() {

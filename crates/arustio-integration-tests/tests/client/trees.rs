@@ -14,7 +14,7 @@ use futures::TryStreamExt as _;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::clients::{FileSystemExt as _, counted_client};
+use crate::client::clients::{FileSystemExt as _, counted_client};
 
 /// The relative paths under a directory, each with its file size, or `None` for a directory.
 type Tree = BTreeMap<String, Option<u64>>;

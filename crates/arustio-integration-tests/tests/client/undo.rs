@@ -8,7 +8,7 @@ use arustio_client::{
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
-use crate::clients::{FileSystemExt as _, assert_fails};
+use crate::client::clients::{FileSystemExt as _, assert_fails};
 
 /// Renames `from` to `to`, and leaves the move of the objects pending.
 async fn rename_in_background(fs: &Client, from: &str, to: &str) {

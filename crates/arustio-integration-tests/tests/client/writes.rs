@@ -16,7 +16,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use bytes::Bytes;
 
-use crate::clients::{FileSystemExt as _, assert_fails, client_with_hook, counted_client};
+use crate::client::clients::{FileSystemExt as _, assert_fails, client_with_hook, counted_client};
 
 const MIB: usize = 1 << 20;
 

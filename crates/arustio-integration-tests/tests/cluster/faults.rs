@@ -10,7 +10,7 @@ use arustio_testkit::test_cluster::{HANG_TIMEOUT, p};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use crate::clients::{
+use crate::cluster::clients::{
     client, client_for_server, create_dir, leader, leader_other_than, list_recursive, start,
 };
 

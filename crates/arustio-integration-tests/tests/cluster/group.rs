@@ -6,7 +6,7 @@ use arustio_client::admin::{GroupChange, GroupRole};
 use arustio_types::NodeId;
 use rustix::process::Signal;
 
-use crate::clients::{admin, client, create_dir, leader, start};
+use crate::cluster::clients::{admin, client, create_dir, leader, start};
 
 fn id(number: u64) -> NodeId {
     NodeId::new(number)

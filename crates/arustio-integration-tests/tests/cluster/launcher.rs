@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::clients::{run_cli, start};
+use crate::cluster::clients::{run_cli, start};
 
 /// Returns a command that runs the launcher the way `cargo xtask cluster` does.
 fn launcher(args: &[&str], dir: &Path) -> Command {

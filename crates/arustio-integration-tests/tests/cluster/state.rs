@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::clients::{client, create_dir, leader, run_cli, start};
+use crate::cluster::clients::{client, create_dir, leader, run_cli, start};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()

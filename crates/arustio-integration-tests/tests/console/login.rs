@@ -9,7 +9,7 @@ use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, eventually};
 use tokio::time::sleep;
 
-use crate::http::{Login, Session, VIEWS, send};
+use crate::console::http::{Login, Session, VIEWS, send};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn v1_a_login_url_works_once_and_every_view_needs_both_secrets_of_its_session() {

@@ -13,7 +13,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::http::{Login, Session, exchange};
+use crate::console::http::{Login, Session, exchange};
 
 /// Connects with TLS, trusting only `certificate`.
 async fn connect_tls(

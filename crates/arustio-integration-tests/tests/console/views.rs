@@ -11,7 +11,7 @@ use arustio_types::meta::setting::PathConf;
 use futures::TryStreamExt as _;
 use serde_json::{Value, json};
 
-use crate::http::{Session, VIEWS, column, send};
+use crate::console::http::{Session, VIEWS, column, send};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn v2_a_user_sees_only_granted_mounts_and_no_cluster_wide_view() {

@@ -5,7 +5,7 @@ use arustio_testkit::test_cluster::{TestCluster, free_address};
 use arustio_types::meta::{Consistency, QueryResponse};
 use arustio_types::{Classify as _, ErrorKind};
 
-use crate::client::{Client, eventually, query, readyz, stat, wait_until_visible};
+use crate::metadata_group::client::{Client, eventually, query, readyz, stat, wait_until_visible};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_servers_bootstrap_one_cluster_and_all_serve_reads() {

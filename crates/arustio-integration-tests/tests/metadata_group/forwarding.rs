@@ -20,7 +20,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tonic::Request;
 
-use crate::client::{eventually, mkdir, propose, query, service, stat};
+use crate::metadata_group::client::{eventually, mkdir, propose, query, service, stat};
 
 fn member_id(cluster: &TestCluster, index: usize) -> NodeId {
     NodeId::new(cluster.servers[index].member_id())

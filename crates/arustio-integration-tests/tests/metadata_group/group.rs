@@ -7,7 +7,7 @@ use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, free_address};
 use arustio_types::meta::{Consistency, QueryResponse};
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 
-use crate::client::{
+use crate::metadata_group::client::{
     Client, compact_aggressively, eventually, query, service, stat, wait_until_visible,
 };
 

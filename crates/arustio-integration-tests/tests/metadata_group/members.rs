@@ -7,7 +7,7 @@ use arustio_meta::consensus::MembershipChange;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster};
 use arustio_types::{Classify as _, ErrorKind, NodeId};
 
-use crate::client::{Client, compact_aggressively, eventually, wait_until_visible};
+use crate::metadata_group::client::{Client, compact_aggressively, eventually, wait_until_visible};
 
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 

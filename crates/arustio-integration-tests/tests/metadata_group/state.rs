@@ -23,7 +23,7 @@ use arustio_types::{ByteSize, ClusterId, ErrorKind, FsPath, Incarnation, NodeId}
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::client::{Client, eventually, wait_until_visible};
+use crate::metadata_group::client::{Client, eventually, wait_until_visible};
 
 const SECRET: &str = "a-secret-that-must-not-leak";
 

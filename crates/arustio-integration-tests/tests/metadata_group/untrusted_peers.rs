@@ -9,7 +9,7 @@ use futures::stream;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::client::Client;
+use crate::metadata_group::client::Client;
 
 async fn connect(address: &str) -> RaftServiceClient<Channel> {
     let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();

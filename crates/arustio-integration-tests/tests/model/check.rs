@@ -6,10 +6,10 @@ use arustio_client::types::meta::FileStatus;
 use arustio_client::{ErrorKind, FsError};
 use bytes::Bytes;
 
-use crate::step::Step;
-use crate::stores::Objects;
-use crate::tree::{MOUNTS, Node, Rejected, Tree, is_below, mount_index_of};
-use crate::world::{READS_PER_STEP, StepOutput, World};
+use crate::model::step::Step;
+use crate::model::stores::Objects;
+use crate::model::tree::{MOUNTS, Node, Rejected, Tree, is_below, mount_index_of};
+use crate::model::world::{READS_PER_STEP, StepOutput, World};
 
 /// The error kinds that count as a valid rejection of a step.
 const REJECTION_KINDS: [ErrorKind; 8] = [

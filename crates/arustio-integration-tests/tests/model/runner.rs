@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use crate::check;
-use crate::step::{CLIENTS, Step, generate_steps};
-use crate::tree::{MOUNTS, Tree, is_below, mount_index_of};
-use crate::world::World;
+use crate::model::check;
+use crate::model::step::{CLIENTS, Step, generate_steps};
+use crate::model::tree::{MOUNTS, Tree, is_below, mount_index_of};
+use crate::model::world::World;
 
 /// The number of steps between two full comparisons with the model.
 const FULL_CHECK_INTERVAL: usize = 50;
@@ -99,7 +99,7 @@ impl Seed {
         let _ = write!(
             report,
             "to reproduce: ARUSTIO_MODEL_SEED={} ARUSTIO_MODEL_STEPS={} cargo test --workspace \
-             --test model",
+             --test library model::",
             self.number, self.steps
         );
         report

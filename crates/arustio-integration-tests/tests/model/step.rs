@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::tree::{Content, MOUNTS, Node, Tree, mount_index_of};
+use crate::model::tree::{Content, MOUNTS, Node, Tree, mount_index_of};
 
 /// The number of clients in each run of the model test.
 pub(crate) const CLIENTS: usize = 3;

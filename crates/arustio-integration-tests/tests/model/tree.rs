@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::step::{ExternalChange, Step};
+use crate::model::step::{ExternalChange, Step};
 
 /// A mount of the model test, with the properties that the model depends on.
 #[derive(Debug, Clone, Copy)]

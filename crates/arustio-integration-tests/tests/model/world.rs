@@ -22,9 +22,9 @@ use arustio_ufs::registry::{Environment, MemoryProvider, OpenRequest, UfsRegistr
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::step::{CLIENTS, ExternalChange, Step};
-use crate::stores::{Objects, Store};
-use crate::tree::{Content, MOUNTS, Tree};
+use crate::model::step::{CLIENTS, ExternalChange, Step};
+use crate::model::stores::{Objects, Store};
+use crate::model::tree::{Content, MOUNTS, Tree};
 
 const BUCKETS: [&str; 2] = ["first-bucket", "second-bucket"];
 /// The number of entries per page of a store listing.

@@ -5,8 +5,8 @@ use arustio_cli::{EXIT_DEGRADED, EXIT_INTERRUPTED, EXIT_PARTIAL_FAILURE};
 use arustio_types::ErrorKind;
 use clap::{Arg, Command, CommandFactory as _};
 
-use crate::page::{Page, code_list, escape};
-use crate::source;
+use crate::reference::page::{Page, code_list, escape};
+use crate::reference::source;
 
 fn binaries() -> [Command; 2] {
     [Cli::command(), arustio_server::Args::command()].map(|binary| {

@@ -7,7 +7,7 @@ use arustio_server::http_client::http_get;
 use arustio_testkit::test_cluster::{TestCluster, eventually, p};
 use arustio_types::meta::setting::PathConf;
 
-use crate::page::{Page, code_list};
+use crate::reference::page::{Page, code_list};
 
 #[tokio::test]
 async fn metrics_page_is_up_to_date() {

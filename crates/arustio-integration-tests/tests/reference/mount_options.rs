@@ -8,7 +8,7 @@ use arustio_types::meta::setting::PathConf;
 use arustio_ufs::config::mount_options;
 use arustio_ufs::uri::Scheme;
 
-use crate::page::{Page, code_list};
+use crate::reference::page::{Page, code_list};
 
 #[test]
 fn mount_options_page_is_up_to_date() {

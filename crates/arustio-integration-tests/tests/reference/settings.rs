@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::page::{Page, code_list};
-use crate::source;
+use crate::reference::page::{Page, code_list};
+use crate::reference::source;
 
 const FORMATS: &str = "A duration is a string such as `\"500ms\"`, `\"30s\"` or `\"1h\"`, and a size is a \
     string such as `\"64KiB\"` or `\"10GiB\"`. An unknown key is an error.";

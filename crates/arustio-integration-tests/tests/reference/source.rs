@@ -3,7 +3,7 @@
 //! The parser relies on rustfmt's layout. Its callers compare the items that it finds with those of
 //! the compiled code, so an item that it misses fails a test.
 
-use crate::page::workspace;
+use crate::reference::page::workspace;
 
 /// Returns the concatenated contents of files under `crates/`.
 pub(crate) fn read(files: &[&str]) -> String {

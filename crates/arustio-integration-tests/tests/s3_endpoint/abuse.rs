@@ -3,8 +3,8 @@
 use arustio_client::S3KeyControl as _;
 use arustio_types::ByteSize;
 
-use crate::fixture::Fixture;
-use crate::http::{Connection, Request};
+use crate::s3_endpoint::fixture::Fixture;
+use crate::s3_endpoint::http::{Connection, Request};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn s4_a_large_xml_response_counts_against_the_read_buffer() {

@@ -5,9 +5,9 @@ use arustio_testkit::test_cluster::p;
 use arustio_types::access::Access;
 use tempfile::TempDir;
 
-use crate::deletes::{delete, delete_all};
-use crate::fixture::Fixture;
-use crate::listing::list;
+use crate::s3_endpoint::deletes::{delete, delete_all};
+use crate::s3_endpoint::fixture::Fixture;
+use crate::s3_endpoint::listing::list;
 
 async fn buckets(fixture: &Fixture) -> Vec<String> {
     fixture.get("/").await.success().elements("Name")

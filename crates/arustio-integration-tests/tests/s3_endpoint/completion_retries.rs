@@ -2,7 +2,7 @@
 
 use futures::future::join_all;
 
-use crate::fixture::Fixture;
+use crate::s3_endpoint::fixture::Fixture;
 
 #[tokio::test]
 async fn s7_concurrent_retries_of_a_conditional_completion_all_succeed() {

@@ -11,7 +11,7 @@ use arustio_ufs::registry::{Environment, OpenRequest, UfsRegistry};
 use arustio_ufs::testing::conformance::{self, StoreUnderTest};
 use arustio_ufs::{Support, UnderFileSystem};
 
-use crate::fixture::{BUCKET, Fixture};
+use crate::s3_endpoint::fixture::{BUCKET, Fixture};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_endpoint_conforms_as_a_store() {

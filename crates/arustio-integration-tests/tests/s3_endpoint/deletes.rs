@@ -11,9 +11,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures::future::join_all;
 
-use crate::fixture::Fixture;
-use crate::http::Response;
-use crate::listing::{list, set_sync_interval};
+use crate::s3_endpoint::fixture::Fixture;
+use crate::s3_endpoint::http::Response;
+use crate::s3_endpoint::listing::{list, set_sync_interval};
 
 pub(crate) async fn delete(fixture: &Fixture, path: &str) -> Response {
     fixture.request("DELETE", path).send().await

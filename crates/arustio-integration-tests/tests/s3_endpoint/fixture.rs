@@ -12,7 +12,7 @@ use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, TestServer, p};
 use arustio_types::access::Access;
 use bytes::Bytes;
 
-use crate::http::{Key, Request, Response};
+use crate::s3_endpoint::http::{Key, Request, Response};
 
 /// The bucket that every fixture has.
 pub(crate) const BUCKET: &str = "bucket";

@@ -12,8 +12,8 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::fixture::Fixture;
-use crate::http::{Key, Response};
+use crate::s3_endpoint::fixture::Fixture;
+use crate::s3_endpoint::http::{Key, Response};
 
 /// Names that are prefixes of each other, and continue with characters before and after `/`.
 const NAMES: [&str; 14] = [

@@ -10,8 +10,8 @@ use arustio_types::access::Access;
 use bytes::Bytes;
 use futures::future::join_all;
 
-use crate::fixture::{Fixture, s3_address};
-use crate::http::{Connection, Request, Response, sha256};
+use crate::s3_endpoint::fixture::{Fixture, s3_address};
+use crate::s3_endpoint::http::{Connection, Request, Response, sha256};
 
 const KEY: &str = "/bucket/key";
 /// The smallest body that is streamed to the store if the upload buffer is full.

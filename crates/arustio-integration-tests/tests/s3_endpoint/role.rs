@@ -14,8 +14,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use crate::fixture::{Fixture, create_key, s3_address};
-use crate::http::{Connection, Key, Request};
+use crate::s3_endpoint::fixture::{Fixture, create_key, s3_address};
+use crate::s3_endpoint::http::{Connection, Key, Request};
 
 const LOOKUPS: &str = "arustio_s3_key_lookups_total";
 const CONNECTIONS: &str = "arustio_s3_connections";

@@ -14,9 +14,9 @@ use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::fixture::{Fixture, s3_address};
-use crate::http::Connection;
-use crate::role::joining;
+use crate::s3_endpoint::fixture::{Fixture, s3_address};
+use crate::s3_endpoint::http::Connection;
+use crate::s3_endpoint::role::joining;
 
 /// Connects as a third-party client would, which trusts `ca` and verifies the host `name`.
 async fn connect(

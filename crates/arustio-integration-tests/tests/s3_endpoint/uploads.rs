@@ -4,9 +4,9 @@ use arustio_client::S3KeyControl as _;
 use arustio_types::access::Access;
 use bytes::Bytes;
 
-use crate::fixture::{Fixture, s3_address};
-use crate::http::{Request, Response};
-use crate::objects::{pattern, wait_for_uploads};
+use crate::s3_endpoint::fixture::{Fixture, s3_address};
+use crate::s3_endpoint::http::{Request, Response};
+use crate::s3_endpoint::objects::{pattern, wait_for_uploads};
 
 const KEY: &str = "/bucket/key";
 const MIN_PART_BYTES: usize = 5 << 20;

@@ -10,7 +10,7 @@ use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::access::Access;
 use futures::TryStreamExt as _;
 
-use crate::readers::{audit_log_with, user};
+use crate::security::readers::{audit_log_with, user};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

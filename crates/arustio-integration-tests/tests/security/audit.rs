@@ -15,8 +15,8 @@ use arustio_types::{ByteSize, ErrorKind};
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::rpcs::hostile::{RawClient, anonymous};
-use crate::users::{channel_to, present};
+use crate::security::rpcs::hostile::{RawClient, anonymous};
+use crate::security::users::{channel_to, present};
 
 /// Returns the text and the records of a stopped server's audit log.
 fn read_log(server: &TestServer) -> (String, Vec<Value>) {

@@ -27,7 +27,7 @@ use rustix::process::Uid;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket, UnixListener};
 
-use crate::rpcs::hostile::{RawClient, heartbeat, join_as_block_node};
+use crate::security::rpcs::hostile::{RawClient, heartbeat, join_as_block_node};
 
 const LIFETIME: Duration = Duration::from_secs(2);
 const UNAUTHENTICATED: Status = Status::Failed(ErrorKind::Unauthenticated);

@@ -15,7 +15,7 @@ use arustio_testkit::test_cluster::{BUCKET, SECRET, eventually};
 use arustio_types::token::BearerToken;
 
 use self::sniffer::{Flow, Sniffer};
-use crate::machine::{CLI, Machine, SERVER, finish, is_in_network_namespace};
+use crate::security::machine::{CLI, Machine, SERVER, finish, is_in_network_namespace};
 
 const MOUNT: &str = "/confidential-mount";
 const FILE_NAME: &str = "confidential-file";
@@ -127,7 +127,8 @@ async fn check_that_plaintext_is_detected(s3: &S3Server) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a1_a_full_run_sends_no_content_path_token_or_secret_in_plaintext() {
-    let name = "capture::a1_a_full_run_sends_no_content_path_token_or_secret_in_plaintext";
+    let name =
+        "security::capture::a1_a_full_run_sends_no_content_path_token_or_secret_in_plaintext";
     if !is_in_network_namespace(name).await {
         return;
     }

@@ -21,8 +21,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic_prost::ProstCodec;
 
-use crate::readers::user;
-use crate::users::channel_to;
+use crate::security::readers::user;
+use crate::security::users::channel_to;
 
 fn channel(cluster: &TestCluster, token: &str) -> Channel {
     channel_to(&cluster.servers[0].address(), &cluster.config_as(token))
@@ -173,7 +173,7 @@ async fn the_server_limits_the_streams_of_a_connection() {
 #[tokio::test]
 async fn an_anonymous_peer_cannot_hold_many_requests_open() {
     let cluster = TestCluster::start().await;
-    let channel = crate::users::anonymous_channel(&cluster);
+    let channel = crate::security::users::anonymous_channel(&cluster);
     let hold_open = |_| {
         let mut grpc = tonic::client::Grpc::new(channel.clone());
         Box::pin(async move {

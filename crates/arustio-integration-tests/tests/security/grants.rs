@@ -18,7 +18,7 @@ use arustio_types::meta::{Query, QueryResponse};
 use arustio_types::{ErrorKind, InodeId};
 use futures::TryStreamExt as _;
 
-use crate::users::channel_to;
+use crate::security::users::channel_to;
 
 /// Starts a cluster with three nested mounts and a separate one. Returns an administrator's client,
 /// and the token of a user who can write only to the middle mount, `/org/team`.

@@ -30,7 +30,7 @@ use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
-use crate::machine::{CLI, Machine, SERVER};
+use crate::security::machine::{CLI, Machine, SERVER};
 
 impl Machine {
     fn channel(&self, credentials: &Credentials) -> Channel {

@@ -23,7 +23,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
-use crate::users::{present, whoami};
+use crate::security::users::{present, whoami};
 
 /// The bearer token that the issuer requires, as Kubernetes does.
 const ISSUER_TOKEN: &str = "service-account-token";

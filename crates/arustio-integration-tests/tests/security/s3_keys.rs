@@ -21,8 +21,8 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use serde_json::Value;
 
-use crate::rpcs::hostile::RawClient;
-use crate::users::present;
+use crate::security::rpcs::hostile::RawClient;
+use crate::security::users::present;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const WHO_AM_I: &str = "users.v1.UserService/WhoAmI";

@@ -27,7 +27,7 @@ use self::fixtures::{
     Impostor, Recorder, assert_rejected, certificate, connect, endpoint, key_ring, local_token,
     local_token_file, pem, start, tls_of, with_token,
 };
-use crate::machine::is_in_network_namespace;
+use crate::security::machine::is_in_network_namespace;
 
 /// Set in a test that runs as the child process of the same test.
 const CHILD_VARIABLE: &str = "TLS_TEST_CHILD";
@@ -157,7 +157,7 @@ async fn tls_to_a_port_without_tls_fails_with_the_reason() {
 /// Runs in its own network namespace, where it can use addresses other than loopback.
 #[tokio::test(flavor = "multi_thread")]
 async fn a1_plaintext_from_another_host_is_rejected() {
-    if !is_in_network_namespace("tls::a1_plaintext_from_another_host_is_rejected").await {
+    if !is_in_network_namespace("security::tls::a1_plaintext_from_another_host_is_rejected").await {
         return;
     }
     let (advertised, remote) = ("192.0.2.1:17411", "192.0.2.2:17411");
@@ -303,7 +303,7 @@ async fn the_library_takes_the_server_and_the_token_from_the_environment() {
     ] {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.env("ARUSTIO_SERVER", &proxy.address);
-        let name = "tls::the_library_takes_the_server_and_the_token_from_the_environment";
+        let name = "security::tls::the_library_takes_the_server_and_the_token_from_the_environment";
         run_child(command.env(variable, value), name).await;
     }
 }

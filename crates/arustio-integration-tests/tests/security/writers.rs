@@ -21,7 +21,7 @@ use arustio_ufs::{UfsListOptions, UfsWriteOptions, UnderFileSystem, WriteMode};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::readers::{audit_log_with, http_status, object_of, raw_client, user};
+use crate::security::readers::{audit_log_with, http_status, object_of, raw_client, user};
 
 const PART_BYTES: usize = 8 << 20;
 

@@ -10,17 +10,17 @@
 mod access;
 mod azure;
 #[path = "../client/clients.rs"]
-#[expect(dead_code, reason = "the target `client` uses the other helpers")]
+#[expect(dead_code, reason = "the suite `client` uses the other helpers")]
 mod clients;
 mod data_lake;
 mod fixture;
 mod gcs;
 #[path = "../s3_endpoint/http.rs"]
-#[expect(dead_code, reason = "the target `s3_endpoint` uses the other helpers")]
+#[expect(dead_code, reason = "the suite `s3_endpoint` uses the other helpers")]
 mod http;
 mod hub;
 #[path = "../client/process.rs"]
-#[expect(dead_code, reason = "the target `client` uses the other helpers")]
+#[expect(dead_code, reason = "the suite `client` uses the other helpers")]
 mod process;
 mod recovery;
 mod transfers;

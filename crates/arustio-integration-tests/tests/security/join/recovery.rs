@@ -13,7 +13,7 @@ use arustio_testkit::test_cluster::{eventually, with_timeout};
 use arustio_types::SystemClock;
 use serde_json::Value;
 
-use crate::machine::{CLI, Machine, SERVER, finish};
+use crate::security::machine::{CLI, Machine, SERVER, finish};
 
 impl Machine {
     fn key_file(&self) -> String {

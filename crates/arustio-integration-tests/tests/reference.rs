@@ -1,8 +1,6 @@
 //! Generates the pages in `docs/reference` from the code, and compares them with the checked-in
 //! files. With `ARUSTIO_UPDATE_DOCS` set, as by `cargo xtask docs`, the tests rewrite the files.
 
-#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
-
 mod cli;
 mod metrics;
 mod mount_options;

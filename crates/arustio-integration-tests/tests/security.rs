@@ -1,12 +1,5 @@
 //! Tests of authentication and access control. Each denial has a matching case that is allowed.
 
-#![forbid(unsafe_code)]
-#![expect(
-    clippy::panic,
-    clippy::unwrap_used,
-    reason = "test helpers may panic, but clippy only exempts the test functions themselves"
-)]
-
 mod access_changes;
 mod audit;
 mod blocks;

@@ -1,13 +1,6 @@
 //! End-to-end tests of the CLI and the server. They run real processes against an S3 test server,
 //! and check the output and exit codes.
 
-#![forbid(unsafe_code)]
-#![expect(
-    clippy::panic,
-    clippy::unwrap_used,
-    reason = "test helpers may panic, but clippy only exempts the test functions themselves"
-)]
-
 mod access_changes;
 mod bad_input;
 mod basic_usage;

@@ -13,12 +13,6 @@
 //! steps. `ARUSTIO_MODEL_STORE`, which is `azure`, `data-lake` or `gcs`, replaces the S3 buckets
 //! with an emulator, as `cargo xtask test-stores` does.
 
-#![forbid(unsafe_code)]
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers may panic like tests, but clippy exempts only the test functions"
-)]
-
 mod check;
 mod runner;
 mod step;
@@ -28,9 +22,9 @@ mod world;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::runner::Seed;
-use crate::step::{ExternalChange, Step};
-use crate::tree::Content;
+use self::runner::Seed;
+use self::step::{ExternalChange, Step};
+use self::tree::Content;
 
 /// The number of random operations per seed. Each seed runs in its own `World` (a server with its
 /// stores and clients).

@@ -3,13 +3,6 @@
 //! The `cli` tests cover whole processes. In these tests, several clients share one namespace, are
 //! killed at chosen requests, and are disconnected from the metadata service.
 
-#![forbid(unsafe_code)]
-#![expect(
-    clippy::panic,
-    clippy::unwrap_used,
-    reason = "test helpers may panic like tests, but clippy exempts only the test functions"
-)]
-
 mod blocking;
 mod cache_control;
 mod clients;

@@ -1,8 +1,6 @@
 //! Tests of several metadata servers that run in this process on loopback: bootstrap, fault
 //! tolerance and membership changes.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "test helpers may panic")]
-
 mod bootstrap;
 mod client;
 mod forwarding;
