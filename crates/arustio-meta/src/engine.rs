@@ -29,7 +29,7 @@ pub use crate::family::{EngineKind, Family};
 pub use memory::MemEngine;
 pub use overlay::Overlay;
 #[cfg(feature = "rocksdb")]
-pub use rocks::{RocksConfig, RocksEngine};
+pub use rocks::{RocksConfig, RocksEngine, RocksVersion};
 
 /// Whether a write must be on stable storage before the call returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

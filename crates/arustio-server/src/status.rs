@@ -30,6 +30,8 @@ pub(crate) struct StatusSource {
     pub(crate) metadata_disk: Option<(PathBuf, u64)>,
     pub(crate) cache: Option<Arc<dyn BlockStore>>,
     pub(crate) certificates: CertificateWatch,
+    /// The version of RocksDB that stores the metadata, if it has known data-loss bugs.
+    pub(crate) outdated_rocksdb: Option<String>,
 }
 
 impl StatusSource {
@@ -55,6 +57,7 @@ impl StatusSource {
             metadata_disk,
             cache_directories_off: tiers.map(|tier| tier.off).sum(),
             certificates: self.certificates.statuses(),
+            outdated_rocksdb: self.outdated_rocksdb.clone(),
         }
     }
 }

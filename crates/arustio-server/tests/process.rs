@@ -7,7 +7,12 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
+#[cfg(feature = "rocksdb")]
+use arustio_meta::engine::RocksVersion;
 use rustix::process::{Pid, Signal, kill_process};
+
+/// Part of the warning that a server logs if it links an old RocksDB, as test builds often do.
+const OUTDATED_ROCKSDB: &str = "links an outdated RocksDB";
 
 /// A running server process that is killed when this value is dropped.
 struct Daemon {
@@ -99,7 +104,9 @@ fn prints_its_addresses_and_exits_with_0_on_sigterm_and_sigint() {
         assert!(dir.path().join("block.sock").exists());
         let (code, text) = daemon.stop(signal);
         assert_eq!(code, Some(0), "{text}");
-        assert!(!text.contains("WARN") && !text.contains("ERROR"), "{text}");
+        let mut lines = text.lines().filter(|line| !line.contains(OUTDATED_ROCKSDB));
+        let is_clean = lines.all(|line| !line.contains("WARN") && !line.contains("ERROR"));
+        assert!(is_clean, "{text}");
     }
 }
 
@@ -174,10 +181,28 @@ fn prints_its_version() {
     let dir = tempfile::tempdir().unwrap();
     let version = output(dir.path(), &["--version"]);
     let text = String::from_utf8(version.stdout).unwrap();
-    assert_eq!(
-        text.trim(),
-        concat!("arustio-server ", env!("CARGO_PKG_VERSION"))
-    );
+    #[cfg(feature = "rocksdb")]
+    let engine = format!("RocksDB {}", RocksVersion::linked().unwrap());
+    #[cfg(not(feature = "rocksdb"))]
+    let engine = "in-memory metadata";
+    let expected = format!("arustio-server {} ({engine})\n", env!("CARGO_PKG_VERSION"));
+    assert_eq!(text, expected);
+}
+
+#[cfg(feature = "rocksdb")]
+#[test]
+fn warns_once_at_start_only_if_its_rocksdb_is_outdated() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, text) = Daemon::start(dir.path()).stop(Signal::TERM);
+    let version = RocksVersion::linked().unwrap();
+    let warnings = text.lines().filter(|line| line.contains(OUTDATED_ROCKSDB));
+    let warnings: Vec<_> = warnings.collect();
+    assert_eq!(warnings.len(), usize::from(version.is_outdated()), "{text}");
+    for line in warnings {
+        for expected in ["WARN", &version.to_string(), "cargo xtask install"] {
+            assert!(line.contains(expected), "{line}");
+        }
+    }
 }
 
 fn code_and_output(output: &Output) -> (Option<i32>, String) {

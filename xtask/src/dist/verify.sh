@@ -33,6 +33,7 @@ check_installation() {
         bash -ec "source $1/share/bash-completion/completions/$program; complete -p $program"
     done
     grep -q rocksdb "$1/share/doc/arustio/THIRD-PARTY-LICENSES"
+    arustio-server --version | grep '(RocksDB [0-9.]*)$'
 
     step "the quick start, as an unprivileged user"
     as_user bash -ex "$PWD/quick-start.sh"

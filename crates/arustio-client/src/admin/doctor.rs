@@ -40,7 +40,7 @@ pub enum DoctorCheck {
     Ports,
     /// The clocks of the servers and of this host agree.
     Clocks,
-    /// The servers and this client run the same release.
+    /// The servers and this client run the same release, and no server links an outdated RocksDB.
     Versions,
     /// The metadata disks have free space, and the cache directories work.
     Disks,
@@ -104,6 +104,8 @@ pub struct Diagnosis {
     pub is_available: bool,
     /// The problems that were found.
     pub findings: Vec<DoctorFinding>,
+    /// Risks that are acceptable in a trial, and so do not count as problems.
+    pub warnings: Vec<DoctorFinding>,
     /// What could not be checked, and why. The text may contain control characters.
     pub skipped: Vec<(DoctorCheck, String)>,
 }
@@ -132,7 +134,7 @@ pub async fn diagnose(config: &ClientConfig, clock: &dyn WallClock) -> Result<Di
     let mut diagnosis = Diagnosis {
         is_available: overview.nodes.is_some(),
         findings: overview.health.reasons.iter().map(rules::health).collect(),
-        skipped: Vec::new(),
+        ..Diagnosis::default()
     };
     let Some(group) = &overview.group else {
         diagnosis.skip(&DoctorCheck::ALL[1..], "no metadata server responds");
@@ -140,6 +142,7 @@ pub async fn diagnose(config: &ClientConfig, clock: &dyn WallClock) -> Result<Di
     };
     let servers = Box::pin(admin.inspect_servers(group, clock, &mut diagnosis)).await;
     diagnosis.add_server_findings(rules::servers(&servers));
+    diagnosis.warnings = servers.iter().filter_map(rules::outdated_rocksdb).collect();
     diagnosis.skip_silent_servers(group, overview.nodes.as_ref(), &servers);
     let ports = ports(group, overview.nodes.as_ref(), &servers);
     let probes = stream::iter(ports).map(|port| probe_port(port, admin.timeout));

@@ -222,6 +222,8 @@ impl Project {
         let unexpected = logs
             .lines()
             .filter(is_warning)
+            // With `--profile dev`, the image links the distribution's RocksDB (ADR 0022).
+            .filter(|line| !line.contains("links an outdated RocksDB"))
             .find(|line| !expected.iter().any(|known| line.contains(known)));
         match unexpected {
             Some(line) => bail!("unexpected warning or error in the logs: {line}"),

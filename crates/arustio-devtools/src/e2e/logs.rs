@@ -35,6 +35,11 @@ const RESTART_STEPS: &[&str] = &[
 ];
 
 const EXPECTED_WARNINGS: &[ExpectedWarning] = &[
+    // Test builds link the distribution's RocksDB (ADR 0022).
+    ExpectedWarning {
+        steps: RESTART_STEPS,
+        substring: "links an outdated RocksDB",
+    },
     // Each member of the group warns once about a peer that has not started yet or has stopped.
     ExpectedWarning {
         steps: RESTART_STEPS,

@@ -1,4 +1,4 @@
-//! The durable key/value engine, backed by RocksDB. No other file uses RocksDB directly.
+//! The durable key/value engine, backed by RocksDB. No other module uses RocksDB directly.
 //!
 //! A [`Family`] is a column family and a [`Batch`] is a write batch. The write-ahead log (WAL) is
 //! always enabled and shared by all column families, so after a crash they recover to the same
@@ -19,6 +19,8 @@
 //! garbage after the last sync. The loss of *synced* data is detected by comparing the two engines:
 //! the applied position against the Raft log.
 
+mod version;
+
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,6 +39,7 @@ use rocksdb::{
 };
 use serde::{Deserialize, Serialize};
 
+pub use self::version::RocksVersion;
 use super::{
     Batch, Direction, Durability, EngineError, EngineKind, Family, KvEngine, Op, Scan, Visit,
 };

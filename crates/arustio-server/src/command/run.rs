@@ -44,6 +44,12 @@ pub fn main(args: &Args) -> ExitCode {
 }
 
 fn start(args: &Args) -> Result<ExitCode, ServerError> {
+    if args.version {
+        let engine = Engine::default().describe();
+        let version = env!("CARGO_PKG_VERSION");
+        print_stdout(&format!("arustio-server {version} ({engine})\n"))?;
+        return Ok(ExitCode::SUCCESS);
+    }
     if let Some(ServerCommand::Completions { shell }) = args.command {
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut Args::command(), "arustio-server", &mut script);

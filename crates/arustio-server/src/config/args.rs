@@ -16,7 +16,7 @@ use crate::config::{JoinTokenText, LogFormat, Role};
 /// The Arustio server. Without arguments, it runs a metadata server, a block node and an S3 endpoint
 /// on loopback.
 #[derive(Debug, Clone, Default, Parser)]
-#[command(name = "arustio-server", version, max_term_width = 100)]
+#[command(name = "arustio-server", max_term_width = 100)]
 #[command(after_help = examples(&[
     "arustio-server",
     "arustio-server --init --advertise node1",
@@ -117,6 +117,10 @@ pub struct Args {
     /// Print every setting and its source as a valid configuration file, and exit.
     #[arg(long)]
     pub print_config: bool,
+
+    /// Print the versions of Arustio and of the RocksDB that it links.
+    #[arg(short = 'V', long)]
+    pub version: bool,
 }
 
 impl Args {

@@ -136,7 +136,11 @@ impl Server {
         let (audit, audit_writer) = audit.unzip();
         let audit = audit.unwrap_or_default();
         let servers = checked.cluster.metadata.clone();
+        let mut outdated_rocksdb = None;
         let starter = if settings.has(Role::Metadata) {
+            let probed = engine.clone();
+            let probe = move || Ok::<_, ServerError>(probed.warn_if_outdated());
+            outdated_rocksdb = blocking(probe).await?;
             let (data, metrics) = (Arc::clone(&data), metrics.clone());
             let (checked, address) = (checked.clone(), advertised.clone());
             let prepare =
@@ -231,7 +235,7 @@ impl Server {
                 }
             }
         }
-        let status = server.start_status(s3_identity.as_ref());
+        let status = server.start_status(s3_identity.as_ref(), outdated_rocksdb);
         server.serve(grpc, frames, own_stores, status);
         if let Some(console) = server.console.clone() {
             served_console.get_or_init(|| Arc::clone(&console));

@@ -12,7 +12,11 @@ use crate::status::{CertificateWatch, StatusReporter, StatusSource};
 impl Server {
     /// Returns the source of this server's status. Without the metadata role, also starts the task
     /// that reports it. `s3_identity` is the certificate with which the S3 role has joined, if any.
-    pub(super) fn start_status(&self, s3_identity: Option<&Arc<ServerTls>>) -> Arc<StatusSource> {
+    pub(super) fn start_status(
+        &self,
+        s3_identity: Option<&Arc<ServerTls>>,
+        outdated_rocksdb: Option<String>,
+    ) -> Arc<StatusSource> {
         let certificates = self.watch_certificates(s3_identity);
         self.metrics.watch_certificates(certificates.clone());
         let reserve = self.settings.metadata.raft.reserve.get();
@@ -22,6 +26,7 @@ impl Server {
             metadata_disk: self.metadata.as_ref().map(|_| (self.data_dir(), reserve)),
             cache: self.blocks.as_ref().map(|node| Arc::clone(&node.store)),
             certificates,
+            outdated_rocksdb,
         });
         if self.metadata.is_none() {
             let tls = self.tls.as_ref().or(s3_identity);

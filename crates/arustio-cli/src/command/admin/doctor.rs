@@ -26,7 +26,11 @@ pub(super) async fn run(
     }
     let count = diagnosis.findings.len() as u64;
     if !out.is_json() {
-        out.line(&format!("\n{} found", counted(count, "problem")))?;
+        let warnings = match diagnosis.warnings.len() as u64 {
+            0 => String::new(),
+            count => format!(", and {}", counted(count, "warning")),
+        };
+        out.line(&format!("\n{} found{warnings}", counted(count, "problem")))?;
     }
     out.flush()?;
     Ok(match count {
@@ -39,10 +43,13 @@ pub(super) async fn run(
 fn print_check(out: &mut Output, diagnosis: &Diagnosis, check: DoctorCheck) -> Result<(), FsError> {
     let findings = diagnosis.findings.iter();
     let findings: Vec<_> = findings.filter(|it| it.check == check).collect();
+    let warnings = diagnosis.warnings.iter();
+    let warnings: Vec<_> = warnings.filter(|it| it.check == check).collect();
     let skipped = diagnosis.skipped.iter().filter(|(of, _)| *of == check);
     let skipped: Vec<_> = skipped.map(|(_, reason)| reason).collect();
     let status = match (findings.len(), skipped.len()) {
-        (0, 0) => "ok",
+        (0, 0) if warnings.is_empty() => "ok",
+        (0, 0) => "warning",
         (0, _) => "incomplete",
         _ => "failed",
     };
@@ -53,11 +60,15 @@ fn print_check(out: &mut Output, diagnosis: &Diagnosis, check: DoctorCheck) -> R
             "check": check.name(),
             "status": status,
             "findings": findings.iter().map(finding).collect::<Vec<_>>(),
+            "warnings": warnings.iter().map(finding).collect::<Vec<_>>(),
             "skipped": skipped,
         }));
     }
     out.line(&format!("{:<14}{status}", check.name()))?;
-    for finding in findings.iter().take(MAX_PRINTED_FINDINGS) {
+    for finding in warnings
+        .iter()
+        .chain(findings.iter().take(MAX_PRINTED_FINDINGS))
+    {
         out.line(&format!("  - {}", printable(&finding.message)))?;
         out.line(&format!("    fix: {}", finding.fix))?;
     }

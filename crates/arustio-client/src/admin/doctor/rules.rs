@@ -134,6 +134,22 @@ pub(super) fn servers(servers: &[InspectedServer]) -> Vec<DoctorFinding> {
     findings
 }
 
+/// Returns a warning if `server` stores metadata in a RocksDB with known data-loss bugs.
+pub(super) fn outdated_rocksdb(server: &InspectedServer) -> Option<DoctorFinding> {
+    let version = server.status.outdated_rocksdb.as_ref()?;
+    let message = format!(
+        "{} links RocksDB {version}, which can lose metadata after a disk error or a power failure",
+        server.status.address
+    );
+    let fix = "for real use, install the server with `cargo xtask install`, and restart it";
+    Some(finding(
+        DoctorCheck::Versions,
+        "rocksdb_outdated",
+        message,
+        fix,
+    ))
+}
+
 /// Compares each clock with the median of all clocks, so that one wrong clock gives one finding.
 fn clocks(servers: &[InspectedServer]) -> Vec<DoctorFinding> {
     let named = |it: &InspectedServer| (it.status.address.clone(), it.clock_offset_millis);
@@ -296,6 +312,21 @@ mod tests {
             findings[0].message.contains("0.0.1 on b:1; "),
             "{findings:?}"
         );
+    }
+
+    #[test]
+    fn only_a_server_with_an_outdated_rocksdb_gets_a_warning() {
+        assert_eq!(outdated_rocksdb(&server("a:1", |_| ())), None);
+        let old = server("b:1", |it| {
+            it.status.outdated_rocksdb = Some("7.8.3".to_owned())
+        });
+        let warning = outdated_rocksdb(&old).unwrap();
+        assert_eq!(warning.code, "rocksdb_outdated");
+        assert!(
+            warning.message.starts_with("b:1 links RocksDB 7.8.3,"),
+            "{warning:?}"
+        );
+        assert_eq!(servers(&[old]), []);
     }
 
     #[test]

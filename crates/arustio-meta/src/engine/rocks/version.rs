@@ -1,0 +1,118 @@
+//! The version of the RocksDB library that this process links.
+//!
+//! A build can link the distribution's library instead of the bundled source (ADR 0022), so the
+//! version of the `rocksdb` crate does not identify it. The C API has no function that returns the
+//! version, but the library writes it into the `OPTIONS` file of every database that it opens.
+
+use std::path::Path;
+use std::{fmt, fs, io};
+
+use rocksdb::{DB, Options};
+
+/// A release of RocksDB.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RocksVersion {
+    major: u32,
+    minor: u32,
+    patch: u32,
+}
+
+impl RocksVersion {
+    /// The first release without the data-loss bugs that ADR 0022 lists.
+    const FIRST_FIXED: Self = Self {
+        major: 9,
+        minor: 5,
+        patch: 0,
+    };
+
+    /// Returns the version of the linked library. Blocks while it creates an empty database in
+    /// `/dev/shm`, which is writable even in a read-only container, or else in the temporary
+    /// directory.
+    ///
+    /// # Errors
+    /// Fails if neither directory is writable.
+    pub fn linked() -> io::Result<Self> {
+        Self::probe(Path::new("/dev/shm")).or_else(|_| Self::probe(&std::env::temp_dir()))
+    }
+
+    /// Returns whether this release has known bugs that can lose data after a disk error or a power
+    /// failure.
+    pub fn is_outdated(self) -> bool {
+        self < Self::FIRST_FIXED
+    }
+
+    fn probe(parent: &Path) -> io::Result<Self> {
+        let dir = tempfile::tempdir_in(parent)?;
+        let mut options = Options::default();
+        options.create_if_missing(true);
+        // RocksDB preallocates its files according to these sizes.
+        options.set_write_buffer_size(64 << 10);
+        options.set_manifest_preallocation_size(0);
+        drop(DB::open(&options, dir.path()).map_err(io::Error::other)?);
+        for entry in fs::read_dir(dir.path())? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with("OPTIONS-")
+                && let Some(version) = Self::from_options_file(&fs::read_to_string(entry.path())?)
+            {
+                return Ok(version);
+            }
+        }
+        Err(io::Error::other("RocksDB did not record its version"))
+    }
+
+    fn from_options_file(text: &str) -> Option<Self> {
+        let mut lines = text.lines();
+        let version = lines.find_map(|line| line.trim().strip_prefix("rocksdb_version="))?;
+        let mut numbers = version.split('.').map(|number| number.parse().ok());
+        Some(Self {
+            major: numbers.next()??,
+            minor: numbers.next()??,
+            patch: numbers.next()??,
+        })
+    }
+}
+
+impl fmt::Display for RocksVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.major, self.minor, self.patch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(version: &str) -> Option<RocksVersion> {
+        RocksVersion::from_options_file(&format!("[Version]\n  rocksdb_version={version}\n"))
+    }
+
+    #[test]
+    fn only_releases_before_9_5_are_outdated() {
+        for (text, is_outdated) in [
+            ("7.8.3", true),
+            ("8.11.4", true),
+            ("9.4.1", true),
+            ("9.5.0", false),
+            ("9.10.0", false),
+            ("10.4.2", false),
+        ] {
+            let version = parse(text).unwrap();
+            assert_eq!(version.to_string(), text);
+            assert_eq!(version.is_outdated(), is_outdated, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_malformed_version_is_rejected() {
+        assert_eq!(["", "9.5", "9.x.0"].map(parse), [None; 3]);
+    }
+
+    #[test]
+    fn the_linked_library_reports_its_version_and_leaves_no_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let version = RocksVersion::probe(dir.path()).unwrap();
+        assert!(version >= parse("7.8.0").unwrap(), "{version}");
+        assert_eq!(RocksVersion::linked().unwrap(), version);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+}
