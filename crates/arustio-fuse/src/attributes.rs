@@ -4,7 +4,7 @@ use arustio_types::Timestamp;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileKind, FileStatus, mode_without_privileges};
 
-use crate::owner::Owners;
+use crate::host::owner::Owners;
 
 pub(crate) const SETGID: u32 = 0o2000;
 

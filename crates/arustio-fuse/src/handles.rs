@@ -8,10 +8,10 @@ use rustix::io::Errno;
 use tokio::time::Instant;
 
 use crate::attributes::Grant;
-use crate::descriptors;
 use crate::errno::Result;
+use crate::host::descriptors;
+use crate::host::kernel_reads::KernelReads;
 use crate::inode::Inode;
-use crate::kernel_reads::KernelReads;
 use crate::staging::state::WriteMode;
 
 /// The maximum number of FUSE lock owners (descriptor tables) whose writes one handle tracks.

@@ -21,7 +21,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
 use crate::attributes::{Attributes, Grant, Kind, Permissions};
-use crate::kernel::Backing;
+use crate::host::kernel::Backing;
 use crate::locks::{NameGuard, NameKey, NameLocks};
 use crate::read_cache::CachedFile;
 use crate::reader::{ReadPattern, Reader};

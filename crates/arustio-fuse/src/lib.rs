@@ -12,11 +12,12 @@
 //! | modules | responsibility |
 //! |---|---|
 //! | `session` | the FUSE protocol |
-//! | `files`, `directory`, `entries` | operations on open files, open directories and names |
+//! | `operations` | operations on open files, open directories, names and attributes |
 //! | `writes`, `publish`, `contents` | the write path and the read path |
 //! | `handles`, `namespace`, `inode` | the handle table, guarded requests and the inode table |
 //! | `staging`, `prefetch`, `reader`, `read_cache` | local data and read-ahead |
-//! | `cache_dir`, `budget`, `locks`, `retry`, `kernel` | disk, memory, ordering and deadlines |
+//! | `cache_dir`, `budget`, `locks`, `retry` | disk, memory, ordering and deadlines |
+//! | `host` | the kernel, processes and users of this host |
 
 #![deny(unsafe_code)]
 
@@ -25,20 +26,14 @@ pub mod background;
 mod budget;
 mod cache_dir;
 mod contents;
-mod descriptors;
-mod device;
-mod directory;
-mod entries;
 mod errno;
 mod failures;
-mod files;
 mod handles;
+mod host;
 mod inode;
-mod kernel;
-mod kernel_reads;
 mod locks;
 mod namespace;
-mod owner;
+mod operations;
 mod prefetch;
 mod publish;
 mod read_cache;
@@ -46,13 +41,10 @@ mod reader;
 mod recovery;
 mod retry;
 mod session;
-mod setattr;
 mod staging;
 mod stats;
 mod tasks;
-mod unmount;
 mod writes;
-mod xattr;
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -74,14 +66,15 @@ use budget::Budget;
 use cache_dir::CacheDir;
 pub use cache_dir::UnpublishedFile;
 use contents::Contents;
-pub use device::inherited_device;
-use entries::Entries;
-use files::Files;
+pub use host::device::inherited_device;
+use host::kernel::Kernel;
+use host::owner::Owners;
+pub use host::unmount::{has_died, is_mounted, publish_delayed_appends, unmount};
 use inode::InodeTable;
-use kernel::Kernel;
 use locks::{NameLocks, UploadGate};
 use namespace::Namespace;
-use owner::Owners;
+use operations::entries::Entries;
+use operations::files::Files;
 use prefetch::Prefetcher;
 use publish::Publisher;
 use read_cache::ReadCache;
@@ -89,7 +82,6 @@ use recovery::Recovery;
 use session::Session;
 pub use stats::{MountMonitor, MountStats};
 use tasks::Tasks;
-pub use unmount::{has_died, is_mounted, publish_delayed_appends, unmount};
 use writes::Writes;
 
 /// The memory for read-ahead, small open files, open directories and the inode table.
@@ -359,7 +351,7 @@ fn compose(
         clock: Arc::clone(&clock),
         logged_append_hint: AtomicBool::new(false),
     });
-    let attributes = Arc::new(setattr::AttributeWriter {
+    let attributes = Arc::new(operations::setattr::AttributeWriter {
         namespace: Arc::clone(&namespace),
         inodes: Arc::clone(&inodes),
         locks: Arc::clone(&locks),
@@ -455,7 +447,7 @@ fn serve(session: Session, at: MountPoint, config: &MountConfig) -> io::Result<B
             )
         }
         MountPoint::Device(descriptor) => {
-            let device = descriptors::fuse_device(descriptor.as_raw_fd());
+            let device = host::descriptors::fuse_device(descriptor.as_raw_fd());
             let session = fuser::Session::from_fd(session, descriptor, SessionACL::All, options)?;
             (session.spawn()?, device)
         }

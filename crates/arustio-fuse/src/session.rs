@@ -25,18 +25,18 @@ use rustix::io::Errno;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::directory::DirectoryHandle;
-use crate::entries::Entries;
 use crate::errno::{self, Result};
-use crate::files::{Files, OpenRequest};
 use crate::handles::{FileHandle, HandleTable};
 use crate::inode::{Entry, Inode, ROOT, Source};
+use crate::operations::directory::DirectoryHandle;
+use crate::operations::entries::Entries;
+use crate::operations::files::{Files, OpenRequest};
+use crate::operations::setattr::{AttributeWriter, Caller, SetAttributes};
+use crate::operations::xattr;
 use crate::publish::Publisher;
-use crate::setattr::{AttributeWriter, Caller, SetAttributes};
 use crate::staging::Change;
 use crate::staging::state::WriteMode;
 use crate::tasks::Tasks;
-use crate::xattr;
 use convert::{
     BLOCK_BYTES, GENERATION, PlainListing, PlusListing, code, file_attr, open_request, permissions,
     reply_xattr, text,

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use crate::budget::Budget;
-use crate::files::Files;
+use crate::operations::files::Files;
 
 /// Reads the current state of a mount. It does not keep the mount alive.
 #[derive(Debug, Clone)]

@@ -98,7 +98,7 @@ async fn read_xml(exchange: &Exchange, bucket: &str, payload: Payload) -> S3Resu
     let reservation = if length > UNRESERVED_BODY_BYTES {
         // Otherwise a revoked key, or a user without any grant, could hold the whole budget.
         let (_, account) = exchange.caller.get().ok_or_else(anonymous)?;
-        crate::bucket::require(account, bucket).await?;
+        crate::handlers::bucket::require(account, bucket).await?;
         let reservation = exchange.resources.upload_budget.try_reserve(length);
         reservation.ok_or_else(|| s3_error!(SlowDown, "the upload buffer is full; retry later"))?
     } else {

@@ -31,3 +31,9 @@ pub(crate) fn from_fs(error: FsError) -> S3Error {
     };
     S3Error::with_message(code, error.to_string())
 }
+
+/// Returns whether `error` means that a path does not or cannot exist.
+pub(crate) fn is_missing(error: &FsError) -> bool {
+    use ErrorKind::{InvalidPath, NotADirectory, NotFound};
+    matches!(error.kind(), NotFound | NotADirectory | InvalidPath)
+}

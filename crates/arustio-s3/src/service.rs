@@ -7,8 +7,8 @@ use s3s::dto::*;
 use s3s::{S3, S3Request, S3Response, S3Result};
 
 use crate::context::{Context, Exchange};
+use crate::handlers::{bucket, copy, delete, get, list, multipart, put};
 use crate::screen::anonymous;
-use crate::{bucket, copy, delete, get, list, multipart, put};
 
 /// The implementation of the S3 operations.
 pub(crate) struct Service;

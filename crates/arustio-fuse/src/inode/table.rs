@@ -17,9 +17,9 @@ use super::{CachedEntry, DEFAULT_TTL, Entry, Inode, ROOT, Settings, State};
 use crate::attributes::{Attributes, Kind};
 use crate::budget::{Budget, Reservation};
 use crate::errno::Result;
-use crate::kernel::Kernel;
+use crate::host::kernel::Kernel;
+use crate::host::owner::Owners;
 use crate::locks::NameKey;
-use crate::owner::Owners;
 use crate::staging::Staging;
 
 /// The approximate memory of an inode with its version and index entries.

@@ -13,10 +13,10 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::attributes::{Attributes, Kind, Permissions, User};
-use crate::directory::Sink;
 use crate::errno::Result;
-use crate::files::OpenRequest;
 use crate::inode::{Inode, InodeTable, Source};
+use crate::operations::directory::Sink;
+use crate::operations::files::OpenRequest;
 
 /// The preferred I/O size (`st_blksize`).
 pub(super) const BLOCK_BYTES: u32 = 128 << 10;

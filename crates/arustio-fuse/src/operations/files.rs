@@ -16,12 +16,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::attributes::{Attributes, Grant, Kind, Permissions, User};
 use crate::contents::{Contents, is_gone};
-use crate::descriptors;
-use crate::entries::Entries;
 use crate::errno::{self, Result, disk_error};
 use crate::handles::{FileHandle, HandleTable};
+use crate::host::descriptors;
+use crate::host::kernel::{Backing, Kernel};
 use crate::inode::{Entry, Inode, InodeTable};
-use crate::kernel::{Backing, Kernel};
+use crate::operations::entries::Entries;
 use crate::read_cache::FileKey;
 use crate::reader::SMALL_FILE_BYTES;
 use crate::staging::state::{Scope, State, WriteMode};

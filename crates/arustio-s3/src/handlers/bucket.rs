@@ -16,8 +16,7 @@ use s3s::dto::{
 use s3s::{S3Error, S3Result, s3_error};
 
 use crate::account::Account;
-use crate::error::from_fs;
-use crate::list::is_missing;
+use crate::error::{from_fs, is_missing};
 use crate::{names, object};
 
 /// The region that every bucket reports. Requests can be signed for any region.

@@ -16,9 +16,9 @@ use s3s::dto::{
 use s3s::{S3Result, s3_error};
 
 use crate::account::Account;
-use crate::error::from_fs;
-use crate::list::is_missing;
-use crate::{bucket, names, object};
+use crate::error::{from_fs, is_missing};
+use crate::handlers::bucket;
+use crate::{names, object};
 
 /// The maximum number of keys in a DeleteObjects request.
 const MAX_KEYS: usize = 1000;

@@ -20,9 +20,9 @@ use tokio::time::Instant;
 
 use crate::attributes::Kind;
 use crate::budget::{Budget, Reservation};
-use crate::entries::Entries;
 use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode, Observed};
+use crate::operations::entries::Entries;
 use crate::retry::is_transient;
 
 /// The smallest `readdir` offset of a directory entry. `.` and `..` come before it.

@@ -18,10 +18,11 @@ use s3s::{S3Error, S3Result, s3_error};
 
 use crate::context::Context;
 use crate::error::from_fs;
-use crate::list::Encoding;
-use crate::put::{self, Destination, INTERNAL_UPLOAD_TAG, from_upload};
+use crate::handlers::bucket;
+use crate::handlers::list::Encoding;
+use crate::handlers::put::{self, Destination, INTERNAL_UPLOAD_TAG, from_upload};
 use crate::screen::header;
-use crate::{bucket, checksum, names, object};
+use crate::{checksum, names, object};
 
 /// The highest part number, as in S3.
 pub(crate) const MAX_PARTS: u32 = 10_000;

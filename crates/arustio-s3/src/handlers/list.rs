@@ -16,8 +16,8 @@ use s3s::{S3Result, s3_error};
 
 use crate::account::Account;
 use crate::error::from_fs;
-use crate::{bucket, names, object};
-pub(crate) use walk::is_missing;
+use crate::handlers::bucket;
+use crate::{names, object};
 use walk::{Query, Walk};
 
 /// The default and maximum number of keys and common prefixes in a response.

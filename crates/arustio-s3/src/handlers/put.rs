@@ -23,10 +23,10 @@ use s3s::{S3Error, S3Result, s3_error};
 use crate::budget::Reservation;
 use crate::conditions::{Conditions, Evaluation, precondition_failed};
 use crate::context::{Context, DataStream, UNRESERVED_BODY_BYTES, collect};
-use crate::error::from_fs;
-use crate::get::no_such_key;
-use crate::list::is_missing;
-use crate::{bucket, names, object};
+use crate::error::{from_fs, is_missing};
+use crate::handlers::bucket;
+use crate::handlers::get::no_such_key;
+use crate::{names, object};
 
 /// The tag of the uploads that the endpoint creates for one request. They are not listed.
 pub(crate) const INTERNAL_UPLOAD_TAG: &str = "internal";

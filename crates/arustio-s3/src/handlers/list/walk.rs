@@ -21,6 +21,8 @@ use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::error::is_missing;
+
 /// The number of upcoming entries of a directory that are checked for subdirectories to prefetch.
 const LOOKAHEAD: usize = 16;
 /// The maximum number of subdirectories that one walk prefetches concurrently.
@@ -377,12 +379,6 @@ async fn stat_directory(client: &Client, path: &FsPath) -> Result<Option<FileSta
 
 fn name_of(status: &FileStatus) -> &str {
     status.path.name().unwrap_or_default()
-}
-
-/// Returns whether `error` means that a path does not or cannot exist.
-pub(crate) fn is_missing(error: &FsError) -> bool {
-    use ErrorKind::{InvalidPath, NotADirectory, NotFound};
-    matches!(error.kind(), NotFound | NotADirectory | InvalidPath)
 }
 
 fn task_failed(error: JoinError) -> FsError {

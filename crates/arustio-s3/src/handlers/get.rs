@@ -21,10 +21,10 @@ use s3s::{S3Error, S3Response, S3Result, s3_error};
 
 use crate::conditions::{Conditions, Evaluation, is_range_current, precondition_failed};
 use crate::context::Context;
-use crate::error::from_fs;
-use crate::list::is_missing;
+use crate::error::{from_fs, is_missing};
+use crate::handlers::bucket;
 use crate::range_reader::RangeReader;
-use crate::{bucket, names, object};
+use crate::{names, object};
 
 /// `hit` if the first window of a response was read without a request to the store, else `miss`.
 const CACHE_HEADER: HeaderName = HeaderName::from_static("x-arustio-cache");

@@ -18,10 +18,10 @@ use s3s::{S3Error, S3Result, s3_error};
 use crate::conditions::{Conditions, Evaluation, precondition_failed};
 use crate::context::{Context, DataStream, collect};
 use crate::error::from_fs;
-use crate::get::{self, OpenObject};
-use crate::multipart::{MAX_PARTS, part_number, upload_path};
+use crate::handlers::get::{self, OpenObject};
+use crate::handlers::multipart::{MAX_PARTS, part_number, upload_path};
+use crate::handlers::put::{self, Destination};
 use crate::object;
-use crate::put::{self, Destination};
 
 /// The size of the parts of a large copy, unless it would need too many.
 const PART_BYTES: u64 = 64 << 20;

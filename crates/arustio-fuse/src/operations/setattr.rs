@@ -14,12 +14,12 @@ use rustix::io::Errno;
 use rustix::thread::CapabilitySet;
 
 use crate::attributes::{Attributes, Kind, Permissions, SETGID, User, overlay, permissions_of};
-use crate::descriptors;
 use crate::errno::{self, Result};
+use crate::host::descriptors;
+use crate::host::owner::Owners;
 use crate::inode::{Entry, Inode, InodeTable, Observed};
 use crate::locks::NameLocks;
 use crate::namespace::Namespace;
-use crate::owner::Owners;
 use crate::publish::Publisher;
 use crate::staging::Staging;
 

@@ -1,0 +1,7 @@
+//! The file system operations that the kernel requests, independent of the FUSE protocol.
+
+pub(crate) mod directory;
+pub(crate) mod entries;
+pub(crate) mod files;
+pub(crate) mod setattr;
+pub(crate) mod xattr;
