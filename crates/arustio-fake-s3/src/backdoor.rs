@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use super::blob::Blob;
 use super::condition::Conditions;
-use super::store::{Object, ObjectAttributes, Store};
+use super::object::{Object, ObjectAttributes};
+use super::store::Store;
 
 /// Direct access to the objects of one S3 server. Clones access the same objects.
 #[derive(Clone, Debug)]

@@ -6,7 +6,7 @@
 use s3s::{S3Result, s3_error};
 
 use super::condition::Conditions;
-use super::server::Profile;
+use super::profile::Profile;
 
 /// How a store handles a precondition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

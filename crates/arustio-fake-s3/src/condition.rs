@@ -9,7 +9,7 @@ use http::header::{IF_MATCH, IF_NONE_MATCH};
 use s3s::dto::{ETag, ETagCondition};
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
-use super::store::Object;
+use super::object::Object;
 
 /// The ETag preconditions of one request.
 #[derive(Clone, Debug, Default)]

@@ -3,7 +3,6 @@
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::frontend::Frontend;
+use super::frontend::{Frontend, ResetFlag};
 use super::throttle::Throttled;
 
 /// Maximum number of open connections. Further connections wait in the accept queue.
@@ -78,17 +77,6 @@ async fn serve_http(
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, connection).await;
 }
 
-/// Records whether a connection must end with a TCP reset.
-#[derive(Debug, Default)]
-pub(crate) struct ResetFlag(AtomicBool);
-
-impl ResetFlag {
-    /// Makes the connection send a TCP reset when it is dropped.
-    pub(crate) fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 /// A TCP stream that is reset on drop if its `ResetFlag` is set, and closed normally otherwise.
 #[derive(Debug)]
 struct ResettableStream {
@@ -98,7 +86,7 @@ struct ResettableStream {
 
 impl Drop for ResettableStream {
     fn drop(&mut self) {
-        if self.reset_flag.0.load(Ordering::Relaxed) {
+        if self.reset_flag.is_set() {
             // Closing a socket with a zero linger time sends a reset. If the option cannot be set,
             // the client sees a normal close, still without a response.
             let _ = self.stream.set_zero_linger();
@@ -130,7 +118,7 @@ impl AsyncWrite for ResettableStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.reset_flag.0.load(Ordering::Relaxed) {
+        if self.reset_flag.is_set() {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.stream).poll_shutdown(cx)

@@ -6,6 +6,7 @@
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::header::{CONTENT_LENGTH, EXPECT};
 use http::{Method, Request, Response};
@@ -16,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::body::{CountedBody, ResponseBody, Truncation, discard};
-use super::connection::ResetFlag;
 use super::exchange::Exchange;
 use super::faults::{FaultAction, FaultDecision};
 use super::operation::S3Operation;
@@ -138,4 +138,19 @@ fn wrap_response(
         parts.headers.insert(CONTENT_LENGTH, len.into());
     }
     Response::from_parts(parts, ResponseBody::new(body, exchange, truncation))
+}
+
+/// Records whether a connection must end with a TCP reset.
+#[derive(Debug, Default)]
+pub(crate) struct ResetFlag(AtomicBool);
+
+impl ResetFlag {
+    /// Makes the connection send a TCP reset when it is dropped.
+    pub(crate) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::store::Object;
+use super::object::Object;
 
 /// The parameters for one page of a listing.
 #[derive(Debug)]

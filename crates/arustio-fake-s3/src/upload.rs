@@ -8,7 +8,7 @@ use s3s::{S3Result, s3_error};
 
 use super::blob::{Blob, Md5Digest};
 use super::clock_and_ids::{new_upload_id, now};
-use super::store::{Object, ObjectAttributes};
+use super::object::{Object, ObjectAttributes};
 
 /// The highest part number that S3 accepts.
 pub(crate) const MAX_PART_NUMBER: i32 = 10_000;

@@ -9,8 +9,8 @@ use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::user_settings::Overrides;
 use arustio_client::{
     Builder, Bytes, CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions,
-    ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, ListOptions, LoadEvent, LoadOptions,
-    MkdirOptions, MountControl as _, MountRequest, Principal, RenameOptions, UsageOptions,
+    ErrorKind, FileSystem as _, FsError, FsPath, ListOptions, LoadEvent, LoadOptions, MkdirOptions,
+    MountControl as _, MountRequest, Principal, RenameOptions, UsageOptions,
 };
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use pyo3::buffer::PyBuffer;
@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use crate::buffer::{Chunk, Destination};
+use crate::convert::{Info, info, parse};
 use crate::error::os_error;
 use crate::read::{Body, MAX_QUEUED_CHUNKS, Reader, collect, read_range};
 use crate::runtime::{GilCell, Pipe, Runtime, wait};
@@ -35,24 +36,6 @@ const ROWS_PER_BATCH: usize = 1024;
 /// How long closing a connection waits for its writers to finish. Python aborts them first, so this
 /// only limits the wait for one that it lost to an exception.
 const MAX_WRITER_WAIT: Duration = Duration::from_secs(30);
-
-/// The fields of Python's `FileInfo`.
-pub(crate) type Info = (String, u64, bool, bool, f64, Option<String>);
-
-pub(crate) fn info(status: &FileStatus) -> Info {
-    (
-        status.path.to_string(),
-        status.size,
-        status.is_dir(),
-        status.is_link(),
-        status.modified.millis() as f64 / 1000.0,
-        status.content_id().map(|id| id.to_string()),
-    )
-}
-
-pub(crate) fn parse(path: &str) -> PyResult<FsPath> {
-    FsPath::new(path).map_err(|error| os_error(&error.into(), Some(path)))
-}
 
 /// Resolves the settings as the CLI does, and returns them as JSON, and the token separately.
 #[pyfunction]
@@ -209,6 +192,10 @@ impl Connection {
 
     fn open(&self, py: Python<'_>, path: &str) -> PyResult<Reader> {
         Reader::open(py, self.runtime, self.client()?, path, None)
+    }
+
+    fn reopen(&self, py: Python<'_>, reader: &Reader) -> PyResult<Reader> {
+        reader.reopen(py, self.runtime, self.client()?)
     }
 
     fn read<'py>(

@@ -14,6 +14,7 @@
 
 mod buffer;
 mod connection;
+mod convert;
 mod error;
 mod read;
 mod runtime;

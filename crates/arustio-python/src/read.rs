@@ -15,7 +15,7 @@ use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
 
 use crate::buffer::{Destination, NewBytes};
-use crate::connection::{Connection, Info, info};
+use crate::convert::{Info, info, parse};
 use crate::error::os_error;
 use crate::runtime::{GilCell, Pipe, Runtime, wait};
 
@@ -251,7 +251,7 @@ impl Reader {
         path: &str,
         version: Option<Arc<FileStatus>>,
     ) -> PyResult<Self> {
-        let parsed = crate::connection::parse(path)?;
+        let parsed = parse(path)?;
         let (status, file) = runtime.run(py, Some(path), async move {
             let file = client
                 .open_with(&parsed, OpenOptions::new().version(version))
@@ -269,6 +269,17 @@ impl Reader {
                 run_start: 0,
             }),
         })
+    }
+
+    /// Opens the same version of the file with another client.
+    pub(crate) fn reopen(
+        &self,
+        py: Python<'_>,
+        runtime: &'static Runtime,
+        client: Client,
+    ) -> PyResult<Self> {
+        let version = self.state.with(py, |state| Arc::clone(&state.status));
+        Self::open(py, runtime, client, &self.path, Some(version))
     }
 
     /// Requests at least `length` bytes at `offset`, and more after a `run` of consecutive reads.
@@ -340,17 +351,6 @@ impl Reader {
             state.is_status_known = true;
             info(&state.status)
         })
-    }
-
-    fn reopen(&self, py: Python<'_>, connection: &Connection) -> PyResult<Self> {
-        let version = self.state.with(py, |state| Arc::clone(&state.status));
-        Self::open(
-            py,
-            connection.runtime,
-            connection.client()?,
-            &self.path,
-            Some(version),
-        )
     }
 
     fn read_into(&self, py: Python<'_>, offset: u64, buffer: PyBuffer<u8>) -> PyResult<usize> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::blob::Blob;
-use crate::store::ObjectAttributes;
+use crate::object::ObjectAttributes;
 
 const KEYS: &[&str] = &[
     "",

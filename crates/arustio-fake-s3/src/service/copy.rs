@@ -9,7 +9,7 @@ use super::multipart::check_part_number;
 use super::{Store, check_version, exchange};
 use crate::clock_and_ids::now;
 use crate::condition::Conditions;
-use crate::store::{Object as Stored, ObjectAttributes};
+use crate::object::{Object as Stored, ObjectAttributes};
 use crate::upload::Part as StoredPart;
 
 pub(super) async fn copy(

@@ -8,7 +8,7 @@ use s3s::{S3Request, S3Result, s3_error};
 use super::object::UploadBody;
 use super::{Store, exchange};
 use crate::condition::Conditions;
-use crate::store::{ObjectAttributes, parse_tags};
+use crate::object::{ObjectAttributes, parse_tags};
 use crate::upload::{MAX_PART_NUMBER, Part as StoredPart};
 
 pub(super) async fn create(

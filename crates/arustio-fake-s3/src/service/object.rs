@@ -10,7 +10,7 @@ use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, StdError, s3_er
 use super::{Store, check_version, exchange, to_i64};
 use crate::blob::{Blob, BlobWriter, Md5Digest};
 use crate::condition::Conditions;
-use crate::store::{Object as Stored, ObjectAttributes, parse_tags};
+use crate::object::{Object as Stored, ObjectAttributes, parse_tags};
 
 pub(super) async fn get(
     store: &Store,

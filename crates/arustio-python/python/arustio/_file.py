@@ -90,7 +90,7 @@ class RawReader(io.RawIOBase):
         self._check_open()
         connection = self._connect()
         if connection is not self._connection:
-            self._reader = self._reader.reopen(connection)
+            self._reader = connection.reopen(self._reader)
             self._connection = connection
         return self._reader
 
