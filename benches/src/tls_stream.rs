@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use arustio_cli::baseline;
-use arustio_client::internal::tls::provider;
 use arustio_testkit::processes::Process;
+use arustio_transport::tls::provider;
 use clap::Subcommand;
 use futures::future::try_join_all;
 use serde_json::json;

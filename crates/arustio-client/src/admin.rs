@@ -37,10 +37,10 @@ use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_proto::admin::v1::change_group_request::Change as WireChange;
 use arustio_proto::common::v1::Caller;
+use arustio_transport::credentials::Credentials;
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 
 use crate::config::{ClientConfig, env_var};
-use crate::credentials::Credentials;
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 use crate::metadata::leader_router::{
@@ -216,7 +216,10 @@ impl Admin {
     /// Returns `InvalidArgument` if an address or the CA is malformed, and `Unauthenticated` if the
     /// token is malformed or its file cannot be read.
     pub fn new(config: &ClientConfig) -> Result<Self> {
-        let credentials = Credentials::new(&config.clone().with_credentials_from(env_var))?;
+        let credentials = config
+            .clone()
+            .with_credentials_from(env_var)
+            .credentials()?;
         Self::with_credentials(config, credentials)
     }
 

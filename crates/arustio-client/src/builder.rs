@@ -9,13 +9,14 @@ use std::fmt;
 use std::sync::Arc;
 
 use arustio_frames::BufferPool;
+use arustio_frames::boot_id;
+use arustio_transport::credentials::Credentials;
 use arustio_types::meta::command::Principal;
 use arustio_types::{SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, UfsRegistry};
 use arustio_ufs::uri::UfsUri;
 
 use crate::block::framed::fd_passing;
-use crate::block::local::boot_id;
 use crate::block::tokens::{BlockTokens, CacheAccess};
 use crate::block::{BlockClient, FramedBlocks, LocalBlocks};
 use crate::cache::BlockCache;
@@ -23,7 +24,6 @@ use crate::client::{Client, Services};
 use crate::client_kind::ClientKind;
 use crate::commands::CommandRunner;
 use crate::config::{ClientConfig, Verify, env_var};
-use crate::credentials::Credentials;
 use crate::effects::{EffectRunner, WaitNotifier, WaitPolicy};
 use crate::entropy::Entropy;
 use crate::error::Result;
@@ -268,7 +268,7 @@ impl Builder {
         config.validate()?;
         let credentials = match self.credentials {
             Some(credentials) => credentials,
-            None => Credentials::new(&config)?,
+            None => config.credentials()?,
         };
         let entropy = Arc::new(Entropy::from_os());
         let mut epoch = Arc::default();

@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use arustio_types::ByteSize;
+use arustio_transport::credentials::{CredentialSettings, Credentials};
 use arustio_types::redact::redact_url;
+use arustio_types::{ByteSize, Classify as _};
 use arustio_ufs::uri::{Scheme, UfsUri};
 use serde::{Deserialize, Serialize};
 
@@ -128,6 +129,19 @@ impl ClientConfig {
     pub fn ca(mut self, ca: impl Into<String>) -> Self {
         self.ca = Some(ca.into());
         self
+    }
+
+    /// Resolves the settings `token`, `token_file` and `ca`, and reads the files that they name.
+    /// Not part of the public API.
+    #[doc(hidden)]
+    pub fn credentials(&self) -> Result<Credentials> {
+        let credentials = Credentials::new(CredentialSettings {
+            token: self.token.as_ref().map(SecretToken::reveal),
+            token_file: self.token_file.as_deref(),
+            ca: self.ca.as_deref(),
+            addresses: &self.addresses,
+        });
+        credentials.map_err(|error| FsError::new(error.kind(), error.to_string()))
     }
 
     /// Takes the token and the CA from the environment variables that `variable` returns, unless

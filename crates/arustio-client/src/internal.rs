@@ -2,16 +2,8 @@
 //!
 //! Nothing in this module is part of the public API, and any release may change it.
 
-pub mod bandwidth_limiter {
-    pub use crate::bandwidth_limiter::*;
-}
-
 pub mod block {
     pub use crate::block::*;
-}
-
-pub mod credentials {
-    pub use crate::credentials::*;
 }
 
 pub mod entropy {
@@ -27,10 +19,6 @@ pub mod mount_table {
     pub use crate::mount_table::*;
 }
 
-pub mod net {
-    pub use crate::net::*;
-}
-
 pub mod shared_buffers {
     pub use crate::shared_buffers::*;
 }
@@ -38,14 +26,6 @@ pub mod shared_buffers {
 #[cfg(feature = "slow-log")]
 pub mod slow_log {
     pub use crate::slow_log::*;
-}
-
-pub mod tls {
-    pub use crate::tls::*;
-}
-
-pub mod token {
-    pub use crate::token::*;
 }
 
 #[cfg(feature = "user-settings")]

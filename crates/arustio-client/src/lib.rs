@@ -53,7 +53,6 @@
 
 #[cfg(feature = "admin")]
 pub mod admin;
-mod bandwidth_limiter;
 mod block;
 pub mod blocking;
 mod budget;
@@ -63,7 +62,6 @@ mod client;
 mod client_kind;
 mod commands;
 pub mod config;
-mod credentials;
 mod effects;
 mod entropy;
 mod error;
@@ -76,7 +74,6 @@ mod metadata;
 mod mount_table;
 mod mounts;
 mod namespace;
-mod net;
 #[cfg(feature = "object-store")]
 pub mod object_store;
 mod read;
@@ -88,8 +85,6 @@ mod slow_log;
 mod store_retry;
 mod tasks;
 mod timing;
-mod tls;
-mod token;
 #[cfg(all(feature = "tree", target_os = "linux"))]
 pub mod tree;
 mod ufs_sync;

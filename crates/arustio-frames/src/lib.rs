@@ -11,12 +11,14 @@
 
 mod buffers;
 mod descriptors;
+mod host;
 mod receiver;
 mod sender;
 mod tls;
 
 pub use buffers::{Buffer, BufferPool};
 pub use descriptors::{FdReader, ReceivedFds};
+pub use host::boot_id;
 pub use receiver::{FrameReceiver, ReceivedPayload};
 pub use sender::{FrameSender, PayloadSegment, SenderClosed, WriteHalf};
 pub use tls::{TlsReader, TlsWriter, split_tls};

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::user_settings::Overrides;
 use arustio_client::{
     Builder, Bytes, CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions,
@@ -157,7 +156,7 @@ impl Connection {
         let runtime = Runtime::get(py)?;
         let client = runtime.run(py, None, async move {
             // The settings are final: a variable that was set since then must not add a token.
-            let credentials = Credentials::new(&config)?;
+            let credentials = config.credentials()?;
             builder
                 .config(config)
                 .credentials(credentials)

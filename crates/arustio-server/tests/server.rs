@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::net::{self, Channel};
 use arustio_proto::admin::v1::GetGroupRequest;
 use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_proto::convert;
@@ -16,6 +15,7 @@ use arustio_proto::node::v1::node_service_client::NodeServiceClient;
 use arustio_proto::raft::v1 as raft;
 use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
 use arustio_server::{Engine, Role, Server, ServerConfig, ServerError};
+use arustio_transport::net::{self, Channel};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};

@@ -11,6 +11,7 @@ use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::users::v1 as wire;
 use arustio_proto::users::v1::user_service_client::UserServiceClient;
+use arustio_transport::net::Channel;
 use arustio_types::access::Access;
 use arustio_types::meta::users::{AccessChange, Grant, Grantee};
 use arustio_types::meta::{Command, Outcome, RequestContext};
@@ -21,7 +22,6 @@ use crate::error::{FsError, Result};
 use crate::identity::{decode_grants, invalid_response};
 use crate::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 use crate::metadata::unexpected;
-use crate::net::Channel;
 
 /// The maximum size of a list of users or grants, in bytes.
 const MAX_LIST_BYTES: usize = 4 * MAX_OUTCOME_BYTES;

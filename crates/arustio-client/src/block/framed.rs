@@ -29,11 +29,16 @@ use std::time::Duration;
 
 use arustio_frames::BufferPool;
 use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_EXTENTS, Status, batch, body};
+use arustio_transport::credentials::Credentials;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, ErrorKind, EvictionHint};
 use async_trait::async_trait;
+use auth::NodeAuth;
 use bytes::Bytes;
+use connection::{FrameRequest, FrameResponse, NodeEndpoint};
+use fd_passing::FdPassingConfig;
 use parking_lot::Mutex;
+use pool::Pool;
 use tokio::time::Instant;
 
 use super::tokens::BlockTokens;
@@ -42,13 +47,8 @@ use super::{
     BlockWriteResult, CacheBypassReason, LeaseAction, NodeError, NodeWrite, PartSink,
     ReadOrLeaseRequest, ReadOrLeaseResponse, SharedBlockFile, WholeBlock,
 };
-use crate::credentials::Credentials;
 use crate::metadata::ClusterIdentity;
 use crate::metadata::epoch::ViewEpochHint;
-use auth::NodeAuth;
-use connection::{FrameRequest, FrameResponse, NodeEndpoint};
-use fd_passing::FdPassingConfig;
-use pool::Pool;
 
 /// The maximum number of connection pools, one per node endpoint. At this limit, all pools are
 /// dropped.

@@ -37,6 +37,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+pub use arustio_frames::boot_id;
+
 use super::{
     BlockClient, BlockExtent, BlockFillResult, BlockPart, BlockRead, BlockSelector,
     BlockWriteResult, LeaseAction, NodeError, NodeWrite, PartSink, ReadOrLeaseRequest,
@@ -86,17 +88,6 @@ impl fmt::Debug for LocalBlocks {
             .field("inner", &self.shared.inner)
             .finish_non_exhaustive()
     }
-}
-
-/// Returns the kernel's boot id, which identifies the nodes that run on this host, or `None` if it
-/// is unavailable. Without it, no file descriptors are shared, which only Linux supports.
-pub fn boot_id() -> Option<String> {
-    if cfg!(not(target_os = "linux")) {
-        return None;
-    }
-    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    let id = id.trim();
-    (!id.is_empty() && id.len() <= 64).then(|| id.to_owned())
 }
 
 impl LocalBlocks {

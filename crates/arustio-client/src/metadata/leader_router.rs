@@ -27,6 +27,9 @@ use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::FORWARDED_TO_MEMBER;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use arustio_transport::credentials::Credentials;
+use arustio_transport::net::{Channel, is_connect_error};
+use arustio_transport::tls::TlsError;
 use arustio_types::{Backoff, Classify, ClusterId, ErrorKind, Incarnation, NodeId};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -38,11 +41,8 @@ use super::ClusterIdentity;
 use super::request_error::{RequestFailure, ServerError, ServerErrors, clean_message};
 use super::server_directory::ServerDirectory;
 use crate::config::ClientConfig;
-use crate::credentials::Credentials;
 use crate::entropy::Entropy;
 use crate::error::Result as FsResult;
-use crate::net::{Channel, is_connect_error};
-use crate::tls::TlsError;
 
 const RETRY_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(50),

@@ -18,6 +18,8 @@ use arustio_proto::node::v1::IssueBlockTokenRequest;
 use arustio_proto::node::v1::block_token_service_client::BlockTokenServiceClient;
 use arustio_proto::users::v1::WhoAmIRequest;
 use arustio_proto::users::v1::user_service_client::UserServiceClient;
+use arustio_transport::credentials::Credentials;
+use arustio_transport::net::Channel;
 use arustio_types::access::{Access, Permissions};
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::command::Principal;
@@ -41,12 +43,10 @@ use super::{
     ClusterIdentity, CommandReply, IssuedBlockToken, MetadataClient, PageResponse, UndecodedPage,
 };
 use crate::config::ClientConfig;
-use crate::credentials::Credentials;
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 use crate::identity::{CallerIdentity, decode_identity};
 use crate::metadata::epoch::ViewEpochHint;
-use crate::net::Channel;
 use crate::s3_keys::S3KeyControl;
 
 /// How long the cached cluster view (the list of block nodes) is used before it is refreshed.
@@ -110,13 +110,13 @@ impl RemoteMetadata {
     ///
     /// # Errors
     /// `InvalidArgument` if an address is malformed or none is configured, and the errors of
-    /// [`Credentials::new`].
+    /// [`ClientConfig::credentials`].
     pub fn new(
         config: &ClientConfig,
         principal: Principal,
         entropy: Arc<Entropy>,
     ) -> Result<Arc<Self>> {
-        Self::with_credentials(config, Credentials::new(config)?, principal, entropy)
+        Self::with_credentials(config, config.credentials()?, principal, entropy)
     }
 
     /// Creates a client that uses `credentials` instead of those in `config`.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arustio_proto::users::v1 as wire;
 use arustio_proto::users::v1::s3_key_service_client::S3KeyServiceClient;
+use arustio_transport::token::is_loopback;
 use arustio_types::Timestamp;
 use arustio_types::meta::s3_keys::is_s3_key_id;
 use async_trait::async_trait;
@@ -19,7 +20,6 @@ use crate::identity::invalid_response;
 use crate::s3_keys::{
     IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
 };
-use crate::token::is_loopback;
 
 /// The port of an S3 endpoint, unless the server reports another.
 const DEFAULT_S3_PORT: u32 = 7414;

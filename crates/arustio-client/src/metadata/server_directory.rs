@@ -11,15 +11,15 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
+use arustio_transport::credentials::Credentials;
+use arustio_transport::net::{self, Channel};
 use arustio_types::{ErrorKind, NodeId};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
 use super::ClusterIdentity;
 use crate::config::ClientConfig;
-use crate::credentials::Credentials;
 use crate::error::{FsError, Result};
-use crate::net::{self, Channel};
 
 /// The maximum number of servers learned from leader hints, in addition to the configured ones. The
 /// oldest is evicted first.

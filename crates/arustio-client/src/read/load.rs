@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use arustio_transport::bandwidth_limiter::BandwidthLimiter;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ByteSize, ErrorKind, FsPath, MountId};
 use futures::stream::{BoxStream, unfold};
@@ -32,7 +33,6 @@ use tokio_util::task::AbortOnDropHandle;
 use self::file::Loader;
 use super::fetch::Fetcher;
 use super::open_content::{Counters, OpenContent};
-use crate::bandwidth_limiter::BandwidthLimiter;
 use crate::budget::Budget;
 use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, LoadEvent, LoadOptions, LoadedFile};

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::ClientConfig;
-use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::entropy::Entropy;
 use arustio_client::internal::metadata::RemoteMetadata;
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_server::{MetadataService, MetadataServiceServer};
+use arustio_transport::credentials::Credentials;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Outcome, QueryResponse};
 use arustio_types::{ErrorKind, Incarnation, LogIndex};

@@ -2,7 +2,6 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use arustio_client::admin::NewUser;
-use arustio_client::internal::credentials::Credentials;
 use arustio_client::{Builder, ClientConfig, ErrorKind, FileSystem as _, FsPath, MkdirOptions};
 use arustio_testkit::cluster::add_user;
 use arustio_types::token::METADATA_NAME;
@@ -25,7 +24,7 @@ async fn run(fixture: &mut Fixture) -> Result<StepCounters> {
     let token = add_user(&fixture.admin()?, NewUser::new(GUEST)).await?;
 
     // Explicit credentials, because a client without any would find the servers' local tokens.
-    let trust = Credentials::new(&ClientConfig::new().token(&*token))?.trust();
+    let trust = ClientConfig::new().token(&*token).credentials()?.trust();
     let trust = trust.context("the token names no CA")?;
     let tls = Credentials::from_trust(METADATA_NAME, move || trust.clone());
     for (transport, credentials) in [("plaintext", Credentials::none()), ("TLS", tls)] {

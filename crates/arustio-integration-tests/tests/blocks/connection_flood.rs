@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::net;
 use arustio_proto::frame::Status;
 use arustio_proto::meta::v1::HelloRequest;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use arustio_transport::net;
 use futures::stream::{self, StreamExt as _};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

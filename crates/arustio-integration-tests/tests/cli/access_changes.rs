@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use arustio_auth::ca::{CertificateAuthority, LeafKey};
 use arustio_auth::keys::ClusterKey;
-use arustio_client::internal::tls::{Trust, provider};
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::processes::start_daemon;
 use arustio_testkit::test_cluster::{BUCKET, TestServer, eventually};
+use arustio_transport::tls::{Trust, provider};
 use arustio_types::token::{BearerToken, METADATA_NAME};
 use arustio_types::{SystemClock, WallClock as _};
 use serde_json::{Value, json};

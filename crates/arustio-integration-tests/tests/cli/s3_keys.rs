@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use arustio_client::internal::tls;
+use arustio_transport::tls;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::Value;

@@ -74,7 +74,7 @@ async fn mark_down(cluster: &TestCluster, node: &BlockNode) {
     };
     let metadata = format!("http://{}", cluster.client_config().addresses[0]);
     let endpoint = Endpoint::from_shared(metadata).unwrap();
-    let channel = arustio_client::internal::net::connect_channel(&endpoint).await;
+    let channel = arustio_transport::net::connect_channel(&endpoint).await;
     let mut service = NodeServiceClient::new(channel.unwrap());
     service.heartbeat(final_heartbeat).await.unwrap();
 }

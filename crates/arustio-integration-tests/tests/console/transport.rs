@@ -22,7 +22,7 @@ async fn connect_tls(
 ) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(certificate.clone()).unwrap();
-    let config = ClientConfig::builder_with_provider(arustio_client::internal::tls::provider())
+    let config = ClientConfig::builder_with_provider(arustio_transport::tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_root_certificates(roots)

@@ -4,13 +4,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_client::internal::net::{self, Channel};
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_server::{Server, ServerConfig, http_client};
 use arustio_testkit::test_cluster::{self, TestCluster, TestServer, p};
+use arustio_transport::net::{self, Channel};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{ByteSize, SessionId, WriteId};

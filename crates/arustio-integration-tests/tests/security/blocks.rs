@@ -5,10 +5,10 @@ mod hostile;
 use std::time::{Duration, Instant};
 
 use arustio_client::admin::JoinRoles;
-use arustio_client::internal::block::local::boot_id;
 use arustio_client::{
     Builder, CacheControl as _, Client, ErrorKind, FileReader, LoadOptions, PinOptions,
 };
+use arustio_frames::boot_id;
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::Profile;
@@ -539,7 +539,7 @@ async fn an_insecure_node_rejects_tls_with_a_reason_and_serves_plaintext() {
 async fn an_impostor_on_a_loopback_port_gets_no_token_and_reads_use_the_store() {
     let impostor = TcpListener::bind("127.0.0.1:0").await.unwrap();
     // A server that was killed may have left its local token for this port.
-    for dir in arustio_client::internal::token::user_token_dirs() {
+    for dir in arustio_transport::token::user_token_dirs() {
         let name = format!("{}.token", impostor.local_addr().unwrap());
         let _usually_missing = std::fs::remove_file(dir.join(name));
     }

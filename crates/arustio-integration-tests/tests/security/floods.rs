@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use arustio_client::internal::net::Channel;
 use arustio_proto::cluster::v1::{JoinRequest, JoinResponse};
 use arustio_proto::convert::{MAX_REQUESTS_PER_BATCH, encode_command_with_secrets};
 use arustio_proto::failure::Failure;
@@ -13,6 +12,7 @@ use arustio_proto::node::v1::IssueBlockTokenRequest;
 use arustio_proto::node::v1::block_token_service_client::BlockTokenServiceClient;
 use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, p};
+use arustio_transport::net::Channel;
 use arustio_types::access::Access;
 use arustio_types::meta::{Command, RequestContext};
 use arustio_types::{ByteSize, ErrorKind, SystemClock, WallClock as _};

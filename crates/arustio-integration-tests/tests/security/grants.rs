@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::net::Channel;
 use arustio_client::{
     Client, FileSystem as _, ListOptions, MountControl as _, RecoveryControl as _, Result,
     SyncOptions, UsageOptions,
@@ -12,6 +11,7 @@ use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
+use arustio_transport::net::Channel;
 use arustio_types::access::Access;
 use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Query, QueryResponse};

@@ -7,13 +7,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_client::admin::{Admin, JoinRoles};
-use arustio_client::internal::net::{self, Channel};
 use arustio_client::{FileSystem as _, MountControl as _, OpenOptions};
 use arustio_proto::cluster::v1::Step;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::cluster::v1::{UpdateKeysRequest, UpdateKeysResponse};
 use arustio_proto::failure::Failure;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, TestServer, eventually, p};
+use arustio_transport::net::{self, Channel};
 use arustio_types::ErrorKind;
 use tonic::transport::Endpoint;
 

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use arustio_client::admin::NewUser;
-use arustio_client::internal::credentials::Credentials;
 use arustio_client::{
     CacheControl as _, Client, IssuedS3Key, LoadOptions, ResolvedS3Key, S3KeyControl as _,
     S3KeyOptions, S3KeyOwners,
@@ -43,7 +42,7 @@ async fn resolve(endpoint: &Client, key: &IssuedS3Key) -> Option<ResolvedS3Key> 
 }
 
 fn raw_client(cluster: &TestCluster, server: &TestServer, token: &str) -> RawClient {
-    let credentials = Credentials::new(&cluster.config_as(token)).unwrap();
+    let credentials = cluster.config_as(token).credentials().unwrap();
     RawClient::new(&server.address(), &credentials)
 }
 

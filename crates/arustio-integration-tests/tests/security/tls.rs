@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use arustio_auth::ca::{CertificateAuthority, LeafKey};
 use arustio_client::admin::Admin;
-use arustio_client::internal::credentials::Credentials;
 use arustio_client::{Builder, ClientConfig};
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as meta;
@@ -273,9 +272,9 @@ async fn the_ca_setting_is_a_file_or_a_fingerprint_and_a_jwt_requires_it() {
 
     std::fs::write(&file, "no certificate").unwrap();
     let jwt = config.clone().token("eyJh.eyJi.c2ln");
-    Credentials::new(&jwt.clone().ca(&fingerprint)).unwrap();
+    jwt.clone().ca(&fingerprint).credentials().unwrap();
     for invalid in [from_file, config.ca(&fingerprint[..20]), jwt] {
-        let error = Credentials::new(&invalid).unwrap_err();
+        let error = invalid.credentials().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidArgument);
         assert!(error.to_string().contains("ARUSTIO_CA"), "{error}");
     }

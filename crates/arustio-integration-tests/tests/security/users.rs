@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 use arustio_client::admin::{Admin, NewUser};
-use arustio_client::internal::credentials::Credentials;
-use arustio_client::internal::net::{self, Channel};
 use arustio_client::{Builder, CallerIdentity, ClientConfig, FsError};
 use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_proto::admin::v1::{DumpStateRequest, TakeSnapshotRequest, TakeSnapshotResponse};
@@ -15,6 +13,8 @@ use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::users::v1::WhoAmIRequest;
 use arustio_proto::users::v1::user_service_client::UserServiceClient;
 use arustio_testkit::test_cluster::{TestCluster, eventually, p, with_timeout};
+use arustio_transport::credentials::Credentials;
+use arustio_transport::net::{self, Channel};
 use arustio_types::access::{Access, Authority};
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
@@ -43,12 +43,12 @@ fn channel(cluster: &TestCluster, index: usize, config: &ClientConfig) -> Channe
 }
 
 pub(crate) fn channel_to(address: &str, config: &ClientConfig) -> Channel {
-    net::channel(&endpoint(address), &Credentials::new(config).unwrap())
+    net::channel(&endpoint(address), &config.credentials().unwrap())
 }
 
 /// Returns a TLS channel to the first server that adds no token to its requests.
 pub(crate) fn anonymous_channel(cluster: &TestCluster) -> Channel {
-    let local = Credentials::new(&cluster.client_config()).unwrap();
+    let local = cluster.client_config().credentials().unwrap();
     let trust = local.trust().unwrap();
     let credentials = Credentials::from_trust(METADATA_NAME, move || trust.clone());
     net::channel(&endpoint(&cluster.servers[0].address()), &credentials)
@@ -354,7 +354,7 @@ async fn a7_a_stream_ends_when_its_administrator_is_removed() {
     try_join_all(paths).await.unwrap();
     let token = cluster.add_user("ops", true, &[]).await;
     let endpoint = endpoint(&cluster.servers[0].address()).initial_stream_window_size(16 << 10);
-    let credentials = Credentials::new(&cluster.config_as(&token)).unwrap();
+    let credentials = cluster.config_as(&token).credentials().unwrap();
     let mut service = AdminClient::new(net::channel(&endpoint, &credentials));
     let response = service.dump_state(DumpStateRequest::default()).await;
     let mut stream = response.unwrap().into_inner();

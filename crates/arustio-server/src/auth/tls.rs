@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use arustio_auth::ca::{CertificateAuthority, LeafKey};
 use arustio_auth::keys::KeyRing;
-use arustio_client::internal::credentials::Credentials;
-use arustio_client::internal::tls::{self, TlsSide, Trust};
+use arustio_transport::credentials::Credentials;
+use arustio_transport::tls::{self, TlsSide, Trust};
 use arustio_types::token::{BLOCK_NAME, CaFingerprint, MEMBER_NAME, METADATA_NAME, S3_NAME};
 use arustio_types::{ManualClock, Timestamp, WallClock};
 use parking_lot::{Mutex, RwLock};

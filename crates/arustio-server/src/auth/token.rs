@@ -2,7 +2,7 @@
 //!
 //! Every user on a machine can connect to a loopback port. The server therefore generates a token
 //! at each start and writes it to a file that only its own user, or the service's group, can read.
-//! [`arustio_client::internal::token`] defines the directories and reads the token. It is valid
+//! [`arustio_transport::token`] defines the directories and reads the token. It is valid
 //! only on the server that wrote it. A server that runs with `--insecure` has none.
 //!
 //! The system deletes a user's runtime directory at logout, while the server may keep running. The
@@ -16,10 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::token::{
-    SHARED_TOKEN_DIR, check_token_dir, file_name, user_token_dirs,
-};
 use arustio_proto::failure::Failure;
+use arustio_transport::token::{SHARED_TOKEN_DIR, check_token_dir, file_name, user_token_dirs};
 use arustio_types::ErrorKind;
 use arustio_types::token::{BearerToken, CaFingerprint, TokenKind};
 use parking_lot::Mutex;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_auth::ca::{LeafKey, block_instance, s3_instance};
-use arustio_client::internal::tls::{TlsSide, Trust};
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::failure::Failure;
+use arustio_transport::tls::{TlsSide, Trust};
 use arustio_types::ErrorKind;
 use arustio_types::token::{BLOCK_NAME, S3_NAME};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

@@ -32,11 +32,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use access::Link;
 use arustio_block::{BlockStore, FillCoordinator};
-use arustio_client::internal::net;
 use arustio_frames::{BufferPool, FdReader, ReceivedFds, WriteHalf, split_tls};
 use arustio_proto::frame::{FrameOperation, Header, Status};
+use arustio_transport::net;
 use arustio_types::{ClusterId, Incarnation};
+use fd_sharing::{SharedBlocks, may_receive_descriptors};
+use socket::Socket;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -50,9 +53,6 @@ use crate::config::FramesConfig;
 use crate::metrics::{FrameTransport, Metrics, TrafficMetrics};
 use crate::net::accept::{Accepted, accept};
 use crate::net::connection_limit::{Authentication, ConnectionLimiter};
-use access::Link;
-use fd_sharing::{SharedBlocks, may_receive_descriptors};
-use socket::Socket;
 
 /// Retry delay suggested to a client that is rejected by the connection limit, in milliseconds.
 const RETRY_AFTER_MILLIS: u32 = 1000;

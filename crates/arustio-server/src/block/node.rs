@@ -7,8 +7,8 @@ use std::time::Duration;
 use arustio_block::{
     BlockStore, Disks, FillCoordinator, MachineResources, MemoryTier, QuotaStore, TieredStore,
 };
-use arustio_client::internal::block::local::boot_id;
 use arustio_frames::BufferPool;
+use arustio_frames::boot_id;
 use arustio_meta::MetadataStore as _;
 use arustio_meta::error::StoreError;
 use arustio_types::cluster::DataEndpoints;

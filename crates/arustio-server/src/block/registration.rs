@@ -8,8 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_block::BlockStore;
-use arustio_client::internal::credentials::Credentials;
-use arustio_client::internal::net::Channel;
 use arustio_meta::error::StoreError;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::{Consensus, MetadataStore as _};
@@ -19,6 +17,8 @@ use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::node::v1 as wire;
 use arustio_proto::node::v1::node_service_client::NodeServiceClient;
+use arustio_transport::credentials::Credentials;
+use arustio_transport::net::Channel;
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::meta::{Command, Outcome, RequestContext};
 use arustio_types::{ErrorKind, NodeId, SystemClock, WallClock as _};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_auth::ca::self_signed_for_browsers;
-use arustio_client::internal::tls::provider;
+use arustio_transport::tls::provider;
 use arustio_types::Timestamp;
 use parking_lot::RwLock;
 use ring::digest::{SHA256, digest};

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::admin::Admin;
-use arustio_client::internal::credentials::Credentials;
 use arustio_client::{Builder, ClientConfig, ClientKind, FsError};
 use arustio_console::{Console, ConsoleSettings, ConsoleUser, Transport};
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1::CreateConsoleLoginResponse;
+use arustio_transport::credentials::Credentials;
 use arustio_types::access::Authority;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::meta::users::OIDC_PREFIX;
@@ -171,7 +171,7 @@ impl ConsoleService {
         };
         let credentials = match token {
             _ if self.is_insecure => Credentials::none(),
-            Some(token) => Credentials::new(&self.client.clone().token(token))?,
+            Some(token) => self.client.clone().token(token).credentials()?,
             // The session of a member would outlast a rotation of the cluster key.
             None => {
                 let message = "a console login needs a token; a server's certificate is not enough";

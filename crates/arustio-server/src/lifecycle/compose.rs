@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use arustio_client::ClientConfig;
-use arustio_client::internal::credentials::Credentials;
+use arustio_transport::credentials::Credentials;
 use arustio_types::SystemClock;
 use arustio_types::token::CaFingerprint;
 use arustio_ufs::registry::Environment;
@@ -592,7 +592,7 @@ impl Server {
         let Some(token) = &self.token else {
             return Ok(Credentials::none());
         };
-        let credentials = Credentials::new(&ClientConfig::new().token(token.reveal()));
+        let credentials = ClientConfig::new().token(token.reveal()).credentials();
         credentials.map_err(ServerError::start("use the local token"))
     }
 }

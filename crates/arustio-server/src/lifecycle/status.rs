@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use arustio_client::internal::credentials::Credentials;
+use arustio_transport::credentials::Credentials;
 
 use crate::auth::tls::ServerTls;
 use crate::config::Role;

@@ -6,9 +6,6 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::credentials::Credentials;
-use arustio_client::internal::net::{self, Channel};
-use arustio_client::internal::tls::TlsError;
 use arustio_meta::MemberIdentity;
 use arustio_meta::consensus::{MemberInfo, Membership};
 use arustio_meta::namespace::limits::Limits;
@@ -17,6 +14,9 @@ use arustio_proto::common::v1::Bits128;
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1 as wire;
 use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
+use arustio_transport::credentials::Credentials;
+use arustio_transport::net::{self, Channel};
+use arustio_transport::tls::TlsError;
 use arustio_types::error::root_cause;
 use arustio_types::{ClusterId, ErrorKind, Incarnation, NodeId};
 use parking_lot::Mutex;

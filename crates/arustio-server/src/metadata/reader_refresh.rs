@@ -12,8 +12,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_client::internal::credentials::Credentials;
 use arustio_client::{Builder, Client, ClientKind, FsError};
+use arustio_transport::credentials::Credentials;
 use arustio_types::FsPath;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::{RefreshReport, RefreshRequest, RefreshScope};

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::credentials::Credentials;
 use arustio_client::{Builder, Client, ClientKind, FsError, PendingReport, RecoveryScanState};
+use arustio_transport::credentials::Credentials;
 use arustio_ufs::uri::UfsUri;
 use tokio_util::sync::CancellationToken;
 

@@ -26,7 +26,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::net;
 use arustio_meta::Consensus;
 use arustio_meta::error::StoreError;
 use arustio_meta::namespace::Namespace;
@@ -42,6 +41,7 @@ use arustio_proto::node::v1::node_service_server::NodeServiceServer;
 use arustio_proto::raft::v1::raft_service_server::RaftServiceServer;
 use arustio_proto::users::v1::s3_key_service_server::S3KeyServiceServer;
 use arustio_proto::users::v1::user_service_server::UserServiceServer;
+use arustio_transport::net;
 use arustio_types::{Classify, ErrorKind, NodeId};
 use futures::{Stream, TryStreamExt as _};
 use tokio::net::{TcpListener, TcpStream};

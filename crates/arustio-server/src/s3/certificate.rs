@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_auth::ca::{MAX_S3_NAMES, S3TlsKey, check_s3_name};
-use arustio_client::internal::tls::provider;
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::failure::Failure;
+use arustio_transport::tls::provider;
 use arustio_types::{ErrorKind, SystemClock, Timestamp, WallClock as _};
 use parking_lot::RwLock;
 use rustls::pki_types::pem::{self, PemObject as _};

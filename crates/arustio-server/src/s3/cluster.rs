@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::credentials::Credentials;
 use arustio_client::internal::shared_buffers::SharedBuffers;
 use arustio_client::{
     Builder, Client, ClientConfig, ClientKind, FsError, ResolvedS3Key, S3KeyControl as _,
@@ -11,6 +10,7 @@ use arustio_client::{
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::failure::Failure;
+use arustio_transport::credentials::Credentials;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::{ByteSize, ErrorKind};
 use arustio_ufs::uri::UfsUri;

@@ -10,8 +10,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::net;
 use arustio_s3::{Endpoint, Peer};
+use arustio_transport::net;
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode};
 use hyper::server::conn::http1;

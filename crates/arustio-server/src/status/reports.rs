@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::credentials::Credentials;
-use arustio_client::internal::net;
 use arustio_proto::admin::v1::ReportedStatus;
 use arustio_proto::failure::Failure;
 use arustio_proto::node::v1::node_service_client::NodeServiceClient;
 use arustio_proto::node::v1::{ReportStatusRequest, ServerStatus};
+use arustio_transport::credentials::Credentials;
+use arustio_transport::net;
 use arustio_types::{ErrorKind, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::watch;

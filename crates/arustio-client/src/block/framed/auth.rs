@@ -8,11 +8,11 @@
 use std::io;
 use std::sync::Arc;
 
+use arustio_transport::credentials::Credentials;
+use arustio_transport::token;
 use tokio::net::UnixStream;
 
 use crate::block::tokens::{BlockToken, BlockTokens};
-use crate::credentials::Credentials;
-use crate::token;
 
 /// The credentials of a client for block nodes. The default presents only local tokens.
 #[derive(Debug, Clone, Default)]

@@ -23,6 +23,7 @@ use arustio_frames::{
 };
 use arustio_proto::frame::body::{self, Hello, Versions};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status};
+use arustio_transport::net;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::token::BLOCK_NAME;
 use arustio_types::{ErrorKind, NodeId};
@@ -38,7 +39,6 @@ use super::auth::{NodeAuth, NodeToken, check_socket_owner};
 use crate::block::tokens::{BlockToken, BlockTokens};
 use crate::block::{BlockPart, PartSink};
 use crate::metadata::ClusterIdentity;
-use crate::net;
 
 /// The connection is closed if the node accepts no data for this long.
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -322,7 +322,7 @@ impl Connection {
                     // request the local token of any server on this host. `owner` is therefore not
                     // trusted here.
                     NodeToken::Local(_) => {
-                        check_socket_owner(&socket, crate::token::shared_dir_owner())?
+                        check_socket_owner(&socket, arustio_transport::token::shared_dir_owner())?
                     }
                     NodeToken::Block(_) => check_socket_owner(&socket, *owner)?,
                 }

@@ -51,7 +51,7 @@ pub(super) struct FdPassingConfig {
 
 impl FramedBlocks {
     /// Enables passing complete blocks of at least `min_block_bytes` as file descriptors to nodes
-    /// whose boot id is `host` (see [`boot_id`](crate::block::local::boot_id)).
+    /// whose boot id is `host` (see [`boot_id`](arustio_frames::boot_id)).
     #[must_use]
     pub fn with_fd_passing(mut self, host: String, min_block_bytes: u64) -> Self {
         self.fd_passing = Some(FdPassingConfig {

@@ -5,7 +5,6 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use arustio_client::internal::credentials::Credentials;
 use arustio_proto::failure::Failure;
 use arustio_server::ServerTls;
 use arustio_testkit::test_cluster::{TestCluster, TestServer, eventually};
@@ -132,7 +131,7 @@ impl Matrix {
     fn open(&self, caller: Caller, server: &TestServer) -> RawClient {
         let token = self.tokens.iter().find(|(owner, _)| *owner == caller);
         let credentials = match (caller, token) {
-            (_, Some((_, token))) => Credentials::new(&self.cluster.config_as(token)).unwrap(),
+            (_, Some((_, token))) => self.cluster.config_as(token).credentials().unwrap(),
             (Caller::BlockNode | Caller::Impostor, _) => self.node.block_node_credentials(),
             (Caller::Member, _) => server.server().tls().unwrap().member_credentials(),
             _ => anonymous(&self.cluster),

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use arustio_auth::ca::CertificateAuthority;
 use arustio_client::admin::Admin;
-use arustio_client::internal::tls::{TlsError, Trust};
 use arustio_server::{Keys, Role, ServerConfig, ServerTls};
 use arustio_testkit::test_cluster::{TestServer, eventually};
+use arustio_transport::tls::{TlsError, Trust};
 use arustio_types::token::{BLOCK_NAME, MEMBER_NAME, METADATA_NAME};
 use arustio_types::{ManualClock, SystemClock, Timestamp, WallClock};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arustio_auth::ca::{CertificateAuthority, LeafKey};
 use arustio_auth::keys::{ClusterKey, KeyRing};
-use arustio_client::internal::tls::{Trust, provider};
-use arustio_client::internal::token::{SHARED_TOKEN_DIR, file_name, user_token_dirs};
 use arustio_client::{Builder, Client, ClientConfig, FsError};
 use arustio_server::{ServerConfig, ServerTls};
 use arustio_testkit::test_cluster::{TestServer, client_config, with_timeout};
+use arustio_transport::tls::{Trust, provider};
+use arustio_transport::token::{SHARED_TOKEN_DIR, file_name, user_token_dirs};
 use arustio_types::{ErrorKind, Timestamp};
 use base64::Engine as _;
 use parking_lot::Mutex;

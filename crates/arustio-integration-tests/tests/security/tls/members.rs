@@ -2,13 +2,13 @@
 
 use arustio_auth::ca::CertificateAuthority;
 use arustio_auth::keys::{ClusterKey, KeyRing};
-use arustio_client::internal::credentials::Credentials;
-use arustio_client::internal::net::{self, Channel};
-use arustio_client::internal::tls::TlsError;
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1 as raft;
 use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestServer, with_timeout};
+use arustio_transport::credentials::Credentials;
+use arustio_transport::net::{self, Channel};
+use arustio_transport::tls::TlsError;
 use arustio_types::token::{BLOCK_NAME, MEMBER_NAME, METADATA_NAME};
 use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -61,7 +61,7 @@ async fn a2_only_a_certificate_from_the_member_ca_is_accepted_as_a_raft_peer() {
         hello(&server, &credentials).await.unwrap_err();
     }
     let admin = with_token(&server.address(), &local_token(&server));
-    let admin = Credentials::new(&admin).unwrap();
+    let admin = admin.credentials().unwrap();
     for credentials in [tls.block_node_credentials(), admin] {
         let failure = hello(&server, &credentials).await.unwrap_err();
         let kinds = [ErrorKind::Unauthenticated, ErrorKind::PermissionDenied];

@@ -9,7 +9,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use arustio_client::internal::tls::{self, TlsError, TlsSide, Trust};
+use arustio_transport::tls::{self, TlsError, TlsSide, Trust};
 use arustio_types::token::{BLOCK_NAME, CaFingerprint, MEMBER_NAME, METADATA_NAME, S3_NAME};
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use arustio_client::internal::tls::{TlsError, provider};
+use arustio_transport::tls::{TlsError, provider};
 use arustio_types::token::MEMBER_NAME;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::verify_tls13_signature;

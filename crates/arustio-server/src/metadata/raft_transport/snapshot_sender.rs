@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::bandwidth_limiter::BandwidthLimiter;
 use arustio_meta::consensus::OutgoingSnapshot;
 use arustio_meta::store::{MetadataStore as _, RaftRole};
 use arustio_proto::failure::Failure;
@@ -17,6 +16,7 @@ use arustio_proto::raft::v1 as wire;
 use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
 use arustio_proto::raft::v1::snapshot_request::Kind;
 use arustio_proto::raft::v1::snapshot_response::Kind as Answer;
+use arustio_transport::bandwidth_limiter::BandwidthLimiter;
 use arustio_types::ErrorKind;
 use ring::digest::{SHA256, digest};
 use tokio::sync::mpsc;

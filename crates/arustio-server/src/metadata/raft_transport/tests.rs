@@ -1,7 +1,7 @@
 //! Tests of peer address selection and reconnect backoff in the Raft transport.
 
-use arustio_client::internal::credentials::Credentials;
 use arustio_meta::consensus::MemberInfo;
+use arustio_transport::credentials::Credentials;
 use arustio_types::{ClusterId, Incarnation};
 
 use super::*;

@@ -14,11 +14,11 @@ use std::future::pending;
 use std::sync::Arc;
 
 use arustio_auth::keys::KeyRing;
-use arustio_client::internal::credentials::Credentials;
-use arustio_client::internal::net::{self, Channel};
 use arustio_meta::MetadataStore as _;
 use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::{FORWARDED_CALLER, FORWARDED_IN_CLUSTER, FORWARDED_TO_MEMBER};
+use arustio_transport::credentials::Credentials;
+use arustio_transport::net::{self, Channel};
 use arustio_types::{ErrorKind, NodeId};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;

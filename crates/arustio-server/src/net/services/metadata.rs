@@ -12,7 +12,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::net::Channel;
 use arustio_meta::MetadataStore;
 use arustio_meta::consensus::MonotonicClock;
 use arustio_meta::store::{RaftRole, ReadOptions};
@@ -22,6 +21,7 @@ use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::meta::v1::metadata_service_server::MetadataService;
+use arustio_transport::net::Channel;
 use arustio_types::access::Authority;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::meta::command::Principal;

@@ -14,13 +14,13 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::bandwidth_limiter::BandwidthLimiter;
 use arustio_meta::Consensus;
 use arustio_meta::engine::KvEngine;
 use arustio_meta::inspect::ScanMonitor;
 use arustio_meta::namespace::Namespace;
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1::SnapshotData;
+use arustio_transport::bandwidth_limiter::BandwidthLimiter;
 use arustio_types::{ByteSize, ErrorKind};
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};

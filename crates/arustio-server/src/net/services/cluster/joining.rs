@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use arustio_client::internal::token::is_loopback;
 use arustio_meta::consensus::{Membership, MembershipChange};
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::failure::Failure;
+use arustio_transport::token::is_loopback;
 use arustio_types::{ErrorKind, NodeId, SystemClock, WallClock as _};
 
 use super::{ClusterHandler, PROPOSAL_TIMEOUT, catch_up, membership_on_leader};

@@ -32,7 +32,7 @@ pub struct Channel {
 
 impl Channel {
     /// Reads the token file again, after the server has rejected the token.
-    pub(crate) fn reload_token(&self) {
+    pub fn reload_token(&self) {
         self.credentials.reload();
     }
 }
@@ -147,7 +147,7 @@ fn missing_address_error() -> io::Error {
 }
 
 /// Opens a TCP connection to `host:port`, with `TCP_NODELAY` set.
-pub(crate) async fn connect(address: &str) -> io::Result<TcpStream> {
+pub async fn connect(address: &str) -> io::Result<TcpStream> {
     let (host, port) = address.rsplit_once(':').ok_or_else(missing_address_error)?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let port: u16 = port.parse().map_err(|_| missing_address_error())?;

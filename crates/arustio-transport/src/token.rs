@@ -181,7 +181,7 @@ impl Token {
 }
 
 /// Returns the user ID of the system service, which owns [`SHARED_TOKEN_DIR`], if there is one.
-pub(crate) fn shared_dir_owner() -> Option<u32> {
+pub fn shared_dir_owner() -> Option<u32> {
     fs::metadata(SHARED_TOKEN_DIR).ok().map(|dir| dir.uid())
 }
 
@@ -199,7 +199,7 @@ fn parse(header: &HeaderValue) -> Option<BearerToken> {
 
 /// Returns the local token for a plaintext connection to `address`, for protocols other than gRPC.
 /// The result is empty if there is none, or if `address` is not a loopback address.
-pub(crate) fn bytes(address: &str) -> Vec<u8> {
+pub fn bytes(address: &str) -> Vec<u8> {
     let header = Token::for_address(address).and_then(|token| token.header());
     let header = header.filter(|_| is_loopback(address));
     let header = header.as_ref().map_or(&[][..], HeaderValue::as_bytes);

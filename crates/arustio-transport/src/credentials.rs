@@ -20,16 +20,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arustio_types::ErrorKind;
 use arustio_types::token::{BearerToken, CaFingerprint, METADATA_NAME, TOKEN_PREFIX, TokenKind};
+use arustio_types::{Classify, ErrorKind};
 use http::HeaderValue;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::time::Instant;
 
-use crate::config::ClientConfig;
-use crate::error::{FsError, Result};
 use crate::tls::Trust;
 use crate::token::{self, Token};
 
@@ -42,6 +40,46 @@ const MAX_CA_FILE_BYTES: usize = 1 << 20;
 
 /// Returns the [`Trust`] for a new connection.
 type TrustProvider = Arc<dyn Fn() -> Trust + Send + Sync>;
+
+/// The settings from which [`Credentials`] are created. `Debug` omits the token.
+#[derive(Clone, Copy, Default)]
+pub struct CredentialSettings<'a> {
+    /// An access token or an OIDC token. It takes precedence over `token_file`.
+    pub token: Option<&'a str>,
+    /// A file that contains the token. It is read again when it changes.
+    pub token_file: Option<&'a Path>,
+    /// The cluster's CA, as the path of a PEM file or as a fingerprint, `sha256:HEX`.
+    pub ca: Option<&'a str>,
+    /// The addresses of the metadata servers, whose local tokens are used if no token is set.
+    pub addresses: &'a [String],
+}
+
+impl fmt::Debug for CredentialSettings<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CredentialSettings").finish_non_exhaustive()
+    }
+}
+
+/// The error for an unusable token or CA. Its message never contains the token.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct CredentialsError {
+    kind: ErrorKind,
+    message: String,
+}
+
+impl CredentialsError {
+    fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { kind, message }
+    }
+}
+
+impl Classify for CredentialsError {
+    fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+}
 
 /// How a client authenticates metadata servers and itself. Cheap to clone.
 #[derive(Clone, Default)]
@@ -85,14 +123,14 @@ impl Credentials {
     ///
     /// Returns `Unauthenticated` if the token is malformed or its file cannot be read, and
     /// `InvalidArgument` if the CA is invalid, or is missing for a token that does not name one.
-    pub fn new(config: &ClientConfig) -> Result<Self> {
-        let configured_ca = config.ca.as_deref().map(load_ca).transpose()?;
-        let (first, file) = match (&config.token, &config.token_file) {
-            (Some(token), _) => (ParsedToken::new(token.reveal().as_bytes())?, None),
-            (None, Some(path)) => (ParsedToken::read(path)?, Some(path.clone())),
+    pub fn new(settings: CredentialSettings<'_>) -> Result<Self, CredentialsError> {
+        let configured_ca = settings.ca.map(load_ca).transpose()?;
+        let (first, file) = match (settings.token, settings.token_file) {
+            (Some(token), _) => (ParsedToken::new(token.as_bytes())?, None),
+            (None, Some(path)) => (ParsedToken::read(path)?, Some(path.to_owned())),
             (None, None) => {
                 return Ok(Self(Source::Local(Arc::new(LocalCredentials {
-                    addresses: config.addresses.clone(),
+                    addresses: settings.addresses.to_vec(),
                     configured_ca,
                     token_ca: OnceLock::new(),
                 }))));
@@ -103,7 +141,7 @@ impl Credentials {
             let message = "an OIDC token does not identify the cluster, so the server cannot be \
                            verified; set ARUSTIO_CA (or `ca`) to the cluster's CA file or to its \
                            fingerprint, sha256:HEX";
-            return Err(FsError::new(ErrorKind::InvalidArgument, message));
+            return Err(CredentialsError::new(ErrorKind::InvalidArgument, message));
         };
         let token = ConfiguredToken {
             is_local: first.is_local,
@@ -152,13 +190,13 @@ impl Credentials {
     }
 
     /// Returns whether the client was given a credential, and so must not use local tokens.
-    pub(crate) fn has_configured_token(&self) -> bool {
+    pub fn has_configured_token(&self) -> bool {
         matches!(self.0, Source::Tls { .. })
     }
 
     /// Returns whether requests may be sent to the server at `address`. `is_configured` means that
     /// the address comes from the settings and not from another server.
-    pub(crate) fn allows(&self, address: &str, is_configured: bool) -> bool {
+    pub fn allows(&self, address: &str, is_configured: bool) -> bool {
         match &self.0 {
             Source::None => true,
             Source::Local(local) => {
@@ -282,8 +320,8 @@ struct ParsedToken {
 }
 
 impl ParsedToken {
-    fn new(text: &[u8]) -> Result<Self> {
-        let invalid = |message: String| FsError::new(ErrorKind::Unauthenticated, message);
+    fn new(text: &[u8]) -> Result<Self, CredentialsError> {
+        let invalid = |message: String| CredentialsError::new(ErrorKind::Unauthenticated, message);
         let text = String::from_utf8_lossy(text);
         let text = text.trim();
         let is_jwt = !text.starts_with(TOKEN_PREFIX) && text.split('.').count() == 3;
@@ -302,25 +340,25 @@ impl ParsedToken {
         })
     }
 
-    fn read(path: &Path) -> Result<Self> {
+    fn read(path: &Path) -> Result<Self, CredentialsError> {
         let text = read_file(path, MAX_TOKEN_BYTES).map_err(|error| error.to_string());
         let token = text.and_then(|text| Self::new(&text).map_err(|error| error.to_string()));
         token.map_err(|reason| {
             let message = format!("cannot use the token file {}: {reason}", describe(path));
-            FsError::new(ErrorKind::Unauthenticated, message)
+            CredentialsError::new(ErrorKind::Unauthenticated, message)
         })
     }
 }
 
 /// Parses the `ca` setting, which is a fingerprint or the path of a PEM file.
-fn load_ca(setting: &str) -> Result<Trust> {
+fn load_ca(setting: &str) -> Result<Trust, CredentialsError> {
     let invalid = |reason: &dyn fmt::Display| {
         let message = format!(
             "cannot use the CA {}: {reason}; set ARUSTIO_CA (or `ca`) to a PEM file or to a \
              fingerprint, sha256:HEX",
             describe(Path::new(setting))
         );
-        FsError::new(ErrorKind::InvalidArgument, message)
+        CredentialsError::new(ErrorKind::InvalidArgument, message)
     };
     if let Some(digits) = setting.strip_prefix("sha256:") {
         let ca = CaFingerprint::from_hex(digits.trim());
