@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_types::ByteSize;
+use arustio_types::pinned::PinnedContents;
 use serde::{Deserialize, Serialize};
 
 use crate::error::BlockError;
-use crate::pinned::PinnedContents;
 
 mod machine;
 

@@ -12,12 +12,12 @@ use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::{Deref, DerefMut, Range};
 
+use arustio_types::pinned::PinnedContents;
 use arustio_types::{BlockKey, EvictionHint};
 use hashbrown::HashTable;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::eviction::{KeyFingerprint, S3Fifo, Slot, push_with_small_growth};
-use crate::pinned::PinnedContents;
 
 /// The number of entries whose protection is updated before other threads get the tier's lock.
 const PROTECTED_PER_LOCK: usize = 1024;
@@ -307,6 +307,12 @@ impl<E: fmt::Debug> fmt::Debug for EvictionEntry<'_, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("EvictionEntry").field(&self.entry).finish()
     }
+}
+
+/// Returns how many bytes of a tier can be protected. Pins are admitted only up to a lower share,
+/// but a node receives more pinned blocks when another one fails, and must still cache other data.
+pub(crate) fn max_protected_bytes(capacity: u64) -> u64 {
+    capacity - capacity / 10
 }
 
 #[cfg(test)]

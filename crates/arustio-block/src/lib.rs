@@ -38,7 +38,6 @@ pub mod fills;
 pub mod memory;
 pub mod metrics;
 mod outcome;
-mod pinned;
 mod quota;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]
@@ -49,6 +48,7 @@ mod image;
 mod scan;
 mod sealed;
 
+pub use arustio_types::pinned::{NodePlacement, PinnedContents};
 pub use config::{BlockConfig, CheckedBlockConfig, FillConfig, MachineResources};
 pub use disk::{DiskBackend, DiskTier, Disks, LocalDisk};
 pub use error::BlockError;
@@ -58,7 +58,6 @@ pub use fills::lease::{
 pub use fills::{FillCoordinator, FillLookup, FillOffer, FillOutcome, FillQuery, FillWaiter};
 pub use memory::MemoryTier;
 pub use metrics::TierMetrics;
-pub use pinned::{NodePlacement, PinnedContents};
 pub use quota::{QuotaStore, QuotaUsage};
 pub use sealed::{MemfdSealError, SealedMemfd};
 pub use store::{

@@ -22,6 +22,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use arustio_types::pinned::PinnedContents;
 use arustio_types::{BlockKey, BlockSelector, Checksum, EvictionHint};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -30,10 +31,10 @@ use parking_lot::Mutex;
 use crate::chunk;
 use crate::config::CheckedMemory;
 use crate::error::BlockError;
+use crate::eviction_map::max_protected_bytes;
 use crate::eviction_map::{EvictionEntry, EvictionMap, is_sequential_read};
 use crate::image::{BlockImage, CachedRun, clip};
 use crate::metrics::{Counters, TierMetrics};
-use crate::pinned::{PinnedContents, max_protected_bytes};
 use crate::store::{
     BlockStore, BlockSummary, BlockWrite, Parts, Presence, Removed, SharedFile, SharedRange, Tier,
     TierUsage, WriteOutcome, WriteRejection,

@@ -17,6 +17,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use arustio_types::pinned::{NodePlacement, PinnedContents};
 use arustio_types::{BlockKey, BlockSelector, EvictionHint, MountId};
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -27,7 +28,6 @@ use tokio_util::task::TaskTracker;
 use crate::error::BlockError;
 use crate::eviction_map::{EvictionMap, is_sequential_read};
 use crate::metrics::{Counter, TierMetrics};
-use crate::pinned::{NodePlacement, PinnedContents};
 use crate::store::{
     BlockStore, BlockSummary, BlockWrite, Parts, Presence, Removed, SharedRange, TierUsage,
     WriteOutcome, WriteRejection,

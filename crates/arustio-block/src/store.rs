@@ -13,13 +13,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_types::block::gaps;
+use arustio_types::pinned::PinnedContents;
 use arustio_types::{BlockKey, BlockSelector, Checksum, EvictionHint, MountId};
 use async_trait::async_trait;
 use bytes::Bytes;
 
 use crate::error::BlockError;
 use crate::metrics::TierMetrics;
-use crate::pinned::PinnedContents;
 use crate::sealed::SealedMemfd;
 
 pub use crate::outcome::{Tier, WriteOutcome, WriteRejection};

@@ -31,25 +31,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use arustio_types::pinned::PinnedContents;
 use arustio_types::{BlockKey, BlockSelector, EvictionHint};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
+use write_back_queue::{NextWrite, WriteBackQueue};
 
 use crate::disk::Disks;
 use crate::error::BlockError;
 use crate::image::BlockImage;
 use crate::memory::{DirtyBlock, MemoryTier, WriteBack};
 use crate::metrics::TierMetrics;
-use crate::pinned::PinnedContents;
 use crate::store::{
     BlockStore, BlockSummary, BlockWrite, Parts, Presence, Removed, SharedRange, TierUsage,
     WriteOutcome, WriteRejection,
 };
-
-use write_back_queue::{NextWrite, WriteBackQueue};
 
 /// How long a cache write waits for memory to be freed by a write to disk. If no disk write
 /// completes in this time, the disk counts as stalled.

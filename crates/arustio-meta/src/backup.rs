@@ -26,6 +26,7 @@ use std::ops::ControlFlow;
 
 use arustio_proto::common::v1::Bits128;
 use arustio_proto::convert::ConvertError;
+use arustio_types::error::format_advice;
 use arustio_types::{Classify, ClusterId, ErrorKind, Incarnation, MountId, Timestamp};
 use prost::Message as _;
 
@@ -33,7 +34,7 @@ use crate::engine::key::AccessKey;
 use crate::engine::record::session::StoredApplied;
 use crate::engine::record::{IdentityRecord, Record, SessionRecord, required_bits};
 use crate::engine::{EngineError, Family, KvEngine, KvEngineExt as _, Scan, key};
-use crate::error::{FatalError, StateMachineError, format_advice};
+use crate::error::{FatalError, StateMachineError};
 use crate::namespace::StateHash;
 use crate::namespace::txn::Txn;
 use crate::state_machine::Applied;

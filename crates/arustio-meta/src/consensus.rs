@@ -33,7 +33,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use arustio_types::meta::{Consistency, RequestContext};
-use arustio_types::{ByteSize, ClusterId, Incarnation, LogIndex, NodeId};
+use arustio_types::{ByteSize, ClusterId, LogIndex, NodeId};
 use async_trait::async_trait;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{oneshot, watch};
@@ -58,7 +58,9 @@ pub mod transport;
 #[cfg(test)]
 mod tests;
 
+pub use arustio_types::cluster::MemberIdentity;
 pub use log::committed;
+pub use log::read_identity;
 pub use membership::{MemberInfo, Membership, MembershipChange};
 pub use peer::MemberProgress;
 pub use snapshot::{OutgoingSnapshot, SnapshotDir, StateCopy};
@@ -87,26 +89,6 @@ fn fail_all<T>(waiting: impl IntoIterator<Item = ReplySender<T>>, error: &StoreE
     for reply in waiting {
         // A send fails only if the caller has stopped waiting.
         let _ = reply.send(Err(error.clone()));
-    }
-}
-
-/// Identifies a Raft member by cluster ID, incarnation (which changes when the cluster is restored
-/// from a backup) and member ID. It is stored when the Raft log is created and verified whenever
-/// the log is opened.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct MemberIdentity {
-    /// The ID of the cluster that the member belongs to.
-    pub cluster: ClusterId,
-    /// The cluster's incarnation, which changes when it is restored from a backup (guarantee N9).
-    pub incarnation: Incarnation,
-    /// The member ID, which is never 0.
-    pub member: NodeId,
-}
-
-impl MemberIdentity {
-    /// Reads the identity stored in a log engine. Returns `None` if the engine is still empty.
-    pub fn read(log: &dyn KvEngine) -> Result<Option<MemberIdentity>, FatalError> {
-        log::read_identity(log)
     }
 }
 

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::error::format_advice;
 use arustio_types::unit::format_duration;
 use arustio_types::{ByteSize, Classify, ClusterId, ErrorKind, Incarnation, LogIndex, NodeId};
 
@@ -23,17 +24,6 @@ const REPLACE: &str = "if this server is in a Raft group, replace it: remove it 
                        admin raft add), and start this server with that ID and an empty data \
                        directory; if it is a single server, restore it from a backup \
                        (arustio-server metadata restore)";
-
-/// Returns what to do about stored data in the format `found`, if this release reads `supported`.
-pub fn format_advice(found: u32, supported: u32) -> &'static str {
-    if found > supported {
-        "a newer release wrote it; use that release or a later one"
-    } else {
-        "an unreleased development version wrote it, and it cannot be converted. The files in the \
-         stores are not affected: start a new cluster with empty data directories, and mount the \
-         stores again"
-    }
-}
 
 /// A failure of a key/value engine.
 #[derive(Debug, thiserror::Error)]

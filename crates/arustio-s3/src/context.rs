@@ -29,14 +29,14 @@ pub(crate) type DataStream = BoxStream<'static, S3Result<Bytes>>;
 
 /// The other end of a connection.
 #[derive(Clone)]
-pub struct Peer {
+pub struct S3Peer {
     /// The client's address.
     pub address: SocketAddr,
     /// Called for each request whose signature is valid, before its body is read.
     pub on_authenticated: Arc<dyn Fn() + Send + Sync>,
 }
 
-impl fmt::Debug for Peer {
+impl fmt::Debug for S3Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.address, f)
     }
@@ -54,7 +54,7 @@ pub(crate) struct Resources {
 /// The state of a request. The cells are filled as the request is processed.
 pub(crate) struct Exchange {
     pub(crate) resources: Arc<Resources>,
-    pub(crate) peer: Peer,
+    pub(crate) peer: S3Peer,
     pub(crate) body: IncomingBody,
     pub(crate) query: Query,
     pub(crate) operation: OnceLock<Operation>,
@@ -76,7 +76,7 @@ impl Exchange {
     /// Creates the state of a request that has not been authenticated.
     pub(crate) fn new(
         resources: Arc<Resources>,
-        peer: Peer,
+        peer: S3Peer,
         body: IncomingBody,
         query: Query,
     ) -> Self {

@@ -26,7 +26,7 @@ use tokio_util::task::TaskTracker;
 use crate::account::Accounts;
 use crate::auth::{Hooks, unknown_key};
 use crate::budget::Budget;
-use crate::context::{DataStream, Exchange, Peer, Resources};
+use crate::context::{DataStream, Exchange, Resources, S3Peer};
 use crate::incoming::IncomingBody;
 use crate::names::BucketDomains;
 use crate::observer::Observer;
@@ -92,7 +92,7 @@ impl Endpoint {
     /// The future and the response body can be dropped at any time. A write then stores either the
     /// whole object or nothing. After a response with `Connection: close`, the server should discard
     /// incoming data for a moment, or a client that is still sending may not see the response.
-    pub async fn handle(&self, request: Request<Incoming>, peer: Peer) -> Response<Body> {
+    pub async fn handle(&self, request: Request<Incoming>, peer: S3Peer) -> Response<Body> {
         let (mut head, body) = request.into_parts();
         let body = IncomingBody::new(body.into(), self.0.body_timeout);
         let (query, rejection) = match screen(&mut head) {

@@ -34,7 +34,7 @@ mod settings;
 
 pub use account::{Account, Accounts};
 pub use accounts::{AccountCache, ClientFactory, KeyResolver};
-pub use context::Peer;
+pub use context::S3Peer;
 pub use endpoint::Endpoint;
 pub use observer::{Observer, RequestRecord};
 pub use response::Body;

@@ -3,5 +3,6 @@
 pub(crate) mod health;
 mod join_token;
 pub(crate) mod offline;
+mod output;
 pub mod run;
 pub mod telemetry;

@@ -8,7 +8,6 @@
 //! [`ServerConfig::validate`] turns the settings into a [`CheckedServer`], from which a server can
 //! be started.
 
-mod access;
 pub(crate) mod args;
 mod cluster;
 mod console;
@@ -19,38 +18,34 @@ mod s3;
 mod source_address;
 #[cfg(test)]
 mod tests;
-mod tls;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use arustio_auth::join_token::JoinRole;
 use arustio_block::config::BlockConfig;
-use arustio_meta::config::MetaConfig;
-use arustio_types::ByteSize;
+use arustio_meta_service::config::MetadataSettings;
+use arustio_service::config::TlsSettings;
+use arustio_service::error::ServerError;
+use arustio_service::error::invalid_setting;
+use arustio_service::net::dial::is_address;
 use arustio_types::unit::duration;
-use arustio_ufs::uri::UfsUri;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
-use crate::error::ServerError;
-
-pub use access::{AuditConfig, IssuerConfig, OidcConfig};
-pub(crate) use access::{is_loopback_url, issuer_url};
 pub use args::Args;
-pub(crate) use cluster::is_address;
+pub use arustio_block_service::config::{FramesConfig, Passing};
+pub use arustio_meta_service::config::{
+    GrpcConfig, IssuerConfig, MetadataConfig, NodesConfig, OidcConfig, RecoveryConfig, StateConfig,
+};
+pub use arustio_service::config::{AuditConfig, TlsConfig};
 pub use cluster::{CheckedCluster, ClusterConfig};
 pub use console::ConsoleConfig;
 pub use join::JoinTokenText;
 pub use load::{LoadedConfig, Sources, load};
 pub use print::print;
 pub use s3::S3Config;
-pub use tls::TlsConfig;
-
-/// Maximum length of a UNIX socket path in bytes, a little below the lowest limit of any system.
-pub(crate) const MAX_SOCKET_PATH_BYTES: usize = 100;
-/// Default file name of the block node's UNIX socket in the data directory.
-pub(crate) const SOCKET_NAME: &str = "block.sock";
 
 /// Default listen address for gRPC.
 pub const DEFAULT_GRPC: &str = "127.0.0.1:7411";
@@ -198,215 +193,6 @@ impl Default for HttpConfig {
     }
 }
 
-/// The `[grpc]` section: connection and buffer limits.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct GrpcConfig {
-    /// Maximum number of open gRPC connections. Further connections are closed immediately.
-    pub connections: usize,
-    /// Maximum number of requests processed concurrently on one connection. Further requests wait.
-    pub concurrency_per_connection: usize,
-    /// How long a connection may be idle before the server sends a keepalive ping.
-    #[serde(with = "duration")]
-    pub keepalive_interval: Duration,
-    /// How long to wait for the response to a keepalive ping before closing the connection.
-    #[serde(with = "duration")]
-    pub keepalive_timeout: Duration,
-    /// Flow control window: how much data a peer may send on one connection before it has to wait.
-    /// Must be between 64KiB and 1GiB.
-    pub window: ByteSize,
-    /// Maximum memory for block data that is being received, across all connections. A separate
-    /// budget of the same size limits block data that is waiting to be sent.
-    pub write_buffer: ByteSize,
-}
-
-impl Default for GrpcConfig {
-    fn default() -> Self {
-        Self {
-            connections: 10_000,
-            concurrency_per_connection: 256,
-            keepalive_interval: Duration::from_secs(20),
-            keepalive_timeout: Duration::from_secs(10),
-            window: ByteSize::mib(8),
-            write_buffer: ByteSize::mib(256),
-        }
-    }
-}
-
-/// Which local users may receive file descriptors of cached blocks over the UNIX socket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Passing {
-    /// No local user may receive file descriptors of cached blocks. All block data is sent through
-    /// sockets.
-    Nobody,
-    /// Only root and the user that runs the server may receive file descriptors of cached blocks.
-    #[default]
-    SameUser,
-    /// Every user on this host may receive file descriptors of cached blocks. The UNIX socket is
-    /// accessible to all of them.
-    Anyone,
-}
-
-/// The `[frames]` section: the frame protocol, which transfers block data between clients and block
-/// nodes.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct FramesConfig {
-    /// Listen address for the frame protocol, as `host:port`. Defaults to the host of
-    /// `server.listen` and its port plus one.
-    pub listen: Option<String>,
-    /// The frame protocol address that clients connect to, as `host:port`. By default, it uses the
-    /// host of the advertised gRPC address.
-    pub advertise: Option<String>,
-    /// Path of the UNIX socket for clients on this host. Defaults to `block.sock` in the data
-    /// directory.
-    pub socket: Option<PathBuf>,
-    /// Which local users may receive file descriptors of cached blocks over the UNIX socket:
-    /// `nobody`, `same-user` or `anyone`.
-    pub pass: Passing,
-    /// Maximum number of block file descriptors that one connection may hold. Beyond that, the
-    /// client reads through the socket. By default, a client keeps up to 256 descriptors for blocks
-    /// on disk, plus one for each in-memory block that it can map.
-    pub passes_per_connection: usize,
-    /// Maximum number of open frame protocol connections. Further connections are rejected with a
-    /// retryable error.
-    pub connections: usize,
-    /// Maximum number of requests processed concurrently on one connection. Further requests wait.
-    pub concurrency_per_connection: usize,
-    /// Maximum amount of response data queued for one peer before its requests have to wait. Must
-    /// be between 64KiB and 1GiB.
-    pub window: ByteSize,
-    /// How long a peer may stall in the middle of sending or receiving before its connection is
-    /// closed.
-    #[serde(with = "duration")]
-    pub stall_timeout: Duration,
-    /// How long a connection may go without requests before it is closed.
-    #[serde(with = "duration")]
-    pub idle_timeout: Duration,
-}
-
-impl Default for FramesConfig {
-    fn default() -> Self {
-        Self {
-            listen: None,
-            advertise: None,
-            socket: None,
-            pass: Passing::default(),
-            passes_per_connection: 16_384,
-            connections: 1024,
-            concurrency_per_connection: 64,
-            window: ByteSize::mib(16),
-            stall_timeout: Duration::from_secs(30),
-            idle_timeout: Duration::from_secs(600),
-        }
-    }
-}
-
-/// The `[metadata]` section: settings for the `metadata` role.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct MetadataConfig {
-    /// Raft timing, log compaction and size limits.
-    pub raft: MetaConfig,
-    /// Heartbeat interval and failure detection for block nodes.
-    pub nodes: NodesConfig,
-    /// Memory limits of the database that stores the namespace.
-    pub state: StateConfig,
-}
-
-/// The `[metadata.nodes]` section: failure detection and access tokens for block nodes.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct NodesConfig {
-    /// Interval between the heartbeats of a block node.
-    #[serde(with = "duration")]
-    pub heartbeat: Duration,
-    /// How long a block node may go without a heartbeat before it is considered down and left out
-    /// of the cluster view. Must be at least twice `heartbeat`.
-    #[serde(with = "duration")]
-    pub expiry: Duration,
-    /// How long block nodes accept a client's block token. A revoked grant gives access to cached
-    /// blocks for at most this long. Must be between 1s and 4m.
-    #[serde(with = "duration")]
-    pub token_lifetime: Duration,
-}
-
-impl Default for NodesConfig {
-    fn default() -> Self {
-        Self {
-            heartbeat: Duration::from_secs(2),
-            expiry: Duration::from_secs(10),
-            token_lifetime: Duration::from_secs(180),
-        }
-    }
-}
-
-/// The `[metadata.state]` section: memory limits of the database that stores the namespace.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct StateConfig {
-    /// Size of the RocksDB block cache, which holds metadata that was read from disk.
-    pub block_cache: ByteSize,
-    /// Size of the RocksDB write buffer, which holds changes that are not flushed to table files
-    /// yet.
-    pub write_buffer: ByteSize,
-}
-
-impl Default for StateConfig {
-    fn default() -> Self {
-        Self {
-            block_cache: ByteSize::mib(256),
-            write_buffer: ByteSize::mib(64),
-        }
-    }
-}
-
-/// The `[recovery]` section: recovery of operations that crashed clients left unfinished.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct RecoveryConfig {
-    /// Whether the server completes operations that crashed clients left unfinished. If disabled,
-    /// the next client that encounters such an operation completes it.
-    pub enabled: bool,
-    /// Interval between checks for unfinished operations. Must be at least 10ms.
-    #[serde(with = "duration")]
-    pub interval: Duration,
-    /// Stores and local directories that the server may access with its own credentials and file
-    /// permissions, such as `s3://BUCKET` or `file:///srv/data`, for recovery, on behalf of users
-    /// with a read grant, and in the S3 endpoint. For all other stores, the
-    /// server uses only the mount's credentials and leaves the remaining work to clients. Without
-    /// this restriction, any user who can create a mount could make the server read, move or delete
-    /// anything it has access to.
-    pub stores: Vec<String>,
-}
-
-impl RecoveryConfig {
-    /// Parses `recovery.stores`. Fails if an entry is not a valid store URI.
-    pub(crate) fn parsed_stores(&self) -> Result<Vec<UfsUri>, ServerError> {
-        let parsed = self.stores.iter().map(|store| {
-            let invalid = |reason| invalid_setting("recovery.stores", reason);
-            let uri = UfsUri::parse(store).map_err(|error| invalid(error.to_string()))?;
-            if uri.lacks_account() {
-                let advice = "write it as az://CONTAINER@ACCOUNT";
-                return Err(invalid(format!("{uri} has no storage account; {advice}")));
-            }
-            Ok(uri)
-        });
-        parsed.collect()
-    }
-}
-
-impl Default for RecoveryConfig {
-    fn default() -> Self {
-        Self {
-            enabled: true,
-            interval: Duration::from_secs(1),
-            stores: Vec::new(),
-        }
-    }
-}
-
 /// Validated server settings, with the listen addresses resolved and the data directory chosen.
 #[derive(Debug, Clone)]
 pub struct CheckedServer {
@@ -444,12 +230,26 @@ impl ServerConfig {
         self.server.role.contains(&role)
     }
 
+    /// Returns the settings that this server's certificates depend on.
+    pub fn tls_settings(&self) -> TlsSettings {
+        let roles = self.server.role.iter().map(|role| match role {
+            Role::Metadata => JoinRole::Metadata,
+            Role::Block => JoinRole::Block,
+            Role::S3 => JoinRole::S3,
+        });
+        TlsSettings {
+            files: self.tls.clone(),
+            roles: roles.collect(),
+            insecure: self.server.insecure,
+        }
+    }
+
     /// Returns the gRPC address to advertise, from `server.advertise` or `cluster.members`. Returns
     /// `None` if neither specifies one. `port` is the port of the gRPC listener.
     fn configured_address(&self, cluster: &CheckedCluster, port: u16) -> Option<String> {
         let advertised = self.server.advertise.as_deref();
         let advertised = advertised.map(|address| join::with_default_port(address, port));
-        advertised.or_else(|| cluster.own_address().map(str::to_owned))
+        advertised.or_else(|| cluster.members.own_address().map(str::to_owned))
     }
 
     /// Validates the settings and resolves the listen addresses.
@@ -484,24 +284,8 @@ impl ServerConfig {
         self.console.check()?;
         self.audit.check()?;
         self.oidc.check()?;
-        let nodes = &self.metadata.nodes;
-        if nodes.heartbeat.is_zero() || nodes.expiry < nodes.heartbeat * 2 {
-            let reason =
-                "must be at least twice metadata.nodes.heartbeat, which must be greater than 0";
-            return Err(invalid_setting("metadata.nodes.expiry", reason));
-        }
-        // A request on a block node can take another minute, and revocation must take at most five.
-        if !(Duration::from_secs(1)..=Duration::from_secs(240)).contains(&nodes.token_lifetime) {
-            let reason = "must be between 1s and 4m";
-            return Err(invalid_setting("metadata.nodes.token_lifetime", reason));
-        }
-        if self.recovery.interval < Duration::from_millis(10) {
-            return Err(invalid_setting(
-                "recovery.interval",
-                "must be at least 10ms",
-            ));
-        }
-        self.recovery.parsed_stores()?;
+        self.metadata.nodes.check()?;
+        self.recovery.check()?;
         let Some(data_dir) = self.server.data_dir.clone() else {
             let reason = "there is no default because neither XDG_DATA_HOME nor HOME is set; \
                           pass --data-dir";
@@ -516,7 +300,10 @@ impl ServerConfig {
         } else {
             None
         };
-        if needs_address && self.has(Role::Metadata) && (cluster.has_others() || uses_tokens) {
+        if needs_address
+            && self.has(Role::Metadata)
+            && (cluster.members.has_others() || uses_tokens)
+        {
             let reason = "the other metadata servers need an address at which they can reach \
                           this server; pass --advertise HOST:PORT";
             return Err(invalid_setting("server.advertise", reason));
@@ -566,44 +353,6 @@ impl ServerConfig {
     }
 }
 
-impl FramesConfig {
-    fn check(&self) -> Result<(), ServerError> {
-        if self.connections == 0 || self.concurrency_per_connection == 0 {
-            let setting = "frames.connections, frames.concurrency_per_connection";
-            return Err(invalid_setting(setting, "must be at least 1"));
-        }
-        check_window("frames.window", self.window)?;
-        if self.stall_timeout.is_zero() || self.idle_timeout.is_zero() {
-            let setting = "frames.stall_timeout, frames.idle_timeout";
-            return Err(invalid_setting(setting, "must be greater than 0s"));
-        }
-        let is_invalid = |advertised: &&String| !is_address(advertised);
-        if let Some(advertised) = self.advertise.as_ref().filter(is_invalid) {
-            let reason = format!("{advertised:?} is not a valid address: expected HOST:PORT");
-            return Err(invalid_setting("frames.advertise", reason));
-        }
-        Ok(())
-    }
-}
-
-impl GrpcConfig {
-    fn check(&self) -> Result<(), ServerError> {
-        if self.connections == 0 || self.concurrency_per_connection == 0 {
-            let setting = "grpc.connections, grpc.concurrency_per_connection";
-            return Err(invalid_setting(setting, "must be at least 1"));
-        }
-        check_window("grpc.window", self.window)
-    }
-}
-
-fn check_window(setting: &'static str, window: ByteSize) -> Result<(), ServerError> {
-    if (ByteSize::kib(64)..=ByteSize::gib(1)).contains(&window) {
-        Ok(())
-    } else {
-        Err(invalid_setting(setting, "must be between 64KiB and 1GiB"))
-    }
-}
-
 /// Returns the host of a URL that has only a scheme, a host and optionally a port.
 fn origin_host(setting: &'static str, text: &str) -> Result<String, ServerError> {
     let is_origin = |url: &Url| {
@@ -630,6 +379,17 @@ fn resolve_listen_address(setting: &'static str, text: &str) -> Result<SocketAdd
 }
 
 impl CheckedServer {
+    /// Returns the settings of the `metadata` role.
+    pub(crate) fn metadata_settings(&self) -> MetadataSettings {
+        MetadataSettings {
+            metadata: self.settings.metadata.clone(),
+            oidc: self.settings.oidc.clone(),
+            recovery: self.settings.recovery.clone(),
+            members: self.cluster.members.clone(),
+            tls: self.settings.tls_settings(),
+        }
+    }
+
     /// Returns the gRPC address to advertise, given the address that the server is bound to.
     pub(crate) fn advertised(&self, listening: SocketAddr) -> String {
         let address = self
@@ -664,12 +424,5 @@ impl CheckedServer {
             Some((host, _)) if use_grpc_host => format!("{host}:{}", listening.port()),
             _ => self.with_detected_ip(listening).to_string(),
         }
-    }
-}
-
-fn invalid_setting(setting: &'static str, reason: impl Into<String>) -> ServerError {
-    ServerError::Setting {
-        setting: setting.to_owned(),
-        reason: reason.into(),
     }
 }

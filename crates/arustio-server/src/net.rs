@@ -1,10 +1,4 @@
-//! Listeners, connection limits, and the gRPC and HTTP endpoints.
+//! The server's HTTP port, and the client that probes it.
 
-pub(crate) mod accept;
-pub(crate) mod connection_limit;
 pub(crate) mod http;
 pub mod http_client;
-pub(crate) mod incoming;
-mod limited_stream;
-pub(crate) mod listen;
-pub(crate) mod services;

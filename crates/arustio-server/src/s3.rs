@@ -3,6 +3,7 @@
 pub(crate) mod certificate;
 pub(crate) mod cluster;
 mod listener;
+pub(crate) mod metrics;
 mod observer;
 pub(crate) mod service;
 mod stall;

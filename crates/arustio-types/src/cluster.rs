@@ -1,6 +1,6 @@
 //! Block node membership, and the cluster view that clients use to place blocks.
 
-use crate::id::NodeId;
+use crate::id::{ClusterId, Incarnation, NodeId};
 
 /// The ID, addresses and placement settings of a block node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,4 +74,27 @@ pub struct ClusterView {
     pub epoch: u64,
     /// The live nodes, sorted by ID.
     pub nodes: Vec<NodeInfo>,
+}
+
+/// Identifies a Raft member by cluster ID, incarnation (which changes when the cluster is restored
+/// from a backup) and member ID. It is stored when the Raft log is created and verified whenever
+/// the log is opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct MemberIdentity {
+    /// The ID of the cluster that the member belongs to.
+    pub cluster: ClusterId,
+    /// The cluster's incarnation, which changes when it is restored from a backup (guarantee N9).
+    pub incarnation: Incarnation,
+    /// The member ID, which is never 0.
+    pub member: NodeId,
+}
+
+/// The network address and data directory identity of a member.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct MemberInfo {
+    /// The member's gRPC address as `host:port`, or empty if unknown.
+    pub address: String,
+    /// The random ID of the member's data directory, or 0 until the group has recorded which
+    /// directory the member uses.
+    pub instance: u128,
 }

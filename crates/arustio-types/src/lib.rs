@@ -24,6 +24,7 @@ pub mod headers;
 pub mod id;
 pub mod meta;
 pub mod path;
+pub mod pinned;
 pub mod placement;
 pub mod redact;
 pub mod time;

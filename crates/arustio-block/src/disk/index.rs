@@ -18,12 +18,13 @@ use std::collections::{HashMap, HashSet};
 use std::io;
 use std::ops::Range;
 
+use arustio_types::pinned::PinnedContents;
 use arustio_types::{BlockKey, EvictionHint, MountId};
 use parking_lot::{Condvar, Mutex};
 
 use super::format;
+use crate::eviction_map::max_protected_bytes;
 use crate::eviction_map::{EvictionMap, is_sequential_read};
-use crate::pinned::{PinnedContents, max_protected_bytes};
 use crate::store::Presence;
 
 /// A callback that removes an eviction victim's file, given its key and its size on disk in bytes.

@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::pinned::PinnedContents;
 use arustio_types::{BlockKey, BlockSelector, EvictionHint, WallClock, placement};
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -32,7 +33,6 @@ use crate::config::CheckedDisk;
 use crate::error::BlockError;
 use crate::image::BlockImage;
 use crate::metrics::{Counters, TierMetrics};
-use crate::pinned::PinnedContents;
 use crate::store::{
     BlockSummary, Presence, Removed, SharedRange, Tier, TierUsage, WriteOutcome, WriteRejection,
 };

@@ -34,11 +34,13 @@ fn server_settings_page_is_up_to_date() {
     page.block(FORMATS);
     let source = source::read(&[
         "arustio-server/src/config.rs",
-        "arustio-server/src/config/access.rs",
         "arustio-server/src/config/cluster.rs",
         "arustio-server/src/config/console.rs",
         "arustio-server/src/config/s3.rs",
-        "arustio-server/src/config/tls.rs",
+        "arustio-service/src/config.rs",
+        "arustio-block-service/src/config.rs",
+        "arustio-meta-service/src/config.rs",
+        "arustio-meta-service/src/config/oidc.rs",
         "arustio-block/src/config.rs",
         "arustio-meta/src/config.rs",
     ]);

@@ -183,7 +183,7 @@ fn ensure_empty(log: &dyn KvEngine, state: &dyn KvEngine) -> Result<(), BackupEr
     if let Some(stored) = stored {
         return not_empty(stored.cluster);
     }
-    let logged = MemberIdentity::read(log);
+    let logged = consensus::read_identity(log);
     match logged.map_err(|error| BackupError::Log(Box::new(error)))? {
         Some(stored) => not_empty(stored.cluster),
         None => Ok(()),

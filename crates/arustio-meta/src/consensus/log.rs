@@ -40,7 +40,7 @@ const INSTALLING: &[u8] = b"installing";
 pub(crate) const START: LogPosition = LogPosition::new(1, 1);
 
 /// Reads the member identity stored in a log engine. Returns `None` if the engine is empty.
-pub(crate) fn read_identity(engine: &dyn KvEngine) -> Result<Option<MemberIdentity>, FatalError> {
+pub fn read_identity(engine: &dyn KvEngine) -> Result<Option<MemberIdentity>, FatalError> {
     let bytes = engine.get(Family::Meta, IDENTITY)?;
     bytes.as_deref().map(codec::decode_identity).transpose()
 }

@@ -24,15 +24,7 @@ use crate::error::FatalError;
 use super::codec;
 use crate::state_machine::FeatureLevel;
 
-/// The network address and data directory identity of a member.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct MemberInfo {
-    /// The member's gRPC address as `host:port`, or empty if unknown.
-    pub address: String,
-    /// The random ID of the member's data directory, or 0 until the group has recorded which
-    /// directory the member uses.
-    pub instance: u128,
-}
+pub use arustio_types::cluster::MemberInfo;
 
 /// The members of a Raft group and their roles.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -9,10 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use arustio_service::error::ServerError;
 use tokio::time::timeout;
 
-use crate::command::run::print_stdout;
-use crate::error::ServerError;
+use crate::command::output::print_stdout;
 use crate::net::http_client::{HttpTextResponse, http_get};
 
 /// Timeout for the whole request, from connecting to the last byte of the response.

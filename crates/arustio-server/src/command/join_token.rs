@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_auth::join_token::{self, JoinRole};
+use arustio_service::auth::keys::Keys;
+use arustio_service::auth::tls::ServerTls;
+use arustio_service::data_dir::{effective_key_file, read_keys};
+use arustio_service::error::ServerError;
 use arustio_types::{SystemClock, WallClock as _};
 
-use crate::auth::keys::Keys;
-use crate::auth::tls::ServerTls;
 use crate::config::{Role, ServerConfig};
-use crate::data_dir::{effective_key_file, read_keys};
-use crate::error::ServerError;
 use crate::lifecycle::server::Server;
 
 /// The lifetime of the token that `--init` prints.
@@ -72,7 +72,8 @@ pub(super) fn offline(
         (None, None) => return Err(invalid("cluster.key_file", "pass --key-file FILE")),
     };
     let keys = Arc::new(Keys::new(read_keys(&path)?.ring()));
-    let tls = ServerTls::for_metadata_server(keys, settings, Arc::new(SystemClock))?;
+    let tls =
+        ServerTls::for_metadata_server(keys, &settings.tls_settings(), Arc::new(SystemClock))?;
     let token = tls.authority().and_then(|_| issue(&tls, &roles, lifetime));
     let reason = "with certificates from files, a server needs its own tls.* files, not a token";
     token.ok_or_else(|| invalid("tls.cert_file", reason))

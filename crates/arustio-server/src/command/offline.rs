@@ -14,13 +14,16 @@ use arustio_meta::backup::{self, BackupError, BackupSummary, Restored};
 use arustio_meta::consensus::committed;
 use arustio_meta::engine::{EngineKind, Family, KvEngine};
 use arustio_meta::inspect::{self, VerifyReport};
-use arustio_types::{ByteSize, ClusterId, Incarnation, NodeId, SystemClock, WallClock as _};
+use arustio_meta_service::error::fatal_error;
+use arustio_service::data_dir::{DataDir, RestoreDir, write_atomically};
+use arustio_service::error::ServerError;
+use arustio_service::random::random;
+use arustio_types::{
+    ByteSize, Classify, ClusterId, Incarnation, NodeId, SystemClock, WallClock as _,
+};
 
-use crate::auth::random::random;
-use crate::command::run::print_stdout;
+use crate::command::output::print_stdout;
 use crate::config::args::MetadataCommand;
-use crate::data_dir::{DataDir, RestoreDir, write_atomically};
-use crate::error::ServerError;
 
 /// Runs a `metadata` subcommand on the data directory `data` and returns the exit code.
 /// `key_file` is the setting `cluster.key_file`.
@@ -62,8 +65,9 @@ impl OfflineMetadata {
     /// Returns whether every log entry that this server knows to be committed has been applied to
     /// the state.
     fn is_fully_applied(&self) -> Result<bool, ServerError> {
-        let commit = committed(&*self.log)?;
-        Ok(inspect::applied(&*self.state)?.position.index >= commit)
+        let commit = committed(&*self.log).map_err(fatal_error)?;
+        let applied = inspect::applied(&*self.state).map_err(read_error)?;
+        Ok(applied.position.index >= commit)
     }
 }
 
@@ -71,7 +75,10 @@ impl OfflineMetadata {
 fn open_engine(kind: EngineKind, path: &Path) -> Result<Arc<dyn KvEngine>, ServerError> {
     use arustio_meta::engine::{RocksConfig, RocksEngine};
     let config = RocksConfig::default_for(kind);
-    Ok(Arc::new(RocksEngine::open(kind, path, config)?))
+    let engine = RocksEngine::open(kind, path, config);
+    Ok(Arc::new(
+        engine.map_err(arustio_meta_service::error::engine_error)?,
+    ))
 }
 
 #[cfg(not(feature = "rocksdb"))]
@@ -81,8 +88,11 @@ fn open_engine(_: EngineKind, path: &Path) -> Result<Arc<dyn KvEngine>, ServerEr
 }
 
 fn backup_error(path: &Path) -> impl FnOnce(BackupError) -> ServerError {
-    let path = path.to_owned();
-    move |source| ServerError::Backup { path, source }
+    ServerError::component(path.display().to_string())
+}
+
+fn read_error<E: Classify + Send + Sync + 'static>(error: E) -> ServerError {
+    ServerError::component("cannot read the metadata")(error)
 }
 
 fn back_up(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
@@ -191,7 +201,7 @@ fn format_problems(report: &VerifyReport) -> String {
 
 fn verify(data: &Path) -> Result<ExitCode, ServerError> {
     let metadata = OfflineMetadata::open(data)?;
-    let report = inspect::verify(&*metadata.state)?;
+    let report = inspect::verify(&*metadata.state).map_err(read_error)?;
     let counts = format!(
         "inodes: {}, directory entries: {}, mounts: {}, intents: {}, effects: {}, sessions: {}, \
          block nodes: {}",
@@ -230,7 +240,8 @@ fn dump(data: &Path, names: &[String]) -> Result<ExitCode, ServerError> {
     let families = if families.is_empty() { all } else { &families };
     let metadata = OfflineMetadata::open(data)?;
     let mut out = BufWriter::new(io::stdout().lock());
-    inspect::dump(&*metadata.state, families, &mut out)?;
+    let dumped = inspect::dump(&*metadata.state, families, &mut out);
+    dumped.map_err(ServerError::component("cannot dump the metadata"))?;
     let flushed = out.flush();
     flushed.map_err(ServerError::io("write to", Path::new("standard output")))?;
     Ok(ExitCode::SUCCESS)

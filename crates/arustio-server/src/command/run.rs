@@ -10,19 +10,21 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use arustio_meta_service::Engine;
+use arustio_service::data_dir::{create_key_file, write_line};
+use arustio_service::error::ServerError;
 use arustio_types::Classify as _;
 use clap::CommandFactory as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::command::output::print_stdout;
 use crate::command::{health, join_token, offline, telemetry};
+use crate::config;
+use crate::config::CheckedServer;
 use crate::config::args::{Args, ServerCommand};
-use crate::config::{self, CheckedServer};
-use crate::data_dir::{create_key_file, write_line};
-use crate::error::ServerError;
 use crate::lifecycle::server::Server;
-use crate::metadata::engines::Engine;
 
 /// How long to wait at exit for runtime threads that are still running abandoned tasks.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -93,7 +95,11 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     let mut checked = loaded.config.validate()?;
     checked.remembered = remembered;
     if let Some(ServerCommand::Metadata { verb }) = &args.command {
-        return offline::run(verb, &checked.data_dir, checked.cluster.key_file.as_deref());
+        return offline::run(
+            verb,
+            &checked.data_dir,
+            checked.cluster.members.key_file.as_deref(),
+        );
     }
     raise_open_file_limit();
     let runtime = Runtime::new();
@@ -178,10 +184,4 @@ fn environment() -> BTreeMap<String, String> {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
     std::env::vars_os().filter_map(text).collect()
-}
-
-pub(crate) fn print_stdout(text: &str) -> Result<(), ServerError> {
-    let mut out = io::stdout().lock();
-    let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-    written.map_err(ServerError::start("write to stdout"))
 }

@@ -4,11 +4,11 @@
 //! through the existing subscriber.
 
 use arustio_client::internal::slow_log::{SPAN_TARGET, SlowLog};
+use arustio_service::error::ServerError;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
 use crate::config::{LogConfig, LogFormat};
-use crate::error::ServerError;
 
 /// Installs the global `tracing` subscriber and the panic hook. `filter` (the value of
 /// `ARUSTIO_LOG`) overrides `config.filter`.

@@ -8,18 +8,18 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use arustio_meta_service::config::MemberSettings;
+use arustio_service::error::ServerError;
+use arustio_service::net::dial::is_address;
 use arustio_types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::invalid_setting;
 use super::join::{JoinSettings, JoinTokenText};
-use crate::error::ServerError;
 
 /// Maximum number of servers in `cluster.members`. More voters would slow down every write, and the
 /// extra fault tolerance is not needed in practice.
 const MAX_INITIAL_MEMBERS: usize = 9;
-/// Maximum length of a `host:port` address: a 253-byte host name, a colon and five digits.
-const MAX_ADDRESS_BYTES: usize = 259;
 
 /// The `[cluster]` section: cluster membership and the cluster key.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -56,16 +56,10 @@ pub struct ClusterConfig {
 /// Validated cluster settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckedCluster {
-    /// This server's member ID, if `cluster.member` is set.
-    pub(crate) member: Option<NodeId>,
-    /// The addresses in `cluster.members`, by member ID.
-    pub(crate) listed: BTreeMap<NodeId, String>,
+    pub(crate) members: MemberSettings,
     /// Addresses of the metadata servers that a block node registers with.
     pub(crate) metadata: Vec<String>,
-    pub(crate) key_file: Option<PathBuf>,
     pub(crate) join: JoinSettings,
-    /// Whether `member` and `listed` were completed from the record of a join with a token.
-    pub(crate) joined_with_token: bool,
 }
 
 impl ClusterConfig {
@@ -96,13 +90,16 @@ impl ClusterConfig {
                           this host";
             return Err(invalid_setting("cluster.metadata", reason));
         }
-        Ok(CheckedCluster {
+        let members = MemberSettings {
             member: self.member.map(NodeId::new),
             listed,
-            metadata,
             key_file: self.key_file.clone(),
-            join,
             joined_with_token: false,
+        };
+        Ok(CheckedCluster {
+            members,
+            metadata,
+            join,
         })
     }
 
@@ -155,47 +152,6 @@ fn parse_member(text: &str) -> Result<(NodeId, &str), &'static str> {
     }
 }
 
-/// Returns whether `text` has the form `host:port`.
-pub(crate) fn is_address(text: &str) -> bool {
-    let Some((host, port)) = text.rsplit_once(':') else {
-        return false;
-    };
-    let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || "/=,@?#".contains(c);
-    !host.is_empty()
-        && text.len() <= MAX_ADDRESS_BYTES
-        && !text.contains(is_forbidden)
-        && port.parse::<u16>().is_ok_and(|port| port != 0)
-}
-
-impl CheckedCluster {
-    /// Returns whether `cluster.members` lists any metadata server other than this one.
-    pub(crate) fn has_others(&self) -> bool {
-        self.listed
-            .keys()
-            .any(|member_id| Some(*member_id) != self.member)
-    }
-
-    /// Returns this server's address in `cluster.members`, or `None` if it is not listed.
-    pub(crate) fn own_address(&self) -> Option<&str> {
-        self.listed.get(&self.member?).map(String::as_str)
-    }
-
-    /// Returns a warning if this server would bootstrap a cluster with an even number of members.
-    pub(crate) fn warning(&self) -> Option<String> {
-        let is_initial_member = self
-            .member
-            .is_some_and(|member| self.listed.contains_key(&member));
-        let count = self.listed.len();
-        (is_initial_member && count > 1 && count.is_multiple_of(2)).then(|| {
-            format!(
-                "cluster.members lists {count} metadata servers: an even number tolerates no \
-                 more failures than {} servers would, but needs a larger quorum",
-                count - 1
-            )
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -217,14 +173,14 @@ mod tests {
     fn one_member_list_works_for_initial_members_joiners_and_block_nodes() {
         let all = ["1=a:1", "2=b:2", "3=[::1]:3"];
         let initial_member = config(Some(2), &all).check(true).unwrap();
-        assert_eq!(initial_member.own_address(), Some("b:2"));
-        assert!(initial_member.has_others() && initial_member.warning().is_none());
+        assert_eq!(initial_member.members.own_address(), Some("b:2"));
+        assert!(initial_member.members.has_others() && initial_member.members.warning().is_none());
         let joiner = config(Some(4), &all).check(true).unwrap();
-        assert_eq!(joiner.own_address(), None);
+        assert_eq!(joiner.members.own_address(), None);
         let block = config(None, &all).check(false).unwrap();
         assert_eq!(block.metadata, ["a:1", "b:2", "[::1]:3"]);
         let single = config(Some(7), &[]).check(true).unwrap();
-        assert!(!single.has_others());
+        assert!(!single.members.has_others());
     }
 
     #[test]
@@ -253,8 +209,8 @@ mod tests {
     #[test]
     fn an_even_number_of_initial_members_causes_a_warning() {
         let two = config(Some(1), &["1=a:1", "2=b:2"]).check(true).unwrap();
-        assert!(two.warning().unwrap().contains("even number"));
+        assert!(two.members.warning().unwrap().contains("even number"));
         let joining = config(Some(3), &["1=a:1", "2=b:2"]).check(true).unwrap();
-        assert_eq!(joining.warning(), None);
+        assert_eq!(joining.members.warning(), None);
     }
 }

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_auth::ca::check_s3_name;
+use arustio_service::error::ServerError;
 use arustio_types::unit::duration;
 use serde::{Deserialize, Serialize};
 
 use super::{invalid_setting, origin_host};
-use crate::error::ServerError;
 
 /// The maximum lifetime of a login URL or a session. The server retains the user's token for that
 /// long.

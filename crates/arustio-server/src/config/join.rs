@@ -10,11 +10,12 @@ use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use arustio_service::error::ServerError;
+use arustio_service::net::dial::is_address;
 use serde::Deserialize;
 
-use super::cluster::{ClusterConfig, is_address};
+use super::cluster::ClusterConfig;
 use super::invalid_setting;
-use crate::error::ServerError;
 
 /// The name of the file in the data directory that holds the remembered settings.
 pub(crate) const REMEMBERED_FILE: &str = "remembered.toml";

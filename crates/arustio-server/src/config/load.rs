@@ -6,14 +6,15 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use arustio_block_service::config::{MAX_SOCKET_PATH_BYTES, SOCKET_NAME};
+use arustio_service::error::ServerError;
 use arustio_types::redact::redact_toml_error;
 use serde::Serialize;
 use toml::{Table, Value};
 
 use super::join::{self, REMEMBERED_FILE, REMEMBERED_KEYS};
-use super::{MAX_SOCKET_PATH_BYTES, SOCKET_NAME, ServerConfig, invalid_setting};
+use super::{ServerConfig, invalid_setting};
 use crate::config::args::Args;
-use crate::error::ServerError;
 
 /// Prefix of the environment variables that hold settings. The rest of the name must contain a
 /// double underscore.

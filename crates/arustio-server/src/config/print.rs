@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
+use arustio_service::error::ServerError;
 use toml::{Table, Value};
 
 use super::load::{LoadedConfig, flatten};
-use crate::error::ServerError;
 
 /// Settings whose default depends on the machine or on other settings, each with a description of
 /// that default.

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use arustio_auth::ca::{MAX_S3_NAMES, check_s3_name};
 use arustio_client::ClientConfig;
+use arustio_service::error::ServerError;
 use arustio_types::ByteSize;
 use arustio_types::unit::duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Role, ServerConfig, invalid_setting, origin_host, resolve_listen_address};
-use crate::error::ServerError;
 
 /// The default port of the S3 endpoint (7414) is the gRPC port plus this offset.
 const S3_PORT_OFFSET: u16 = 3;

@@ -6,8 +6,9 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
+use arustio_service::error::ServerError;
+
 use super::invalid_setting;
-use crate::error::ServerError;
 
 /// Returns the local IP address that this host would use to reach one of `servers` (each
 /// `host:port`). Considers only address families that a listener bound to `wildcard` accepts.

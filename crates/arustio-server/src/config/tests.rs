@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use arustio_types::ByteSize;
 use clap::Parser as _;
 
 use super::*;

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_auth::ca::self_signed_for_browsers;
+use arustio_service::error::ServerError;
+use arustio_service::tasks::blocking;
 use arustio_transport::tls::provider;
 use arustio_types::Timestamp;
 use parking_lot::RwLock;
@@ -14,8 +16,6 @@ use rustls::sign::CertifiedKey;
 use tokio::time::sleep;
 
 use crate::config::ConsoleConfig;
-use crate::error::ServerError;
-use crate::lifecycle::tasks::blocking;
 use crate::s3::certificate::load;
 
 /// How often the files are read again.

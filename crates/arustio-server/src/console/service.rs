@@ -12,6 +12,11 @@ use arustio_client::{Builder, ClientConfig, ClientKind, FsError};
 use arustio_console::{Console, ConsoleSettings, ConsoleUser, Transport};
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1::CreateConsoleLoginResponse;
+use arustio_service::auth::caller::Caller;
+use arustio_service::auth::token::local_addresses;
+use arustio_service::error::ServerError;
+use arustio_service::random::random;
+use arustio_service::status::CertificateWatch;
 use arustio_transport::credentials::Credentials;
 use arustio_types::access::Authority;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
@@ -25,14 +30,9 @@ use http::request::Parts;
 use tokio_util::sync::CancellationToken;
 
 use super::certificate::ConsoleCertificate;
-use crate::auth::caller::Caller;
-use crate::auth::random::random;
-use crate::auth::token::local_addresses;
+use crate::addresses::Addresses;
 use crate::config::{ConsoleConfig, ServerConfig};
-use crate::error::ServerError;
-use crate::net::listen::Addresses;
 use crate::s3::certificate::host_names;
-use crate::status::CertificateWatch;
 
 /// Timeout for a session's requests to the metadata service. It outlasts an election, and is short
 /// enough that a page reports a missing leader while the user is still waiting.

@@ -8,61 +8,41 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
+use arustio_block_service::{
+    BlockService, BlockServiceSettings, HeartbeatTarget, Listeners, PeerAuthentication,
+};
 use arustio_client::ClientConfig;
+use arustio_meta_service::{
+    Engine, HandlerDependencies, LoginCallback, MetadataService, OwnClient, S3EndpointSettings,
+    serve_grpc,
+};
+use arustio_service::auth::audit::Audit;
+use arustio_service::auth::node_certificate::{NodeCertificate, Renewer};
+use arustio_service::auth::tls::ServerTls;
+use arustio_service::auth::token::{Token, local_addresses};
+use arustio_service::data_dir::DataDir;
+use arustio_service::error::ServerError;
+use arustio_service::metrics::Metrics;
+use arustio_service::net::listen::{listen, local_address};
+use arustio_service::status::StatusSource;
+use arustio_service::tasks::{Tasks, blocking};
 use arustio_transport::credentials::Credentials;
 use arustio_types::SystemClock;
 use arustio_types::token::CaFingerprint;
 use arustio_ufs::registry::Environment;
-use arustio_ufs::uri::UfsUri;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
-use crate::auth::audit::Audit;
-use crate::auth::authenticator::Authenticator;
-use crate::auth::block_token::{TokenClock, TokenIssuer};
-use crate::auth::oidc::Issuers;
-use crate::auth::tls::ServerTls;
-use crate::auth::token::{Token, local_addresses};
-use crate::block::certificate::{NodeCertificate, Renewer};
-use crate::block::frames::{self, Listeners};
-use crate::block::node as block_node;
-use crate::block::registration::{self, Registrar};
+use crate::addresses::{Addresses, ready_line};
 use crate::config::{CheckedServer, Role, ServerConfig};
 use crate::console::service::ConsoleService;
-use crate::data_dir::DataDir;
-use crate::error::ServerError;
 use crate::lifecycle::join;
-use crate::lifecycle::server::{MetadataPart, Server};
-use crate::lifecycle::tasks::{Tasks, blocking};
-use crate::metadata::engines::Engine;
-use crate::metadata::garbage_collection;
-use crate::metadata::node::start::MetadataNodeStarter;
-use crate::metadata::node::{is_leader, metadata_servers, wait_for_leader};
-use crate::metadata::pin_resolver;
-use crate::metadata::reader_refresh::ReaderRefresher;
-use crate::metadata::recovery;
-use crate::metadata::store_issuers::StoreIssuers;
-use crate::metrics::Metrics;
-use crate::net::http::{self, HttpState, Readiness};
-use crate::net::listen::{Addresses, listen, local_address, ready_line};
-use crate::net::services::admin::StateScanner;
-use crate::net::services::admission::Admission;
-use crate::net::services::forward::Forwarder;
-use crate::net::services::store_access::StoreAccessHandler;
-use crate::net::services::{
-    self, Services, admin, block_token, cluster, metadata, node, raft, s3_keys, users,
-};
+use crate::lifecycle::server::Server;
+use crate::net::http;
+use crate::net::http::{HttpState, Readiness};
 use crate::s3::cluster::ClusterLink;
+use crate::s3::metrics::S3Metrics;
 use crate::s3::service::{S3Dependencies, S3Service};
-use crate::status::StatusSource;
-
-/// What the server needs to access stores on behalf of users.
-struct OwnStoreAccess {
-    /// The credentials with which its own client connects to it.
-    credentials: Credentials,
-    /// The stores that it may access with its own identity.
-    allowed: Vec<UfsUri>,
-}
 
 impl Server {
     /// Starts a server and waits until it accepts requests.
@@ -97,23 +77,26 @@ impl Server {
     pub async fn open(mut checked: CheckedServer, engine: Engine) -> Result<Self, ServerError> {
         let dir = checked.data_dir.clone();
         let data = Arc::new(blocking(move || DataDir::open(&dir)).await?);
-        let grpc = listen(checked.grpc, "gRPC", "--listen").await?;
-        let http = listen(checked.http, "HTTP", "--http-listen").await?;
-        let frames = block_node::listen(&checked, &data).await?;
+        let grpc = listen(checked.grpc, "gRPC", "--listen")?;
+        let http = listen(checked.http, "HTTP", "--http-listen")?;
+        let frames = checked
+            .frames
+            .map(|address| Listeners::bind(address, &checked.settings.frames, &data))
+            .transpose()?;
         let s3 = match checked.s3 {
-            Some(address) => Some(listen(address, "the S3 endpoint", "--s3-listen").await?),
+            Some(address) => Some(listen(address, "the S3 endpoint", "--s3-listen")?),
             None => None,
         };
         let addresses = Addresses {
             grpc: local_address(&grpc)?,
-            frames: frames
-                .as_ref()
-                .map(|listeners| local_address(&listeners.tcp))
-                .transpose()?,
+            frames: frames.as_ref().map(Listeners::address).transpose()?,
             http: local_address(&http)?,
             s3: s3.as_ref().map(local_address).transpose()?,
         };
-        let endpoints = block_node::data_endpoints(&checked, addresses, frames.as_ref());
+        let endpoints = frames
+            .as_ref()
+            .zip(addresses.frames)
+            .map(|(listeners, address)| listeners.endpoints(checked.advertised_frames(address)));
         let advertised = checked.advertised(addresses.grpc);
         // Health checks must succeed while the server waits to join or scans its cache.
         let (metrics, readiness) = (Metrics::new(), Arc::<Readiness>::default());
@@ -136,24 +119,23 @@ impl Server {
         let (audit, audit_writer) = audit.unzip();
         let audit = audit.unwrap_or_default();
         let servers = checked.cluster.metadata.clone();
-        let mut outdated_rocksdb = None;
-        let starter = if settings.has(Role::Metadata) {
-            let probed = engine.clone();
-            let probe = move || Ok::<_, ServerError>(probed.warn_if_outdated());
-            outdated_rocksdb = blocking(probe).await?;
-            let (data, metrics) = (Arc::clone(&data), metrics.clone());
-            let (checked, address) = (checked.clone(), advertised.clone());
+        let prepared = if settings.has(Role::Metadata) {
+            let settings = checked.metadata_settings();
+            let data = Arc::clone(&data);
+            let address = advertised.clone();
+            let metrics = metrics.clone();
             let prepare =
-                move || MetadataNodeStarter::prepare(&checked, data, address, engine, metrics);
+                move || MetadataService::prepare(settings, data, address, engine, metrics);
             Some(blocking(prepare).await?)
         } else {
             None
         };
-        let tls = match (&starter, &joined.block) {
-            (Some(starter), _) => Some(Arc::clone(&starter.tls)),
+        let (metadata, starter) = prepared.unzip();
+        let tls = match (&metadata, &joined.block) {
+            (Some(metadata), _) => Some(Arc::clone(metadata.tls())),
             (None, Some(certificate)) => Some(certificate.tls()?),
             (None, None) => {
-                let settings = settings.clone();
+                let settings = settings.tls_settings();
                 blocking(move || ServerTls::from_files(&settings)).await?
             }
         };
@@ -165,35 +147,36 @@ impl Server {
         let known_servers = (joined.block.as_ref().or(joined.s3.as_ref()))
             .map(|certificate| certificate.servers.clone());
         let token = write_local_token(&settings, addresses, &advertised, tls.as_deref())?;
-        let console = match (&starter, settings.console.enabled) {
-            (Some(starter), true) => {
-                let ca = starter.tls.fingerprint();
+        let console = match (&metadata, settings.console.enabled) {
+            (Some(metadata), true) => {
+                let ca = metadata.tls().fingerprint();
                 Some(ConsoleService::new(&settings, addresses, &advertised, ca).await?)
             }
             _ => None,
         };
-        let blocks = if settings.has(Role::Block) {
-            Some(block_node::open(&settings, &data, &metrics, endpoints).await?)
-        } else {
-            None
+        let blocks = match endpoints {
+            Some(endpoints) => {
+                let settings = BlockServiceSettings {
+                    cache: settings.block.clone(),
+                    frames: settings.frames.clone(),
+                    transfer_buffer: settings.grpc.write_buffer,
+                    address: advertised.clone(),
+                    endpoints,
+                };
+                Some(Arc::new(
+                    BlockService::open(settings, &data, &metrics).await?,
+                ))
+            }
+            None => None,
         };
-        let token_clock = TokenClock::start()?;
-        let metadata = starter.as_ref().map(|starter| MetadataPart {
-            token_clock,
-            deferred: Arc::clone(&starter.deferred),
-            introduction: Arc::clone(&starter.introduction),
-            failure: starter.failure.subscribe(),
-        });
-        if let Some(part) = &metadata {
-            readiness
-                .metadata
-                .get_or_init(|| Arc::clone(&part.deferred));
+        if let Some(metadata) = &metadata {
+            readiness.metadata.get_or_init(|| Arc::clone(metadata));
         }
         let mut server = Self {
             ready_line: ready_line(
                 addresses,
                 data.path(),
-                blocks.as_ref().map(|part| [part.memory, part.disk]),
+                blocks.as_ref().map(|blocks| blocks.capacities()),
                 settings.server.insecure,
             ),
             addresses,
@@ -222,10 +205,7 @@ impl Server {
             let tasks = &server.audit_writer;
             tasks.spawn("audit", writer.run(tasks.stop_token()));
         }
-        let own_stores = OwnStoreAccess {
-            credentials: server.own_credentials()?,
-            allowed: server.settings.recovery.parsed_stores()?,
-        };
+        let own_client = server.own_client()?;
         if let Some(listener) = s3 {
             match Box::pin(server.start_s3(listener, s3_identity.as_ref())).await {
                 Ok(s3) => server.s3 = Some(s3),
@@ -235,8 +215,8 @@ impl Server {
                 }
             }
         }
-        let status = server.start_status(s3_identity.as_ref(), outdated_rocksdb);
-        server.serve(grpc, frames, own_stores, status);
+        let status = server.start_status(s3_identity.as_ref());
+        server.serve(grpc, frames, own_client, status);
         if let Some(console) = server.console.clone() {
             served_console.get_or_init(|| Arc::clone(&console));
             let stop = server.jobs.stop_token();
@@ -276,16 +256,23 @@ impl Server {
     pub async fn ready(&mut self) -> Result<(), ServerError> {
         if let Some(metadata) = &self.metadata {
             tokio::select! {
-                () = wait_for_leader(&metadata.deferred) => {}
+                () = metadata.wait_for_leader() => {}
                 error = self.failed() => return Err(error),
             }
         }
         self.start_registration().await?;
-        self.reserve_first_id().await?;
+        if let Some(metadata) = &self.metadata
+            && self.settings.cluster.init
+            && self.blocks.is_none()
+        {
+            metadata.reserve_first_id().await?;
+        }
         if let Some(s3) = self.s3.as_ref().filter(|_| self.metadata.is_none()) {
             s3.wait_for_cluster().await?;
         }
-        self.start_background_jobs()?;
+        if let Some(metadata) = &self.metadata {
+            metadata.start_jobs(self.own_client()?, &self.jobs);
+        }
         self.readiness.serving.store(true, Ordering::Release);
         Ok(())
     }
@@ -313,7 +300,7 @@ impl Server {
             tls: self.tls.clone(),
             advertised: self.advertised.clone(),
             audit: self.audit.clone(),
-            metrics: self.metrics.register_s3(),
+            metrics: self.metrics.register(S3Metrics::register),
             is_private: self.metadata.is_some()
                 && self.token.is_some()
                 && self.addresses.grpc.ip().is_loopback(),
@@ -325,32 +312,35 @@ impl Server {
         &self,
         grpc: TcpListener,
         frames: Option<Listeners>,
-        own_stores: OwnStoreAccess,
+        own_client: OwnClient,
         status: Arc<StatusSource>,
     ) {
-        let services = self.services(own_stores, status);
+        let services = self
+            .metadata
+            .as_ref()
+            .map(|metadata| metadata.handlers(self.handler_dependencies(own_client, status)));
         let stop = self.serving.stop_token();
         let config = self.settings.grpc.clone();
-        let task = services::serve(grpc, config, services, self.tls.clone(), stop);
+        let task = serve_grpc(grpc, config, services, self.tls.clone(), stop);
         self.serving.spawn("grpc", task);
         if let Some(tls) = &self.tls {
             let task = Arc::clone(tls).watch_files(self.serving.stop_token());
             self.serving.spawn("certificates", task);
         }
         if let Some((frames, blocks)) = frames.zip(self.blocks.as_ref()) {
-            let deferred = self
-                .metadata
-                .as_ref()
-                .map(|part| Arc::clone(&part.deferred));
-            let config = self.settings.frames.clone();
-            // An insecure metadata server has certificates too, but only for other members.
-            let tls = self.tls.clone().filter(|_| self.token.is_some());
-            let (token, audit) = (self.token.clone(), self.audit.clone());
-            let endpoint = blocks.endpoint(deferred, token, tls, audit, config, &self.metrics);
-            let endpoint = Arc::new(endpoint);
-            let stop = self.serving.stop_token();
-            self.serving
-                .spawn("frames", frames::serve(frames, endpoint, stop));
+            let authentication = PeerAuthentication {
+                token: self.token.clone(),
+                // An insecure metadata server has certificates too, but only for other members.
+                tls: self.tls.clone().filter(|_| self.token.is_some()),
+                audit: self.audit.clone(),
+            };
+            let metadata = self.metadata.clone();
+            let cluster = Box::new(move || {
+                let store = metadata.as_ref().and_then(|metadata| metadata.store());
+                let identity = store.map(|store| store.identity());
+                identity.map_or_else(Default::default, |own| (own.cluster, own.incarnation))
+            });
+            blocks.serve(frames, authentication, cluster, &self.serving);
         }
         if let Some(token) = &self.token {
             let task = Arc::clone(token).maintain_files(self.serving.stop_token());
@@ -358,127 +348,31 @@ impl Server {
         }
     }
 
-    fn services(&self, own_stores: OwnStoreAccess, status: Arc<StatusSource>) -> Option<Services> {
-        let part = self.metadata.as_ref()?;
-        let settings = &self.settings.metadata;
-        let (deferred, metrics) = (&part.deferred, &self.metrics);
-        let forwarder = Arc::new(Forwarder::new(
-            Arc::clone(deferred),
-            self.token.is_some(),
-            self.tls.as_ref()?.member_credentials(),
-            metrics.clone(),
-            self.serving.stop_token(),
-        ));
-        let keys = Arc::clone(self.tls.as_ref()?.keys()?);
-        let issuer = TokenIssuer::new(keys, part.token_clock, settings.nodes.token_lifetime);
-        let issuer = Arc::new(issuer);
-        let tls = self.tls.as_ref()?;
-        let authenticator = Authenticator::new(
-            Arc::clone(deferred),
-            self.token.clone(),
-            Arc::clone(tls),
-            Issuers::start(&self.settings.oidc, &self.serving),
-            Arc::new(SystemClock),
-        );
-        let reports = Arc::default();
-        Some(Services {
-            admission: Arc::new(Admission {
-                authenticator,
-                audit: self.audit.clone(),
-                metrics: metrics.clone(),
-            }),
-            users: users::UserHandler {
-                console: self.console.clone(),
-                node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
-                tls: Arc::clone(tls),
-                clock: Arc::new(SystemClock),
-                audit: self.audit.clone(),
-                metrics: metrics.clone(),
-            },
-            s3_keys: s3_keys::S3KeyHandler {
-                node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
-                tls: Arc::clone(tls),
-                clock: Arc::new(SystemClock),
+    fn handler_dependencies(
+        &self,
+        own_client: OwnClient,
+        status: Arc<StatusSource>,
+    ) -> HandlerDependencies {
+        let console = self.console.clone().map(|console| {
+            LoginCallback::new(move |caller, token, is_admin| {
+                console.create_login(caller, token, is_admin)
+            })
+        });
+        HandlerDependencies {
+            token: self.token.clone(),
+            audit: self.audit.clone(),
+            status,
+            console,
+            s3: S3EndpointSettings {
                 public_url: self.settings.s3.public_url.clone(),
                 listener_port: self.addresses.s3.map(|address| address.port()),
                 is_plaintext: self.settings.server.insecure && self.settings.s3.cert_file.is_none(),
-                audit: self.audit.clone(),
-                metrics: metrics.clone(),
             },
-            block_tokens: block_token::BlockTokenHandler {
-                node: Arc::clone(deferred),
-                issuer: Arc::clone(&issuer),
-                forwarder: Arc::clone(&forwarder),
-                audit: self.audit.clone(),
-                metrics: metrics.clone(),
-                stop: self.serving.stop_token(),
-            },
-            metadata: metadata::MetadataHandler {
-                audit: self.audit.clone(),
-                node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
-                metrics: metrics.clone(),
-                stop: self.serving.stop_token(),
-            },
-            store_access: StoreAccessHandler {
-                node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
-                issuers: Arc::new(StoreIssuers::new(
-                    own_stores.allowed.clone(),
-                    process_environment(),
-                    self.serving.clone(),
-                )),
-                refresher: ReaderRefresher::start(
-                    self.own_address(),
-                    own_stores.credentials,
-                    own_stores.allowed,
-                    self.jobs.clone(),
-                ),
-                audit: self.audit.clone(),
-                metrics: metrics.clone(),
-                stop: self.serving.stop_token(),
-            },
-            node: node::NodeHandler {
-                metadata_node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
-                heartbeat_interval: settings.nodes.heartbeat,
-                reports: Arc::clone(&reports),
-                token_issuer: issuer,
-                audit: self.audit.clone(),
-                metrics: metrics.clone(),
-            },
-            admin: admin::AdminHandler {
-                status,
-                reports,
-                audit: self.audit.clone(),
-                node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
-                metrics: metrics.clone(),
-                scanner: StateScanner::new(settings.raft.snapshot_rate, self.serving.clone()),
-            },
-            cluster: cluster::ClusterHandler {
-                node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
-                handshake: Arc::clone(&part.introduction),
-                tls: self.tls.clone()?,
-                insecure: self.settings.server.insecure,
-                audit: self.audit.clone(),
-                metrics: metrics.clone(),
-                stop: self.serving.stop_token(),
-                exclusive: Semaphore::new(1),
-                candidates: Default::default(),
-            },
-            raft: raft::RaftHandler {
-                tls: self.tls.clone()?,
-                handshake: Arc::clone(&part.introduction),
-                node: Arc::clone(deferred),
-                snapshot_receiver: Arc::default(),
-                metrics: metrics.clone(),
-                stop: self.serving.stop_token(),
-            },
-        })
+            own_client,
+            environment: process_environment(),
+            serving: self.serving.clone(),
+            jobs: self.jobs.clone(),
+        }
     }
 
     /// Starts the task that registers this process's block node and sends its heartbeats.
@@ -489,96 +383,43 @@ impl Server {
         let Some(blocks) = &self.blocks else {
             return Ok(());
         };
-        let deferred = self
-            .metadata
-            .as_ref()
-            .map(|part| Arc::clone(&part.deferred));
-        let metadata_node = deferred.as_ref().and_then(|deferred| deferred.get());
-        if let Some(metadata_node) = metadata_node.filter(|metadata_node| is_leader(metadata_node))
-        {
-            let node = block_node::register(metadata_node, blocks, &self.advertised).await?;
-            *blocks.identity.node.lock() = node;
-            metadata_node.liveness.set_local_node(node);
-        }
-        let (servers, own_address) = (self.servers.clone(), self.own_address());
+        let id = match &self.metadata {
+            Some(metadata) => metadata.register_local_node(blocks.registration()).await?,
+            None => None,
+        };
+        let metadata = self.metadata.clone();
+        let own_address = self.own_address();
+        let configured = self.servers.clone();
         // Only a node with a certificate can authenticate to servers that are not in its settings.
         let learned = self.tls.is_some().then(|| self.learned_servers.subscribe());
-        let registrar = Registrar {
-            learned_servers: self.learned_servers.clone(),
-            identity: blocks.identity.clone(),
-            address: self.advertised.clone(),
-            data: blocks.endpoints.clone(),
-            servers: Box::new(move || {
-                match deferred.as_ref().and_then(|deferred| deferred.get()) {
-                    Some(metadata_node) => metadata_servers(metadata_node, &own_address),
-                    None => {
-                        let learned = learned.as_ref().map(|learned| learned.borrow().clone());
-                        let others = learned
-                            .into_iter()
-                            .flatten()
-                            .filter(|other| !servers.contains(other));
-                        servers.iter().cloned().chain(others).collect()
-                    }
-                }
-            }),
+        let servers = move || {
+            let members = metadata
+                .as_ref()
+                .and_then(|metadata| metadata.servers(&own_address));
+            members.unwrap_or_else(|| {
+                let learned = learned.iter().flat_map(|learned| learned.borrow().clone());
+                let others = learned.filter(|other| !configured.contains(other));
+                configured.iter().cloned().chain(others).collect()
+            })
+        };
+        let target = HeartbeatTarget {
+            servers: Box::new(servers),
             credentials: match &self.tls {
                 Some(tls) => tls.block_node_credentials(),
                 None => Credentials::local(),
             },
-            heartbeat: self.settings.metadata.nodes.heartbeat,
-            store: Arc::clone(&blocks.store),
-            policy: Arc::clone(&blocks.policy),
-            rejection: blocks.rejection.clone(),
+            learned_servers: self.learned_servers.clone(),
+            interval: self.settings.metadata.nodes.heartbeat,
         };
-        let stop = self.registration.stop_token();
-        self.registration
-            .spawn("announce", registration::run_heartbeats(registrar, stop));
-        let policy = Arc::clone(&blocks.policy).run(self.registration.stop_token());
-        self.registration.spawn("cache policy", policy);
+        blocks.start_heartbeats(id, target, &self.registration);
         Ok(())
     }
 
-    /// Reserves the ID of a server that has created a cluster, so that no block node gets it.
-    async fn reserve_first_id(&self) -> Result<(), ServerError> {
-        if let Some(store) = self.metadata().filter(|_| self.settings.cluster.init)
-            && store.membership().members.len() == 1
-            && self.blocks.is_none()
-        {
-            let id = store.identity().member;
-            registration::reserve_node_id(&store, self.data.instance()?, id).await?;
-        }
-        Ok(())
-    }
-
-    fn start_background_jobs(&self) -> Result<(), ServerError> {
-        let Some(metadata) = &self.metadata else {
-            return Ok(());
-        };
-        let (deferred, stop) = (Arc::clone(&metadata.deferred), self.jobs.stop_token());
-        let job = admin::monitor(deferred, self.metrics.clone(), stop);
-        self.jobs.spawn("monitor", job);
-        let job = pin_resolver::run(Arc::clone(&metadata.deferred), self.jobs.stop_token());
-        self.jobs.spawn("pins", job);
-        if !self.settings.recovery.enabled {
-            return Ok(());
-        }
-        let deferred = Arc::clone(&metadata.deferred);
-        let job = recovery::recover(
-            self.own_address(),
-            self.own_credentials()?,
-            self.settings.recovery.parsed_stores()?,
-            self.settings.recovery.interval,
-            move || deferred.get().is_some_and(is_leader),
-            self.jobs.stop_token(),
-        );
-        self.jobs.spawn("recovery", job);
-        let (deferred, interval) = (
-            Arc::clone(&metadata.deferred),
-            self.settings.recovery.interval,
-        );
-        let job = garbage_collection::collect(deferred, interval, self.jobs.stop_token());
-        self.jobs.spawn("garbage", job);
-        Ok(())
+    fn own_client(&self) -> Result<OwnClient, ServerError> {
+        Ok(OwnClient {
+            address: self.own_address(),
+            credentials: self.own_credentials()?,
+        })
     }
 
     /// Returns the gRPC address at which this server's own clients reach it.

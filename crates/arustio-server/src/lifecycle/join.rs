@@ -17,6 +17,13 @@ use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::cluster::v1::join_request::Role as RequestedRole;
 use arustio_proto::cluster::v1::join_response::Credentials as Granted;
 use arustio_proto::failure::Failure;
+use arustio_service::auth::node_certificate::{CertifiedRole, NodeCertificate};
+use arustio_service::auth::tls::ServerTls;
+use arustio_service::data_dir::{CLUSTER_KEY_FILE, DataDir};
+use arustio_service::error::JoinError;
+use arustio_service::error::ServerError;
+use arustio_service::net::dial::endpoint;
+use arustio_service::tasks::blocking;
 use arustio_transport::credentials::Credentials;
 use arustio_transport::net;
 use arustio_transport::tls::{TlsError, Trust};
@@ -26,15 +33,8 @@ use arustio_types::{Classify as _, ErrorKind, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::auth::tls::ServerTls;
-use crate::block::certificate::{CertifiedRole, NodeCertificate};
 use crate::config::join::{JoinSettings, REMEMBERED_FILE};
 use crate::config::{CheckedServer, Role};
-use crate::data_dir::{CLUSTER_KEY_FILE, DataDir};
-use crate::error::ServerError;
-use crate::lifecycle::tasks::blocking;
-use crate::metadata::bootstrap::JoinError;
-use crate::metadata::handshake::endpoint;
 
 /// The file in the data directory that holds a [`MemberRecord`].
 const MEMBER_FILE: &str = "join.json";
@@ -85,7 +85,7 @@ pub(super) async fn join_cluster(
     if joins && record.is_none() && data.owner()?.is_none() {
         record = Some(join_as_member(checked, data, address).await?);
     }
-    let cluster = &mut checked.cluster;
+    let cluster = &mut checked.cluster.members;
     if let Some(record) = record {
         cluster.joined_with_token = true;
         cluster.member.get_or_insert(NodeId::new(record.member));
@@ -137,7 +137,7 @@ async fn join_as_member(
 ) -> Result<MemberRecord, ServerError> {
     let role = RequestedRole::MemberAddress(address.to_owned());
     // Unusable files must fail the start before the cluster has added this server.
-    let settings = checked.settings.clone();
+    let settings = checked.settings.tls_settings();
     let files = blocking(move || ServerTls::from_files(&settings)).await?;
     let files_ca = files.map(|tls| tls.fingerprint());
     let Granted::Member(granted) = request(&checked.cluster.join, data, role, files_ca).await?

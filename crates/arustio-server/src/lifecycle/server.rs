@@ -10,27 +10,25 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use arustio_block_service::BlockService;
 use arustio_meta::Consensus;
 use arustio_meta::namespace::Namespace;
+use arustio_meta_service::MetadataService;
+use arustio_service::auth::audit::Audit;
+use arustio_service::auth::tls::ServerTls;
+use arustio_service::auth::token::Token;
+use arustio_service::data_dir::DataDir;
+use arustio_service::error::{ServerError, wait_for_failure};
+use arustio_service::metrics::Metrics;
+use arustio_service::tasks::Tasks;
 use arustio_types::unit::format_duration;
+use futures::future::OptionFuture;
 use tokio::sync::watch;
 
-use crate::auth::audit::Audit;
-use crate::auth::block_token::TokenClock;
-use crate::auth::tls::ServerTls;
-use crate::auth::token::Token;
-use crate::block::node::BlockNode;
+use crate::addresses::Addresses;
 use crate::config::ServerConfig;
 use crate::console::service::ConsoleService;
-use crate::data_dir::DataDir;
-use crate::error::ServerError;
-use crate::lifecycle::deferred::Deferred;
-use crate::lifecycle::tasks::Tasks;
-use crate::metadata::handshake::PeerHandshake;
-use crate::metadata::node::{MetadataNode, transfer_leadership};
-use crate::metrics::Metrics;
 use crate::net::http::Readiness;
-use crate::net::listen::Addresses;
 use crate::s3::service::S3Service;
 
 /// A running server. If it is dropped without a call to [`stop`](Self::stop), its tasks keep
@@ -59,20 +57,12 @@ pub struct Server {
     pub(crate) registration: Tasks,
     pub(crate) serving: Tasks,
     pub(crate) http: Tasks,
-    pub(crate) metadata: Option<MetadataPart>,
-    pub(crate) blocks: Option<BlockNode>,
+    pub(crate) metadata: Option<Arc<MetadataService>>,
+    pub(crate) blocks: Option<Arc<BlockService>>,
     pub(crate) s3: Option<S3Service>,
     pub(crate) console: Option<Arc<ConsoleService>>,
     /// The data directory. It is the last field, so that its lock is released last.
     pub(crate) data: Arc<DataDir>,
-}
-
-#[derive(Debug)]
-pub(crate) struct MetadataPart {
-    pub(crate) token_clock: TokenClock,
-    pub(crate) deferred: Arc<Deferred<MetadataNode>>,
-    pub(crate) introduction: Arc<PeerHandshake>,
-    pub(crate) failure: watch::Receiver<Option<Arc<ServerError>>>,
 }
 
 impl Server {
@@ -84,8 +74,7 @@ impl Server {
     /// Returns the server's Raft member, for tests and applications that embed a server. Returns
     /// `None` on a block-only server, or if the metadata node has not started yet.
     pub fn metadata(&self) -> Option<Arc<Consensus<Namespace>>> {
-        let node = self.metadata.as_ref()?.deferred.get()?;
-        Some(Arc::clone(&node.store))
+        self.metadata.as_ref()?.store().cloned()
     }
 
     /// Returns the server's certificates, or `None` on a block-only node that has none.
@@ -96,8 +85,7 @@ impl Server {
     /// Returns a description of what the metadata node's startup is waiting for. Returns `None`
     /// once it has started, or on a block-only server.
     pub fn waiting(&self) -> Option<String> {
-        let deferred = &self.metadata.as_ref()?.deferred;
-        deferred.get().is_none().then(|| deferred.waiting_for())
+        self.metadata.as_ref()?.waiting_for()
     }
 
     /// Returns the `ready:` line, which lists the server's addresses, data directory and cache
@@ -114,26 +102,19 @@ impl Server {
     /// Waits for a fatal error and returns it: the metadata node has failed, or the server can
     /// never be a member of its cluster. Never completes on a healthy server. Cancel safe.
     pub async fn failed(&self) -> ServerError {
-        let Some(metadata) = &self.metadata else {
-            // Such a server has nothing left to do once the cluster has rejected it.
-            let rejected = async |rejection: Option<&watch::Sender<_>>| match rejection {
-                Some(rejection) => wait_for_failure(rejection.subscribe()).await,
-                None => pending().await,
-            };
-            return tokio::select! {
-                error = rejected(self.blocks.as_ref().map(|blocks| &blocks.rejection)) => error,
-                error = rejected(self.s3.as_ref().map(S3Service::rejection)) => error,
-            };
-        };
-        let ended = async {
-            match metadata.deferred.wait().await.store.wait_for_exit().await {
-                Err(error) => ServerError::Metadata(error),
-                Ok(()) => pending().await,
-            }
-        };
+        if let Some(metadata) = &self.metadata {
+            return metadata.failed().await;
+        }
+        // Any other server has nothing left to do once the cluster has rejected it.
+        let blocks = self.blocks.as_ref().map(|blocks| blocks.rejected());
+        let s3 = self
+            .s3
+            .as_ref()
+            .map(|s3| wait_for_failure(s3.rejection().subscribe()));
         tokio::select! {
-            error = ended => error,
-            error = wait_for_failure(metadata.failure.clone()) => error,
+            Some(error) = OptionFuture::from(blocks) => error,
+            Some(error) = OptionFuture::from(s3) => error,
+            else => pending().await,
         }
     }
 
@@ -148,28 +129,15 @@ impl Server {
         self.close("startup tasks", &self.startup).await;
         self.close("background jobs", &self.jobs).await;
         self.close("heartbeat tasks", &self.registration).await;
-        let node = self.metadata.as_ref().and_then(|part| part.deferred.get());
-        if let Some(node) = node {
-            node.usage.save(&node.store).await;
-            transfer_leadership(&node.store).await;
+        if let Some(metadata) = &self.metadata {
+            metadata.step_down().await;
         }
         self.close("requests", &self.serving).await;
-        if let Some(node) = node {
-            if !node
-                .transport
-                .close(self.settings.server.shutdown_grace)
-                .await
-            {
-                tracing::warn!(
-                    "streams to other metadata servers did not close in time and were abandoned"
-                );
-            }
-            if let Err(error) = node.store.close().await {
-                tracing::error!("the metadata node did not shut down cleanly: {error}");
-            }
+        if let Some(metadata) = &self.metadata {
+            metadata.close(self.settings.server.shutdown_grace).await;
         }
         if let Some(blocks) = &self.blocks {
-            blocks.store.close().await;
+            blocks.close().await;
         }
         self.close("audit records", &self.audit_writer).await;
         self.close("HTTP requests", &self.http).await;
@@ -181,16 +149,5 @@ impl Server {
             let grace = format_duration(grace);
             tracing::warn!("{name} did not finish within {grace} and were abandoned");
         }
-    }
-}
-
-/// Waits until the channel holds an error and returns it. Never completes if the sender is dropped
-/// first.
-async fn wait_for_failure(mut failure: watch::Receiver<Option<Arc<ServerError>>>) -> ServerError {
-    let found = failure.wait_for(Option::is_some).await;
-    let error = found.ok().and_then(|found| found.clone());
-    match error {
-        Some(error) => ServerError::Fatal(error),
-        None => pending().await,
     }
 }

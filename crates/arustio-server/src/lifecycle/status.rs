@@ -2,31 +2,34 @@
 
 use std::sync::Arc;
 
+use arustio_service::auth::tls::ServerTls;
+use arustio_service::status::{CertificateWatch, StatusReporter, StatusSource};
 use arustio_transport::credentials::Credentials;
 
-use crate::auth::tls::ServerTls;
 use crate::config::Role;
 use crate::lifecycle::server::Server;
-use crate::status::{CertificateWatch, StatusReporter, StatusSource};
 
 impl Server {
     /// Returns the source of this server's status. Without the metadata role, also starts the task
     /// that reports it. `s3_identity` is the certificate with which the S3 role has joined, if any.
-    pub(super) fn start_status(
-        &self,
-        s3_identity: Option<&Arc<ServerTls>>,
-        outdated_rocksdb: Option<String>,
-    ) -> Arc<StatusSource> {
+    pub(super) fn start_status(&self, s3_identity: Option<&Arc<ServerTls>>) -> Arc<StatusSource> {
         let certificates = self.watch_certificates(s3_identity);
         self.metrics.watch_certificates(certificates.clone());
         let reserve = self.settings.metadata.raft.reserve.get();
+        let blocks = self.blocks.clone();
         let source = Arc::new(StatusSource {
             address: self.advertised.clone(),
             s3_address: self.public_s3_address(),
             metadata_disk: self.metadata.as_ref().map(|_| (self.data_dir(), reserve)),
-            cache: self.blocks.as_ref().map(|node| Arc::clone(&node.store)),
+            cache_directories_off: Box::new(move || {
+                blocks.as_ref().map_or(0, |node| node.directories_off())
+            }),
             certificates,
-            outdated_rocksdb,
+            outdated_rocksdb: self
+                .metadata
+                .as_ref()
+                .and_then(|metadata| metadata.outdated_rocksdb())
+                .map(str::to_owned),
         });
         if self.metadata.is_none() {
             let tls = self.tls.as_ref().or(s3_identity);

@@ -12,7 +12,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_console::Transport;
-use arustio_meta::store::MetadataStore as _;
+use arustio_meta_service::MetadataService;
+use arustio_service::metrics::Metrics;
+use arustio_service::net::accept::{Accepted, accept};
+use arustio_service::net::connection_limit::{ConnectionLimiter, ConnectionSlot};
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -29,11 +32,6 @@ use tokio_util::sync::CancellationToken;
 use tower::Layer as _;
 
 use crate::console::service::ConsoleService;
-use crate::lifecycle::deferred::Deferred;
-use crate::metadata::node::{MetadataNode, describe_missing_leader};
-use crate::metrics::Metrics;
-use crate::net::accept::{Accepted, accept};
-use crate::net::connection_limit::{ConnectionLimiter, Slot};
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -58,19 +56,18 @@ pub(crate) struct HttpState {
 pub(crate) struct Readiness {
     /// Set when startup has completed, and cleared when shutdown begins.
     pub(crate) serving: AtomicBool,
-    /// The metadata node, which is unset on a block-only server and until the server has joined.
-    pub(crate) metadata: OnceLock<Arc<Deferred<MetadataNode>>>,
+    /// The metadata service, which is unset on a block-only server and until the server has joined.
+    pub(crate) metadata: OnceLock<Arc<MetadataService>>,
 }
 
 impl Readiness {
     fn not_ready_reason(&self) -> Option<String> {
-        if let Some(deferred) = self.metadata.get() {
-            let Some(node) = deferred.get() else {
-                return Some(deferred.waiting_for());
-            };
-            if node.store.status().leader.is_none() {
-                return Some(describe_missing_leader(&node.store, &node.transport));
-            }
+        if let Some(reason) = self
+            .metadata
+            .get()
+            .and_then(|service| service.not_ready_reason())
+        {
+            return Some(reason);
         }
         let serving = self.serving.load(Ordering::Acquire);
         (!serving).then(|| "startup or shutdown to complete".to_owned())
@@ -108,7 +105,7 @@ pub(crate) async fn serve(listener: TcpListener, state: HttpState, stop: Cancell
 }
 
 /// Runs `connection` until it ends or loses its slot.
-async fn run_connection(slot: Slot, connection: impl Future<Output = io::Result<()>>) {
+async fn run_connection(slot: ConnectionSlot, connection: impl Future<Output = io::Result<()>>) {
     if let Some(Err(error)) = slot.close.run_until_cancelled(connection).await {
         tracing::debug!("an HTTP connection failed: {error}");
     }

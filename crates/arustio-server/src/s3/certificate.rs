@@ -11,6 +11,10 @@ use std::time::Duration;
 use arustio_auth::ca::{MAX_S3_NAMES, S3TlsKey, check_s3_name};
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::failure::Failure;
+use arustio_service::auth::tls::{ServerTls, certified_key};
+use arustio_service::error::{ServerError, failure};
+use arustio_service::status::CertificateWatch;
+use arustio_service::tasks::blocking;
 use arustio_transport::tls::provider;
 use arustio_types::{ErrorKind, SystemClock, Timestamp, WallClock as _};
 use parking_lot::RwLock;
@@ -22,11 +26,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::ClusterLink;
-use crate::auth::tls::{ServerTls, certified_key};
 use crate::config::ServerConfig;
-use crate::error::{ServerError, failure};
-use crate::lifecycle::tasks::blocking;
-use crate::status::CertificateWatch;
 
 /// How often the files and the certificate's age are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -10,6 +10,8 @@ use arustio_client::{
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::failure::Failure;
+use arustio_service::error::ServerError;
+use arustio_service::net::dial::connect;
 use arustio_transport::credentials::Credentials;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::{ByteSize, ErrorKind};
@@ -18,8 +20,6 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
 use crate::config::ServerConfig;
-use crate::error::ServerError;
-use crate::metadata::handshake::connect;
 
 /// A well-formed key ID that is looked up to check the server's access.
 const PROBE_KEY_ID: &str = "AAAAAAAAAAAAAAAAAAAA";

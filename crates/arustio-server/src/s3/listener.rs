@@ -10,7 +10,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_s3::{Endpoint, Peer};
+use arustio_s3::{Endpoint, S3Peer};
+use arustio_service::net::accept::{Accepted, accept};
+use arustio_service::net::connection_limit::{ConnectionLimiter, ConnectionSlot};
 use arustio_transport::net;
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode};
@@ -27,8 +29,6 @@ use tokio_util::sync::CancellationToken;
 use super::observer::RequestObserver;
 use super::stall::StallLimit;
 use crate::config::S3Config;
-use crate::net::accept::{Accepted, accept};
-use crate::net::connection_limit::{ConnectionLimiter, Slot};
 
 /// Maximum size of a connection's buffer in each direction, and so of a request's headers.
 const MAX_BUFFER_BYTES: usize = 64 << 10;
@@ -87,12 +87,12 @@ impl Listener {
         self: Arc<Self>,
         stream: TcpStream,
         address: SocketAddr,
-        slot: Slot,
+        slot: ConnectionSlot,
         stop: CancellationToken,
     ) {
         let _open = OpenConnection::new(&self.observer.metrics.connections);
         let authentication = Arc::clone(&slot.authentication);
-        let peer = Peer {
+        let peer = S3Peer {
             address,
             on_authenticated: Arc::new(move || authentication.complete()),
         };
@@ -106,7 +106,7 @@ impl Listener {
     async fn serve_connection(
         &self,
         stream: TcpStream,
-        peer: Peer,
+        peer: S3Peer,
         stop: CancellationToken,
     ) -> io::Result<()> {
         stream.set_nodelay(true)?;

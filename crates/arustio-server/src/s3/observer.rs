@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use arustio_s3::{Observer, RequestRecord};
+use arustio_service::auth::audit::{Audit, Outcome, Privilege};
+use arustio_service::auth::caller::Caller;
 use arustio_types::ErrorKind;
 use arustio_types::access::Authority;
 
-use crate::auth::audit::{Audit, Outcome, Privilege};
-use crate::auth::caller::Caller;
-use crate::metrics::S3Metrics;
+use crate::s3::metrics::S3Metrics;
 
 /// The [`Observer`] of a server's S3 endpoint.
 #[derive(Debug)]

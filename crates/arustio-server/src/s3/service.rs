@@ -4,6 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_s3::{AccountCache, Endpoint, Settings};
+use arustio_service::auth::audit::Audit;
+use arustio_service::auth::tls::ServerTls;
+use arustio_service::error::ServerError;
+use arustio_service::net::listen::local_address;
+use arustio_service::status::CertificateWatch;
+use arustio_service::tasks::Tasks;
 use arustio_types::ErrorKind;
 use futures::FutureExt as _;
 use tokio::net::TcpListener;
@@ -14,14 +20,8 @@ use super::certificate::ServingCertificate;
 use super::cluster::ClusterLink;
 use super::listener::{self, Listener};
 use super::observer::RequestObserver;
-use crate::auth::audit::Audit;
-use crate::auth::tls::ServerTls;
 use crate::config::ServerConfig;
-use crate::error::ServerError;
-use crate::lifecycle::tasks::Tasks;
-use crate::metrics::S3Metrics;
-use crate::net::listen::local_address;
-use crate::status::CertificateWatch;
+use crate::s3::metrics::S3Metrics;
 
 /// Delay between attempts to reach the metadata servers at startup.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);

@@ -38,7 +38,9 @@ impl Machine {
     async fn accepts(&self, text: &str) -> (bool, bool) {
         let keys = Arc::new(Keys::new(StoredKeys::parse(text).unwrap().ring()));
         let settings = ServerConfig::ephemeral(self.home.path());
-        let tls = ServerTls::for_metadata_server(keys, &settings, Arc::new(SystemClock)).unwrap();
+        let tls =
+            ServerTls::for_metadata_server(keys, &settings.tls_settings(), Arc::new(SystemClock))
+                .unwrap();
         let mut users = UserServiceClient::new(self.channel(&tls.member_credentials()));
         let mut nodes = NodeServiceClient::new(self.channel(&tls.block_node_credentials()));
         (

@@ -29,7 +29,7 @@ fn clock(offset: i64) -> Arc<ManualClock> {
 
 fn server_with(clock: Arc<dyn WallClock>) -> Arc<ServerTls> {
     let keys = Arc::new(Keys::new(key_ring(1)));
-    ServerTls::for_metadata_server(keys, &ServerConfig::default(), clock).unwrap()
+    ServerTls::for_metadata_server(keys, &ServerConfig::default().tls_settings(), clock).unwrap()
 }
 
 #[tokio::test]

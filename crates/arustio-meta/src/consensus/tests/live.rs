@@ -12,7 +12,7 @@ use arustio_types::{
 
 use super::{config, context, identity};
 use crate::config::MetaConfig;
-use crate::consensus::{Consensus, ConsensusBuilder, MemberIdentity};
+use crate::consensus::{Consensus, ConsensusBuilder};
 use crate::engine::{EngineKind, KvEngine, MemEngine};
 use crate::error::StoreError;
 use crate::namespace::Namespace;
@@ -63,7 +63,7 @@ async fn proposed_commands_are_readable_and_survive_a_restart() {
     assert!(matches!(error, StoreError::Stopped), "{error}");
 
     assert_eq!(
-        MemberIdentity::read(log.as_ref()).unwrap(),
+        crate::consensus::read_identity(log.as_ref()).unwrap(),
         Some(identity(1))
     );
     let store = start(log, state);

@@ -1,0 +1,107 @@
+//! The settings of the frame protocol, which are a section of `server.toml`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use arustio_service::config::check_window;
+use arustio_service::error::{ServerError, invalid_setting};
+use arustio_service::net::dial::is_address;
+use arustio_types::ByteSize;
+use arustio_types::unit::duration;
+use serde::{Deserialize, Serialize};
+
+/// Maximum length of a UNIX socket path in bytes, a little below the lowest limit of any system.
+pub const MAX_SOCKET_PATH_BYTES: usize = 100;
+/// Default file name of the block node's UNIX socket in the data directory.
+pub const SOCKET_NAME: &str = "block.sock";
+
+/// Which local users may receive file descriptors of cached blocks over the UNIX socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Passing {
+    /// No local user may receive file descriptors of cached blocks. All block data is sent through
+    /// sockets.
+    Nobody,
+    /// Only root and the user that runs the server may receive file descriptors of cached blocks.
+    #[default]
+    SameUser,
+    /// Every user on this host may receive file descriptors of cached blocks. The UNIX socket is
+    /// accessible to all of them.
+    Anyone,
+}
+
+/// The `[frames]` section: the frame protocol, which transfers block data between clients and block
+/// nodes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct FramesConfig {
+    /// Listen address for the frame protocol, as `host:port`. Defaults to the host of
+    /// `server.listen` and its port plus one.
+    pub listen: Option<String>,
+    /// The frame protocol address that clients connect to, as `host:port`. By default, it uses the
+    /// host of the advertised gRPC address.
+    pub advertise: Option<String>,
+    /// Path of the UNIX socket for clients on this host. Defaults to `block.sock` in the data
+    /// directory.
+    pub socket: Option<PathBuf>,
+    /// Which local users may receive file descriptors of cached blocks over the UNIX socket:
+    /// `nobody`, `same-user` or `anyone`.
+    pub pass: Passing,
+    /// Maximum number of block file descriptors that one connection may hold. Beyond that, the
+    /// client reads through the socket. By default, a client keeps up to 256 descriptors for blocks
+    /// on disk, plus one for each in-memory block that it can map.
+    pub passes_per_connection: usize,
+    /// Maximum number of open frame protocol connections. Further connections are rejected with a
+    /// retryable error.
+    pub connections: usize,
+    /// Maximum number of requests processed concurrently on one connection. Further requests wait.
+    pub concurrency_per_connection: usize,
+    /// Maximum amount of response data queued for one peer before its requests have to wait. Must
+    /// be between 64KiB and 1GiB.
+    pub window: ByteSize,
+    /// How long a peer may stall in the middle of sending or receiving before its connection is
+    /// closed.
+    #[serde(with = "duration")]
+    pub stall_timeout: Duration,
+    /// How long a connection may go without requests before it is closed.
+    #[serde(with = "duration")]
+    pub idle_timeout: Duration,
+}
+
+impl Default for FramesConfig {
+    fn default() -> Self {
+        Self {
+            listen: None,
+            advertise: None,
+            socket: None,
+            pass: Passing::default(),
+            passes_per_connection: 16_384,
+            connections: 1024,
+            concurrency_per_connection: 64,
+            window: ByteSize::mib(16),
+            stall_timeout: Duration::from_secs(30),
+            idle_timeout: Duration::from_secs(600),
+        }
+    }
+}
+
+impl FramesConfig {
+    /// Validates the settings. The error names the first invalid one.
+    pub fn check(&self) -> Result<(), ServerError> {
+        if self.connections == 0 || self.concurrency_per_connection == 0 {
+            let setting = "frames.connections, frames.concurrency_per_connection";
+            return Err(invalid_setting(setting, "must be at least 1"));
+        }
+        check_window("frames.window", self.window)?;
+        if self.stall_timeout.is_zero() || self.idle_timeout.is_zero() {
+            let setting = "frames.stall_timeout, frames.idle_timeout";
+            return Err(invalid_setting(setting, "must be greater than 0s"));
+        }
+        let is_invalid = |advertised: &&String| !is_address(advertised);
+        if let Some(advertised) = self.advertise.as_ref().filter(is_invalid) {
+            let reason = format!("{advertised:?} is not a valid address: expected HOST:PORT");
+            return Err(invalid_setting("frames.advertise", reason));
+        }
+        Ok(())
+    }
+}

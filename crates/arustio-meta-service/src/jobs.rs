@@ -1,0 +1,5 @@
+//! The background jobs of a metadata server.
+
+pub(crate) mod garbage_collection;
+pub(crate) mod pin_resolver;
+pub(crate) mod recovery;

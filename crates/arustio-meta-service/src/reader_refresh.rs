@@ -1,0 +1,224 @@
+//! Refreshes metadata from stores on behalf of readers, who cannot do so themselves (A11).
+//!
+//! The work is done by the server's own client, as in recovery. A refresh can take much longer than
+//! a request may, so it runs in a task, and the reader repeats its request until the result is
+//! there. A refresh whose reader stops doing so is canceled.
+//!
+//! Each user has a share of the concurrent refreshes. Lookups and listings have separate limits, so
+//! that long listings do not delay a `stat`. Requests over a limit are not queued: the reader must
+//! retry them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use arustio_client::{Builder, Client, ClientKind, FsError};
+use arustio_service::tasks::Tasks;
+use arustio_transport::credentials::Credentials;
+use arustio_types::FsPath;
+use arustio_types::meta::Rejection;
+use arustio_types::meta::store_access::{RefreshReport, RefreshRequest, RefreshScope};
+use arustio_ufs::uri::UfsUri;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OnceCell, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+/// How long a request waits for its result. It is shorter than the timeout of a client's attempt.
+const MAX_REQUEST_WAIT: Duration = Duration::from_secs(1);
+/// How long a refresh continues, or its result is kept, after the last request for it.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of concurrent refreshes of single entries, for one user and for all users.
+const MAX_LOOKUPS: Limit = Limit {
+    per_user: 64,
+    total: 512,
+};
+/// The maximum number of concurrent listings, each of which buffers some pages of up to 1,000 keys.
+const MAX_LISTINGS: Limit = Limit {
+    per_user: 8,
+    total: 32,
+};
+
+/// The result of a finished refresh.
+pub(crate) type RefreshResult = Result<RefreshReport, Rejection>;
+
+#[derive(Debug, Clone, Copy)]
+struct Limit {
+    per_user: usize,
+    total: usize,
+}
+
+/// Runs the refreshes of all readers.
+#[derive(Debug)]
+pub(crate) struct ReaderRefresher {
+    /// This server's gRPC address.
+    address: String,
+    credentials: Credentials,
+    allowed_stores: Vec<UfsUri>,
+    client: OnceCell<Client>,
+    tasks: Tasks,
+    lookups: FairLimiter,
+    listings: FairLimiter,
+    jobs: Mutex<HashMap<(String, RefreshRequest), Arc<Job>>>,
+}
+
+/// A refresh that is running, or whose result has not been returned yet.
+#[derive(Debug, Default)]
+struct Job {
+    result: watch::Sender<Option<RefreshResult>>,
+    /// Notified by every request for this refresh.
+    requested: Notify,
+    returned: CancellationToken,
+}
+
+/// Limits concurrency for each user and in total.
+#[derive(Debug)]
+struct FairLimiter {
+    per_user: usize,
+    total: Arc<Semaphore>,
+    users: Mutex<HashMap<String, Weak<Semaphore>>>,
+}
+
+impl ReaderRefresher {
+    /// Creates a refresher that connects to the server at `address` on first use. It uses the
+    /// server's own identity only for `allowed_stores`, and stops together with `tasks`.
+    pub(crate) fn start(
+        address: String,
+        credentials: Credentials,
+        allowed_stores: Vec<UfsUri>,
+        tasks: Tasks,
+    ) -> Arc<Self> {
+        let refresher = Arc::new(Self {
+            address,
+            credentials,
+            allowed_stores,
+            client: OnceCell::new(),
+            tasks: tasks.clone(),
+            lookups: FairLimiter::new(MAX_LOOKUPS),
+            listings: FairLimiter::new(MAX_LISTINGS),
+            jobs: Mutex::default(),
+        });
+        let (owner, stop) = (Arc::clone(&refresher), tasks.stop_token());
+        tasks.spawn("reader refresh", async move {
+            stop.cancelled().await;
+            if let Some(client) = owner.client.get() {
+                // The session holds no intents or effects, so it can just as well expire.
+                let _ = timeout(MAX_REQUEST_WAIT, client.close()).await;
+            }
+        });
+        refresher
+    }
+
+    /// Starts the refresh unless it is already running, and waits a short time for its result.
+    /// Returns `None` if `user` has to repeat the request.
+    pub(crate) async fn refresh(
+        self: &Arc<Self>,
+        user: String,
+        request: RefreshRequest,
+    ) -> Option<RefreshResult> {
+        let finished = async {
+            let job = self.find_or_start((user, request)).await?;
+            job.requested.notify_one();
+            let mut result = job.result.subscribe();
+            let result = result.wait_for(Option::is_some).await.ok()?.clone();
+            job.returned.cancel();
+            result
+        };
+        timeout(MAX_REQUEST_WAIT, finished).await.ok()?
+    }
+
+    async fn find_or_start(self: &Arc<Self>, key: (String, RefreshRequest)) -> Option<Arc<Job>> {
+        if let Some(job) = self.jobs.lock().get(&key) {
+            return Some(Arc::clone(job));
+        }
+        let limiter = match key.1.scope {
+            RefreshScope::ExpiredEntry
+            | RefreshScope::Entry
+            | RefreshScope::Link(_)
+            | RefreshScope::Headers => &self.lookups,
+            RefreshScope::Directory(_) | RefreshScope::Tree(_) => &self.listings,
+        };
+        let permits = limiter.acquire(&key.0).await?;
+        let mut jobs = self.jobs.lock();
+        let job = jobs.entry(key).or_insert_with_key(|key| {
+            let job = Arc::default();
+            let run = Arc::clone(self).run(key.clone(), Arc::clone(&job), permits);
+            self.tasks.spawn("refresh", run);
+            job
+        });
+        Some(Arc::clone(job))
+    }
+
+    /// Runs a refresh, and holds its permits until the result was returned or abandoned.
+    async fn run(
+        self: Arc<Self>,
+        key: (String, RefreshRequest),
+        job: Arc<Job>,
+        _permits: [OwnedSemaphorePermit; 2],
+    ) {
+        let work = async {
+            let result = Box::pin(self.execute(&key.1))
+                .await
+                .map_err(|error| Rejection {
+                    kind: error.kind(),
+                    path: error.path().and_then(|path| FsPath::new(path).ok()),
+                    message: error.message().to_owned(),
+                });
+            job.result.send_replace(Some(result));
+            job.returned.cancelled().await;
+        };
+        let abandoned = async {
+            while timeout(ABANDON_TIMEOUT, job.requested.notified())
+                .await
+                .is_ok()
+            {}
+        };
+        let stop = self.tasks.stop_token();
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            () = work => {}
+            () = abandoned => {}
+        }
+        self.jobs.lock().remove(&key);
+    }
+
+    async fn execute(&self, request: &RefreshRequest) -> Result<RefreshReport, FsError> {
+        let connect = || {
+            let builder = Builder::new().kind(ClientKind::Server);
+            let builder = builder.credentials(self.credentials.clone());
+            let builder = builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());
+            builder.addresses([&self.address]).connect()
+        };
+        let client = self.client.get_or_try_init(connect).await?;
+        client.refresh_for_reader(request).await
+    }
+}
+
+impl FairLimiter {
+    fn new(limit: Limit) -> Self {
+        Self {
+            per_user: limit.per_user,
+            total: Arc::new(Semaphore::new(limit.total)),
+            users: Mutex::default(),
+        }
+    }
+
+    /// Waits for a permit of `user` and one of the total. The semaphores are never closed, so this
+    /// does not return `None`.
+    async fn acquire(&self, user: &str) -> Option<[OwnedSemaphorePermit; 2]> {
+        let own = self.semaphore_of(user).acquire_owned().await.ok()?;
+        Some([own, Arc::clone(&self.total).acquire_owned().await.ok()?])
+    }
+
+    fn semaphore_of(&self, user: &str) -> Arc<Semaphore> {
+        let mut users = self.users.lock();
+        if let Some(semaphore) = users.get(user).and_then(Weak::upgrade) {
+            return semaphore;
+        }
+        users.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(self.per_user));
+        users.insert(user.to_owned(), Arc::downgrade(&semaphore));
+        semaphore
+    }
+}

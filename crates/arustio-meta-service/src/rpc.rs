@@ -1,0 +1,361 @@
+//! The gRPC services. Each decodes a request, calls the component behind it, and encodes the
+//! result.
+//!
+//! Every error is returned as a gRPC status whose details contain a [`Failure`], and every request
+//! is counted in the metrics.
+
+pub(crate) mod access;
+pub(crate) mod admin;
+pub(crate) mod admission;
+mod audit_entries;
+pub(crate) mod block_token;
+pub(crate) mod cluster;
+pub(crate) mod forward;
+mod incoming;
+mod limited_stream;
+pub(crate) mod metadata;
+pub(crate) mod node;
+mod pins;
+pub(crate) mod raft;
+pub(crate) mod receive_limits;
+mod rpc_table;
+pub(crate) mod s3_keys;
+pub(crate) mod store_access;
+pub(crate) mod users;
+
+use std::future::Future;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_meta::Consensus;
+use arustio_meta::error::StoreError;
+use arustio_meta::namespace::Namespace;
+use arustio_meta::store::{MetadataStore as _, RaftRole, StoreStatus};
+use arustio_proto::admin::v1::admin_server::AdminServer;
+use arustio_proto::cluster::v1::cluster_server::ClusterServer;
+use arustio_proto::convert::{MAX_COMMAND_BYTES, MAX_OUTCOME_BYTES};
+use arustio_proto::failure::Failure;
+use arustio_proto::meta::v1::metadata_service_server::MetadataServiceServer;
+use arustio_proto::meta::v1::store_access_service_server::StoreAccessServiceServer;
+use arustio_proto::node::v1::block_token_service_server::BlockTokenServiceServer;
+use arustio_proto::node::v1::node_service_server::NodeServiceServer;
+use arustio_proto::raft::v1::raft_service_server::RaftServiceServer;
+use arustio_proto::users::v1::s3_key_service_server::S3KeyServiceServer;
+use arustio_proto::users::v1::user_service_server::UserServiceServer;
+use arustio_service::auth::tls::ServerTls;
+use arustio_service::error::failure;
+use arustio_service::metrics::Metrics;
+use arustio_service::net::connection_limit::ConnectionLimiter;
+use arustio_transport::net;
+use arustio_types::{Classify, ErrorKind, NodeId};
+use futures::{Stream, TryStreamExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Response, Status};
+use tower::util::MapRequestLayer;
+
+use self::admission::{Admission, AdmissionLayer};
+use self::receive_limits::ReceiveLimitLayer;
+use crate::config::GrpcConfig;
+use crate::rpc::incoming::{ConnectionInfo, complete_handshakes};
+
+/// Largest HTTP/2 frame that a peer may send, in bytes. Large frames make snapshot transfers
+/// cheaper.
+const MAX_HTTP2_FRAME_SIZE: u32 = 1 << 20;
+/// Allowance for the bytes of a gRPC message in addition to its payload.
+const MESSAGE_OVERHEAD: usize = 64 * 1024;
+
+/// Maximum payload size of a gRPC message between metadata servers, in bytes. A batch of Raft
+/// messages is closed once it reaches 1 MiB, so the limit also leaves room for the batch's last
+/// message: the largest allowed `max_message` setting plus one command.
+const MAX_RAFT_MESSAGE_SIZE: usize =
+    (1 << 20) + arustio_meta::config::MAX_MESSAGE + MAX_COMMAND_BYTES;
+
+/// The gRPC services of a metadata server.
+#[derive(Debug)]
+pub struct Services {
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) users: users::UserHandler,
+    pub(crate) s3_keys: s3_keys::S3KeyHandler,
+    pub(crate) metadata: metadata::MetadataHandler,
+    pub(crate) store_access: store_access::StoreAccessHandler,
+    pub(crate) node: node::NodeHandler,
+    pub(crate) block_tokens: block_token::BlockTokenHandler,
+    pub(crate) admin: admin::AdminHandler,
+    pub(crate) cluster: cluster::ClusterHandler,
+    pub(crate) raft: raft::RaftHandler,
+}
+
+impl Services {
+    fn routes(self) -> Routes {
+        let metadata = MetadataServiceServer::new(self.metadata)
+            .max_decoding_message_size(MAX_COMMAND_BYTES + MESSAGE_OVERHEAD)
+            .max_encoding_message_size(MAX_OUTCOME_BYTES + MESSAGE_OVERHEAD);
+        let raft = RaftServiceServer::new(self.raft)
+            .max_decoding_message_size(MAX_RAFT_MESSAGE_SIZE + MESSAGE_OVERHEAD);
+        Routes::new(metadata)
+            .add_service(UserServiceServer::new(self.users))
+            .add_service(
+                S3KeyServiceServer::new(self.s3_keys).max_decoding_message_size(MESSAGE_OVERHEAD),
+            )
+            .add_service(StoreAccessServiceServer::new(self.store_access))
+            .add_service(NodeServiceServer::new(self.node))
+            .add_service(AdminServer::new(self.admin))
+            .add_service(
+                BlockTokenServiceServer::new(self.block_tokens)
+                    .max_decoding_message_size(MESSAGE_OVERHEAD),
+            )
+            .add_service(raft)
+            .add_service(
+                ClusterServer::new(self.cluster).max_decoding_message_size(MESSAGE_OVERHEAD),
+            )
+    }
+}
+
+/// Serves gRPC until `stop` is cancelled, then waits for in-flight requests to finish.
+///
+/// Without `services`, as on a server that has no metadata role, every request is rejected.
+pub async fn serve_grpc(
+    listener: TcpListener,
+    config: GrpcConfig,
+    services: Option<Services>,
+    tls: Option<Arc<ServerTls>>,
+    stop: CancellationToken,
+) {
+    let admission = services.as_ref().map(|all| Arc::clone(&all.admission));
+    let routes = services.map(Services::routes);
+    let window = u32::try_from(config.window.get()).unwrap_or(u32::MAX);
+    let limiter = ConnectionLimiter::new("grpc", config.connections);
+    let anonymous = limiter.anonymous.clone();
+    let shutdown = async move {
+        stop.cancelled().await;
+        anonymous.close_all();
+    };
+    let incoming = incoming(listener, config.keepalive_interval);
+    let incoming = complete_handshakes(incoming, limiter, tls.clone());
+    let served = Server::builder()
+        // HTTP/2 enforces this limit, so waiting requests stay with the client. In a queue on the
+        // server, they would escape the receive limits.
+        .max_concurrent_streams(u32::try_from(config.concurrency_per_connection).unwrap_or(u32::MAX))
+        .http2_keepalive_interval(Some(config.keepalive_interval))
+        .http2_keepalive_timeout(Some(config.keepalive_timeout))
+        .max_frame_size(MAX_HTTP2_FRAME_SIZE)
+        .initial_stream_window_size(window)
+        .initial_connection_window_size(window.saturating_mul(4))
+        .layer(MapRequestLayer::new(move |request| {
+            insert_peer(request, tls.as_deref())
+        }))
+        .layer(AdmissionLayer(admission))
+        .layer(ReceiveLimitLayer::default())
+        .add_routes(routes.unwrap_or_default())
+        .serve_with_incoming_shutdown(incoming, shutdown);
+    if let Err(error) = served.await {
+        tracing::error!("the gRPC server failed: {error}");
+    }
+}
+
+/// Adds the connection's [`Peer`](arustio_service::auth::peer::Peer) to a request as an extension.
+fn insert_peer(mut request: http::Request<Body>, tls: Option<&ServerTls>) -> http::Request<Body> {
+    if let Some(&ConnectionInfo { peer, .. }) = request.extensions().get() {
+        request
+            .extensions_mut()
+            .insert(tls.map_or(peer, |tls| tls.recheck(peer)));
+    }
+    request
+}
+
+/// Returns the stream of accepted connections, with `TCP_NODELAY`, keepalive and congestion control
+/// configured.
+fn incoming(
+    listener: TcpListener,
+    keepalive: Duration,
+) -> impl Stream<Item = io::Result<TcpStream>> {
+    TcpIncoming::from(listener)
+        .with_nodelay(Some(true))
+        .with_keepalive(Some(keepalive))
+        .inspect_ok(net::use_cubic_on_loopback)
+}
+
+/// Runs a request handler, records its result and latency, and converts an error to a gRPC status.
+async fn handle_request<T>(
+    metrics: &Metrics,
+    method: &'static str,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<Response<T>, Status> {
+    let started = Instant::now();
+    let result = work.await;
+    metrics.record_request(method, kind_of(&result), started.elapsed());
+    respond(method, result)
+}
+
+/// Runs the handler of a client-streaming RPC, counts its result, and converts an error to a gRPC
+/// status. Unlike [`handle_request`], it records no latency, because the stream can stay open for a
+/// long time.
+async fn handle_stream_request<T>(
+    metrics: &Metrics,
+    method: &'static str,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<Response<T>, Status> {
+    let result = work.await;
+    metrics.count_request(method, kind_of(&result));
+    respond(method, result)
+}
+
+fn kind_of<T>(result: &Result<T, Failure>) -> Option<ErrorKind> {
+    result.as_ref().err().map(|failure| failure.kind)
+}
+
+fn respond<T>(method: &'static str, result: Result<T, Failure>) -> Result<Response<T>, Status> {
+    if let Err(failure) = &result {
+        let kind = failure.kind;
+        tracing::debug!(method, kind = %kind, "{failure}");
+    }
+    result.map(Response::new).map_err(Status::from)
+}
+
+/// Converts the error in a metadata store result to a [`Failure`] for the client.
+fn map_store_result<T>(
+    store: &Consensus<Namespace>,
+    result: Result<T, StoreError>,
+) -> Result<T, Failure> {
+    result.map_err(|error| store_failure(store, &error))
+}
+
+/// Converts a metadata store error to a [`Failure`], adding the leader's address or marking the
+/// outcome as unknown where appropriate.
+fn store_failure(store: &Consensus<Namespace>, error: &StoreError) -> Failure {
+    let failure = Failure::of(error);
+    match error {
+        StoreError::NotLeader { leader } => {
+            let members = store.membership();
+            let address = leader.and_then(|leader| members.address(leader));
+            failure.not_leader(*leader, address.map(str::to_owned))
+        }
+        StoreError::LeadershipLost
+        | StoreError::DeadlinePassed { .. }
+        | StoreError::Stopped
+        | StoreError::Failed(_) => failure.undecided(),
+        StoreError::Busy { .. }
+        | StoreError::NoSpace { .. }
+        | StoreError::ChangeRejected { .. }
+        | StoreError::TooLarge { .. }
+        | StoreError::WrongCluster { .. }
+        | StoreError::NoCheckpoint { .. }
+        | StoreError::Query(_) => failure,
+    }
+}
+
+/// Runs a request that may depend on other members, and fails it if this server stops first.
+///
+/// A stopping server closes its Raft streams, so the request could never complete. Failing it lets
+/// the client retry elsewhere immediately instead of at its deadline. In a single-voter group the
+/// request needs no other member, so it is allowed to finish.
+async fn unless_stopped<T>(
+    stop: &CancellationToken,
+    store: &Consensus<Namespace>,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let stopped = async {
+        stop.cancelled().await;
+        if store.membership().voters.len() < 2 {
+            std::future::pending::<()>().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        done = work => done,
+        () = stopped => Err(store_failure(store, &StoreError::Stopped)),
+    }
+}
+
+/// Returns this member's status if it is the leader. Otherwise fails with an error that identifies
+/// the leader, if known.
+fn require_leader(store: &Consensus<Namespace>) -> Result<StoreStatus, Failure> {
+    let status = store.status();
+    if status.role == RaftRole::Leader {
+        return Ok(status);
+    }
+    let leader = status.leader;
+    Err(store_failure(store, &StoreError::NotLeader { leader }))
+}
+
+/// Unwraps a required request field, or fails with `InvalidArgument`.
+fn required<T>(value: Option<T>, field_name: &str) -> Result<T, Failure> {
+    value.ok_or_else(|| {
+        Failure::new(
+            ErrorKind::InvalidArgument,
+            format!("{field_name} is missing"),
+        )
+    })
+}
+
+/// Converts a required request field to its domain type. Fails if it is missing or invalid.
+fn decode_required<W, T>(message: Option<W>, field_name: &str) -> Result<T, Failure>
+where
+    T: TryFrom<W>,
+    T::Error: Classify,
+{
+    T::try_from(required(message, field_name)?).map_err(failure)
+}
+
+/// Returns the error for a request that is addressed to the Raft member `member` but arrived at the
+/// member `own`. The likely cause is that `member` previously used this server's address.
+fn wrong_member_error(own: NodeId, member: u64) -> Failure {
+    let message = format!(
+        "this is member {own}, not member {member}: the address now belongs to a different server"
+    );
+    Failure::new(ErrorKind::InvalidArgument, message)
+}
+
+fn stopping_error() -> Failure {
+    Failure::new(ErrorKind::Unavailable, "the metadata server is stopping")
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::net::sockopt::{set_tcp_congestion, tcp_congestion};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn long_lived_stream_is_counted_but_not_timed() {
+        let metrics = Metrics::new();
+        let hour = || async {
+            tokio::time::sleep(Duration::from_secs(3_600)).await;
+            Ok(())
+        };
+        handle_stream_request(&metrics, "lasts", hour())
+            .await
+            .unwrap();
+        handle_request(&metrics, "slow", hour()).await.unwrap();
+        let text = metrics.text().unwrap();
+        for method in ["lasts", "slow"] {
+            let line =
+                format!("arustio_server_requests_total{{method=\"{method}\",kind=\"ok\"}} 1");
+            assert!(text.contains(&line), "{text}");
+        }
+        assert!(text.contains("_seconds_count{method=\"slow\"} 1"), "{text}");
+        assert!(!text.contains("_seconds_count{method=\"lasts\"}"), "{text}");
+    }
+
+    #[tokio::test]
+    async fn loopback_connections_use_cubic_congestion_control() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let has_cubic = set_tcp_congestion(&listener, "cubic").is_ok();
+        // Accepted sockets inherit this setting. Every kernel supports Reno.
+        set_tcp_congestion(&listener, "reno").unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut incoming = Box::pin(incoming(listener, Duration::from_secs(10)));
+        let _client = TcpStream::connect(address).await.unwrap();
+        let accepted = incoming.try_next().await.unwrap().unwrap();
+        let expected = if has_cubic { "cubic" } else { "reno" };
+        assert_eq!(tcp_congestion(&accepted).unwrap(), expected);
+        assert!(accepted.nodelay().unwrap());
+    }
+}

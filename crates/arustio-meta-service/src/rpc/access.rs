@@ -1,0 +1,135 @@
+//! Runs queries and takes sync locks on behalf of a caller, with that caller's grants (A5, A6).
+//!
+//! Commands need nothing here, because the state machine authorizes them when it applies them.
+
+use arustio_meta::namespace::SyncAccess;
+use arustio_meta::state_machine::StateMachine as _;
+use arustio_meta::store::ReadOptions;
+use arustio_meta::sync_table::SyncTime;
+use arustio_proto::failure::Failure;
+use arustio_service::error::failure;
+use arustio_types::InodeId;
+use arustio_types::access::Permissions;
+use arustio_types::meta::command::Principal;
+use arustio_types::meta::sync::{SyncLockResult, SyncRequest};
+use arustio_types::meta::{Query, QueryResponse, Rejection};
+
+use super::map_store_result;
+use crate::node::MetadataNode;
+
+/// The number of directories whose mounts are looked up per acquisition of the state's lock, so
+/// that a large sync does not delay commands for long.
+const DIRS_PER_ACCESS_CHECK: usize = 1_024;
+
+/// The result of a request on a sync lock, and whether to audit it as a denial.
+#[derive(Debug)]
+pub(crate) struct Checked<T> {
+    pub(crate) result: Result<T, Failure>,
+    pub(crate) denied: bool,
+}
+
+impl MetadataNode {
+    /// Returns the access of `principal`, including every change that was acknowledged before this
+    /// call.
+    pub(crate) async fn permissions(&self, principal: &Principal) -> Result<Permissions, Failure> {
+        let readable = self.store.wait_until_readable(ReadOptions::default()).await;
+        map_store_result(&self.store, readable)?;
+        let permissions = self.store.with_state(|state| state.permissions(principal));
+        permissions.map_err(failure)
+    }
+
+    /// Runs `query` on the namespace as `principal` sees it. The response has no secrets, and may
+    /// be [`QueryResponse::Denied`].
+    pub(crate) async fn query_as(
+        &self,
+        principal: &Principal,
+        query: Query,
+        options: ReadOptions,
+    ) -> Result<QueryResponse, Failure> {
+        map_store_result(&self.store, self.store.wait_until_readable(options).await)?;
+        let response = self
+            .store
+            .with_state(|state| state.query_as(principal, &query));
+        response.map_err(failure)
+    }
+
+    /// Acquires or renews a sync lock for a writer of the directory's mount.
+    pub(crate) fn acquire_sync_lock(
+        &self,
+        principal: &Principal,
+        request: &SyncRequest,
+        now: SyncTime,
+    ) -> Result<Checked<SyncLockResult>, Failure> {
+        // Read the index from the state, because the published status can lag behind command
+        // responses. A client that has just created a directory would otherwise sync it with an
+        // index from before its creation.
+        let seen = self
+            .store
+            .with_state(|state| state.applied().position.index);
+        let access = self.sync_access(principal, request.target.dir)?;
+        let denied = matches!(access, SyncAccess::Denied(_) | SyncAccess::Hidden);
+        let result = match access {
+            SyncAccess::Allowed => Ok(self.syncs.acquire(request, seen, now)),
+            SyncAccess::Denied(rejection) => Err(rejected(rejection)),
+            // This ticket holds no lock. The caller's merge then reports that the directory no
+            // longer exists, as it does after any sync of a deleted directory.
+            SyncAccess::Hidden | SyncAccess::Missing => {
+                Ok(SyncLockResult::Acquired { ticket: 0, seen })
+            }
+        };
+        Ok(Checked { result, denied })
+    }
+
+    /// Releases a sync lock, and records the directories in `below` as synced. It ignores the locks
+    /// and directories of mounts that the caller cannot write to.
+    pub(crate) fn release_sync_lock(
+        &self,
+        principal: &Principal,
+        ticket: u64,
+        completed: bool,
+        below: &[InodeId],
+    ) -> Result<Checked<()>, Failure> {
+        let done = |denied| {
+            Ok(Checked {
+                result: Ok(()),
+                denied,
+            })
+        };
+        // A sync lock granted by an earlier leader has lapsed, and its ticket matches no lock here.
+        let Some(dir) = self.syncs.locked_dir(ticket) else {
+            return done(false);
+        };
+        if let SyncAccess::Denied(_) | SyncAccess::Hidden = self.sync_access(principal, dir)? {
+            return done(true);
+        }
+        for dirs in below.chunks(DIRS_PER_ACCESS_CHECK) {
+            let access = self
+                .store
+                .with_state(|state| state.sync_access(principal, dirs));
+            let checked = dirs.iter().zip(access.map_err(failure)?);
+            let allowed = checked.filter(|(_, access)| *access == SyncAccess::Allowed);
+            let allowed: Vec<InodeId> = allowed.map(|(dir, _)| *dir).collect();
+            self.syncs.record_synced_subdirs(ticket, &allowed);
+        }
+        self.syncs.finish(ticket, completed);
+        done(false)
+    }
+
+    fn sync_access(&self, principal: &Principal, dir: InodeId) -> Result<SyncAccess, Failure> {
+        let access = self
+            .store
+            .with_state(|state| state.sync_access(principal, &[dir]));
+        Ok(access
+            .map_err(failure)?
+            .pop()
+            .unwrap_or(SyncAccess::Missing))
+    }
+}
+
+fn rejected(rejection: Rejection) -> Failure {
+    let failure = Failure::new(rejection.kind, rejection.message);
+    match &rejection.path {
+        Some(path) => failure.on(path),
+        None => failure,
+    }
+}

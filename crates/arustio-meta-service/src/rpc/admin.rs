@@ -1,0 +1,551 @@
+//! The admin service, with which operators inspect and change the cluster.
+//!
+//! Each Raft request maps to one call to the consensus layer, which decides whether to reject it.
+//! Only the leader accepts changes, so followers forward them. Any server forwards a request that
+//! is addressed to another member. An accepted change continues even if its caller stops waiting,
+//! so this service never retries.
+//!
+//! Backup, dump and verification of the metadata are in `state`. They read a copy of the state, so
+//! that they do not block the server.
+
+mod monitor;
+mod nodes;
+mod state;
+mod state_scan;
+mod summary;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_meta::Consensus;
+use arustio_meta::consensus::{GroupStatus, Membership, MembershipChange};
+use arustio_meta::namespace::Namespace;
+use arustio_proto::admin::v1 as wire;
+use arustio_proto::admin::v1::admin_client::AdminClient;
+use arustio_proto::admin::v1::admin_server::Admin as AdminService;
+use arustio_proto::admin::v1::change_group_request::Change as WireChange;
+use arustio_proto::failure::Failure;
+use arustio_types::{ErrorKind, NodeId};
+use async_trait::async_trait;
+use tonic::{Request, Response, Status};
+
+pub(crate) use monitor::monitor;
+pub(crate) use state_scan::StateScanner;
+
+use super::forward::{Destination, Forwarder};
+use super::{handle_request, map_store_result, required};
+use crate::deferred::Deferred;
+use crate::node::MetadataNode;
+use arustio_service::auth::audit::Audit;
+use arustio_service::auth::caller::Caller;
+use arustio_service::metrics::Metrics;
+use arustio_service::net::dial::is_address;
+use arustio_service::status::{ReceivedReports, StatusSource};
+use state_scan::ResponseStream;
+
+/// Timeout for an admin request that does not specify one.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Upper limit on the timeout of an admin request.
+const MAX_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum number of characters of an invalid address that are quoted in an error message.
+const MAX_ADDRESS_DISPLAY_LEN: usize = 259;
+
+/// The implementation of the admin gRPC service.
+#[derive(Debug)]
+pub(crate) struct AdminHandler {
+    pub(crate) node: Arc<Deferred<MetadataNode>>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) status: Arc<StatusSource>,
+    pub(crate) reports: Arc<ReceivedReports>,
+    pub(crate) audit: Audit,
+    pub(crate) metrics: Metrics,
+    pub(crate) scanner: StateScanner,
+}
+
+#[async_trait]
+impl AdminService for AdminHandler {
+    async fn get_group(
+        &self,
+        request: Request<wire::GetGroupRequest>,
+    ) -> Result<Response<wire::GetGroupResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).get_group(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let work = async {
+            let store = self.store()?;
+            Ok(encode_group(&map_store_result(
+                store,
+                store.group_status().await,
+            )?))
+        };
+        handle_request(&self.metrics, "get_group", work).await
+    }
+
+    async fn inspect_server(
+        &self,
+        request: Request<wire::InspectServerRequest>,
+    ) -> Result<Response<wire::InspectServerResponse>, Status> {
+        let member = request.get_ref().member;
+        let send = |channel, request| async move {
+            AdminClient::new(channel).inspect_server(request).await
+        };
+        let destination = Destination::member(member);
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
+        let work = async {
+            let own = self.store()?.identity().member;
+            if member != 0 && member != own.get() {
+                return Err(super::wrong_member_error(own, member));
+            }
+            Ok(wire::InspectServerResponse {
+                own: Some(self.status.status().await),
+                others: self.reports.recent(),
+            })
+        };
+        handle_request(&self.metrics, "inspect_server", work).await
+    }
+
+    async fn change_group(
+        &self,
+        request: Request<wire::ChangeGroupRequest>,
+    ) -> Result<Response<wire::ChangeGroupResponse>, Status> {
+        let destination = Destination::LeaderWithoutRetry;
+        let send =
+            |channel, request| async move { AdminClient::new(channel).change_group(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
+        let (caller, request) = Caller::take(request)?;
+        let (action, target) = describe_change(request.change.as_ref());
+        let work = async {
+            let change = decode_change(request.change)?;
+            let deadline = request_timeout(request.deadline_millis);
+            let store = self.store()?;
+            let members = map_store_result(store, store.change_membership(change, deadline).await)?;
+            // The change is committed, so return at least the membership if the status is
+            // unavailable.
+            let group = match store.group_status().await {
+                Ok(group_status) => encode_group(&group_status),
+                Err(_) => wire::GetGroupResponse {
+                    responder: store.identity().member.get(),
+                    members: encode_members(&members, &[]),
+                    ..wire::GetGroupResponse::default()
+                },
+            };
+            Ok(wire::ChangeGroupResponse { group: Some(group) })
+        };
+        let work = self.audit.run(&caller, action, target, work);
+        handle_request(&self.metrics, "change_group", work).await
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<wire::TransferLeadershipRequest>,
+    ) -> Result<Response<wire::TransferLeadershipResponse>, Status> {
+        let destination = Destination::LeaderWithoutRetry;
+        let send = |channel, request| async move {
+            AdminClient::new(channel).transfer_leadership(request).await
+        };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
+        let (caller, request) = Caller::take(request)?;
+        let work = async {
+            let deadline = request_timeout(request.deadline_millis);
+            let store = self.store()?;
+            self.node.get_or_unavailable()?.usage.save(store).await;
+            let transferred = store
+                .transfer_leadership(optional_member_id(request.to), deadline)
+                .await;
+            let leader = map_store_result(store, transferred)?.get();
+            Ok(wire::TransferLeadershipResponse { leader })
+        };
+        let target = member_target(request.to);
+        let work = self.audit.run(&caller, "raft.transfer", target, work);
+        handle_request(&self.metrics, "transfer_leadership", work).await
+    }
+
+    async fn take_snapshot(
+        &self,
+        request: Request<wire::TakeSnapshotRequest>,
+    ) -> Result<Response<wire::TakeSnapshotResponse>, Status> {
+        let deadline = request_timeout(request.get_ref().deadline_millis);
+        let work = async {
+            let store = self.store()?;
+            let position = map_store_result(store, store.snapshot(deadline).await)?;
+            Ok(wire::TakeSnapshotResponse {
+                responder: store.identity().member.get(),
+                index: position.index.get(),
+            })
+        };
+        let caller = Caller::of(&request)?;
+        let work = self.audit.run(caller, "raft.snapshot", String::new(), work);
+        handle_request(&self.metrics, "take_snapshot", work).await
+    }
+
+    type BackUpStateStream = ResponseStream<wire::BackUpStateResponse>;
+
+    async fn back_up_state(
+        &self,
+        request: Request<wire::BackUpStateRequest>,
+    ) -> Result<Response<Self::BackUpStateStream>, Status> {
+        let destination = Destination::member(request.get_ref().member);
+        let send = |channel, request| async move {
+            AdminClient::new(channel).back_up_state(request).await
+        };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result.map(|response| self.forwarder.relay_stream(response));
+        }
+        let (caller, request) = Caller::take(request)?;
+        let (target, work) = (member_target(request.member), self.back_up(request));
+        let work = self.audit.run(&caller, "metadata.backup", target, work);
+        handle_request(&self.metrics, "back_up_state", work).await
+    }
+
+    type DumpStateStream = ResponseStream<wire::DumpStateResponse>;
+
+    async fn dump_state(
+        &self,
+        request: Request<wire::DumpStateRequest>,
+    ) -> Result<Response<Self::DumpStateStream>, Status> {
+        let destination = Destination::member(request.get_ref().member);
+        let send =
+            |channel, request| async move { AdminClient::new(channel).dump_state(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result.map(|response| self.forwarder.relay_stream(response));
+        }
+        let (caller, request) = Caller::take(request)?;
+        let (target, work) = (request.path.clone(), self.dump(request));
+        let work = self.audit.run(&caller, "metadata.dump", target, work);
+        handle_request(&self.metrics, "dump_state", work).await
+    }
+
+    type VerifyStateStream = ResponseStream<wire::VerifyStateResponse>;
+
+    async fn verify_state(
+        &self,
+        request: Request<wire::VerifyStateRequest>,
+    ) -> Result<Response<Self::VerifyStateStream>, Status> {
+        let destination = Destination::member(request.get_ref().member);
+        let send =
+            |channel, request| async move { AdminClient::new(channel).verify_state(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result.map(|response| self.forwarder.relay_stream(response));
+        }
+        let (caller, request) = Caller::take(request)?;
+        let target = member_target(request.member);
+        let work = async { self.verify(request) };
+        let work = self.audit.run(&caller, "metadata.verify", target, work);
+        handle_request(&self.metrics, "verify_state", work).await
+    }
+
+    async fn take_mark(
+        &self,
+        request: Request<wire::TakeMarkRequest>,
+    ) -> Result<Response<wire::TakeMarkResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).take_mark(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let (caller, request) = Caller::take(request)?;
+        let work = self.take_checkpoint(request);
+        let work = (self.audit).run(&caller, "metadata.checkpoint", String::new(), work);
+        handle_request(&self.metrics, "take_mark", work).await
+    }
+
+    async fn get_mark(
+        &self,
+        request: Request<wire::GetMarkRequest>,
+    ) -> Result<Response<wire::GetMarkResponse>, Status> {
+        let destination = Destination::member(request.get_ref().member);
+        let send =
+            |channel, request| async move { AdminClient::new(channel).get_mark(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
+        let request = request.into_inner();
+        handle_request(&self.metrics, "get_mark", self.get_checkpoint(request)).await
+    }
+
+    async fn list_nodes(
+        &self,
+        request: Request<wire::ListNodesRequest>,
+    ) -> Result<Response<wire::ListNodesResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).list_nodes(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        handle_request(&self.metrics, "list_nodes", self.node_list()).await
+    }
+
+    async fn change_node(
+        &self,
+        request: Request<wire::ChangeNodeRequest>,
+    ) -> Result<Response<wire::ChangeNodeResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).change_node(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let (caller, request) = Caller::take(request)?;
+        let work = self.apply_node_change(&caller, request);
+        handle_request(&self.metrics, "change_node", work).await
+    }
+
+    async fn get_summary(
+        &self,
+        request: Request<wire::GetSummaryRequest>,
+    ) -> Result<Response<wire::GetSummaryResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).get_summary(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        handle_request(&self.metrics, "get_summary", self.summary()).await
+    }
+
+    async fn list_clients(
+        &self,
+        request: Request<wire::ListClientsRequest>,
+    ) -> Result<Response<wire::ListClientsResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).list_clients(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        handle_request(&self.metrics, "list_clients", self.clients()).await
+    }
+
+    async fn get_history(
+        &self,
+        request: Request<wire::GetHistoryRequest>,
+    ) -> Result<Response<wire::GetHistoryResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).get_history(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        handle_request(&self.metrics, "get_history", self.history()).await
+    }
+
+    async fn reset_traffic(
+        &self,
+        request: Request<wire::ResetTrafficRequest>,
+    ) -> Result<Response<wire::ResetTrafficResponse>, Status> {
+        let send = |channel, request| async move {
+            AdminClient::new(channel).reset_traffic(request).await
+        };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let caller = Caller::of(&request)?;
+        let work = self.reset_totals();
+        let work = self.audit.run(caller, "traffic.reset", String::new(), work);
+        handle_request(&self.metrics, "reset_traffic", work).await
+    }
+}
+
+impl AdminHandler {
+    fn store(&self) -> Result<&Consensus<Namespace>, Failure> {
+        Ok(&self.node.get_or_unavailable()?.store)
+    }
+}
+
+fn encode_group(group_status: &GroupStatus) -> wire::GetGroupResponse {
+    let status = &group_status.status;
+    wire::GetGroupResponse {
+        responder: status.member.get(),
+        leader: status.leader.map_or(0, NodeId::get),
+        term: status.term,
+        commit: status.commit.get(),
+        applied: status.applied.get(),
+        log_first: group_status.log_first.get(),
+        log_last: group_status.log_last.get(),
+        log_bytes: group_status.log_bytes,
+        members: encode_members(
+            &group_status.membership,
+            &replication_progress(group_status),
+        ),
+        removed: group_status
+            .membership
+            .removed
+            .iter()
+            .map(|id| id.get())
+            .collect(),
+    }
+}
+
+/// Returns the replication progress of every member, including the leader. Empty unless this server
+/// is the leader.
+fn replication_progress(group_status: &GroupStatus) -> Vec<(NodeId, wire::GroupProgress)> {
+    let status = &group_status.status;
+    if status.leader != Some(status.member) {
+        return Vec::new();
+    }
+    let leader_progress = wire::GroupProgress {
+        matched: group_status.log_last.get(),
+        snapshot: false,
+        active: true,
+    };
+    let others = group_status.progress.iter().map(|member| {
+        let progress = wire::GroupProgress {
+            matched: member.matched.get(),
+            snapshot: member.snapshot,
+            active: member.active,
+        };
+        (member.id, progress)
+    });
+    others
+        .filter(|(id, _)| *id != status.member)
+        .chain([(status.member, leader_progress)])
+        .collect()
+}
+
+fn encode_members(
+    members: &Membership,
+    progress: &[(NodeId, wire::GroupProgress)],
+) -> Vec<wire::GroupMember> {
+    let all = members.voters.union(&members.outgoing).copied();
+    let all: std::collections::BTreeSet<_> = all.chain(members.learners.iter().copied()).collect();
+    let member = |id: NodeId| wire::GroupMember {
+        id: id.get(),
+        address: members.address(id).unwrap_or_default().to_owned(),
+        voter: members.voters.contains(&id),
+        outgoing: members.outgoing.contains(&id),
+        progress: progress
+            .iter()
+            .find(|(progress_id, _)| *progress_id == id)
+            .map(|(_, progress)| *progress),
+    };
+    all.into_iter().map(member).collect()
+}
+
+/// Returns the action and target of a membership change, for the audit log.
+fn describe_change(change: Option<&WireChange>) -> (&'static str, String) {
+    match change {
+        Some(WireChange::Add(add)) => ("raft.add", format!("member {} at {}", add.id, add.address)),
+        Some(WireChange::Promote(promote)) if promote.replacing != 0 => {
+            let target = format!("member {} replacing {}", promote.id, promote.replacing);
+            ("raft.promote", target)
+        }
+        Some(WireChange::Promote(promote)) => ("raft.promote", member_target(promote.id)),
+        Some(WireChange::Remove(remove)) => ("raft.remove", member_target(remove.id)),
+        None => ("raft.change", String::new()),
+    }
+}
+
+/// Formats a member ID field for the audit log.
+fn member_target(number: u64) -> String {
+    optional_member_id(number).map_or_else(String::new, |id| format!("member {id}"))
+}
+
+fn decode_change(request: Option<WireChange>) -> Result<MembershipChange, Failure> {
+    Ok(match required(request, "the change")? {
+        WireChange::Add(add) => MembershipChange::AddLearner {
+            id: NodeId::new(add.id),
+            address: validate_address(add.address)?,
+        },
+        WireChange::Promote(promote) => MembershipChange::Promote {
+            id: NodeId::new(promote.id),
+            replacing: optional_member_id(promote.replacing),
+        },
+        WireChange::Remove(remove) => MembershipChange::Remove {
+            id: NodeId::new(remove.id),
+        },
+    })
+}
+
+/// Checks that `text` is a `host:port` address before it is permanently recorded in the Raft log.
+fn validate_address(text: String) -> Result<String, Failure> {
+    if is_address(&text) {
+        return Ok(text);
+    }
+    let message = format!(
+        "{:?} is not an address at which other servers can reach the new member; use host:port, \
+         such as node4:7411",
+        text.chars()
+            .take(MAX_ADDRESS_DISPLAY_LEN)
+            .collect::<String>()
+    );
+    Err(Failure::new(ErrorKind::InvalidArgument, message))
+}
+
+/// Converts a member ID field, in which 0 means unset.
+fn optional_member_id(number: u64) -> Option<NodeId> {
+    (number != 0).then(|| NodeId::new(number))
+}
+
+fn request_timeout(deadline_millis: u64) -> Duration {
+    match deadline_millis {
+        0 => DEFAULT_TIMEOUT,
+        millis => Duration::from_millis(millis).min(MAX_TIMEOUT),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_member_addresses_are_rejected() {
+        for valid in ["node4:7411", "10.0.0.4:1", "[::1]:7411"] {
+            assert_eq!(validate_address(valid.to_owned()), Ok(valid.to_owned()));
+        }
+        let long = format!("{}:1", "x".repeat(300));
+        for bad in [
+            "",
+            "node4",
+            ":7411",
+            "node4:0",
+            "http://a:1",
+            "a b:1",
+            &long,
+        ] {
+            let failure = validate_address(bad.to_owned()).unwrap_err();
+            assert_eq!(failure.kind, ErrorKind::InvalidArgument, "{bad}");
+        }
+    }
+
+    #[test]
+    fn request_timeout_has_a_default_and_a_maximum() {
+        assert_eq!(request_timeout(0), DEFAULT_TIMEOUT);
+        assert_eq!(request_timeout(u64::MAX), MAX_TIMEOUT);
+    }
+}

@@ -1,0 +1,88 @@
+//! The background job that updates the cluster-wide metrics and saves the usage totals.
+//!
+//! It computes the health from the responses that `arustio admin report` gets, with the same
+//! function, so the metric and the CLI agree.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_client::admin::ClusterHealth;
+use arustio_proto::failure::Failure;
+use arustio_service::error::failure;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::summary::{live_nodes, mounts, summary_of, with_ledger};
+use super::{AdminHandler, encode_group};
+use crate::deferred::Deferred;
+use crate::metrics::ClusterGauges;
+use crate::node::{MetadataNode, is_leader};
+use crate::rpc::map_store_result;
+
+/// The interval between updates of the metrics. It is well below common scrape intervals.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between saves of changed totals, which bounds what a crash of the leader loses.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs the job on a metadata server until `stop` is canceled.
+pub(crate) async fn monitor(deferred: Arc<Deferred<MetadataNode>>, stop: CancellationToken) {
+    let rounds = async {
+        let (metadata, mut saved_at) = (deferred.wait().await, Instant::now());
+        loop {
+            if let Err(error) = Box::pin(update(metadata)).await {
+                tracing::debug!(%error, "failed to update the cluster's metrics");
+                metadata.metrics.set_cluster(None);
+            }
+            if saved_at.elapsed() >= SAVE_INTERVAL {
+                metadata.usage.save(&metadata.store).await;
+                saved_at = Instant::now();
+            }
+            sleep(UPDATE_INTERVAL).await;
+        }
+    };
+    stop.run_until_cancelled(rounds).await;
+}
+
+async fn update(metadata: &MetadataNode) -> Result<(), Failure> {
+    let mount_ids = mounts(metadata)
+        .await?
+        .iter()
+        .map(|entry| entry.id)
+        .collect();
+    metadata.metrics.clients.set_mounts(&mount_ids);
+    if !is_leader(metadata) {
+        metadata.usage.release_if_follower(&metadata.store);
+        metadata.metrics.set_cluster(None);
+        return Ok(());
+    }
+    let live_nodes = live_nodes(metadata).await?;
+    let (active_clients, cache_unreachable_clients) = with_ledger(metadata, |ledger| {
+        ledger.retain_mounts(&mount_ids);
+        let (clients, now) = (&mut ledger.clients, Instant::now());
+        clients.expire(now);
+        (
+            clients.active_by_kind(now),
+            clients.count_cut_off(&live_nodes, now),
+        )
+    })
+    .await?;
+    let group = map_store_result(&metadata.store, metadata.store.group_status().await)?;
+    let group = encode_group(&group);
+    let nodes = AdminHandler::list_nodes_of(metadata).await?;
+    let summary = summary_of(metadata).await?;
+    let progress = group.members.iter().filter_map(|member| member.progress);
+    let members_down = progress.filter(|progress| !progress.active).count() as u64;
+    metadata.metrics.set_cluster(Some(ClusterGauges {
+        members_live: group.members.len() as u64 - members_down,
+        members_down,
+        active_clients,
+        cache_unreachable_clients,
+        pending_operations: summary.pending,
+        health: Some(
+            ClusterHealth::assess_responses(group, nodes, summary)
+                .map_err(failure)?
+                .status,
+        ),
+    }));
+    Ok(())
+}

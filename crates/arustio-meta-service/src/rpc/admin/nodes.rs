@@ -1,0 +1,105 @@
+//! Admin requests for block nodes. The leader serves them, because node records are replicated but
+//! heartbeats are its soft state.
+
+use std::collections::{HashMap, HashSet};
+
+use arustio_meta::MetadataStore as _;
+use arustio_proto::admin::v1 as wire;
+use arustio_proto::convert;
+use arustio_proto::failure::Failure;
+use arustio_proto::meta::v1 as meta;
+use arustio_service::auth::audit::Privilege;
+use arustio_service::auth::caller::Caller;
+use arustio_service::error::failure;
+use arustio_service::net::dial::context;
+use arustio_types::cluster::NodeEntry;
+use arustio_types::meta::{Consistency, Outcome, Query, QueryResponse};
+use arustio_types::{ErrorKind, NodeId};
+use tokio::time::Instant;
+
+use super::{AdminHandler, request_timeout};
+use crate::liveness::LastHeartbeat;
+use crate::node::MetadataNode;
+use crate::rpc::audit_entries::CommandRecord;
+use crate::rpc::{map_store_result, node, require_leader, required};
+
+impl AdminHandler {
+    pub(super) async fn node_list(&self) -> Result<wire::ListNodesResponse, Failure> {
+        Self::list_nodes_of(self.node.get_or_unavailable()?).await
+    }
+
+    pub(super) async fn list_nodes_of(
+        metadata: &MetadataNode,
+    ) -> Result<wire::ListNodesResponse, Failure> {
+        let MetadataNode {
+            store, liveness, ..
+        } = metadata;
+        let term = require_leader(store)?.term;
+        let latest = store.query(Query::Nodes, Consistency::Linearizable.into());
+        let QueryResponse::Nodes(entries) = map_store_result(store, latest.await)? else {
+            let message = "unexpected response type for the block node query";
+            return Err(Failure::new(ErrorKind::Internal, message));
+        };
+        let view = liveness.live_view(term, node::registered_view(store).await?);
+        let live: HashSet<NodeId> = view.nodes.iter().map(|node| node.id).collect();
+        let heartbeats = liveness.last_heartbeats(term);
+        let states = entries.iter().map(|entry| {
+            let has_current_quotas = metadata
+                .cache_policy
+                .has_current_quotas(term, entry.node.id);
+            node_state(entry, &live, &heartbeats, has_current_quotas)
+        });
+        Ok(wire::ListNodesResponse {
+            nodes: states.collect(),
+            epoch: view.epoch,
+        })
+    }
+
+    pub(super) async fn apply_node_change(
+        &self,
+        caller: &Caller,
+        request: wire::ChangeNodeRequest,
+    ) -> Result<wire::ChangeNodeResponse, Failure> {
+        let change = required(request.change, "the change")?;
+        let command = convert::decode_node_change(change).map_err(failure)?;
+        let store = &self.node.get_or_unavailable()?.store;
+        let deadline = request_timeout(request.deadline_millis);
+        let mut context = context(deadline);
+        context.principal = caller.principal.clone();
+        let record = CommandRecord::start(&self.audit, caller, Privilege::Admin, &command);
+        let result = map_store_result(store, store.propose(context, command).await);
+        record.finish(result.as_ref().map(|proposed| &proposed.outcome));
+        match result?.outcome.into_visible() {
+            // The change is committed, even if listing fails because this server is no longer the
+            // leader.
+            Outcome::Done => Ok(wire::ChangeNodeResponse {
+                nodes: self.node_list().await.ok(),
+            }),
+            Outcome::Rejected(rejection) => Err(Failure::new(rejection.kind, rejection.message)),
+            other => {
+                let message = format!("unexpected outcome of a block node change: {other:?}");
+                Err(Failure::new(ErrorKind::Internal, message))
+            }
+        }
+    }
+}
+
+fn node_state(
+    entry: &NodeEntry,
+    live: &HashSet<NodeId>,
+    heartbeats: &HashMap<NodeId, LastHeartbeat>,
+    has_current_quotas: bool,
+) -> wire::NodeState {
+    let id = entry.node.id;
+    let heartbeat = heartbeats.get(&id);
+    wire::NodeState {
+        entry: Some(meta::NodeEntry::from(entry)),
+        alive: live.contains(&id),
+        has_current_quotas,
+        heartbeat_age: heartbeat
+            .map(|heartbeat| Instant::now().duration_since(heartbeat.received_at).into()),
+        tiers: heartbeat
+            .map(|heartbeat| heartbeat.tiers.clone())
+            .unwrap_or_default(),
+    }
+}

@@ -1,0 +1,140 @@
+//! The cluster's traffic for operators: the summary, the clients and the history.
+
+use std::collections::BTreeSet;
+
+use arustio_meta::MetadataStore as _;
+use arustio_proto::admin::v1 as wire;
+use arustio_proto::failure::Failure;
+use arustio_types::meta::mount::MountEntry;
+use arustio_types::meta::query::MAX_PAGE;
+use arustio_types::meta::{Consistency, Query, QueryResponse};
+use arustio_types::{ErrorKind, SystemClock, WallClock as _};
+use tokio::time::Instant;
+
+use super::AdminHandler;
+use crate::node::MetadataNode;
+use crate::rpc::{map_store_result, node, require_leader};
+use crate::usage::Ledger;
+
+/// The maximum number of mounts in a summary, which keeps it below gRPC's limit of 4 MiB.
+const MAX_LISTED_MOUNTS: usize = 800;
+
+impl AdminHandler {
+    pub(super) async fn summary(&self) -> Result<wire::GetSummaryResponse, Failure> {
+        let metadata = self.node.get_or_unavailable()?;
+        let summary = summary_of(metadata).await?;
+        // Totals that an operator has seen must not decrease if this server crashes.
+        metadata.usage.save(&metadata.store).await;
+        Ok(summary)
+    }
+
+    pub(super) async fn clients(&self) -> Result<wire::ListClientsResponse, Failure> {
+        let metadata = self.node.get_or_unavailable()?;
+        let live_nodes = live_nodes(metadata).await?;
+        with_ledger(metadata, |ledger| {
+            ledger.clients.list(&live_nodes, Instant::now())
+        })
+        .await
+    }
+
+    pub(super) async fn history(&self) -> Result<wire::GetHistoryResponse, Failure> {
+        let metadata = self.node.get_or_unavailable()?;
+        with_ledger(metadata, |ledger| {
+            ledger.history(Instant::now(), SystemClock.now())
+        })
+        .await
+    }
+
+    pub(super) async fn reset_totals(&self) -> Result<wire::ResetTrafficResponse, Failure> {
+        let metadata = self.node.get_or_unavailable()?;
+        let result = metadata.usage.reset(&metadata.store).await;
+        map_store_result(&metadata.store, result)?;
+        Ok(wire::ResetTrafficResponse {})
+    }
+}
+
+/// Returns the summary. Fails unless `metadata` is the leader, to which clients report.
+pub(super) async fn summary_of(
+    metadata: &MetadataNode,
+) -> Result<wire::GetSummaryResponse, Failure> {
+    let live_nodes = live_nodes(metadata).await?;
+    let store = &metadata.store;
+    let query = Query::Pending {
+        after: None,
+        limit: MAX_PAGE,
+    };
+    let result = store.query(query, Consistency::Linearizable.into()).await;
+    let QueryResponse::Pending {
+        intents,
+        effects,
+        next,
+        ..
+    } = map_store_result(store, result)?
+    else {
+        let message = "unexpected response type for the pending operations query";
+        return Err(Failure::new(ErrorKind::Internal, message));
+    };
+    let failing = effects.iter().filter(|effect| effect.last_error.is_some());
+    let failing_pending = failing.count() as u64;
+    let mut mounts = mounts(metadata).await?;
+    mounts.sort_by_key(|entry| entry.id);
+    mounts.truncate(MAX_LISTED_MOUNTS);
+    with_ledger(metadata, |ledger| {
+        let now = Instant::now();
+        let recent = ledger.recent(now);
+        let mount = |entry: &MountEntry| {
+            let recent_store = ledger.recent_store_usage(entry.id, now);
+            wire::MountTraffic {
+                mount: entry.id.get(),
+                path: entry.spec.path.as_str().to_owned(),
+                usage: Some((&ledger.total_of(entry.id)).into()),
+                recent_ufs_requests: recent_store.requests,
+                recent_ufs_errors: recent_store.errors,
+                top_error_user: ledger.top_error_user_of(entry.id, now),
+            }
+        };
+        let traffic = mounts.iter().map(mount).collect();
+        wire::GetSummaryResponse {
+            used: Some((&ledger.total()).into()),
+            since: Some(SystemClock.now().since(ledger.start()).into()),
+            pending: (intents.len() + effects.len()) as u64,
+            pending_more: next.is_some(),
+            failing_pending,
+            disk_full: store.is_disk_full(),
+            mounts: traffic,
+            recent: Some((&recent).into()),
+            active_clients: ledger.clients.active_by_kind(now).iter().sum(),
+            cache_unreachable_clients: ledger.clients.count_active_cut_off(&live_nodes, now),
+            top_unreachable_user: ledger.clients.top_cut_off_user(&live_nodes, now),
+            top_error_user: ledger.top_error_user(now),
+        }
+    })
+    .await
+}
+
+/// Returns the mounts in this server's state, which may be outdated.
+pub(super) async fn mounts(metadata: &MetadataNode) -> Result<Vec<MountEntry>, Failure> {
+    let result = metadata
+        .store
+        .query(Query::Mounts, Consistency::Stale.into());
+    let QueryResponse::Mounts(mounts) = map_store_result(&metadata.store, result.await)? else {
+        let message = "unexpected response type for the mounts query";
+        return Err(Failure::new(ErrorKind::Internal, message));
+    };
+    Ok(mounts)
+}
+
+pub(super) async fn with_ledger<T>(
+    metadata: &MetadataNode,
+    work: impl FnOnce(&mut Ledger) -> T,
+) -> Result<T, Failure> {
+    let result = metadata.usage.with_ledger(&metadata.store, work).await;
+    map_store_result(&metadata.store, result)
+}
+
+pub(super) async fn live_nodes(metadata: &MetadataNode) -> Result<BTreeSet<u64>, Failure> {
+    let term = require_leader(&metadata.store)?.term;
+    let registered = node::registered_view(&metadata.store).await?;
+    let view = metadata.liveness.live_view(term, registered);
+    Ok(view.nodes.iter().map(|node| node.id.get()).collect())
+}

@@ -1,0 +1,96 @@
+//! The service through which clients get block tokens from the metadata leader.
+//!
+//! Only the leader issues tokens, because block nodes know only its clock.
+
+use std::sync::Arc;
+
+use arustio_auth::block_token::BlockClaims;
+use arustio_proto::failure::Failure;
+use arustio_proto::node::v1 as wire;
+use arustio_proto::node::v1::block_token_service_client::BlockTokenServiceClient;
+use arustio_proto::node::v1::block_token_service_server::BlockTokenService;
+use arustio_service::auth::audit::{Audit, Outcome, Privilege};
+use arustio_service::auth::block_token::{TokenIssuer, millis};
+use arustio_service::auth::caller::Caller;
+use arustio_service::metrics::Metrics;
+use arustio_types::access::{Access, Permissions};
+use async_trait::async_trait;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+use super::forward::{Destination, Forwarder};
+use super::{handle_request, require_leader, unless_stopped};
+use crate::deferred::Deferred;
+use crate::node::MetadataNode;
+
+/// The implementation of the block token gRPC service.
+#[derive(Debug)]
+pub(crate) struct BlockTokenHandler {
+    pub(crate) node: Arc<Deferred<MetadataNode>>,
+    pub(crate) issuer: Arc<TokenIssuer>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) audit: Audit,
+    pub(crate) metrics: Metrics,
+    /// Cancelled on shutdown, which fails requests that are waiting for other members.
+    pub(crate) stop: CancellationToken,
+}
+
+#[async_trait]
+impl BlockTokenService for BlockTokenHandler {
+    async fn issue_block_token(
+        &self,
+        request: Request<wire::IssueBlockTokenRequest>,
+    ) -> Result<Response<wire::IssueBlockTokenResponse>, Status> {
+        let send = |channel, request| async move {
+            let mut service = BlockTokenServiceClient::new(channel);
+            service.issue_block_token(request).await
+        };
+        let forwarded = self.forwarder.forward(Destination::Leader, &request, send);
+        if let Some(result) = forwarded.await {
+            return result;
+        }
+        handle_request(
+            &self.metrics,
+            "issue_block_token",
+            self.issue(Caller::of(&request)?),
+        )
+        .await
+    }
+}
+
+impl BlockTokenHandler {
+    async fn issue(&self, caller: &Caller) -> Result<wire::IssueBlockTokenResponse, Failure> {
+        let node = self.node.get_or_unavailable()?;
+        require_leader(&node.store)?;
+        // Compute the expiry before reading the grants. A grant that is revoked during the read
+        // then still ends within one token lifetime.
+        let expires = self.issuer.expiry();
+        let permissions = node.permissions(&caller.principal);
+        let claims = BlockClaims {
+            user: caller.principal.user.clone(),
+            authority: caller.principal.authority,
+            permissions: unless_stopped(&self.stop, &node.store, permissions).await?,
+            expires,
+        };
+        let mut response = wire::IssueBlockTokenResponse {
+            token: self.issuer.sign(&claims).into(),
+            lifetime_millis: millis(self.issuer.lifetime),
+            admin: claims.permissions == Permissions::Admin,
+            ..Default::default()
+        };
+        let mut target = "all mounts".to_owned();
+        if let Permissions::Mounts(mounts) = &claims.permissions {
+            target = format!("{} of the mounts", mounts.len());
+            for (mount, access) in mounts {
+                match access {
+                    Access::Read => response.read_mounts.push(mount.get()),
+                    Access::ReadFill | Access::Write => response.fill_mounts.push(mount.get()),
+                }
+            }
+        }
+        let privilege = Privilege::of(&claims.permissions).min(Privilege::Read);
+        self.audit
+            .record_as(privilege, caller, "block_token.issue", &target, Outcome::Ok);
+        Ok(response)
+    }
+}

@@ -1,0 +1,281 @@
+//! The cluster service: admits servers, issues join tokens and certificates, and rotates the
+//! cluster key (ADR 0050).
+//!
+//! The RPC table has already checked the kind of caller. `Join` is open to anyone, so it verifies
+//! the join token before it does anything else.
+
+mod joining;
+mod rotation;
+mod s3_servers;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_auth::join_token::{self, JoinRole};
+use arustio_meta::consensus::Membership;
+use arustio_meta::store::ReadOptions;
+use arustio_proto::cluster::v1 as wire;
+use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::cluster_server::Cluster as ClusterService;
+use arustio_proto::cluster::v1::join_request::Role as RequestedRole;
+use arustio_proto::cluster::v1::join_response::Credentials as Granted;
+use arustio_proto::failure::Failure;
+use arustio_service::auth::audit::{Audit, Privilege};
+use arustio_service::auth::caller::Caller;
+use arustio_service::auth::peer::Peer;
+use arustio_service::auth::tls::ServerTls;
+use arustio_service::error::failure;
+use arustio_service::metrics::Metrics;
+use arustio_types::meta::Consistency;
+use arustio_types::unit::format_duration;
+use arustio_types::{ErrorKind, NodeId, SystemClock, WallClock as _};
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+use super::forward::{Destination, Forwarder};
+use super::{handle_request, map_store_result, require_leader, required, stopping_error};
+use crate::deferred::Deferred;
+use crate::handshake::PeerHandshake;
+use crate::node::MetadataNode;
+
+/// Timeout for each Raft log entry that a request of this service proposes.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The implementation of the cluster gRPC service.
+#[derive(Debug)]
+pub(crate) struct ClusterHandler {
+    pub(crate) node: Arc<Deferred<MetadataNode>>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) handshake: Arc<PeerHandshake>,
+    pub(crate) tls: Arc<ServerTls>,
+    /// Whether the server runs with `--insecure`, and so cannot tell administrators from others.
+    pub(crate) insecure: bool,
+    pub(crate) audit: Audit,
+    pub(crate) metrics: Metrics,
+    /// Cancelled on shutdown, which fails requests that are waiting for other members.
+    pub(crate) stop: CancellationToken,
+    /// Has one permit. It serializes admissions, promotions and key rotations on the leader.
+    pub(crate) exclusive: Semaphore,
+    /// The learners that have requested their promotion from this server.
+    pub(crate) candidates: Mutex<BTreeSet<NodeId>>,
+}
+
+#[async_trait]
+impl ClusterService for ClusterHandler {
+    async fn join(
+        &self,
+        request: Request<wire::JoinRequest>,
+    ) -> Result<Response<wire::JoinResponse>, Status> {
+        let (caller, peer) = (Caller::of(&request)?.clone(), Peer::of(&request)?);
+        let request = request.into_inner();
+        let (privilege, target) = match &request.role {
+            Some(RequestedRole::MemberAddress(address)) => {
+                (Privilege::Admin, format!("metadata {address}"))
+            }
+            Some(RequestedRole::S3(server)) => (Privilege::Write, format!("s3 {}", server.address)),
+            Some(RequestedRole::BlockPublicKey(_)) | None => (Privilege::Write, "block".to_owned()),
+        };
+        let work = self.unless_stopped(self.admit(peer, request));
+        let work = self
+            .audit
+            .run_as(privilege, &caller, "cluster.join", target, work);
+        handle_request(&self.metrics, "join", work).await
+    }
+
+    async fn renew_certificate(
+        &self,
+        request: Request<wire::RenewCertificateRequest>,
+    ) -> Result<Response<wire::BlockCredentials>, Status> {
+        let (caller, peer) = (Caller::of(&request)?, Peer::of(&request)?);
+        let target = peer
+            .block_instance
+            .or(peer.s3_instance)
+            .map(|instance| format!("{instance:032x}"));
+        let work = self.unless_stopped(self.renew(peer, &request.get_ref().public_key));
+        let action = "cluster.renew_certificate";
+        let work = self.audit.run_as(
+            Privilege::Write,
+            caller,
+            action,
+            target.unwrap_or_default(),
+            work,
+        );
+        handle_request(&self.metrics, "renew_certificate", work).await
+    }
+
+    async fn issue_s3_certificate(
+        &self,
+        request: Request<wire::IssueS3CertificateRequest>,
+    ) -> Result<Response<wire::BlockCredentials>, Status> {
+        let (caller, request) = (Caller::of(&request)?, request.get_ref());
+        let (action, target) = ("cluster.s3_certificate", request.names.join(","));
+        let work = async { self.certify_s3_names(request) };
+        let work = self
+            .audit
+            .run_as(Privilege::Write, caller, action, target, work);
+        handle_request(&self.metrics, "issue_s3_certificate", work).await
+    }
+
+    async fn create_join_token(
+        &self,
+        request: Request<wire::CreateJoinTokenRequest>,
+    ) -> Result<Response<wire::CreateJoinTokenResponse>, Status> {
+        let (caller, request) = (Caller::of(&request)?, request.get_ref());
+        let roles = [
+            request.metadata.then_some(JoinRole::Metadata),
+            request.block.then_some(JoinRole::Block),
+            request.s3.then_some(JoinRole::S3),
+        ];
+        let roles: Vec<JoinRole> = roles.into_iter().flatten().collect();
+        let lifetime: Duration = request.lifetime.map(Into::into).unwrap_or_default();
+        let names: Vec<&str> = roles.iter().map(|role| role.name()).collect();
+        let target = format!("{} for {}", names.join(","), format_duration(lifetime));
+        let work = async { self.issue_token(&roles, lifetime) };
+        let work = self.audit.run(caller, "cluster.join_token", target, work);
+        handle_request(&self.metrics, "create_join_token", work).await
+    }
+
+    async fn rotate_key(
+        &self,
+        request: Request<wire::RotateKeyRequest>,
+    ) -> Result<Response<wire::RotateKeyResponse>, Status> {
+        let destination = Destination::LeaderWithoutRetry;
+        let send =
+            |channel, request| async move { ClusterClient::new(channel).rotate_key(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
+        let (caller, work) = (Caller::of(&request)?, self.unless_stopped(self.rotate()));
+        let work = self
+            .audit
+            .run(caller, "cluster.rotate_key", String::new(), work);
+        handle_request(&self.metrics, "rotate_key", work).await
+    }
+
+    async fn request_promotion(
+        &self,
+        request: Request<wire::RequestPromotionRequest>,
+    ) -> Result<Response<wire::RequestPromotionResponse>, Status> {
+        let work = self.unless_stopped(async {
+            let learner = NodeId::new(request.get_ref().member);
+            self.promote(Caller::of(&request)?, learner).await?;
+            Ok(wire::RequestPromotionResponse {})
+        });
+        handle_request(&self.metrics, "request_promotion", work).await
+    }
+
+    async fn update_keys(
+        &self,
+        request: Request<wire::UpdateKeysRequest>,
+    ) -> Result<Response<wire::UpdateKeysResponse>, Status> {
+        let (caller, peer) = (Caller::of(&request)?, Peer::of(&request)?);
+        let request = request.get_ref();
+        let step = wire::Step::try_from(request.step).map_or("unknown", |step| step.as_str_name());
+        let step = step.trim_start_matches("STEP_").to_lowercase();
+        let target = format!("{step} generation {}", request.generation);
+        let work = self.unless_stopped(self.apply_step(request, Some(peer)));
+        let work = self.audit.run(caller, "cluster.update_keys", target, work);
+        handle_request(&self.metrics, "update_keys", work).await
+    }
+}
+
+impl ClusterHandler {
+    async fn admit(
+        &self,
+        peer: Peer,
+        request: wire::JoinRequest,
+    ) -> Result<wire::JoinResponse, Failure> {
+        if !peer.encrypted {
+            let message = "a server can join only over TLS";
+            return Err(Failure::new(ErrorKind::Unauthenticated, message));
+        }
+        let node = self.node.get_or_unavailable()?;
+        let verify = |role| {
+            let (ring, ca) = (node.key_store.ring(), self.tls.fingerprint());
+            join_token::verify(&ring, ca, &request.token, role, SystemClock.now()).map_err(failure)
+        };
+        let instance = request.instance.map(u128::from).filter(|id| *id != 0);
+        let credentials = match required(request.role.as_ref(), "the role")? {
+            RequestedRole::MemberAddress(address) => {
+                verify(JoinRole::Metadata)?;
+                let instance = required(instance, "the instance")?;
+                if self.tls.authority().is_none() && !request.has_certificate_files {
+                    return Err(joining::certificate_files_required());
+                }
+                let _exclusive = self.lock().await?;
+                // A rotation may have revoked the token while this request waited for it to finish.
+                verify(JoinRole::Metadata)?;
+                Granted::Member(joining::add_member(node, instance, address).await?)
+            }
+            RequestedRole::BlockPublicKey(key) => {
+                verify(JoinRole::Block)?;
+                let instance = required(instance, "the instance")?;
+                joining::check_not_removed(node, instance).await?;
+                Granted::Block(self.certify(instance, key)?)
+            }
+            RequestedRole::S3(server) => {
+                verify(JoinRole::S3)?;
+                let instance = required(instance, "the instance")?;
+                Granted::Block(self.add_s3_server(instance, server).await?)
+            }
+        };
+        Ok(wire::JoinResponse {
+            credentials: Some(credentials),
+        })
+    }
+
+    fn issue_token(
+        &self,
+        roles: &[JoinRole],
+        lifetime: Duration,
+    ) -> Result<wire::CreateJoinTokenResponse, Failure> {
+        if self.insecure {
+            let message = "a server with --insecure issues no join tokens; add servers with \
+                           cluster.members, or restart it without --insecure";
+            return Err(Failure::new(ErrorKind::Unsupported, message));
+        }
+        if roles.is_empty() || lifetime.is_zero() {
+            let message = "a join token needs a role and a lifetime that is greater than 0";
+            return Err(Failure::new(ErrorKind::InvalidArgument, message));
+        }
+        let ring = self.node.get_or_unavailable()?.key_store.ring();
+        let expires = SystemClock.now().plus(lifetime);
+        let token = join_token::issue(&ring, self.tls.fingerprint(), roles, expires);
+        Ok(wire::CreateJoinTokenResponse {
+            token: token.reveal(),
+            expires: expires.millis(),
+            address: self.handshake.me.address.clone(),
+        })
+    }
+
+    /// Waits until no other admission, promotion or rotation is in progress on this server.
+    async fn lock(&self) -> Result<SemaphorePermit<'_>, Failure> {
+        self.exclusive.acquire().await.map_err(|_| stopping_error())
+    }
+
+    /// Runs `work`, and fails it if this server stops first. All requests are safe to retry.
+    async fn unless_stopped<T>(
+        &self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let result = self.stop.run_until_cancelled(Box::pin(work)).await;
+        result.unwrap_or_else(|| Err(stopping_error()))
+    }
+}
+
+/// Waits until this server has applied every entry that was committed before the call.
+async fn catch_up(node: &MetadataNode) -> Result<(), Failure> {
+    let options = ReadOptions::from(Consistency::Linearizable);
+    map_store_result(&node.store, node.store.wait_until_readable(options).await)
+}
+
+/// Returns the latest committed membership. Fails unless this server is the leader.
+async fn membership_on_leader(node: &MetadataNode) -> Result<Arc<Membership>, Failure> {
+    require_leader(&node.store)?;
+    catch_up(node).await?;
+    Ok(map_store_result(&node.store, node.store.group_status().await)?.membership)
+}

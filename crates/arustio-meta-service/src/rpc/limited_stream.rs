@@ -1,0 +1,180 @@
+//! Enforces the limits of a gRPC connection on its byte stream, because tonic owns the connection.
+//!
+//! The HTTP/2 layer retains received bytes in ways that no request limit sees: in partial frames, in
+//! flow control windows, and in the header compression table, whose entries refer to whole frames.
+//! Limiting the bytes that are read from an anonymous peer bounds all of them.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use arustio_service::auth::peer::Peer;
+use arustio_service::net::connection_limit::ConnectionSlot;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Sleep, sleep};
+use tokio_util::sync::WaitForCancellationFutureOwned;
+
+/// The number of bytes after which an anonymous connection is no longer read. It is twice the
+/// maximum size of a request's headers.
+const MAX_ANONYMOUS_BYTES: usize = 32 << 10;
+/// How long a connection at its limit waits for a request that it has already sent to be
+/// authenticated. A large first request needs this wait.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A stream that holds a [`ConnectionSlot`] and fails when the slot is closed.
+///
+/// It pauses reading after [`MAX_ANONYMOUS_BYTES`] until its peer is authenticated, and fails if
+/// that takes longer than [`AUTHENTICATION_TIMEOUT`].
+#[derive(Debug)]
+pub(crate) struct LimitedStream<S> {
+    stream: S,
+    pub(crate) peer: Peer,
+    pub(crate) slot: ConnectionSlot,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
+    anonymous_bytes_left: usize,
+    authentication_timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl<S> LimitedStream<S> {
+    pub(crate) fn new(stream: S, peer: Peer, slot: ConnectionSlot) -> Self {
+        Self {
+            stream,
+            peer,
+            closed: Box::pin(slot.close.clone().cancelled_owned()),
+            slot,
+            anonymous_bytes_left: MAX_ANONYMOUS_BYTES,
+            authentication_timer: None,
+        }
+    }
+
+    /// Fails with `ConnectionAborted` if the slot is closed. Otherwise registers the task to be
+    /// woken when it is.
+    fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        match self.closed.as_mut().poll(cx) {
+            Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),
+            Poll::Pending => Ok(()),
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for LimitedStream<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        this.check_open(cx)?;
+        let authentication = &this.slot.authentication;
+        if authentication.is_complete() || authentication.poll_complete(cx).is_ready() {
+            return Pin::new(&mut this.stream).poll_read(cx, buf);
+        }
+        if this.anonymous_bytes_left == 0 {
+            let start_timer = || Box::pin(sleep(AUTHENTICATION_TIMEOUT));
+            let timer = this.authentication_timer.get_or_insert_with(start_timer);
+            ready!(timer.as_mut().poll(cx));
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        let limit = this.anonymous_bytes_left.min(buf.remaining());
+        let mut limited = ReadBuf::new(buf.initialize_unfilled_to(limit));
+        ready!(Pin::new(&mut this.stream).poll_read(cx, &mut limited))?;
+        let read = limited.filled().len();
+        buf.advance(read);
+        this.anonymous_bytes_left -= read;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.check_open(cx)?;
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.check_open(cx)?;
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_open(cx)?;
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_open(cx)?;
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::io::{AsyncReadExt as _, Repeat, Take, copy, repeat, sink};
+    use tokio::time::Instant;
+
+    use super::*;
+    use arustio_service::net::connection_limit::ConnectionLimiter;
+
+    const SENT_BYTES: u64 = 4 * MAX_ANONYMOUS_BYTES as u64;
+
+    async fn connection() -> LimitedStream<Take<Repeat>> {
+        let peer = Peer {
+            address: ([10, 0, 0, 1], 4_000).into(),
+            encrypted: true,
+            role: None,
+            block_instance: None,
+            s3_instance: None,
+            member_ca: None,
+        };
+        let slot = ConnectionLimiter::new("test", 1).admit(None).await;
+        LimitedStream::new(repeat(0).take(SENT_BYTES), peer, slot.unwrap())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_anonymous_connection_is_closed_at_its_limit() {
+        let mut connection = connection().await;
+        // Misalign the following reads, so that one of them would cross the limit.
+        connection.read_u8().await.unwrap();
+        let error = copy(&mut connection, &mut sink()).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        let read = SENT_BYTES - connection.stream.limit();
+        assert_eq!(read, MAX_ANONYMOUS_BYTES as u64);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn authentication_resumes_a_paused_connection() {
+        let (mut connection, started) = (connection().await, Instant::now());
+        let authentication = Arc::clone(&connection.slot.authentication);
+        let reading = tokio::spawn(async move { copy(&mut connection, &mut sink()).await });
+        sleep(AUTHENTICATION_TIMEOUT / 2).await;
+        authentication.complete();
+        assert_eq!(reading.await.unwrap().unwrap(), SENT_BYTES);
+        assert!(started.elapsed() < AUTHENTICATION_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn eviction_closes_a_paused_connection() {
+        let mut connection = connection().await;
+        let close = connection.slot.close.clone();
+        let reading = tokio::spawn(async move { copy(&mut connection, &mut sink()).await });
+        sleep(AUTHENTICATION_TIMEOUT / 2).await;
+        close.cancel();
+        let error = reading.await.unwrap().unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
+    }
+}

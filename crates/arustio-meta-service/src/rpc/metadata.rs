@@ -1,0 +1,595 @@
+//! The metadata gRPC service.
+//!
+//! In addition to calling the metadata store, it does three things:
+//! - It encrypts a mount's plaintext credential before proposing the command, and decrypts it for
+//!   administrators who open the mount (C1).
+//! - It grants sync locks (L4) and adds the age of the cached metadata to responses (R3).
+//! - It filters the cluster view down to live block nodes.
+//!
+//! Sync locks, ages and heartbeats are soft state of the leader: a follower forwards every
+//! request to the leader, except for `Hello` and reads that accept stale data.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_meta::MetadataStore;
+use arustio_meta::consensus::MonotonicClock;
+use arustio_meta::store::{RaftRole, ReadOptions};
+use arustio_meta::sync_table::SyncTime;
+use arustio_proto::convert;
+use arustio_proto::failure::Failure;
+use arustio_proto::meta::v1 as wire;
+use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use arustio_proto::meta::v1::metadata_service_server::MetadataService;
+use arustio_service::auth::audit;
+use arustio_service::auth::audit::{Audit, Privilege};
+use arustio_service::auth::caller::Caller;
+use arustio_service::error::failure;
+use arustio_service::metrics::Metrics;
+use arustio_transport::net::Channel;
+use arustio_types::access::Authority;
+use arustio_types::client_usage::ClientUsage;
+use arustio_types::meta::command::Principal;
+use arustio_types::meta::credential::{Credential, SecretOptions};
+use arustio_types::meta::mount::{MountEntry, MountSpec};
+use arustio_types::meta::query::Page;
+use arustio_types::meta::s3_keys::SYSTEM_USER;
+use arustio_types::meta::users::OIDC_PREFIX;
+use arustio_types::meta::{
+    Command, Consistency, FileKind, FileStatus, Outcome, Query, QueryResponse, RequestContext,
+};
+use arustio_types::{ErrorKind, InodeId, LogIndex, MountId, SystemClock, WallClock};
+use arustio_ufs::registry::{Environment, OpenRequest};
+use async_trait::async_trait;
+use futures::future::join_all;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+use super::audit_entries::{CommandRecord, audit_query};
+use super::forward::{Destination, Forwarder};
+use super::node::{check_no_conflict, check_registration};
+use super::{
+    MESSAGE_OVERHEAD, decode_required, handle_request, map_store_result, require_leader,
+    unless_stopped,
+};
+use crate::deferred::Deferred;
+use crate::node::MetadataNode;
+
+/// Upper limit on the timeout of a metadata request.
+const MAX_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The implementation of the metadata gRPC service.
+#[derive(Debug, Clone)]
+pub(crate) struct MetadataHandler {
+    pub(crate) node: Arc<Deferred<MetadataNode>>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) audit: Audit,
+    pub(crate) metrics: Metrics,
+    /// Cancelled on shutdown, which fails requests that are waiting for other members.
+    pub(crate) stop: CancellationToken,
+}
+
+#[async_trait]
+impl MetadataService for MetadataHandler {
+    async fn hello(
+        &self,
+        request: Request<wire::HelloRequest>,
+    ) -> Result<Response<wire::HelloResponse>, Status> {
+        let work = async {
+            let format = request.get_ref().command_format;
+            convert::check_peer_format(format, "the client's protocol").map_err(failure)?;
+            Ok(self.node.get_or_unavailable()?.hello())
+        };
+        handle_request(&self.metrics, "hello", work).await
+    }
+
+    async fn propose(
+        &self,
+        request: Request<wire::ProposeRequest>,
+    ) -> Result<Response<wire::ProposeResponse>, Status> {
+        check_registration(&self.audit, &request)?;
+        let send = |channel, request| async move { client(channel).propose(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let work = async {
+            let (caller, request) = Caller::take(request)?;
+            let node = self.node.get_or_unavailable()?;
+            let proposed = node.propose_all(&self.audit, &caller, request);
+            unless_stopped(&self.stop, &node.store, proposed).await
+        };
+        handle_request(&self.metrics, "propose", work).await
+    }
+
+    async fn query(
+        &self,
+        request: Request<wire::QueryRequest>,
+    ) -> Result<Response<wire::QueryResponse>, Status> {
+        let destination = query_destination(request.get_ref());
+        let send = |channel, request| async move { client(channel).query(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
+        let work = async {
+            let (caller, request) = Caller::take(request)?;
+            let node = self.node.get_or_unavailable()?;
+            let response = node.query(&self.audit, &caller, request);
+            unless_stopped(&self.stop, &node.store, response).await
+        };
+        handle_request(&self.metrics, "query", work).await
+    }
+
+    async fn begin_sync(
+        &self,
+        request: Request<wire::BeginSyncRequest>,
+    ) -> Result<Response<wire::BeginSyncResponse>, Status> {
+        let send = |channel, request| async move { client(channel).begin_sync(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let work = async {
+            let (caller, request) = Caller::take(request)?;
+            let node = self.node.get_or_unavailable()?;
+            node.begin_sync(&self.audit, &caller, request)
+        };
+        handle_request(&self.metrics, "begin_sync", work).await
+    }
+
+    async fn end_sync(
+        &self,
+        request: Request<wire::EndSyncRequest>,
+    ) -> Result<Response<wire::EndSyncResponse>, Status> {
+        let send = |channel, request| async move { client(channel).end_sync(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let work = async {
+            let (caller, request) = Caller::take(request)?;
+            let node = self.node.get_or_unavailable()?;
+            let below: Vec<InodeId> = request.below.into_iter().map(InodeId::new).collect();
+            let (principal, ticket) = (&caller.principal, request.ticket);
+            let released = node.release_sync_lock(principal, ticket, request.completed, &below)?;
+            if released.denied {
+                let target = format!("ticket {ticket}");
+                (self.audit).record(&caller, "sync.unlock", &target, audit::Outcome::Denied);
+            }
+            released.result?;
+            Ok(wire::EndSyncResponse {})
+        };
+        handle_request(&self.metrics, "end_sync", work).await
+    }
+
+    async fn tell_used(
+        &self,
+        request: Request<wire::TellUsedRequest>,
+    ) -> Result<Response<wire::TellUsedResponse>, Status> {
+        let send = |channel, request| async move { client(channel).tell_used(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let work = async {
+            let (caller, report) = Caller::take(request)?;
+            let node = self.node.get_or_unavailable()?;
+            let counted = node.record_usage(&caller.principal, report).await?;
+            node.metrics.clients.record(&counted);
+            Ok(wire::TellUsedResponse {})
+        };
+        handle_request(&self.metrics, "tell_used", work).await
+    }
+}
+
+/// Request handlers, available once the metadata node has started.
+impl MetadataNode {
+    fn hello(&self) -> wire::HelloResponse {
+        let identity = self.store.identity();
+        let status = self.store.status();
+        let members = self.store.membership();
+        let leader = status.leader.and_then(|leader| members.address(leader));
+        wire::HelloResponse {
+            software: concat!("arustio-server ", env!("CARGO_PKG_VERSION")).to_owned(),
+            command_format: convert::COMMAND_FORMAT,
+            cluster: Some(identity.cluster.get().into()),
+            incarnation: identity.incarnation.get(),
+            applied: status.applied.get(),
+            is_leader: status.role == RaftRole::Leader,
+            leader: leader.unwrap_or_default().to_owned(),
+        }
+    }
+
+    /// Adds a client's report to the leader's ledger, and returns the usage that was counted.
+    async fn record_usage(
+        &self,
+        principal: &Principal,
+        report: wire::TellUsedRequest,
+    ) -> Result<Vec<(MountId, ClientUsage)>, Failure> {
+        let permissions = self.store.with_state(|state| state.permissions(principal));
+        let permissions = permissions.map_err(failure)?;
+        let user = match principal.user.as_str() {
+            "" => SYSTEM_USER.to_owned(),
+            user if principal.authority == Authority::Oidc => format!("{OIDC_PREFIX}{user}"),
+            user => user.to_owned(),
+        };
+        let recorded = self.usage.with_ledger(&self.store, |ledger| {
+            ledger.record(&user, &permissions, report, tokio::time::Instant::now())
+        });
+        map_store_result(&self.store, recorded.await)
+    }
+
+    /// Proposes all commands in a batched request concurrently, so that they can share one Raft log
+    /// write.
+    async fn propose_all(
+        &self,
+        audit: &Audit,
+        caller: &Caller,
+        mut request: wire::ProposeRequest,
+    ) -> Result<wire::ProposeResponse, Failure> {
+        let more = std::mem::take(&mut request.more);
+        let privilege = self.privilege(&caller.principal)?;
+        let first = self.propose(audit, caller, privilege, request);
+        if more.is_empty() {
+            return first.await;
+        }
+        let more = join_all(
+            more.into_iter()
+                .map(|other| self.propose(audit, caller, privilege, other)),
+        );
+        let (first, more) = tokio::join!(first, more);
+        let more = more.into_iter().map(isolate_rejection);
+        Ok(wire::ProposeResponse {
+            more: more.map_while(Result::ok).collect(),
+            ..isolate_rejection(first)?
+        })
+    }
+
+    /// Returns the highest privilege with which the commands of `principal` are audited.
+    pub(super) fn privilege(&self, principal: &Principal) -> Result<Privilege, Failure> {
+        let granted = || {
+            let permissions = self.store.with_state(|state| state.permissions(principal));
+            permissions.map(|all| Privilege::of(&all)).map_err(failure)
+        };
+        Ok(match principal.authority {
+            Authority::System => Privilege::Admin,
+            Authority::BlockNode | Authority::S3Endpoint => Privilege::Write,
+            Authority::User | Authority::Oidc => granted()?,
+            Authority::S3Key => granted()?.min(Privilege::Write),
+        })
+    }
+
+    async fn propose(
+        &self,
+        audit: &Audit,
+        caller: &Caller,
+        privilege: Privilege,
+        request: wire::ProposeRequest,
+    ) -> Result<wire::ProposeResponse, Failure> {
+        let mut context: RequestContext =
+            decode_required(request.context, "the request's context")?;
+        context.deadline = cap_timeout(context.deadline);
+        context.principal = caller.effective_principal(context.principal);
+        let command = convert::decode_command_with_secrets(&request.command).map_err(failure)?;
+        let record = CommandRecord::start(audit, caller, privilege, &command);
+        let result = self.execute(context, command).await;
+        record.finish(result.as_ref().map(|(outcome, _)| outcome));
+        let (outcome, position) = result?;
+        Ok(wire::ProposeResponse {
+            outcome: convert::encode_outcome(&outcome).into(),
+            position: position.get(),
+            more: Vec::new(),
+            rejected: false,
+        })
+    }
+
+    /// Checks and proposes a command. Returns its outcome, and its log index if it was proposed.
+    async fn execute(
+        &self,
+        mut context: RequestContext,
+        command: Command,
+    ) -> Result<(Outcome, LogIndex), Failure> {
+        // Check the caller's role first, because the errors of the later checks reveal details that
+        // only an authorized caller may see.
+        if context.principal.authority != Authority::System {
+            let denial = self
+                .store
+                .with_state(|state| state.denial_by_role(&context.principal, &command));
+            if let Some(denial) = denial.map_err(failure)? {
+                return Ok((denial, LogIndex::default()));
+            }
+        }
+        if let Some(rejection) = self.check_read_grant(&command)? {
+            return Ok((Outcome::Rejected(rejection), LogIndex::default()));
+        }
+        let _sealing = match command {
+            Command::Mount(_) | Command::UpdateMount(_) => Some(self.sealing.read().await),
+            _ => None,
+        };
+        let mut command = self.prepare_command(command)?;
+        let is_cache_control = self
+            .prepare_cache_control(&mut context, &mut command)
+            .await?;
+        if let Command::RegisterNode {
+            instance, address, ..
+        } = &command
+        {
+            check_no_conflict(&self.store, &self.liveness, *instance, address).await?;
+        }
+        let proposed = self.store.propose(context, command).await;
+        let proposed = map_store_result(&self.store, proposed)?;
+        if is_cache_control {
+            self.publish_cache_control();
+        }
+        Ok((proposed.outcome, proposed.position.index))
+    }
+
+    /// Validates the mount in a `Mount` or `UpdateMount` command and encrypts its credential, so
+    /// that neither an invalid mount nor a plaintext secret reaches the Raft log. Returns other
+    /// commands unchanged.
+    fn prepare_command(&self, command: Command) -> Result<Command, Failure> {
+        let seal = |spec| {
+            check_mount(&spec)?;
+            self.sealer.seal_mount(spec).map_err(failure)
+        };
+        Ok(match command {
+            Command::Mount(spec) => Command::Mount(seal(spec)?),
+            Command::UpdateMount(spec) => Command::UpdateMount(seal(spec)?),
+            other => other,
+        })
+    }
+
+    async fn query(
+        &self,
+        audit: &Audit,
+        caller: &Caller,
+        request: wire::QueryRequest,
+    ) -> Result<wire::QueryResponse, Failure> {
+        let consistency: Consistency = match request.consistency {
+            Some(consistency) => decode_required(Some(consistency), "consistency")?,
+            None => Consistency::default(),
+        };
+        let query: Query = decode_required(request.query, "the query")?;
+        let more = decode_batched_queries(request.more)?;
+        let options = ReadOptions {
+            consistency,
+            deadline: cap_timeout(match request.deadline_millis {
+                0 => ReadOptions::DEADLINE,
+                millis => Duration::from_millis(millis),
+            }),
+        };
+        let principal = &caller.principal;
+        let response = self.run_query(principal, query.clone(), options).await?;
+        audit_query(audit, caller, &query, &response);
+        Ok(wire::QueryResponse {
+            result: Some((&response).into()),
+            more: self.run_batched_queries(audit, caller, &more)?,
+        })
+    }
+
+    /// Runs the additional queries of a batch after the first one has completed.
+    ///
+    /// Stale reads suffice: the first query has already established the requested consistency, and
+    /// the state never moves backward.
+    fn run_batched_queries(
+        &self,
+        audit: &Audit,
+        caller: &Caller,
+        queries: &[Query],
+    ) -> Result<Vec<wire::QueryResult>, Failure> {
+        if queries.is_empty() {
+            return Ok(Vec::new());
+        }
+        let responses = self
+            .store
+            .with_state(|state| state.query_batch_as(&caller.principal, queries))
+            .map_err(failure)?;
+        for (query, response) in queries.iter().zip(&responses) {
+            audit_query(audit, caller, query, response);
+        }
+        let complete = |response| match response {
+            QueryResponse::Status(status) => {
+                (&QueryResponse::Status(self.with_sync_age(status))).into()
+            }
+            other => (&other).into(),
+        };
+        Ok(responses.into_iter().map(complete).collect())
+    }
+
+    /// Runs a query and completes the response with data that the replicated state does not hold:
+    /// decrypted secrets, the time since the last sync with the object store, and which block nodes
+    /// are alive.
+    async fn run_query(
+        &self,
+        principal: &Principal,
+        query: Query,
+        options: ReadOptions,
+    ) -> Result<QueryResponse, Failure> {
+        Ok(match self.query_as(principal, query, options).await? {
+            QueryResponse::OpenedMount { entry, .. } => self.open_mount(principal, entry)?,
+            QueryResponse::Mounts(entries) => {
+                QueryResponse::Mounts(self.redact_credentials(entries)?)
+            }
+            QueryResponse::Status(status) => QueryResponse::Status(self.with_sync_age(status)),
+            QueryResponse::Page(page) => QueryResponse::Page(self.page_with_sync_times(page)),
+            QueryResponse::Pins(pins) => QueryResponse::Pins(self.pin_statuses(pins).await?),
+            QueryResponse::ClusterView(view) => {
+                // Only the leader receives heartbeats.
+                let term = require_leader(&self.store)?.term;
+                QueryResponse::ClusterView(self.liveness.live_view(term, view))
+            }
+            other => other,
+        })
+    }
+
+    /// Replaces each mount's credential with a marker that only reveals whether it is set or missing.
+    fn redact_credentials(&self, mut entries: Vec<MountEntry>) -> Result<Vec<MountEntry>, Failure> {
+        for entry in &mut entries {
+            entry.spec.credential = match self.credential(entry)? {
+                Credential::Sealed(sealed) if !sealed.is_empty() => Credential::Sealed(Vec::new()),
+                Credential::Sealed(_) | Credential::Missing => Credential::Missing,
+                Credential::Provider | Credential::Clear(_) => Credential::Provider,
+            };
+        }
+        Ok(entries)
+    }
+
+    fn credential(&self, entry: &MountEntry) -> Result<Credential, Failure> {
+        let result = self
+            .store
+            .with_state(|state| state.sealed_credential(entry.id));
+        result.map_err(failure)
+    }
+
+    /// Adds to `status` the time at which the entry's metadata was last synced with the object
+    /// store. For a directory, also adds the time at which its listing was last synced.
+    fn with_sync_age(&self, mut status: FileStatus) -> FileStatus {
+        if status.mount.is_none() {
+            return status;
+        }
+        if status.is_dir() {
+            status.checked_at = self.syncs.checked_at(status.inode, None);
+        }
+        // The parent of a mount point belongs to another mount, which the caller may not see.
+        if let (Some(freshness), Some(name)) = (&mut status.freshness, status.path.name())
+            && !status.mount_point
+        {
+            let last_sync = freshness
+                .dir
+                .and_then(|dir| self.syncs.last_sync_and_age(dir, name, self.now()));
+            freshness.age = last_sync.map(|(_, age)| age);
+            status.checked_at = status.checked_at.or(last_sync.map(|(at, _)| at));
+        }
+        status
+    }
+
+    fn now(&self) -> SyncTime {
+        SyncTime {
+            elapsed: self.monotonic.now(),
+            wall: SystemClock.now(),
+        }
+    }
+
+    fn page_with_sync_times(&self, mut page: Page) -> Page {
+        let dir: InodeId = page.dir.inode;
+        // A directory in a mount that the caller may not see has no mount, and no sync times.
+        let is_mounted = page.dir.mount.is_some();
+        page.dir.checked_at = self.syncs.checked_at(dir, None).filter(|_| is_mounted);
+        let dir_checked_at = page.dir.checked_at;
+        if !self.syncs.has_child_entries(dir) && !page.entries.has_directories() {
+            page.entries.set_checked(|_| dir_checked_at);
+            return page;
+        }
+        page.entries.set_checked(|entry| {
+            let own_checked_at = (entry.kind == FileKind::Directory && entry.mount.is_some())
+                .then(|| self.syncs.checked_at(entry.inode, None));
+            let by_name = || self.syncs.checked_at(dir, Some(entry.name));
+            own_checked_at
+                .flatten()
+                .or_else(|| by_name().filter(|_| is_mounted))
+        });
+        page
+    }
+
+    fn begin_sync(
+        &self,
+        audit: &Audit,
+        caller: &Caller,
+        request: wire::BeginSyncRequest,
+    ) -> Result<wire::BeginSyncResponse, Failure> {
+        let request = decode_required(request.request, "the sync request")?;
+        require_leader(&self.store)?;
+        let checked = self.acquire_sync_lock(&caller.principal, &request, self.now())?;
+        if checked.denied {
+            let target = format!("inode {}", request.target.dir);
+            audit.record(caller, "sync.lock", &target, audit::Outcome::Denied);
+        }
+        let lock_result = checked.result?;
+        Ok(wire::BeginSyncResponse {
+            turn: Some((&lock_result).into()),
+        })
+    }
+}
+
+/// Returns a client that accepts the largest response of this service.
+fn client(channel: Channel) -> MetadataServiceClient<Channel> {
+    MetadataServiceClient::new(channel)
+        .max_decoding_message_size(convert::MAX_OUTCOME_BYTES + MESSAGE_OVERHEAD)
+}
+
+/// Returns the server that executes a query. Any server can serve a stale read, but only the leader
+/// knows which block nodes are alive and when the metadata was last synced.
+fn query_destination(request: &wire::QueryRequest) -> Destination {
+    let kind = request.query.as_ref().and_then(|query| query.kind.as_ref());
+    let is_view = matches!(kind, Some(wire::query::Kind::ClusterView(_)));
+    match request.consistency.map(Consistency::try_from) {
+        Some(Ok(Consistency::Stale)) if !is_view => Destination::Local,
+        _ => Destination::Leader,
+    }
+}
+
+/// Checks that a mount's URI, options and credential are valid and safe for clients to open.
+/// Rejects credentials that are already encrypted.
+fn check_mount(spec: &MountSpec) -> Result<(), Failure> {
+    let none = SecretOptions::default();
+    let secrets = match &spec.credential {
+        Credential::Clear(secrets) => secrets,
+        Credential::Provider => &none,
+        Credential::Sealed(_) | Credential::Missing => {
+            let message = "credentials must be sent in plaintext; the server encrypts them";
+            return Err(Failure::new(ErrorKind::InvalidArgument, message).on(&spec.path));
+        }
+    };
+    let parsed = OpenRequest::from_mount(spec, secrets, &Environment::default(), |_| None);
+    let failed = |error| Failure::of(&error).on(&spec.path);
+    parsed.map(drop).map_err(failed)
+}
+
+/// Decodes the additional queries of a batch. Only `Stat` queries are allowed, because their
+/// responses are small.
+fn decode_batched_queries(more: Vec<wire::Query>) -> Result<Vec<Query>, Failure> {
+    more.into_iter()
+        .map(|query| match decode_required(Some(query), "a query")? {
+            stat @ Query::Stat { .. } => Ok(stat),
+            _ => Err(Failure::new(
+                ErrorKind::InvalidArgument,
+                "only stat queries can be batched",
+            )),
+        })
+        .collect()
+}
+
+/// Converts a permanent error into a response marked as rejected, so that it does not fail the
+/// other commands in the batch. Retryable and in-doubt errors are returned unchanged.
+fn isolate_rejection(
+    proposed: Result<wire::ProposeResponse, Failure>,
+) -> Result<wire::ProposeResponse, Failure> {
+    match proposed {
+        Err(failure)
+            if !failure.undecided
+                && !matches!(failure.kind, ErrorKind::Unavailable | ErrorKind::Timeout) =>
+        {
+            Ok(wire::ProposeResponse {
+                rejected: true,
+                ..wire::ProposeResponse::default()
+            })
+        }
+        proposed => proposed,
+    }
+}
+
+fn cap_timeout(deadline: Duration) -> Duration {
+    deadline.min(MAX_TIMEOUT)
+}

@@ -1,0 +1,372 @@
+//! The store access gRPC service: presigned URLs and refreshes for readers, and credentials for
+//! writers (A11, A12).
+//!
+//! The leader handles every request, after it has checked the caller's grant in the current state.
+//! A mount without a grant gets the same response whether or not it exists. Each URL, credential
+//! and denial is recorded in the audit log.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arustio_meta::state_machine::StateMachine as _;
+use arustio_proto::convert::store_access::decode_objects;
+use arustio_proto::failure::Failure;
+use arustio_proto::meta::v1 as wire;
+use arustio_proto::meta::v1::store_access_service_client::StoreAccessServiceClient;
+use arustio_proto::meta::v1::store_access_service_server::StoreAccessService;
+use arustio_service::auth::audit::{Audit, Outcome, Privilege};
+use arustio_service::auth::caller::Caller;
+use arustio_service::error::failure;
+use arustio_service::metrics::Metrics;
+use arustio_types::access::{Access, Permissions};
+use arustio_types::meta::command::Principal;
+use arustio_types::meta::credential::{Credential, SecretOptions};
+use arustio_types::meta::mount::MountEntry;
+use arustio_types::meta::store_access::{
+    IssuedCredential, PresignedRead, RefreshRequest, StoreAccessMode, WriteAccess,
+};
+use arustio_types::meta::users::AccessChange;
+use arustio_types::meta::{Command, Query, QueryResponse, Rejection};
+use arustio_types::{ErrorKind, FsPath, MountId, Source, SystemClock, WallClock as _};
+use async_trait::async_trait;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+use super::forward::{Destination, Forwarder};
+use super::{handle_request, require_leader, unless_stopped};
+use crate::deferred::Deferred;
+use crate::node::MetadataNode;
+use crate::reader_refresh::ReaderRefresher;
+use crate::store_issuers::{MountIssuer, StoreIssuers, UnsealedMount};
+
+/// The actions in the audit log.
+const SIGN_READ: &str = "credential.presigned";
+const REFRESH: &str = "refresh";
+const ISSUE_CREDENTIAL: &str = "credential.temporary";
+
+/// The implementation of the store access gRPC service.
+#[derive(Debug, Clone)]
+pub(crate) struct StoreAccessHandler {
+    pub(crate) node: Arc<Deferred<MetadataNode>>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) issuers: Arc<StoreIssuers>,
+    pub(crate) refresher: Arc<ReaderRefresher>,
+    pub(crate) audit: Audit,
+    pub(crate) metrics: Metrics,
+    pub(crate) stop: CancellationToken,
+}
+
+#[async_trait]
+impl StoreAccessService for StoreAccessHandler {
+    async fn sign_reads(
+        &self,
+        request: Request<wire::SignReadsRequest>,
+    ) -> Result<Response<wire::SignReadsResponse>, Status> {
+        let send = |channel, request| async move {
+            StoreAccessServiceClient::new(channel)
+                .sign_reads(request)
+                .await
+        };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let work = async {
+            let (node, caller, permissions) = self.identify(&request).await?;
+            let objects = decode_objects(request.into_inner()).map_err(failure)?;
+            let mut issuers = HashMap::new();
+            let mut results = Vec::with_capacity(objects.len());
+            for (mount, source) in objects {
+                let issuer = issuers.entry(mount).or_insert_with(|| {
+                    self.issuers
+                        .issuer(granted_mount(node, &permissions, mount, Access::Read)?)
+                });
+                let signed = self.sign_read(node, &caller, issuer, mount, &source).await;
+                results.push(signed.into());
+            }
+            Ok(wire::SignReadsResponse { results })
+        };
+        handle_request(&self.metrics, "sign_reads", work).await
+    }
+
+    async fn refresh(
+        &self,
+        request: Request<wire::RefreshRequest>,
+    ) -> Result<Response<wire::RefreshResponse>, Status> {
+        let send = |channel, request| async move {
+            StoreAccessServiceClient::new(channel)
+                .refresh(request)
+                .await
+        };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let work = async {
+            let (node, caller, permissions) = self.identify(&request).await?;
+            let request = RefreshRequest::try_from(request.into_inner()).map_err(failure)?;
+            let allowed = granted_mount(node, &permissions, request.mount, Access::Read)
+                .and_then(|mount| mount.check_serves_readers(&node.recovery_stores));
+            if let Err(rejection) = allowed {
+                let (target, outcome) = (request.path.as_str(), rejection.kind.into());
+                self.audit.record(&caller, REFRESH, target, outcome);
+                return Ok(Some(Err(rejection)).into());
+            }
+            let user = format!("{:?}:{}", caller.principal.authority, caller.principal.user);
+            Ok(self.refresher.refresh(user, request).await.into())
+        };
+        handle_request(&self.metrics, "refresh", work).await
+    }
+
+    async fn issue_credential(
+        &self,
+        request: Request<wire::IssueCredentialRequest>,
+    ) -> Result<Response<wire::IssueCredentialResponse>, Status> {
+        let send = |channel, request| async move {
+            StoreAccessServiceClient::new(channel)
+                .issue_credential(request)
+                .await
+        };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let work = async {
+            let (node, caller, permissions) = self.identify(&request).await?;
+            let wire::IssueCredentialRequest {
+                mount,
+                rejected_serial,
+            } = *request.get_ref();
+            let mut target = format!("mount {mount}");
+            let mount = granted_mount(node, &permissions, MountId::new(mount), Access::Write);
+            if let Ok(mount) = &mount {
+                target = mount.entry.spec.path.to_string();
+            }
+            let issued = self.credential(mount, rejected_serial).await;
+            let (action, outcome) = match &issued {
+                Ok((_, WriteAccess::Temporary)) => (ISSUE_CREDENTIAL, Outcome::Ok),
+                Ok(_) => ("credential.mount", Outcome::Ok),
+                Err(rejection) => (ISSUE_CREDENTIAL, rejection.kind.into()),
+            };
+            let privilege = Privilege::of(&permissions).min(Privilege::Write);
+            self.audit
+                .record_as(privilege, &caller, action, &target, outcome);
+            Ok(issued.map(|(credential, _)| credential).into())
+        };
+        handle_request(&self.metrics, "issue_credential", work).await
+    }
+
+    async fn describe_write_access(
+        &self,
+        request: Request<wire::DescribeWriteAccessRequest>,
+    ) -> Result<Response<wire::DescribeWriteAccessResponse>, Status> {
+        let send = |channel, request| async move {
+            StoreAccessServiceClient::new(channel)
+                .describe_write_access(request)
+                .await
+        };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
+        let work = async {
+            // The table of RPCs admits only administrators.
+            let (node, _, _) = self.identify(&request).await?;
+            let path = FsPath::new(&request.get_ref().path).map_err(failure)?;
+            let Some(mount) = node.unsealed_mount_at(&path)? else {
+                let message = "it is not a mount point; see: arustio fs mount";
+                return Err(Failure::new(ErrorKind::NotFound, message).on(&path));
+            };
+            if mount.secrets.is_empty() {
+                return Ok(Ok(WriteAccess::OwnCredentials).into());
+            }
+            let issued = self.credential(Ok(mount), None).await;
+            Ok(issued.map(|(_, access)| access).into())
+        };
+        handle_request(&self.metrics, "describe_write_access", work).await
+    }
+}
+
+impl StoreAccessHandler {
+    /// Returns the metadata node, the caller and its current permissions. Fails unless this server
+    /// is the leader.
+    async fn identify<T>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<(&MetadataNode, Caller, Permissions), Failure> {
+        let (node, caller) = (
+            self.node.get_or_unavailable()?,
+            Caller::of(request)?.clone(),
+        );
+        require_leader(&node.store)?;
+        let permissions = node.permissions(&caller.principal);
+        let permissions = unless_stopped(&self.stop, &node.store, permissions).await?;
+        Ok((node, caller, permissions))
+    }
+
+    /// Signs a read of `source` if it is the object of a file in `mount`, and records the result.
+    async fn sign_read(
+        &self,
+        node: &MetadataNode,
+        caller: &Caller,
+        issuer: &Result<Arc<MountIssuer>, Rejection>,
+        mount: MountId,
+        source: &Source,
+    ) -> Result<PresignedRead, Rejection> {
+        let mut file = None;
+        let sign = async {
+            let issuer = issuer.as_ref().map_err(Clone::clone)?;
+            let found = node
+                .store
+                .with_state(|state| state.file_stored_in(mount, source));
+            file = found.map_err(|error| rejection(failure(error)))?;
+            if file.is_none() {
+                let message = "the file was replaced or deleted since it was opened; open it again";
+                return Err(Rejection::new(ErrorKind::Stale, message));
+            }
+            issuer.presign(source, SystemClock.now()).await
+        };
+        let signed = sign.await;
+        let outcome = signed
+            .as_ref()
+            .map_or_else(|error| error.kind.into(), |_| Outcome::Ok);
+        let target = match file {
+            Some(path) => path.to_string(),
+            None => format!("{} in mount {mount}", source.key),
+        };
+        // A key without a file is recorded as a denial, whose share of the log is limited.
+        let is_stale = outcome == Outcome::Failed(ErrorKind::Stale);
+        let outcome = if is_stale { Outcome::Denied } else { outcome };
+        // Only a user with a grant on the mount gets its issuer.
+        let privilege = issuer.as_ref().map_or(Privilege::None, |_| Privilege::Read);
+        self.audit
+            .record_as(privilege, caller, SIGN_READ, &target, outcome);
+        signed
+    }
+
+    async fn credential(
+        &self,
+        mount: Result<UnsealedMount, Rejection>,
+        rejected_serial: Option<u64>,
+    ) -> Result<(IssuedCredential, WriteAccess), Rejection> {
+        self.issuers
+            .issuer(mount?)?
+            .credential(rejected_serial)
+            .await
+    }
+}
+
+impl MetadataNode {
+    /// Completes the response to `OpenMount` for `principal`. Only an administrator gets the mount's
+    /// secrets.
+    pub(super) fn open_mount(
+        &self,
+        principal: &Principal,
+        entry: MountEntry,
+    ) -> Result<QueryResponse, Failure> {
+        let permissions = self.store.with_state(|state| state.permissions(principal));
+        let permissions = permissions.map_err(failure)?;
+        let (mode, secrets) = if permissions == Permissions::Admin {
+            (StoreAccessMode::Direct, self.unseal_secrets(&entry)?)
+        } else if !permissions.allows(entry.id, Access::Write) {
+            (StoreAccessMode::Reader, SecretOptions::default())
+        } else if self.unseal_secrets(&entry)?.is_empty() {
+            (StoreAccessMode::Direct, SecretOptions::default())
+        } else {
+            (StoreAccessMode::Issued, SecretOptions::default())
+        };
+        Ok(QueryResponse::OpenedMount {
+            entry,
+            secrets,
+            mode,
+        })
+    }
+
+    /// Returns why `command` cannot work, if it grants read access to a mount whose store this
+    /// server may not access on behalf of readers.
+    pub(super) fn check_read_grant(&self, command: &Command) -> Result<Option<Rejection>, Failure> {
+        let Command::ChangeAccess(AccessChange::Grant { path, access, .. }) = command else {
+            return Ok(None);
+        };
+        if *access == Access::Write {
+            return Ok(None);
+        }
+        let mount = self.unsealed_mount_at(path)?;
+        Ok(mount.and_then(|mount| mount.check_serves_readers(&self.recovery_stores).err()))
+    }
+
+    /// Returns the mount whose mount point is `path`, if there is one.
+    fn unsealed_mount_at(&self, path: &FsPath) -> Result<Option<UnsealedMount>, Failure> {
+        let mounts = self.store.with_state(|state| state.query(Query::Mounts));
+        let QueryResponse::Mounts(mounts) = mounts.map_err(failure)? else {
+            return Ok(None);
+        };
+        let entry = mounts.into_iter().find(|entry| entry.spec.path == *path);
+        entry.map(|entry| self.unseal_mount(entry)).transpose()
+    }
+
+    fn unseal_mount(&self, entry: MountEntry) -> Result<UnsealedMount, Failure> {
+        let secrets = self.unseal_secrets(&entry)?;
+        Ok(UnsealedMount { entry, secrets })
+    }
+
+    fn unseal_secrets(&self, entry: &MountEntry) -> Result<SecretOptions, Failure> {
+        let credential = self
+            .store
+            .with_state(|state| state.sealed_credential(entry.id));
+        match credential.map_err(failure)? {
+            Credential::Sealed(sealed) => {
+                let unsealed = self.sealer.unseal(&entry.spec.path, &sealed);
+                unsealed.map_err(|error| Failure::of(&error).on(&entry.spec.path))
+            }
+            Credential::Provider | Credential::Clear(_) | Credential::Missing => {
+                Ok(SecretOptions::default())
+            }
+        }
+    }
+}
+
+/// Returns `mount` with its secrets, if `permissions` allow the `needed` access to it.
+fn granted_mount(
+    node: &MetadataNode,
+    permissions: &Permissions,
+    mount: MountId,
+    needed: Access,
+) -> Result<UnsealedMount, Rejection> {
+    if !permissions.allows(mount, needed) {
+        let message = format!(
+            "you have no {needed} access to this mount; see your grants with: arustio whoami"
+        );
+        return Err(Rejection::new(ErrorKind::PermissionDenied, message));
+    }
+    let opened = node
+        .store
+        .with_state(|state| state.query(Query::OpenMount { mount }));
+    match opened.map_err(|error| rejection(failure(error)))? {
+        QueryResponse::OpenedMount { entry, .. } => node.unseal_mount(entry).map_err(rejection),
+        _ => Err(Rejection::new(
+            ErrorKind::Stale,
+            "the mount no longer exists",
+        )),
+    }
+}
+
+fn rejection(failure: Failure) -> Rejection {
+    Rejection {
+        kind: failure.kind,
+        path: failure.path,
+        message: failure.message,
+    }
+}

@@ -1,0 +1,188 @@
+//! Creates the gRPC handlers of a metadata service.
+
+use std::sync::Arc;
+
+use arustio_service::auth::audit::Audit;
+use arustio_service::auth::block_token::TokenIssuer;
+use arustio_service::auth::token::Token;
+use arustio_service::status::StatusSource;
+use arustio_service::tasks::Tasks;
+use arustio_types::SystemClock;
+use arustio_ufs::registry::Environment;
+use tokio::sync::Semaphore;
+
+use super::{MetadataService, OwnClient};
+use crate::auth::authenticator::Authenticator;
+use crate::auth::oidc::Issuers;
+use crate::reader_refresh::ReaderRefresher;
+use crate::rpc::admission::Admission;
+use crate::rpc::forward::Forwarder;
+use crate::rpc::users::LoginCallback;
+use crate::rpc::{
+    Services, admin, block_token, cluster, metadata, node, raft, s3_keys, store_access, users,
+};
+use crate::store_issuers::StoreIssuers;
+
+/// What the gRPC handlers use of their server.
+#[derive(Debug)]
+pub struct HandlerDependencies {
+    /// The server's local token, or `None` with `--insecure`.
+    pub token: Option<Arc<Token>>,
+    /// The audit log.
+    pub audit: Audit,
+    /// The server's status, for `arustio admin doctor`.
+    pub status: Arc<StatusSource>,
+    /// The web console, or `None` if it is disabled.
+    pub console: Option<LoginCallback>,
+    /// How S3 clients reach the S3 endpoint.
+    pub s3: S3EndpointSettings,
+    /// How the client that refreshes metadata for readers reaches this server.
+    pub own_client: OwnClient,
+    /// The environment variables that define the server's own identity at stores.
+    pub environment: Environment,
+    /// The owner of the tasks that serve requests.
+    pub serving: Tasks,
+    /// The owner of the tasks that send requests to this server, and so must stop before `serving`.
+    pub jobs: Tasks,
+}
+
+/// What a metadata server reports about the S3 endpoint.
+#[derive(Debug, Default)]
+pub struct S3EndpointSettings {
+    /// The setting `s3.public_url`.
+    pub public_url: Option<String>,
+    /// The port of this server's S3 endpoint, if it has one.
+    pub listener_port: Option<u16>,
+    /// Whether that endpoint offers no TLS.
+    pub is_plaintext: bool,
+}
+
+impl MetadataService {
+    /// Creates the handlers to pass to [`serve_grpc`](crate::serve_grpc). Until the node has
+    /// started, they respond with an error that says what it is waiting for.
+    pub fn handlers(&self, dependencies: HandlerDependencies) -> Services {
+        let settings = &self.settings.metadata;
+        let deferred = &self.node;
+        let metrics = &self.metrics;
+        let tls = &self.tls;
+        let audit = dependencies.audit;
+        let serving = dependencies.serving;
+        let allowed_stores = self.recovery_stores.clone();
+        let forwarder = Arc::new(Forwarder::new(
+            Arc::clone(deferred),
+            dependencies.token.is_some(),
+            tls.member_credentials(),
+            metrics.clone(),
+            serving.stop_token(),
+        ));
+        let keys = Arc::clone(&self.keys);
+        let issuer = TokenIssuer::new(keys, self.token_clock, settings.nodes.token_lifetime);
+        let issuer = Arc::new(issuer);
+        let authenticator = Authenticator::new(
+            Arc::clone(deferred),
+            dependencies.token,
+            Arc::clone(tls),
+            Issuers::start(&self.settings.oidc, &serving),
+            Arc::new(SystemClock),
+        );
+        let reports = Arc::default();
+        Services {
+            admission: Arc::new(Admission {
+                authenticator,
+                audit: audit.clone(),
+                metrics: metrics.clone(),
+            }),
+            users: users::UserHandler {
+                console: dependencies.console,
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                tls: Arc::clone(tls),
+                clock: Arc::new(SystemClock),
+                audit: audit.clone(),
+                metrics: metrics.clone(),
+            },
+            s3_keys: s3_keys::S3KeyHandler {
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                tls: Arc::clone(tls),
+                clock: Arc::new(SystemClock),
+                public_url: dependencies.s3.public_url,
+                listener_port: dependencies.s3.listener_port,
+                is_plaintext: dependencies.s3.is_plaintext,
+                audit: audit.clone(),
+                metrics: metrics.clone(),
+            },
+            block_tokens: block_token::BlockTokenHandler {
+                node: Arc::clone(deferred),
+                issuer: Arc::clone(&issuer),
+                forwarder: Arc::clone(&forwarder),
+                audit: audit.clone(),
+                metrics: metrics.clone(),
+                stop: serving.stop_token(),
+            },
+            metadata: metadata::MetadataHandler {
+                audit: audit.clone(),
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                metrics: metrics.clone(),
+                stop: serving.stop_token(),
+            },
+            store_access: store_access::StoreAccessHandler {
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                issuers: Arc::new(StoreIssuers::new(
+                    allowed_stores.clone(),
+                    dependencies.environment,
+                    serving.clone(),
+                )),
+                refresher: ReaderRefresher::start(
+                    dependencies.own_client.address,
+                    dependencies.own_client.credentials,
+                    allowed_stores,
+                    dependencies.jobs,
+                ),
+                audit: audit.clone(),
+                metrics: metrics.clone(),
+                stop: serving.stop_token(),
+            },
+            node: node::NodeHandler {
+                metadata_node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                heartbeat_interval: settings.nodes.heartbeat,
+                reports: Arc::clone(&reports),
+                token_issuer: issuer,
+                audit: audit.clone(),
+                metrics: metrics.clone(),
+            },
+            admin: admin::AdminHandler {
+                status: dependencies.status,
+                reports,
+                audit: audit.clone(),
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                metrics: metrics.clone(),
+                scanner: admin::StateScanner::new(settings.raft.snapshot_rate, serving.clone()),
+            },
+            cluster: cluster::ClusterHandler {
+                node: Arc::clone(deferred),
+                forwarder: Arc::clone(&forwarder),
+                handshake: Arc::clone(&self.handshake),
+                tls: Arc::clone(tls),
+                insecure: self.settings.tls.insecure,
+                audit: audit.clone(),
+                metrics: metrics.clone(),
+                stop: serving.stop_token(),
+                exclusive: Semaphore::new(1),
+                candidates: Default::default(),
+            },
+            raft: raft::RaftHandler {
+                tls: Arc::clone(tls),
+                handshake: Arc::clone(&self.handshake),
+                node: Arc::clone(deferred),
+                snapshot_receiver: Arc::default(),
+                metrics: metrics.clone(),
+                stop: serving.stop_token(),
+            },
+        }
+    }
+}
