@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use arustio_client::admin::NewUser;
 use arustio_client::{Builder, ClientConfig, ErrorKind, FileSystem as _, FsPath, MkdirOptions};
 use arustio_testkit::cluster::add_user;
+use arustio_transport::credentials::Credentials;
 use arustio_types::token::METADATA_NAME;
 
 use super::compare;
