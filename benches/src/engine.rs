@@ -72,10 +72,11 @@ pub(crate) fn run(engine: &Engine) -> Result<()> {
             // The first pass finds the range of inode IDs and warms the cache, because the server's
             // cache is warm too.
             let range = scan_inode_range(&engine, *directory)?;
-            count_inodes(&engine, range.inodes)?;
+            let (first, last) = range.inodes;
+            count_inodes(&engine, first, last)?;
             let started = Instant::now();
             let entries = count(&engine, Family::Dentries, *directory..*directory + 1)?;
-            count_inodes(&engine, range.inodes)?;
+            count_inodes(&engine, first, last)?;
             let rate = entries as f64 / started.elapsed().as_secs_f64();
             println!("{}", json!({"entries": entries, "rate": rate}));
         }
@@ -127,7 +128,7 @@ fn scan_inode_range(engine: &dyn KvEngine, directory: u64) -> Result<InodeRange>
 
 /// Reads and counts the inode records in `first..=last`. The entries that are imported from a store
 /// listing get consecutive IDs, so one range scan covers a directory.
-fn count_inodes(engine: &dyn KvEngine, (first, last): (u64, u64)) -> Result<u64> {
+fn count_inodes(engine: &dyn KvEngine, first: u64, last: u64) -> Result<u64> {
     count(engine, Family::Inodes, first..last.saturating_add(1))
 }
 

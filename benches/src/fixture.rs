@@ -84,7 +84,9 @@ impl Fixture {
         let (s3, BuiltinS3Endpoints { endpoint, stats }) =
             processes::start_builtin_s3(&tools_dir()?, BUCKET, link).await?;
         Self::with_store(
-            (s3, endpoint, Some(stats)),
+            s3,
+            endpoint,
+            Some(stats),
             create_temp_dir()?,
             bin_dir,
             settings,
@@ -105,11 +107,13 @@ impl Fixture {
         let temp_dir = create_temp_dir()?;
         let objects = temp_dir.path().join("store");
         let (s3, endpoint) = processes::start_s3(s3, &tools_dir()?, &objects, BUCKET).await?;
-        Self::with_store((s3, endpoint, None), temp_dir, bin_dir, &[]).await
+        Self::with_store(s3, endpoint, None, temp_dir, bin_dir, &[]).await
     }
 
     async fn with_store(
-        (s3, endpoint, stats): (Process, String, Option<String>),
+        s3: Process,
+        endpoint: String,
+        stats: Option<String>,
         temp_dir: tempfile::TempDir,
         bin_dir: &Path,
         settings: &[(&str, &str)],

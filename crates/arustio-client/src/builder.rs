@@ -24,7 +24,7 @@ use crate::client::{Client, Services};
 use crate::client_kind::ClientKind;
 use crate::commands::CommandRunner;
 use crate::config::{ClientConfig, Verify, env_var};
-use crate::effects::{EffectRunner, WaitNotifier, WaitPolicy};
+use crate::effects::{EffectRunner, RunnerServices, WaitNotifier, WaitPolicy};
 use crate::entropy::Entropy;
 use crate::error::Result;
 use crate::metadata::session::{SessionConfig, Sessions};
@@ -360,10 +360,13 @@ impl Builder {
             config.sync.clone(),
         ));
         let effects = EffectRunner::start(
-            Arc::clone(&metadata),
-            sessions.clone(),
-            (Arc::clone(&mounts), Arc::clone(&ufs_sync)),
-            Arc::clone(&cache),
+            RunnerServices {
+                metadata: Arc::clone(&metadata),
+                sessions: sessions.clone(),
+                mounts: Arc::clone(&mounts),
+                ufs_sync: Arc::clone(&ufs_sync),
+                cache: Arc::clone(&cache),
+            },
             tasks.clone(),
             Arc::clone(&entropy),
             WaitPolicy::new(&config, self.notice),

@@ -217,6 +217,16 @@ impl Drop for StartingWrite<'_> {
     }
 }
 
+/// The parts of a client through which an [`EffectRunner`] reaches the namespace, the stores and the
+/// cache.
+pub(crate) struct RunnerServices {
+    pub(crate) metadata: Arc<dyn MetadataClient>,
+    pub(crate) sessions: Sessions,
+    pub(crate) mounts: Arc<MountTable>,
+    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(crate) cache: Arc<BlockCache>,
+}
+
 impl EffectRunner {
     /// Marks the write of `content` as live. Keep the guard from before the intent is requested
     /// until its [`IntentGuard`](abandoned::IntentGuard) exists.
@@ -238,21 +248,18 @@ impl EffectRunner {
     /// Creates a runner, and starts the background tasks that complete abandoned operations. They
     /// stop when the runner is dropped or `tasks` is stopped.
     pub(crate) fn start(
-        metadata: Arc<dyn MetadataClient>,
-        sessions: Sessions,
-        (mounts, ufs_sync): (Arc<MountTable>, Arc<UfsSync>),
-        cache: Arc<BlockCache>,
+        services: RunnerServices,
         tasks: ClientTasks,
         entropy: Arc<Entropy>,
         waits: WaitPolicy,
     ) -> Arc<Self> {
-        let failed_commands = sessions.failed_commands();
+        let failed_commands = services.sessions.failed_commands();
         let runner = Arc::new(Self {
-            metadata,
-            sessions,
-            mounts,
-            ufs_sync,
-            cache,
+            metadata: services.metadata,
+            sessions: services.sessions,
+            mounts: services.mounts,
+            ufs_sync: services.ufs_sync,
+            cache: services.cache,
             running: InFlightEffects::default(),
             starting_writes: Mutex::default(),
             undo_log: undo::UndoLog::default(),

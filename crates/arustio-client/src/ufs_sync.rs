@@ -131,6 +131,12 @@ pub(crate) enum HeaderCheck {
     Record,
 }
 
+/// The directory that contains an entry to sync.
+struct ParentDir<'a> {
+    path: &'a FsPath,
+    inode: InodeId,
+}
+
 impl UfsSync {
     /// Creates the sync service of a client, which has not synced anything yet.
     pub(crate) fn new(
@@ -233,8 +239,17 @@ impl UfsSync {
             let Some(dir) = self.parent_inode(status, &parent).await? else {
                 return Ok(SyncOutcome::Updated);
             };
-            let synced =
-                self.sync_name_or_dir(&mounted, (&parent, dir), name, Some(status), max_age, check);
+            let synced = self.sync_name_or_dir(
+                &mounted,
+                ParentDir {
+                    path: &parent,
+                    inode: dir,
+                },
+                name,
+                Some(status),
+                max_age,
+                check,
+            );
             match synced.await {
                 Err(error) if self.mounts.became_reader(mount, &error).await => {}
                 result => return result,
@@ -329,7 +344,10 @@ impl UfsSync {
         {
             return Ok(SyncOutcome::Unchanged);
         }
-        let dir = (&absent.dir, absent.dir_inode);
+        let dir = ParentDir {
+            path: &absent.dir,
+            inode: absent.dir_inode,
+        };
         let synced = self.sync_name_or_dir(
             &mounted,
             dir,
@@ -366,28 +384,28 @@ impl UfsSync {
     async fn sync_name_or_dir(
         &self,
         mounted: &OpenedMount,
-        (dir, inode): (&FsPath, InodeId),
+        dir: ParentDir<'_>,
         name: &str,
         known: Option<&FileStatus>,
         max_age: Duration,
         check: HeaderCheck,
     ) -> Result<SyncOutcome> {
         if let Some(outcome) = self
-            .list_dir_if_cheaper(mounted, dir, inode, max_age)
+            .list_dir_if_cheaper(mounted, dir.path, dir.inode, max_age)
             .await?
         {
             return Ok(outcome);
         }
         let target = SyncTarget {
-            dir: inode,
+            dir: dir.inode,
             name: Some(name.to_owned()),
         };
         let Some(lock) = self.acquire_lock(target, max_age).await? else {
             return Ok(SyncOutcome::SyncedByPeer);
         };
         let target_dir = SyncDir {
-            path: dir.clone(),
-            inode,
+            path: dir.path.clone(),
+            inode: dir.inode,
             mount: mounted.id(),
             seen: lock.seen,
             status: None,

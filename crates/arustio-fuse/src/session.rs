@@ -242,7 +242,7 @@ impl Filesystem for Session {
                     files.drop_privileges(&inode);
                 }
                 files
-                    .truncate(&inode, handle.as_deref(), size, (thread, user))
+                    .truncate(&inode, handle.as_deref(), size, thread, user)
                     .await?;
             }
             if set != SetAttributes::default() {
@@ -602,7 +602,7 @@ impl Filesystem for Session {
             if !is_root {
                 files.drop_privileges(&handle.inode);
             }
-            files.allocate(&handle, (offset, length), flags).await
+            files.allocate(&handle, offset, length, flags).await
         });
     }
 

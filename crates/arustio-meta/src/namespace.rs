@@ -295,9 +295,13 @@ impl Namespace {
             return Ok(Some(Outcome::Rejected(rejection)));
         }
         let (request, command) = convert::decode_entry(entry.payload).map_err(decode_error)?;
+        let stamp = apply::EntryStamp {
+            log_index: entry.position.index,
+            time: now.millis(),
+        };
         let outcome = apply::apply(
             txn,
-            (entry.position.index, now.millis()),
+            stamp,
             self.identity.incarnation,
             limits,
             self.mutations,

@@ -136,7 +136,8 @@ impl MemoryStore {
         &self,
         state: &mut State,
         key: &UfsKey,
-        (bytes, link): (Bytes, bool),
+        bytes: Bytes,
+        link: bool,
         write_id: WriteId,
     ) -> Written {
         state.counter += 1;
@@ -248,8 +249,9 @@ impl UnderFileSystem for MemoryUfs {
         let mut state = self.store.state.lock();
         self.store
             .check_precondition(&state, self.location(key), key, &options.mode)?;
-        let object = (bytes, options.link);
-        Ok(self.store.put(&mut state, key, object, options.write_id))
+        Ok(self
+            .store
+            .put(&mut state, key, bytes, options.link, options.write_id))
     }
 
     async fn begin_upload(
@@ -376,7 +378,8 @@ impl UnderFileSystem for MemoryUfs {
         Ok(self.store.put(
             &mut state,
             target,
-            (object.bytes, object.link),
+            object.bytes,
+            object.link,
             options.write_id,
         ))
     }
@@ -395,7 +398,8 @@ impl UnderFileSystem for MemoryUfs {
         Ok(self.store.put(
             &mut state,
             target,
-            (object.bytes, object.link),
+            object.bytes,
+            object.link,
             options.write_id,
         ))
     }
@@ -465,7 +469,7 @@ impl Upload for MemoryUpload {
         let bytes: Vec<Bytes> = parts.flat_map(|part| part.chunks().to_vec()).collect();
         state.uploads.remove(&self.id);
         let bytes = Payload::from(bytes).to_bytes();
-        Ok(store.put(&mut state, &self.key, (bytes, false), write_id))
+        Ok(store.put(&mut state, &self.key, bytes, false, write_id))
     }
 
     async fn abort(&self, _options: AbortOptions) -> Result<()> {

@@ -165,7 +165,8 @@ async fn mount(global: &mut Global, args: FuseMountArgs, slow_log: SlowLog) -> R
     let connection = Connection::open_as(arustio_client::ClientKind::Fuse, global, client).await?;
     let served = serve(
         &connection,
-        (&dir, point),
+        &dir,
+        point,
         config,
         metrics_port,
         args.detached,
@@ -190,7 +191,8 @@ fn raise_open_file_limit() {
 
 async fn serve(
     connection: &Connection,
-    (dir, point): (&Path, MountPoint),
+    dir: &Path,
+    point: MountPoint,
     config: MountConfig,
     metrics_port: Option<(TcpListener, SlowLog)>,
     detached: bool,

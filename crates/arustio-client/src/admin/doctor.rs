@@ -145,7 +145,8 @@ pub async fn diagnose(config: &ClientConfig, clock: &dyn WallClock) -> Result<Di
     diagnosis.warnings = servers.iter().filter_map(rules::outdated_rocksdb).collect();
     diagnosis.skip_silent_servers(group, overview.nodes.as_ref(), &servers);
     let ports = ports(group, overview.nodes.as_ref(), &servers);
-    let probes = stream::iter(ports).map(|port| probe_port(port, admin.timeout));
+    let probes =
+        stream::iter(ports).map(|(name, address)| probe_port(name, address, admin.timeout));
     let closed: Vec<_> = probes.buffered(MAX_CONCURRENT_PROBES).collect().await;
     diagnosis.findings.extend(closed.into_iter().flatten());
 
@@ -339,10 +340,7 @@ fn ports(
         .collect()
 }
 
-async fn probe_port(
-    (name, address): (&'static str, String),
-    limit: Duration,
-) -> Option<DoctorFinding> {
+async fn probe_port(name: &'static str, address: String, limit: Duration) -> Option<DoctorFinding> {
     let cause = match timeout(limit, TcpStream::connect(&address)).await {
         Ok(Ok(_)) => return None,
         Ok(Err(error)) => error.to_string(),

@@ -411,10 +411,10 @@ impl EmptyDirectories {
         if entry.kind == TreeKind::Directory {
             self.last = Some((entry.path.clone(), to.join(&entry.path)?));
         }
-        Ok(empty.map(Self::step))
+        Ok(empty.map(|(path, place)| Self::step(&path, place)))
     }
 
-    fn step((path, place): (String, TreePath)) -> CopyStep {
+    fn step(path: &str, place: TreePath) -> CopyStep {
         let depth = path.split('/').filter(|name| !name.is_empty()).count();
         CopyStep::Directory { place, depth }
     }
@@ -428,7 +428,9 @@ impl EmptyDirectories {
     /// Ends the walk. Returns the step that creates the last entry if it was a directory, which
     /// must be empty.
     pub(super) fn finish(&mut self) -> Option<CopyStep> {
-        self.last.take().map(Self::step)
+        self.last
+            .take()
+            .map(|(path, place)| Self::step(&path, place))
     }
 }
 

@@ -130,7 +130,8 @@ async fn port_in_use(fixture: &Fixture, project: &Project) -> Result<()> {
 pub(super) fn with_override(
     fixture: &Fixture,
     project: &Project,
-    (base_file, name): (&str, &str),
+    base_file: &str,
+    name: &str,
     text: &str,
 ) -> Result<Project> {
     let file: PathBuf = fixture.dir.join(name);
@@ -165,7 +166,7 @@ pub(super) async fn expect_log_line(
 
 async fn volume_not_writable(fixture: &Fixture, project: &Project) -> Result<()> {
     let file = "services:\n  arustio:\n    volumes: [\"arustio-data:/var/lib/arustio:ro\"]\n";
-    let readonly = with_override(fixture, project, (QUICK_START, "readonly.yml"), file)?;
+    let readonly = with_override(fixture, project, QUICK_START, "readonly.yml", file)?;
     expect_log_line(
         &readonly,
         "arustio",
@@ -178,7 +179,7 @@ async fn volume_not_writable(fixture: &Fixture, project: &Project) -> Result<()>
         "services:\n  arustio:\n    volumes: [\"{}:/var/lib/arustio\"]\n",
         dir.display()
     );
-    let root_owned = with_override(fixture, project, (QUICK_START, "foreign.yml"), &file)?;
+    let root_owned = with_override(fixture, project, QUICK_START, "foreign.yml", &file)?;
     expect_log_line(
         &root_owned,
         "arustio",
@@ -209,7 +210,7 @@ async fn unresolvable_host(fixture: &Fixture, project: &Project) -> Result<()> {
          127.0.0.1]\n    environment: {{ARUSTIO_JOIN_TOKEN: {}}}\n",
         token.expect_success()?.stdout.trim()
     );
-    let block = with_override(fixture, project, (QUICK_START, "nowhere.yml"), &file)?;
+    let block = with_override(fixture, project, QUICK_START, "nowhere.yml", &file)?;
     expect_log_line(&block, "arustio", &["waiting", "nowhere.invalid:7411"]).await?;
     fixture
         .progress

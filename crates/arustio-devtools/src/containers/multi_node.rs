@@ -102,8 +102,8 @@ async fn run_steps(fixture: &Fixture, project: &Project) -> Result<()> {
 async fn unresolvable_member(fixture: &Fixture, project: &Project) -> Result<()> {
     let file = "services:\n  meta1:\n    environment:\n      ARUSTIO_CLUSTER__MEMBERS: \
                 \"1=172.30.74.11:7411,2=nowhere.invalid:7411,3=172.30.74.13:7411\"\n";
-    let files = ("cluster.yml", "members.yml");
-    let misconfigured = bad_input::with_override(fixture, project, files, file)?;
+    let misconfigured =
+        bad_input::with_override(fixture, project, "cluster.yml", "members.yml", file)?;
     bad_input::expect_log_line(
         &misconfigured,
         "meta1",

@@ -460,7 +460,8 @@ impl Files {
         inode: &Arc<Inode>,
         handle: Option<&FileHandle>,
         size: u64,
-        (thread, user): (u32, User),
+        thread: u32,
+        user: User,
     ) -> Result<()> {
         let change = Change::Resize(size);
         if let Some(handle) = handle.filter(|handle| handle.mode.is_some()) {
@@ -490,7 +491,8 @@ impl Files {
     pub(crate) async fn allocate(
         &self,
         handle: &FileHandle,
-        (offset, length): (u64, u64),
+        offset: u64,
+        length: u64,
         flags: FallocateFlags,
     ) -> Result<()> {
         let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;

@@ -239,10 +239,8 @@ impl<S: AsyncRead + AsyncWrite> Peer<S> {
 
     /// Sends a request with a new ID and returns the next response, which must be for that request.
     /// Returns `None` if the node has closed the connection.
-    pub(crate) async fn request(
-        &mut self,
-        (header, payload): (Header, Vec<u8>),
-    ) -> Option<(Header, Bytes)> {
+    pub(crate) async fn request(&mut self, frame: (Header, Vec<u8>)) -> Option<(Header, Bytes)> {
+        let (header, payload) = frame;
         let request = self.next_request_id;
         self.next_request_id += 1;
         self.send(

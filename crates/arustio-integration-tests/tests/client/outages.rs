@@ -40,7 +40,8 @@ async fn retrying_client(cluster: &TestCluster, late_request: Duration) -> Clien
 /// that it still succeeds.
 async fn outlasts<T: std::fmt::Debug>(
     cluster: &TestCluster,
-    (action, request): (FaultAction, S3Operation),
+    action: FaultAction,
+    request: S3Operation,
     operation: impl Future<Output = Result<T>>,
 ) {
     let rule = cluster.fault(FaultRule::new(action).on(request).times(OUTAGE_REQUESTS));
@@ -60,12 +61,12 @@ async fn u6_writes_outlast_an_outage_at_every_request() {
         let fs = retrying_client(&cluster, Duration::ZERO).await;
         for request in [PutObject, HeadObject] {
             let bytes = request.name();
-            outlasts(&cluster, (action, request), fs.overwrite("/data/f", bytes)).await;
+            outlasts(&cluster, action, request, fs.overwrite("/data/f", bytes)).await;
             assert_eq!(other.read_to_string("/data/f").await.unwrap(), bytes);
         }
         for request in [CreateMultipartUpload, UploadPart, CompleteMultipartUpload] {
             let bytes = multipart_content() + request.name();
-            outlasts(&cluster, (action, request), fs.overwrite("/data/f", &bytes)).await;
+            outlasts(&cluster, action, request, fs.overwrite("/data/f", &bytes)).await;
             assert!(cluster.object("f").unwrap() == bytes);
         }
         other.wait_until_no_pending_ops().await;
@@ -88,13 +89,13 @@ async fn u6_mkdir_rename_delete_and_symlink_outlast_an_outage() {
         }
         let (dir, link) = (p("/data/d"), p("/data/l"));
         let mkdir = fs.mkdir(&dir, MkdirOptions::default());
-        outlasts(&cluster, (action, PutObject), mkdir).await;
+        outlasts(&cluster, action, PutObject, mkdir).await;
         let symlink = fs.symlink_with("a", &link, CreateOptions::default());
-        outlasts(&cluster, (action, PutObject), symlink).await;
-        outlasts(&cluster, (action, HeadObject), fs.mv("/data/a", "/data/x")).await;
-        outlasts(&cluster, (action, CopyObject), fs.mv("/data/x", "/data/y")).await;
-        outlasts(&cluster, (action, HeadObject), fs.rm("/data/b")).await;
-        outlasts(&cluster, (action, DeleteObject), fs.rm("/data/c")).await;
+        outlasts(&cluster, action, PutObject, symlink).await;
+        outlasts(&cluster, action, HeadObject, fs.mv("/data/a", "/data/x")).await;
+        outlasts(&cluster, action, CopyObject, fs.mv("/data/x", "/data/y")).await;
+        outlasts(&cluster, action, HeadObject, fs.rm("/data/b")).await;
+        outlasts(&cluster, action, DeleteObject, fs.rm("/data/c")).await;
         cluster.fault(FaultRule::new(action).on(DeleteObjects));
         let rule = cluster.fault(
             FaultRule::new(action)
@@ -132,10 +133,10 @@ async fn p5_a_successful_retry_returns_immediately_but_keeps_the_name_until_expi
     let fs = retrying_client(&cluster, 5 * HANG_TIMEOUT).await;
     let (put, delete) = (S3Operation::PutObject, S3Operation::DeleteObject);
     let (reset, dir) = (FaultAction::Reset, p("/data/d"));
-    outlasts(&cluster, (reset, put), fs.write_new("/data/f", "new")).await;
+    outlasts(&cluster, reset, put, fs.write_new("/data/f", "new")).await;
     let mkdir = fs.mkdir(&dir, MkdirOptions::default());
-    outlasts(&cluster, (reset, put), mkdir).await;
-    outlasts(&cluster, (reset, delete), fs.rm("/data/old")).await;
+    outlasts(&cluster, reset, put, mkdir).await;
+    outlasts(&cluster, reset, delete, fs.rm("/data/old")).await;
     assert_eq!(cluster.keys(), ["d/", "f"]);
     for client in [&fs, &other] {
         assert_eq!(client.settle_pending().await.unwrap().finished, 0);
@@ -268,8 +269,13 @@ async fn p5_settle_waits_until_the_last_request_of_released_work_has_expired() {
     let (cluster, other) = TestCluster::mounted().await;
     other.write_new("/data/f", "x").await.unwrap();
     let fs = retrying_client(&cluster, Duration::from_secs(3)).await;
-    let outage = (FaultAction::Reset, S3Operation::DeleteObject);
-    outlasts(&cluster, outage, fs.rm("/data/f")).await;
+    outlasts(
+        &cluster,
+        FaultAction::Reset,
+        S3Operation::DeleteObject,
+        fs.rm("/data/f"),
+    )
+    .await;
     eventually(async || match &other.pending_ops().await[..] {
         [effect] if effect.last_error.is_none() => Err("not released"),
         _ => Ok(()),
@@ -323,8 +329,13 @@ async fn p4_a_background_move_finishes_after_an_outage() {
         fs.wait_until_no_pending_ops().await;
         Ok(())
     };
-    let outage = (FaultAction::SlowDown, S3Operation::CopyObject);
-    outlasts(&cluster, outage, rename).await;
+    outlasts(
+        &cluster,
+        FaultAction::SlowDown,
+        S3Operation::CopyObject,
+        rename,
+    )
+    .await;
     assert_eq!(cluster.keys(), ["b"]);
 }
 

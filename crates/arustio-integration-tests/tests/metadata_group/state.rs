@@ -285,8 +285,7 @@ async fn verify_detects_a_damaged_record_and_reports_its_member() {
 
 /// Applies an extra command at the state's current log position, through the normal apply path. The
 /// resulting state is internally consistent but differs from that of the other members.
-fn diverge(state: &Arc<dyn KvEngine>, identity: (ClusterId, Incarnation)) {
-    let (cluster, incarnation) = identity;
+fn diverge(state: &Arc<dyn KvEngine>, cluster: ClusterId, incarnation: Incarnation) {
     let mut namespace = Namespace::open(Arc::clone(state), cluster, incarnation).unwrap();
     let open = Command::OpenSession {
         nonce: 99,
@@ -309,8 +308,10 @@ async fn verify_reports_a_diverged_member_when_idle_and_under_load() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     Client::for_cluster(&cluster).mkdir("/a").await;
     let identity = cluster.servers[0].metadata().identity();
-    let identity = (identity.cluster, identity.incarnation);
-    let damaged_member = tamper_with_follower(&mut cluster, |state| diverge(state, identity)).await;
+    let damaged_member = tamper_with_follower(&mut cluster, |state| {
+        diverge(state, identity.cluster, identity.incarnation)
+    })
+    .await;
     let assert_member_reported = |verification: &Verification| {
         let error = verification.verdict().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");

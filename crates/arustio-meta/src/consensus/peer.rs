@@ -507,10 +507,10 @@ impl Peer {
     /// hard state that the caller still has to write, if any.
     fn restart(
         &mut self,
-        install: (LogPosition, Membership),
+        position: LogPosition,
+        members: Membership,
         hard_state: Option<HardState>,
     ) -> Result<Option<HardState>, FatalError> {
-        let (position, members) = install;
         self.members = Arc::new(members.clone());
         let log = self.node.mut_store();
         if self.mutations.has(Mutation::InstallOverVote) {
@@ -543,8 +543,8 @@ impl Peer {
             Durability::Buffered
         };
         let mut hard_state = ready.hs().cloned();
-        if let Some(install) = started.install {
-            hard_state = self.restart(install, hard_state)?;
+        if let Some((position, members)) = started.install {
+            hard_state = self.restart(position, members, hard_state)?;
         }
         let entries = ready.take_entries();
         for entry in &entries {

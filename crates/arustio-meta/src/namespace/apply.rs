@@ -22,17 +22,24 @@ use crate::engine::{Family, key};
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::Growth;
 
-/// Applies the command of the log entry at `log_index` and returns its outcome. `time` is the
-/// entry's time on the cluster's logical clock, in milliseconds.
+/// The position and time of a log entry.
+pub(crate) struct EntryStamp {
+    pub(crate) log_index: LogIndex,
+    /// The entry's time on the cluster's logical clock, in milliseconds.
+    pub(crate) time: u64,
+}
+
+/// Applies the command of the log entry with `stamp` and returns its outcome.
 pub(crate) fn apply(
     txn: &mut Txn<'_>,
-    (log_index, time): (LogIndex, u64),
+    stamp: EntryStamp,
     incarnation: Incarnation,
     limits: Limits,
     mutations: Mutations,
     request: &RequestContext,
     command: &Command,
 ) -> Read<Outcome> {
+    let EntryStamp { log_index, time } = stamp;
     let caller = Caller::identify(txn, &request.principal)?;
     if let Some(denial) = authorize::denial_by_role(&caller, command) {
         return Ok(denial);

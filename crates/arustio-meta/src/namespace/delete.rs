@@ -157,7 +157,7 @@ pub(crate) fn record_delete_effect(
         key: source.key,
         version: source.version,
     };
-    let effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), (kind, undo))?;
+    let effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), kind, undo)?;
     Ok(vec![effect])
 }
 
@@ -250,7 +250,7 @@ fn record_delete_tree_effect(
         root: resolved.id,
     };
     let undo = undo_record::for_tree(txn, &resolved.path)?;
-    undo_record::new_effect(txn, ctx, mount_ctx.id(), (kind, undo))
+    undo_record::new_effect(txn, ctx, mount_ctx.id(), kind, undo)
 }
 
 /// Frees the records of `inodes` after the client has deleted their objects from the store. The
@@ -308,13 +308,17 @@ pub(crate) fn free_detached(
     let rejected: BTreeSet<InodeId> = rejected.iter().copied().collect();
     if let Some(root_path) = mount_ctx.path_of(&prefix).filter(|_| !rejected.is_empty()) {
         let ancestors = undo_record::tree_ancestors(txn, effect.id, &root_path)?;
+        let origin = restore::TreeOrigin {
+            prefix: &prefix,
+            ancestors,
+        };
         let entries = to_delete
             .iter()
             .map(|node| (node.id, Some(node.parent), &*node.relative));
-        for entry in entries.chain([(root, None, "")]) {
+        for (id, parent, relative) in entries.chain([(root, None, "")]) {
             // Other commands wait for the tree, so none can have created its directories again.
-            if rejected.contains(&entry.0) {
-                restore::restore_from_tree(txn, ctx, &mount_ctx, (&prefix, ancestors), entry)?;
+            if rejected.contains(&id) {
+                restore::restore_from_tree(txn, ctx, &mount_ctx, origin, id, parent, relative)?;
             }
         }
     }

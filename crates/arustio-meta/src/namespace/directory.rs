@@ -64,8 +64,14 @@ fn mkdir_missing(
     request: &MkdirArgs<'_>,
     missing: &MissingPath,
 ) -> Step<Outcome> {
-    let name = (request.path, FileKind::Directory);
-    let loaded = move_conflicts::await_creatable(txn, ctx, name, missing, request.proofs)?;
+    let loaded = move_conflicts::await_creatable(
+        txn,
+        ctx,
+        request.path,
+        FileKind::Directory,
+        missing,
+        request.proofs,
+    )?;
     if !request.parents {
         require_parent(request.path, missing)?;
     }

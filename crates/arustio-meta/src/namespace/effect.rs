@@ -88,7 +88,7 @@ pub(crate) fn complete_copy(
     }
     let mut undo = undo_record::load(txn, id)?;
     undo.replaced = None;
-    set_source(txn, parts.inode, (&parts.new_path, &parts.to), version)?;
+    set_source(txn, parts.inode, &parts.new_path, &parts.to, version)?;
     pending_ops::delete_effect(txn, &effect);
     undo_record::put(txn, id, undo);
     let effect = Effect {
@@ -131,7 +131,8 @@ fn await_dir_emptied(
 fn set_source(
     txn: &mut Txn<'_>,
     id: InodeId,
-    (path, key): (&FsPath, &UfsKey),
+    path: &FsPath,
+    key: &UfsKey,
     version: &ObjectVersion,
 ) -> Step<()> {
     let Some(mut inode) = txn.inode(id)? else {
@@ -179,7 +180,7 @@ pub(crate) fn finish(
         }
         EffectKind::PutMarker { key, dir, .. } => {
             if let (Some(version), Some(path)) = (marker, mount_ctx.path_of(key)) {
-                set_source(txn, *dir, (&path, key), version)?;
+                set_source(txn, *dir, &path, key, version)?;
             }
             dentry::touch(txn, ctx, &mount_ctx, key)?;
         }
@@ -215,18 +216,18 @@ pub(crate) fn undo(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outco
         key: parts.from.clone(),
         version: parts.version.clone(),
     };
-    let old = (&parts.old_path, &source);
+    let old_path = &parts.old_path;
     match txn.inode(parts.inode)? {
         Some(InodeRecord::File(file)) => {
             unlink_new(txn, ctx, &parts)?;
-            if !restore::link_file(txn, ctx, old, (parts.inode, file), &undo.source)? {
+            if !restore::link_file(txn, ctx, old_path, &source, parts.inode, file, &undo.source)? {
                 txn.delete_inode(parts.inode);
             }
         }
         Some(InodeRecord::Dir(mut dir)) => {
             dir.marker = None;
             txn.put_inode(parts.inode, &InodeRecord::Dir(dir));
-            restore::restore_marker(txn, ctx, old, &undo.source)?;
+            restore::restore_marker(txn, ctx, old_path, &source, &undo.source)?;
         }
         None => {}
     }
@@ -252,9 +253,10 @@ pub(crate) fn drop_rename(
             unlink_new(txn, ctx, &parts)?;
             txn.delete_inode(parts.inode);
             if report {
-                let paths = (parts.old_path.clone(), parts.new_path.clone());
+                let old_path = parts.old_path.clone();
+                let new_path = parts.new_path.clone();
                 let reason = "its object was replaced or deleted in the store before it was copied";
-                pending_ops::report_lost_file(txn, ctx, effect.mount, paths, reason)?;
+                pending_ops::report_lost_file(txn, ctx, effect.mount, old_path, new_path, reason)?;
             }
         }
         Some(InodeRecord::Dir(mut dir)) => {

@@ -213,13 +213,8 @@ fn prepare_create(
     let Some(mount_ctx) = &missing.dir.mount_ctx else {
         return Err(outside_mounts(path).into());
     };
-    let loaded = move_conflicts::await_creatable(
-        txn,
-        ctx,
-        (path, FileKind::File),
-        missing,
-        &request.proofs,
-    )?;
+    let loaded =
+        move_conflicts::await_creatable(txn, ctx, path, FileKind::File, missing, &request.proofs)?;
     if !request.parents {
         directory::require_parent(path, missing)?;
     }

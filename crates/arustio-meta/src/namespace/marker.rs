@@ -33,8 +33,14 @@ pub(crate) fn write(
             resolved
         }
         Err(missing) => {
-            let name = (path, FileKind::Directory);
-            let loaded = move_conflicts::await_creatable(txn, ctx, name, &missing, proofs)?;
+            let loaded = move_conflicts::await_creatable(
+                txn,
+                ctx,
+                path,
+                FileKind::Directory,
+                &missing,
+                proofs,
+            )?;
             let count = missing.names.len();
             let mut created = directory::create_missing(txn, ctx, &missing, count, &loaded)?;
             created.pop().unwrap_or(missing.dir)

@@ -114,7 +114,8 @@ pub(crate) fn await_key_free(
 pub(crate) fn await_creatable(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    (path, kind): (&FsPath, FileKind),
+    path: &FsPath,
+    kind: FileKind,
     missing: &MissingPath,
     proofs: &[Proof],
 ) -> Step<Loaded> {

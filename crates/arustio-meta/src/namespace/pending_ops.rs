@@ -70,7 +70,8 @@ pub(crate) fn report_lost_file(
     txn: &mut Txn<'_>,
     ctx: &Context,
     mount: MountId,
-    (old_path, new_path): (FsPath, FsPath),
+    old_path: FsPath,
+    new_path: FsPath,
     reason: &str,
 ) -> Read<()> {
     let limit = ctx.limits.max_lost_files;

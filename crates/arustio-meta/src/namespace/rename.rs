@@ -184,7 +184,8 @@ fn new_target(
     move_conflicts::await_creatable(
         txn,
         ctx,
-        (request.to, FileKind::File),
+        request.to,
+        FileKind::File,
         missing,
         request.proofs,
     )?;
@@ -214,9 +215,9 @@ fn move_file(
         // `request.from` if an enclosing directory move has not reached the object yet.
         let object_path = mount_ctx.path_of(&object.key);
         let save_replaced = |old: &ResolvedPath| {
-            let entry = (old.id, &old.inode, old.parent);
             let ancestors = undo_record::ancestors(txn, &old.path)?;
-            undo_record::save(txn, entry, &old.path, ancestors).map(SavedEntry::deleted)
+            undo_record::save(txn, old.id, &old.inode, old.parent, &old.path, ancestors)
+                .map(SavedEntry::deleted)
         };
         let undo = UndoRecord {
             source: undo_record::save_entry(txn, source, mount_ctx, &object)?,
@@ -254,7 +255,7 @@ fn record_effects(
     mount: MountId,
     moves: Vec<(EffectKind, UndoRecord)>,
 ) -> Read<Vec<Effect>> {
-    let record = |moved| undo_record::new_effect(txn, ctx, mount, moved);
+    let record = |(kind, undo)| undo_record::new_effect(txn, ctx, mount, kind, undo);
     moves.into_iter().map(record).collect()
 }
 
@@ -457,9 +458,15 @@ fn pin_source(
     }
     txn.put_inode(resolved.id, &inode);
     let write_id = WriteId::new(tree.write_id.get().wrapping_add(sequence.into()));
-    let entry = (resolved.id, &inode, resolved.parent);
     let undo = UndoRecord {
-        source: undo_record::save(txn, entry, &resolved.path, tree.ancestors)?,
+        source: undo_record::save(
+            txn,
+            resolved.id,
+            &inode,
+            resolved.parent,
+            &resolved.path,
+            tree.ancestors,
+        )?,
         replaced: None,
     };
     let kind = EffectKind::Rename {

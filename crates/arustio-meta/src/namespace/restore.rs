@@ -32,7 +32,7 @@ const PRIVILEGED_OWNERS: [&str; 3] = ["", "root", "0"];
 
 /// Returns the bits of [`GROUP_AND_OTHER`] that an entry of `group` can have without allowing more
 /// than an entry with `limit_mode` and `limit_group` does.
-fn allowed_bits(group: &str, (limit_mode, limit_group): (u32, &str)) -> u32 {
+fn allowed_bits(group: &str, limit_mode: u32, limit_group: &str) -> u32 {
     if group == limit_group {
         return limit_mode & GROUP_AND_OTHER;
     }
@@ -43,17 +43,13 @@ fn allowed_bits(group: &str, (limit_mode, limit_group): (u32, &str)) -> u32 {
 /// Returns `mode` with the restrictions that the inode `renamed` has gained at its new path since it
 /// was saved with `mode` and `group`. If it no longer exists, those are unknown, so only the owner's
 /// permissions remain.
-fn limit_to_current(
-    txn: &Txn<'_>,
-    renamed: Option<InodeId>,
-    (mode, group): (u32, &str),
-) -> Read<u32> {
+fn limit_to_current(txn: &Txn<'_>, renamed: Option<InodeId>, mode: u32, group: &str) -> Read<u32> {
     let Some(id) = renamed else { return Ok(mode) };
     let Some(inode) = txn.inode(id)? else {
         return Ok(mode & !(GROUP_AND_OTHER | SET_IDS));
     };
     let current = inode.attributes();
-    let allowed = allowed_bits(group, (current.mode, &current.group)) | current.mode & SET_IDS;
+    let allowed = allowed_bits(group, current.mode, &current.group) | current.mode & SET_IDS;
     Ok(mode & (allowed | !(GROUP_AND_OTHER | SET_IDS)) | current.mode & STICKY)
 }
 
@@ -78,7 +74,7 @@ fn restored_dir(txn: &Txn<'_>, saved: &SavedEntry, depth: usize) -> Read<Option<
     let Some(mut dir) = saved_dir(saved, depth) else {
         return Ok(None);
     };
-    dir.mode = limit_to_current(txn, dir.inode.map(InodeId::new), (dir.mode, &dir.group))?;
+    dir.mode = limit_to_current(txn, dir.inode.map(InodeId::new), dir.mode, &dir.group)?;
     Ok(Some(dir))
 }
 
@@ -121,7 +117,7 @@ pub(crate) fn check_recreated_dirs(txn: &Txn<'_>, path: &FsPath, saved: &SavedEn
 /// Returns `true` if a user can delete entries of `current` who could not delete those of `before`.
 fn has_new_writers(current: &SavedDir, before: &SavedDir) -> bool {
     let allowed = match before.mode & !current.mode & STICKY {
-        0 => allowed_bits(&current.group, (before.mode, &before.group)),
+        0 => allowed_bits(&current.group, before.mode, &before.group),
         _ => 0,
     };
     let is_trusted = current.owner == before.owner || PRIVILEGED_OWNERS.contains(&&*current.owner);
@@ -134,7 +130,8 @@ fn restore_dirs(
     txn: &mut Txn<'_>,
     ctx: &Context,
     path: &FsPath,
-    (saved, mask): (&SavedEntry, u32),
+    saved: &SavedEntry,
+    mask: u32,
 ) -> Read<Option<ResolvedPath>> {
     let missing = match resolve::find(txn, path)? {
         Resolution::Exists(resolved) if resolved.dir().is_some() => return Ok(Some(resolved)),
@@ -168,7 +165,7 @@ pub(crate) fn restore_object(
         return Ok(());
     };
     if source.key.as_str().ends_with('/') {
-        return restore_marker(txn, ctx, (&path, source), saved);
+        return restore_marker(txn, ctx, &path, source, saved);
     }
     let Some(mut file) = saved.file.clone() else {
         return Ok(());
@@ -176,23 +173,33 @@ pub(crate) fn restore_object(
     // The source of a rename must not share its IDs with the copy.
     (file.content, file.block_size, file.id) = (None, None, None);
     let id = txn.next_inode()?;
-    link_file(txn, ctx, (&path, source), (id, file), saved).map(drop)
+    link_file(txn, ctx, &path, source, id, file, saved).map(drop)
 }
 
-/// Restores a copy of the inode `id` at the path of its object. It is at the path `relative` in a
-/// deleted or renamed tree, whose objects have the key prefix `prefix` and which had `ancestors`.
+/// Where a deleted or renamed tree was before it left its path.
+#[derive(Clone, Copy)]
+pub(crate) struct TreeOrigin<'a> {
+    /// The key prefix of the tree's objects.
+    pub(crate) prefix: &'a UfsKey,
+    pub(crate) ancestors: Ancestors,
+}
+
+/// Restores a copy of the inode `id` at the path of its object. It is at the path `relative` in the
+/// deleted or renamed tree that was at `origin`.
 pub(crate) fn restore_from_tree(
     txn: &mut Txn<'_>,
     ctx: &Context,
     mount_ctx: &MountContext,
-    (prefix, ancestors): (&UfsKey, Ancestors),
-    (id, parent, relative): (InodeId, Option<InodeId>, &str),
+    origin: TreeOrigin<'_>,
+    id: InodeId,
+    parent: Option<InodeId>,
+    relative: &str,
 ) -> Read<()> {
     let inode = txn.linked_inode(id)?;
-    if let Some(source) = effect::detached_source(&inode, prefix, relative)
+    if let Some(source) = effect::detached_source(&inode, origin.prefix, relative)
         && let Some(path) = mount_ctx.path_of(&source.key)
     {
-        let saved = undo_record::save(txn, (id, &inode, parent), &path, ancestors)?;
+        let saved = undo_record::save(txn, id, &inode, parent, &path, origin.ancestors)?;
         restore_object(txn, ctx, mount_ctx, &source, &saved)?;
     }
     Ok(())
@@ -203,11 +210,12 @@ pub(crate) fn restore_from_tree(
 pub(crate) fn restore_marker(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    (path, source): (&FsPath, &Source),
+    path: &FsPath,
+    source: &Source,
     saved: &SavedEntry,
 ) -> Read<()> {
     let mask = mode_mask(txn, path, saved)?;
-    if let Some(resolved) = restore_dirs(txn, ctx, path, (saved, mask))? {
+    if let Some(resolved) = restore_dirs(txn, ctx, path, saved, mask)? {
         let mut dir = dentry::dir_record(txn, resolved.id)?;
         dir.marker = Some(Marker {
             version: source.version.clone(),
@@ -224,15 +232,17 @@ pub(crate) fn restore_marker(
 pub(crate) fn link_file(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    (path, source): (&FsPath, &Source),
-    (id, mut file): (InodeId, FileRecord),
+    path: &FsPath,
+    source: &Source,
+    id: InodeId,
+    mut file: FileRecord,
     saved: &SavedEntry,
 ) -> Read<bool> {
     let (Some(parent), Some(name)) = (path.parent(), path.name()) else {
         return Ok(false);
     };
     let mask = mode_mask(txn, path, saved)?;
-    let Some(parent) = restore_dirs(txn, ctx, &parent, (saved, mask))? else {
+    let Some(parent) = restore_dirs(txn, ctx, &parent, saved, mask)? else {
         return Ok(false);
     };
     if txn.dentry(parent.id, name)?.is_some() {
@@ -242,7 +252,7 @@ pub(crate) fn link_file(
     file.version = Some(source.version.clone());
     let attributes = &mut file.attributes;
     if let Some(before) = saved.file.as_ref().map(|file| file.attributes.clone()) {
-        attributes.mode = limit_to_current(txn, saved.renamed, (before.mode, &before.group))?;
+        attributes.mode = limit_to_current(txn, saved.renamed, before.mode, &before.group)?;
         (attributes.owner, attributes.group) = (before.owner, before.group);
     }
     attributes.mode &= mask;

@@ -23,7 +23,8 @@ pub(crate) fn new_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
     mount: MountId,
-    (kind, undo): (EffectKind, UndoRecord),
+    kind: EffectKind,
+    undo: UndoRecord,
 ) -> Read<Effect> {
     let effect = pending_ops::new_effect(txn, ctx, mount, kind)?;
     put(txn, effect.id, undo);
@@ -105,7 +106,9 @@ pub(crate) fn digest(dirs: &[SavedDir]) -> u64 {
 /// `ancestors`. The nearest of those is `parent`.
 pub(crate) fn save(
     txn: &Txn<'_>,
-    (id, inode, mut parent): (InodeId, &InodeRecord, Option<InodeId>),
+    id: InodeId,
+    inode: &InodeRecord,
+    mut parent: Option<InodeId>,
     old_path: &FsPath,
     ancestors: Ancestors,
 ) -> Read<SavedEntry> {
@@ -137,19 +140,23 @@ pub(crate) fn save_entry(
     mount_ctx: &MountContext,
     source: &Source,
 ) -> Read<SavedEntry> {
-    let entry = (resolved.id, &resolved.inode, resolved.parent);
+    let save_at = |path: &FsPath, ancestors| {
+        save(
+            txn,
+            resolved.id,
+            &resolved.inode,
+            resolved.parent,
+            path,
+            ancestors,
+        )
+    };
     if let Some(old_path) = mount_ctx.path_of(&source.key)
         && old_path != resolved.path
         && let Some((id, tree)) = enclosing_move(txn, mount_ctx, &resolved.path)?
     {
-        return save(
-            txn,
-            entry,
-            &old_path,
-            tree_ancestors(txn, id, &tree.old_path)?,
-        );
+        return save_at(&old_path, tree_ancestors(txn, id, &tree.old_path)?);
     }
-    save(txn, entry, &resolved.path, ancestors(txn, &resolved.path)?)
+    save_at(&resolved.path, ancestors(txn, &resolved.path)?)
 }
 
 /// Returns the unfinished move of a large directory whose new path contains `path`, if any.

@@ -139,7 +139,7 @@ pub(crate) async fn upload_part_copy(
         Ok(range)
     };
     let (_, length, data) = open_source(context, &input.copy_source, select).await?;
-    let part = put::send_part(context, (&path, &input.upload_id), number, length, data).await?;
+    let part = put::send_part(context, &path, &input.upload_id, number, length, data).await?;
     Ok(UploadPartCopyOutput {
         copy_part_result: Some(CopyPartResult {
             e_tag: Some(ETag::Strong(part.etag)),
@@ -181,7 +181,7 @@ async fn open_source(
         status,
         selection: length,
         data,
-    } = get::open(context, (bucket, key), select).await?;
+    } = get::open(context, bucket, key, select).await?;
     let data = data.map_or_else(|| stream::empty().boxed(), |(_, data)| data.into_stream());
     Ok((status, length, data))
 }

@@ -44,7 +44,8 @@ pub(crate) struct OpenObject<T> {
 /// `NoSuchBucket`. With `refresh`, checks the store first.
 pub(crate) async fn find(
     context: &Context,
-    (bucket, key): (&str, &str),
+    bucket: &str,
+    key: &str,
     refresh: bool,
 ) -> S3Result<FileStatus> {
     // A key that is not a valid path cannot exist.
@@ -70,11 +71,12 @@ pub(crate) async fn find(
 /// its first window has been read, starts again with the new one.
 pub(crate) async fn open<T>(
     context: &Context,
-    name: (&str, &str),
+    bucket: &str,
+    key: &str,
     select: impl Fn(&FileStatus) -> S3Result<(Range<u64>, T)>,
 ) -> S3Result<OpenObject<T>> {
     for attempt in 0..MAX_VERSIONS_TRIED {
-        let status = Arc::new(find(context, name, attempt > 0).await?);
+        let status = Arc::new(find(context, bucket, key, attempt > 0).await?);
         let (range, selection) = select(&status)?;
         let data = if status.is_dir() {
             None
@@ -115,7 +117,7 @@ pub(crate) async fn get_object(
 ) -> S3Result<S3Response<GetObjectOutput>> {
     object::check_version_id(input.version_id.as_deref())?;
     let select = |status: &FileStatus| describe(context, status, input.range, input.part_number);
-    let object = open(context, (&input.bucket, &input.key), select).await?;
+    let object = open(context, &input.bucket, &input.key, select).await?;
     let (mut headers, mut cache) = (object.selection, "hit");
     if let Some((reader, data)) = object.data {
         if reader.stats().ufs_requests > 0 {
@@ -137,7 +139,7 @@ pub(crate) async fn head_object(
     input: HeadObjectInput,
 ) -> S3Result<S3Response<HeadObjectOutput>> {
     object::check_version_id(input.version_id.as_deref())?;
-    let status = find(context, (&input.bucket, &input.key), false).await?;
+    let status = find(context, &input.bucket, &input.key, false).await?;
     let (_, headers) = describe(context, &status, input.range, input.part_number)?;
     let output = HeadObjectOutput {
         metadata: object::metadata(&status),
@@ -152,7 +154,7 @@ pub(crate) async fn get_object_tagging(
     input: GetObjectTaggingInput,
 ) -> S3Result<GetObjectTaggingOutput> {
     object::check_version_id(input.version_id.as_deref())?;
-    find(context, (&input.bucket, &input.key), false).await?;
+    find(context, &input.bucket, &input.key, false).await?;
     Ok(GetObjectTaggingOutput::default())
 }
 

@@ -99,7 +99,8 @@ impl Page {
         account: &Account,
         bucket: &str,
         query: Query<'_>,
-        (max_keys, encoding): (Option<i32>, Encoding),
+        max_keys: Option<i32>,
+        encoding: Encoding,
     ) -> S3Result<Self> {
         let limit = usize::try_from(max_keys.unwrap_or(MAX_KEYS).min(MAX_KEYS))
             .map_err(|_| s3_error!(InvalidArgument, "max-keys must not be negative"))?;
@@ -160,7 +161,7 @@ pub(crate) async fn list_objects(
         after: text(input.marker.as_ref()),
         elapsed: Duration::ZERO,
     };
-    let page = Page::read(account, &input.bucket, query, (input.max_keys, encoding)).await?;
+    let page = Page::read(account, &input.bucket, query, input.max_keys, encoding).await?;
     Ok(ListObjectsOutput {
         prefix: Some(encoding.key(query.prefix)),
         delimiter: encoding.optional(query.delimiter),
@@ -196,7 +197,7 @@ pub(crate) async fn list_objects_v2(
         after: &after,
         elapsed: now.since(started).min(MAX_LISTING_DURATION),
     };
-    let mut page = Page::read(account, &input.bucket, query, (input.max_keys, encoding)).await?;
+    let mut page = Page::read(account, &input.bucket, query, input.max_keys, encoding).await?;
     if input.fetch_owner != Some(true) {
         page.objects.iter_mut().for_each(|entry| entry.owner = None);
     }
@@ -231,7 +232,7 @@ pub(crate) async fn list_object_versions(
         after: text(input.key_marker.as_ref()),
         elapsed: Duration::ZERO,
     };
-    let page = Page::read(account, &input.bucket, query, (input.max_keys, encoding)).await?;
+    let page = Page::read(account, &input.bucket, query, input.max_keys, encoding).await?;
     let standard = ObjectVersionStorageClass::from_static(ObjectVersionStorageClass::STANDARD);
     let version = |object: Object| ObjectVersion {
         key: object.key,

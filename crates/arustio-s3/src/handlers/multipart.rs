@@ -69,7 +69,7 @@ pub(crate) async fn upload_part(
     let path = upload_path(&input.bucket, &input.key)?;
     let (length, data) = context.body()?;
     let length = put::streamed_length(length)?;
-    let part = put::send_part(context, (&path, &input.upload_id), number, length, data).await?;
+    let part = put::send_part(context, &path, &input.upload_id, number, length, data).await?;
     Ok(UploadPartOutput {
         e_tag: Some(ETag::Strong(part.etag)),
         ..UploadPartOutput::default()

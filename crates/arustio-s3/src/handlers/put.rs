@@ -232,7 +232,7 @@ impl InternalUpload<'_> {
         data: DataStream,
     ) -> S3Result<(u32, String)> {
         let Destination { context, path, .. } = self.destination;
-        let part = send_part(context, (path, &self.id), number, length, data).await?;
+        let part = send_part(context, path, &self.id, number, length, data).await?;
         Ok((number, part.etag))
     }
 
@@ -305,7 +305,8 @@ pub(crate) fn streamed_length(length: Option<u64>) -> S3Result<u64> {
 /// error, and no part is stored.
 pub(crate) async fn send_part(
     context: &Context,
-    (path, id): (&FsPath, &str),
+    path: &FsPath,
+    id: &str,
     number: u32,
     length: u64,
     data: DataStream,

@@ -38,7 +38,7 @@ impl ConsoleCertificate {
     ) -> Result<Arc<Self>, ServerError> {
         let files = config.cert_file.clone().zip(config.key_file.clone());
         let certificate = match files.clone() {
-            Some(files) => read(files).await?,
+            Some((chain, key)) => read(chain, key).await?,
             None => {
                 let action = "create the console's certificate";
                 let created = self_signed_for_browsers(names, now);
@@ -76,9 +76,9 @@ impl ConsoleCertificate {
     /// previous certificate stays in use.
     pub(super) async fn keep_current(&self) {
         let mut was_failing = false;
-        while let Some(files) = self.files.clone() {
+        while let Some((chain, key)) = self.files.clone() {
             sleep(RELOAD_INTERVAL).await;
-            let result = read(files).await;
+            let result = read(chain, key).await;
             if let (Err(error), false) = (&result, was_failing) {
                 tracing::warn!("cannot update the console's certificate: {error}");
             }
@@ -96,7 +96,7 @@ impl ResolvesServerCert for ConsoleCertificate {
     }
 }
 
-async fn read((chain, key): (PathBuf, PathBuf)) -> Result<Arc<CertifiedKey>, ServerError> {
+async fn read(chain: PathBuf, key: PathBuf) -> Result<Arc<CertifiedKey>, ServerError> {
     let unusable = |reason| ServerError::Setting {
         setting: "console.cert_file, console.key_file".to_owned(),
         reason,

@@ -137,13 +137,15 @@ impl AnonymousConnections {
         self.0.lock().values().map(BTreeMap::len).sum()
     }
 
-    fn insert(&self, (origin, id): ConnectionKey, close: CancellationToken) {
+    fn insert(&self, key: ConnectionKey, close: CancellationToken) {
+        let (origin, id) = key;
         let mut by_host = self.0.lock();
         let connections = by_host.entry(origin.host).or_default();
         connections.insert(id, (origin.address, close));
     }
 
-    fn remove(&self, (origin, id): ConnectionKey) {
+    fn remove(&self, key: ConnectionKey) {
+        let (origin, id) = key;
         take(&mut self.0.lock(), origin.host, id);
     }
 

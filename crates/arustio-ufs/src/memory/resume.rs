@@ -90,7 +90,7 @@ impl ResumedUpload for ResumedMemoryUpload {
         let write_id = self.pending(&mut state)?.write_id;
         store.check_precondition(&state, self.at.clone(), key, &options.mode)?;
         state.uploads.remove(&self.id);
-        Ok(store.put(&mut state, key, (bytes, false), write_id))
+        Ok(store.put(&mut state, key, bytes, false, write_id))
     }
 }
 

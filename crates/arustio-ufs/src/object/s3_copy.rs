@@ -315,8 +315,8 @@ impl CopyJob<'_> {
         futures::stream::iter(ranges)
             .map(|(number, first, last)| {
                 let range = (!single).then_some(first..last + 1);
-                let source = (self.source.key, &self.options.source_version);
-                upload.copy_part(number, source, range, &self.until)
+                let version = &self.options.source_version;
+                upload.copy_part(number, self.source.key, version, range, &self.until)
             })
             .buffer_unordered(PART_COPY_CONCURRENCY)
             .try_collect::<()>()

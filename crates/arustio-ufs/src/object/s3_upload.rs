@@ -87,7 +87,8 @@ impl S3Upload {
     pub(super) async fn copy_part(
         &self,
         number: u32,
-        (source, version): (&UfsKey, &ObjectVersion),
+        source: &UfsKey,
+        version: &ObjectVersion,
         range: Option<Range<u64>>,
         deadline_timer: &DeadlineTimer,
     ) -> Result<()> {
@@ -204,7 +205,7 @@ impl Upload for S3Upload {
         }
         let deadline_timer = DeadlineTimer::new(deadline);
         match self
-            .copy_part(number, (&self.key, version), Some(range), &deadline_timer)
+            .copy_part(number, &self.key, version, Some(range), &deadline_timer)
             .await
         {
             Err(UfsError::Unsupported { .. } | UfsError::PermissionDenied { .. }) => Ok(false),

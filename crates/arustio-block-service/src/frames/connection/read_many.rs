@@ -88,7 +88,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
 }
 
 /// Reads a block from the disk tier, unless it was found in memory.
-async fn read_from_disk(endpoint: &Endpoint, (block, parts): Lookup) -> Result<Lookup, Failure> {
+async fn read_from_disk(endpoint: &Endpoint, lookup: Lookup) -> Result<Lookup, Failure> {
+    let (block, parts) = lookup;
     if parts.is_some() {
         return Ok((block, parts));
     }

@@ -135,10 +135,10 @@ impl EffectExecutor {
                 }
             }
             needs_check = true;
-            let source = (params.from, params.version);
             let staging = Box::pin(stage_copy(
                 &self.mounted,
-                source,
+                params.from,
+                params.version,
                 params.to,
                 params.write_id,
             ));

@@ -30,7 +30,8 @@ const BUDGET_BYTES: u64 = 128 << 20;
 /// would exceed [`BUDGET_BYTES`].
 pub(super) async fn stage_copy(
     mounted: &OpenedMount,
-    (from, version): (&UfsKey, &ObjectVersion),
+    from: &UfsKey,
+    version: &ObjectVersion,
     to: &UfsKey,
     write_id: WriteId,
 ) -> Result<Option<Box<dyn Upload>>> {
@@ -60,7 +61,7 @@ pub(super) async fn stage_copy(
     let copy = |number: u32| {
         let start = u64::from(number - 1) * part_bytes;
         let range = start..size.min(start.saturating_add(part_bytes));
-        copy_part(mounted, (from, version), range, &*upload, number)
+        copy_part(mounted, from, version, range, &*upload, number)
     };
     let part_count = u32::try_from(size.div_ceil(part_bytes)).unwrap_or(u32::MAX);
     let parts = stream::iter(1..=part_count).map(copy);
@@ -88,7 +89,8 @@ pub(super) async fn abort(upload: &dyn Upload) {
 
 async fn copy_part(
     mounted: &OpenedMount,
-    (from, version): (&UfsKey, &ObjectVersion),
+    from: &UfsKey,
+    version: &ObjectVersion,
     range: Range<u64>,
     upload: &dyn Upload,
     number: u32,

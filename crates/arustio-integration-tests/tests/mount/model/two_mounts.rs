@@ -229,7 +229,9 @@ impl<'a> Round<'a> {
     /// another writer.
     fn record(
         &self,
-        (actor, target, change): (Actor, &Target, Change),
+        actor: Actor,
+        target: &Target,
+        change: Change,
         rejection: Option<Errno>,
         write: impl FnOnce(u64) -> io::Result<()>,
     ) -> Checked {
@@ -269,8 +271,8 @@ impl<'a> Round<'a> {
     fn overwrite(&self, mount: usize, target: &Target, cells: usize) -> Checked {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
-        let write = (Actor::Mount(mount), target, Change::Overwrite(cells));
-        self.record(write, None, |id| {
+        let change = Change::Overwrite(cells);
+        self.record(Actor::Mount(mount), target, change, None, |id| {
             self.write_whole(mount, target, &encode(id, cells))
         })
     }
@@ -279,17 +281,23 @@ impl<'a> Round<'a> {
     fn replace(&self, mount: usize, target: &Target, cells: usize) -> Checked {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
-        let write = (Actor::Mount(mount), target, Change::Overwrite(cells));
-        self.record(write, Some(Errno::BUSY), |id| {
-            let temporary = Target::new(target.dir, format!("temporary{id}"));
-            let dir = &self.dirs[mount][target.dir];
-            let result = (self.write_whole(mount, &temporary, &encode(id, cells)))
-                .and_then(|()| Ok(sys::renameat(dir, &temporary.name, dir, &target.name)?));
-            if result.is_err() {
-                let _maybe_missing = sys::unlinkat(dir, &temporary.name, AtFlags::empty());
-            }
-            result
-        })
+        let change = Change::Overwrite(cells);
+        self.record(
+            Actor::Mount(mount),
+            target,
+            change,
+            Some(Errno::BUSY),
+            |id| {
+                let temporary = Target::new(target.dir, format!("temporary{id}"));
+                let dir = &self.dirs[mount][target.dir];
+                let result = (self.write_whole(mount, &temporary, &encode(id, cells)))
+                    .and_then(|()| Ok(sys::renameat(dir, &temporary.name, dir, &target.name)?));
+                if result.is_err() {
+                    let _maybe_missing = sys::unlinkat(dir, &temporary.name, AtFlags::empty());
+                }
+                result
+            },
+        )
     }
 
     /// Appends to `target` in one of two ways, chosen at random: one record followed by `close`, or
@@ -297,11 +305,11 @@ impl<'a> Round<'a> {
     /// `close` or `fsync` succeeds.
     fn append(&self, mount: usize, target: &Target, rng: &mut StdRng) -> Checked {
         let lock = self.lock(mount, target);
-        let write = (Actor::Mount(mount), target, Change::Append);
+        let change = Change::Append;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND;
         if rng.random_bool(0.7) {
             let _exclusive = lock.write();
-            return self.record(write, None, |id| {
+            return self.record(Actor::Mount(mount), target, change, None, |id| {
                 let mut file = self.open(mount, target, flags)?;
                 file.write_all(&encode(id, 1))?;
                 close(file)
@@ -311,7 +319,7 @@ impl<'a> Round<'a> {
         let file = self.open(mount, target, flags);
         let mut file = file.map_err(|error| self.unexpected("open", target, &error))?;
         for _ in 0..2 {
-            self.record(write, None, |id| {
+            self.record(Actor::Mount(mount), target, change, None, |id| {
                 file.write_all(&encode(id, 1))?;
                 file.sync_all()
             })?;
@@ -327,12 +335,18 @@ impl<'a> Round<'a> {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
         let cell = 1 + self.edits.fetch_add(1, Ordering::Relaxed) as usize;
-        let write = (Actor::Mount(mount), target, Change::Edit(cell));
-        self.record(write, Some(Errno::STALE), |id| {
-            let file = self.open(mount, target, OFlags::RDWR)?;
-            file.write_all_at(&encode(id, 1), (cell * CELL_BYTES) as u64)?;
-            close(file)
-        })
+        let change = Change::Edit(cell);
+        self.record(
+            Actor::Mount(mount),
+            target,
+            change,
+            Some(Errno::STALE),
+            |id| {
+                let file = self.open(mount, target, OFlags::RDWR)?;
+                file.write_all_at(&encode(id, 1), (cell * CELL_BYTES) as u64)?;
+                close(file)
+            },
+        )
     }
 
     /// Opens with `O_CREAT` and writes nothing, which must not change an existing file.
@@ -403,11 +417,16 @@ impl<'a> Round<'a> {
     }
 
     fn put(&self, target: &Target, cells: usize) -> Checked {
-        let write = (Actor::Bucket, target, Change::Overwrite(cells));
-        self.record(write, None, |id| {
-            self.run.cluster.put(&self.key(target), encode(id, cells));
-            Ok(())
-        })
+        self.record(
+            Actor::Bucket,
+            target,
+            Change::Overwrite(cells),
+            None,
+            |id| {
+                self.run.cluster.put(&self.key(target), encode(id, cells));
+                Ok(())
+            },
+        )
     }
 
     fn get(&self, target: &Target) {

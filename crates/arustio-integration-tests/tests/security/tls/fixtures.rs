@@ -88,7 +88,8 @@ pub(super) fn self_signed(name: &str) -> Identity {
 }
 
 /// Prepares `identity` for a handshake, without checking that the key matches the certificate.
-pub(super) fn unchecked((chain, key): Identity) -> Arc<CertifiedKey> {
+pub(super) fn unchecked(identity: Identity) -> Arc<CertifiedKey> {
+    let (chain, key) = identity;
     let key = provider().key_provider.load_private_key(key).unwrap();
     Arc::new(CertifiedKey::new(chain, key))
 }

@@ -53,7 +53,8 @@ pub(super) fn begin(
         txn,
         ctx,
         mount_ctx.id(),
-        (kind, undo),
+        kind,
+        undo,
     )?)
 }
 
@@ -69,14 +70,15 @@ pub(crate) fn expand(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Out
     let nodes: Vec<TreeEntry> = remaining.take(limit).collect::<Read<_>>()?;
     let is_last_step = nodes.len() < limit;
     let ancestors = undo_record::tree_ancestors(txn, id, &tree_rename.old_path)?;
-    let mut effects = move_batch(txn, ctx, &mount_ctx, (&mut tree_rename, ancestors), nodes)?;
+    let mut effects = move_batch(txn, ctx, &mount_ctx, &mut tree_rename, ancestors, nodes)?;
     if is_last_step {
         effects.extend(finish_tree(
             txn,
             ctx,
             &mount_ctx,
             &effect,
-            (&tree_rename, ancestors),
+            &tree_rename,
+            ancestors,
         )?);
     } else {
         let effect = Effect {
@@ -110,7 +112,7 @@ pub(crate) fn move_early(
     };
     let old = ResolvedPath { path, ..resolved };
     let ancestors = undo_record::tree_ancestors(txn, tree.id, &tree_rename.old_path)?;
-    let Some(moved) = pin_source(
+    let Some((kind, undo)) = pin_source(
         txn,
         ctx,
         &tree_of(&tree_rename, &mount_ctx, ancestors),
@@ -123,7 +125,7 @@ pub(crate) fn move_early(
     tree_rename.moved += 1;
     tree.kind = EffectKind::RenameTree(tree_rename);
     pending_ops::put_effect(txn, &tree);
-    let mut effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), moved)?;
+    let mut effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), kind, undo)?;
     effect.executor = SessionId::new(0);
     pending_ops::put_effect(txn, &effect);
     Ok(Some(effect.id))
@@ -157,7 +159,8 @@ fn move_batch(
     txn: &mut Txn<'_>,
     ctx: &Context,
     mount_ctx: &MountContext,
-    (tree_rename, ancestors): (&mut TreeRename, Ancestors),
+    tree_rename: &mut TreeRename,
+    ancestors: Ancestors,
     nodes: Vec<TreeEntry>,
 ) -> Step<Vec<Effect>> {
     let mut moves = Vec::new();
@@ -166,13 +169,25 @@ fn move_batch(
         let old = tree_rename.old_path.join_relative(&node.relative);
         let new = tree_rename.new_path.join_relative(&node.relative);
         if !new.is_ok_and(|new| mount_ctx.check_new_key(&new, node.kind).is_ok()) {
-            let entry = (node.id, Some(node.parent), &*node.relative);
-            restore::restore_from_tree(txn, ctx, mount_ctx, (&tree_rename.from, ancestors), entry)?;
+            let origin = restore::TreeOrigin {
+                prefix: &tree_rename.from,
+                ancestors,
+            };
+            let parent = Some(node.parent);
+            restore::restore_from_tree(
+                txn,
+                ctx,
+                mount_ctx,
+                origin,
+                node.id,
+                parent,
+                &node.relative,
+            )?;
             drop_unmovable(txn, ctx, &node)?;
             if let (FileKind::File, Ok(old)) = (node.kind, old) {
-                let paths = (old, tree_rename.new_path.clone());
+                let new = tree_rename.new_path.clone();
                 let reason = "its new path would be too long, so it stays at the old one";
-                pending_ops::report_lost_file(txn, ctx, mount_ctx.id(), paths, reason)?;
+                pending_ops::report_lost_file(txn, ctx, mount_ctx.id(), old, new, reason)?;
             }
             continue;
         }
@@ -206,7 +221,8 @@ fn finish_tree(
     ctx: &Context,
     mount_ctx: &MountContext,
     effect: &Effect,
-    (tree_rename, ancestors): (&TreeRename, Ancestors),
+    tree_rename: &TreeRename,
+    ancestors: Ancestors,
 ) -> Step<Vec<Effect>> {
     let mut record = dentry::dir_record(txn, tree_rename.root)?;
     record.origin = None;

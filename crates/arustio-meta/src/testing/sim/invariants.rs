@@ -86,10 +86,10 @@ impl Invariants {
 
     /// Checks a newly committed entry and its outcome.
     pub(super) fn on_commit(&mut self, record: &AppliedEntry) -> Checked<()> {
-        let Some(request) = applied_once::request(record) else {
+        let Some((context, command)) = applied_once::request(record) else {
             return Ok(());
         };
-        self.applied_once.on_commit(record, &request)?;
-        self.sessions.on_commit(record, &request)
+        self.applied_once.on_commit(record, &context, &command)?;
+        self.sessions.on_commit(record, &context, &command)
     }
 }

@@ -88,7 +88,8 @@ impl OpenDir {
     async fn open(
         client: Client,
         started: Instant,
-        (key, status): (String, FileStatus),
+        key: String,
+        status: FileStatus,
         name_prefix: String,
         after: String,
     ) -> Result<Self> {
@@ -199,9 +200,14 @@ impl<'a> Walk<'a> {
         };
         match top.zip(walk.start_within(key)) {
             Some((status, after)) => {
-                let dir = (key.to_owned(), status);
-                let opened =
-                    OpenDir::open(client.clone(), walk.started, dir, name_prefix.into(), after);
+                let opened = OpenDir::open(
+                    client.clone(),
+                    walk.started,
+                    key.to_owned(),
+                    status,
+                    name_prefix.into(),
+                    after,
+                );
                 walk.enter(opened.await)?;
             }
             None => walk.saw_missing_directory = true,
@@ -287,8 +293,14 @@ impl<'a> Walk<'a> {
             return None;
         }
         let after = self.start_within(&entry.key)?;
-        let dir = (entry.key.clone(), entry.status.clone());
-        let open = OpenDir::open(self.client.clone(), self.started, dir, String::new(), after);
+        let open = OpenDir::open(
+            self.client.clone(),
+            self.started,
+            entry.key.clone(),
+            entry.status.clone(),
+            String::new(),
+            after,
+        );
         Some(AbortOnDropHandle::new(tokio::spawn(open)))
     }
 

@@ -26,7 +26,8 @@ impl AppliedOnce {
     pub(super) fn on_commit(
         &mut self,
         record: &AppliedEntry,
-        (context, command): &(RequestContext, Command),
+        context: &RequestContext,
+        command: &Command,
     ) -> Checked<()> {
         let (session, sequence) = (context.id.session.get(), context.id.sequence);
         if sequence == 0 {

@@ -22,7 +22,8 @@ impl Sessions {
     pub(super) fn on_commit(
         &mut self,
         record: &AppliedEntry,
-        (context, command): &(RequestContext, Command),
+        context: &RequestContext,
+        command: &Command,
     ) -> Checked<()> {
         let now = record.observed.time.millis();
         if let Command::OpenSession { ttl, .. } = command {

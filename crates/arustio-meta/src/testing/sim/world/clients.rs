@@ -43,7 +43,8 @@ enum RequestBody {
     Query(Query),
 }
 
-fn address((task, _): Requester) -> u64 {
+fn address(requester: Requester) -> u64 {
+    let (task, _) = requester;
     FIRST_CLIENT_ADDRESS + task as u64
 }
 
@@ -129,7 +130,8 @@ impl World<'_> {
 
     /// Delivers a response to a client task, unless the task is no longer waiting for it. If the
     /// client is frozen, delivery is postponed.
-    pub(super) fn deliver_response(&mut self, (task, sequence): Requester, response: PortResponse) {
+    pub(super) fn deliver_response(&mut self, requester: Requester, response: PortResponse) {
+        let (task, sequence) = requester;
         if self.tasks[task].sequence != sequence || self.tasks[task].is_finished() {
             return;
         }
