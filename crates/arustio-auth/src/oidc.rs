@@ -182,8 +182,11 @@ impl<'a> UnverifiedJwt<'a> {
             alg: String,
             kid: Option<String>,
         }
+        if text.len() > MAX_JWT_BYTES {
+            return Err(JwtError::Malformed);
+        }
         let parts: Vec<&str> = text.splitn(4, '.').collect();
-        let (&[header, claims, _], true) = (&parts[..], text.len() <= MAX_JWT_BYTES) else {
+        let [header, claims, _] = parts[..] else {
             return Err(JwtError::Malformed);
         };
         let header: Header = decode_part(header)?;

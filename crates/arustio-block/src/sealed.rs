@@ -94,10 +94,8 @@ impl SealedMemfd {
         if found != expected {
             return Err(MemfdSealError::Length { found, expected });
         }
-        let (allocated, needed) = (
-            metadata.blocks().saturating_mul(STAT_BLOCK_SIZE),
-            round_up_to_pages(length),
-        );
+        let allocated = metadata.blocks().saturating_mul(STAT_BLOCK_SIZE);
+        let needed = round_up_to_pages(length);
         if allocated < needed {
             return Err(MemfdSealError::Holes);
         }

@@ -303,7 +303,8 @@ mod tests {
     use super::*;
 
     fn local_member(member: u64) -> LocalMember {
-        let (member, address) = (NodeId::new(member), format!("host{member}:1"));
+        let address = format!("host{member}:1");
+        let member = NodeId::new(member);
         LocalMember {
             member,
             instance: 22,

@@ -183,7 +183,8 @@ mod tests {
             set_tcp_congestion(&listener, "reno").unwrap();
             let address = listener.local_addr().unwrap().to_string();
             let (client, accepted) = tokio::join!(connect(&address), listener.accept());
-            let (client, (accepted, _)) = (client.unwrap(), accepted.unwrap());
+            let client = client.unwrap();
+            let (accepted, _) = accepted.unwrap();
             assert_eq!(tcp_congestion(&client).unwrap(), "cubic");
             assert_eq!(tcp_congestion(&accepted).unwrap(), "reno");
             use_cubic_on_loopback(&accepted);

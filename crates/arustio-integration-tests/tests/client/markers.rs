@@ -16,7 +16,8 @@ async fn has_marker(fs: &Client, path: &str) -> bool {
 }
 
 async fn prune(fs: &Client, path: &str) {
-    let (path, top) = (p(path), p(&format!("/{}", path.split('/').nth(1).unwrap())));
+    let top = p(&format!("/{}", path.split('/').nth(1).unwrap()));
+    let path = p(path);
     with_timeout(fs.prune_dirs(&path, &top)).await.unwrap();
 }
 

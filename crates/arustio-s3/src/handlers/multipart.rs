@@ -222,7 +222,8 @@ pub(crate) async fn list_multipart_uploads(
         let is_last_page = page.len() < batch;
         for upload in page {
             let key = upload.path.relative_to(&directory).unwrap_or_default();
-            let (key, common) = (key.to_owned(), common_prefix(key));
+            let common = common_prefix(key);
+            let key = key.to_owned();
             after = Some((key.clone(), upload.id.clone()));
             if upload.tag == INTERNAL_UPLOAD_TAG || common.as_ref().is_some_and(|c| *c <= last.0) {
                 continue;

@@ -246,8 +246,10 @@ impl InternalUpload<'_> {
 
 impl Drop for InternalUpload<'_> {
     fn drop(&mut self) {
-        let runtime = tokio::runtime::Handle::try_current();
-        let (Ok(runtime), false) = (runtime, self.is_complete) else {
+        if self.is_complete {
+            return;
+        }
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
         let Destination { context, path, .. } = self.destination;

@@ -83,11 +83,12 @@ impl StagedObject {
         let not_found = || UfsError::NotFound {
             at: tree.location(key),
         };
-        let (LocalPath::File(path), true) =
-            (tree.resolve_key(key)?, is_staging_dir_name(id.as_str()))
-        else {
+        let LocalPath::File(path) = tree.resolve_key(key)? else {
             return Err(not_found());
         };
+        if !is_staging_dir_name(id.as_str()) {
+            return Err(not_found());
+        }
         let to_error = |error: Errno| tree.io_error(key, error.into());
         let staging_root = open_staging_root(tree).map_err(to_error)?;
         let dir = rustix::fs::openat(&staging_root, id.as_str(), directory_flags(), Mode::empty());

@@ -165,7 +165,8 @@ async fn callers_of_one_kind_cannot_use_the_budget_of_another() {
 
 #[tokio::test(start_paused = true)]
 async fn unary_request_counts_and_times_out_until_its_body_ends() {
-    let (limits, [_, user, _]) = (ReceiveLimitLayer::default(), callers());
+    let limits = ReceiveLimitLayer::default();
+    let [_, user, _] = callers();
     let whole = message(100_000);
     let (_sender, mut body) = send(&limits, &user, &whole).await.unwrap();
     assert_eq!(bytes(&limits.users), whole.len() as u64);
@@ -175,7 +176,8 @@ async fn unary_request_counts_and_times_out_until_its_body_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn unary_request_without_a_body_times_out() {
-    let (limits, [anonymous, user, _]) = (ReceiveLimitLayer::default(), callers());
+    let limits = ReceiveLimitLayer::default();
+    let [anonymous, user, _] = callers();
     for caller in [anonymous, user] {
         let (_sender, mut body) = request(limits.budget(Some(&caller)), &BufferedBytes::default());
         let status = body.frame().await.unwrap().unwrap_err();

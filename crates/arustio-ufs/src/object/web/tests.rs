@@ -290,7 +290,8 @@ async fn public_server_behind_a_proxy_can_redirect_only_to_public_hosts() {
 
 #[tokio::test]
 async fn site_behind_tls_needs_a_trusted_certificate_and_cannot_redirect_to_http() {
-    let (server, plain) = (server().await, server().await);
+    let plain = server().await;
+    let server = server().await;
     let uri = tls_endpoint(server.endpoint()).await + "/data/files.txt";
     let open_with = |pem| {
         let request = OpenRequest::parse(&uri, [("ca_bundle", pem)], Environment::default());
