@@ -60,7 +60,8 @@ fn schema(pool: &DescriptorPool, indexes: &MessageIndexes) -> String {
                 Kind::String | Kind::Bytes => "Bytes".to_owned(),
                 _ => "Number".to_owned(),
             };
-            let (number, name) = (field.number(), field.name());
+            let number = field.number();
+            let name = field.name();
             code += &format!(
                 "Field {{ number: {number}, name: {name:?}, is_list: {is_list}, kind: Kind::{kind} }},"
             );

@@ -45,7 +45,8 @@ pub(crate) fn run(append: &Append) -> Result<()> {
     let mut file = File::create_new(&append.file)?;
     let batch = vec![7; append.bytes];
     let duration = Duration::from_secs_f64(append.seconds);
-    let (started, mut appends) = (Instant::now(), 0u64);
+    let started = Instant::now();
+    let mut appends = 0u64;
     while started.elapsed() < duration {
         file.write_all(&batch)?;
         file.sync_data()?;

@@ -159,7 +159,8 @@ pub(crate) async fn run(
     {
         bail!("--rounds and --scale must be at least 1, and --seconds at least 0.1");
     }
-    let (mut failed, mut lines) = (Vec::new(), Vec::new());
+    let mut failed = Vec::new();
+    let mut lines = Vec::new();
     for &benchmark in benchmarks {
         let measured = measure(&bin_dir, benchmark, options, selection)
             .await

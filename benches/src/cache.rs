@@ -142,7 +142,8 @@ pub(crate) fn replay_foyer(policy: &str, capacity: u64, trace: &Trace) -> Result
 /// requests warm the cache: they count toward the rate but not toward the hit ratio.
 fn score(trace: &Trace, mut lookup: impl FnMut(u32, BlockKey) -> bool) -> Score {
     let warmup_requests = trace.blocks.len() / 4;
-    let (mut hits, started) = (0_u64, Instant::now());
+    let mut hits = 0_u64;
+    let started = Instant::now();
     for (at, block) in trace.blocks.iter().enumerate() {
         let hit = lookup(*block, key(*block));
         hits += u64::from(black_box(hit) && at >= warmup_requests);

@@ -86,7 +86,8 @@ impl Copier {
             Self::Rclone(program) => rclone(program, fixture, job),
         };
         let result = command.output().await?;
-        let (name, stderr) = (self.name(), String::from_utf8_lossy(&result.stderr));
+        let name = self.name();
+        let stderr = String::from_utf8_lossy(&result.stderr);
         ensure!(
             result.status.success(),
             "{name}: {job:?}: {}",

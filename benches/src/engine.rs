@@ -133,7 +133,8 @@ fn count_inodes(engine: &dyn KvEngine, first: u64, last: u64) -> Result<u64> {
 }
 
 fn count(engine: &dyn KvEngine, family: Family, ids: std::ops::Range<u64>) -> Result<u64> {
-    let (start, end) = (ids.start.to_be_bytes(), ids.end.to_be_bytes());
+    let start = ids.start.to_be_bytes();
+    let end = ids.end.to_be_bytes();
     let mut pairs = 0;
     let scan = Scan::range(&start, Some(&end));
     engine.scan(family, scan, &mut |key, value| {

@@ -72,10 +72,8 @@ impl Etcd {
             return Ok(None);
         };
         let address = format!("127.0.0.1:{}", processes::free_port()?);
-        let (client, peer) = (
-            format!("http://{address}"),
-            format!("http://127.0.0.1:{}", processes::free_port()?),
-        );
+        let client = format!("http://{address}");
+        let peer = format!("http://127.0.0.1:{}", processes::free_port()?);
         let mut command = Command::new(program);
         command.args(["--name", "bench", "--data-dir"]).arg(dir);
         command.args(["--listen-client-urls", &client]);

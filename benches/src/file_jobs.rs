@@ -112,7 +112,8 @@ pub(crate) fn run(job: &FileJob) -> Result<()> {
 }
 
 fn read(file: &Path, buffer: &mut [u8]) -> Result<u64> {
-    let (mut file, mut bytes) = (File::open(file)?, 0);
+    let mut file = File::open(file)?;
+    let mut bytes = 0;
     loop {
         match file.read(buffer)? {
             0 => return Ok(bytes),

@@ -27,7 +27,8 @@ const MAX_IDLE_CHECKS: usize = 10;
 pub(crate) async fn wait_for_idle() -> Result<Instant> {
     for _ in 0..MAX_IDLE_CHECKS {
         rustix::fs::sync();
-        let (ticks, pages) = (busy_ticks()?, dirtied_pages()?);
+        let ticks = busy_ticks()?;
+        let pages = dirtied_pages()?;
         sleep(IDLE_WINDOW).await;
         if busy_ticks()? <= ticks + MAX_BUSY_TICKS && dirtied_pages()? <= pages + MAX_DIRTIED_PAGES
         {

@@ -36,7 +36,8 @@ pub(crate) struct LoadShape {
 impl LoadShape {
     /// Returns these settings as command-line arguments for a generator process.
     pub(crate) fn arguments(&self) -> Vec<String> {
-        let (clients, connections) = (self.clients, self.connections);
+        let clients = self.clients;
+        let connections = self.connections;
         vec![
             format!("--clients={clients}"),
             format!("--connections={connections}"),
@@ -66,7 +67,8 @@ impl LoadShape {
             run_client(end, client, channel, &send_request)
         });
         let latencies = try_join_all(loops).await?;
-        let (elapsed, cpu) = (started.elapsed(), process_cpu_time().saturating_sub(cpu));
+        let elapsed = started.elapsed();
+        let cpu = process_cpu_time().saturating_sub(cpu);
         let mut micros: Vec<u32> = latencies.into_iter().flatten().collect();
         micros.sort_unstable();
         let last = micros

@@ -85,10 +85,8 @@ impl Mounter {
     /// Mounts the fixture's bucket with an empty local cache.
     pub(crate) async fn mount(&self, fixture: &Fixture, host: Host) -> Result<Mounted> {
         let name = self.name();
-        let (dir, cache_dir) = (
-            fixture.path(&format!("{name}-mount")),
-            fixture.path(&format!("{name}-cache")),
-        );
+        let dir = fixture.path(&format!("{name}-mount"));
+        let cache_dir = fixture.path(&format!("{name}-cache"));
         for path in [&dir, &cache_dir] {
             std::fs::create_dir_all(path)?;
         }
@@ -151,7 +149,8 @@ async fn is_mounted(dir: &Path) -> Result<bool> {
     let parent = dir
         .parent()
         .context("the mount point has no parent directory")?;
-    let (here, parent) = (tokio::fs::metadata(dir), tokio::fs::metadata(parent));
+    let here = tokio::fs::metadata(dir);
+    let parent = tokio::fs::metadata(parent);
     Ok(here.await?.dev() != parent.await?.dev())
 }
 

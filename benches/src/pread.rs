@@ -31,7 +31,8 @@ pub(crate) async fn rate(file: &Path, request: usize, total: u64) -> Result<f64>
         .to_str()
         .context("the file path is not UTF-8")?
         .to_owned();
-    let (request, total) = (format!("--request={request}"), format!("--total={total}"));
+    let request = format!("--request={request}");
+    let total = format!("--total={total}");
     let output = load_generator::run_helper(&["pread".into(), file, request, total]).await?;
     output["rate"]
         .as_f64()
@@ -54,7 +55,8 @@ pub(crate) fn run(pread: &Pread) -> Result<()> {
 /// bytes read. Each read allocates a new buffer, because Arustio's client also returns a new buffer
 /// for each read.
 fn read(file: &File, size: u64, request: usize, total: u64) -> Result<u64> {
-    let (mut offset, mut bytes) = (0, 0);
+    let mut offset = 0;
+    let mut bytes = 0;
     while bytes < total {
         let mut buffer = vec![0; request];
         let read = file.read_at(&mut buffer, offset)? as u64;

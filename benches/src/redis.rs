@@ -80,10 +80,8 @@ impl Redis {
     /// Runs the load generator against this server and returns the generator's JSON output.
     pub(crate) async fn load(&self, clients: usize, seconds: f64) -> Result<Value> {
         let address = self.address.clone();
-        let (clients, seconds) = (
-            format!("--clients={clients}"),
-            format!("--seconds={seconds}"),
-        );
+        let clients = format!("--clients={clients}");
+        let seconds = format!("--seconds={seconds}");
         load_generator::run_helper(&["redis".into(), address, clients, seconds]).await
     }
 }

@@ -245,7 +245,8 @@ fn quantile(values: &[f64], fraction: f64) -> Result<f64> {
         .checked_sub(1)
         .context("there are no measurements")?;
     let at = fraction * last as f64;
-    let (low, high) = (at.floor() as usize, at.ceil() as usize);
+    let low = at.floor() as usize;
+    let high = at.ceil() as usize;
     let weight = at - at.floor();
     Ok(sorted[low] * (1.0 - weight) + sorted[high] * weight)
 }

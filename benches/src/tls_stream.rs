@@ -73,7 +73,8 @@ pub(crate) async fn run(end: TlsStreamEnd) -> Result<()> {
 /// Returns the combined throughput of `streams` connections, in bytes per second. `certificate` is
 /// the path for a temporary file.
 pub(crate) async fn rate(certificate: &Path, streams: usize) -> Result<f64> {
-    let (certificate, streams) = (certificate.display().to_string(), streams.to_string());
+    let certificate = certificate.display().to_string();
+    let streams = streams.to_string();
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["tls-stream", "send", &certificate, &streams]);
     let mut sender = Process::spawn("the TLS sender", &mut command)?;
@@ -133,7 +134,8 @@ async fn receive(certificate: &Path, streams: usize, address: &str) -> Result<f6
     let started = Instant::now();
     let receiving = sockets.into_iter().map(|mut socket| {
         tokio::spawn(async move {
-            let (mut buffer, mut bytes) = (vec![0; BUFFER_BYTES], 0);
+            let mut buffer = vec![0; BUFFER_BYTES];
+            let mut bytes = 0;
             loop {
                 match socket.read(&mut buffer).await? {
                     0 => return std::io::Result::Ok(bytes),

@@ -81,7 +81,8 @@ impl Input {
     pub(crate) async fn prepare(workload: Workload, root: &Path, amount: u64) -> Result<Self> {
         let name = format!("{}-{amount}", workload.name());
         // The manifest is written last, so an interrupted run leaves nothing that is reused.
-        let (directory, manifest_path) = (root.join(&name), root.join(format!("{name}.json")));
+        let directory = root.join(&name);
+        let manifest_path = root.join(format!("{name}.json"));
         if !(manifest_path.exists() && directory.exists()) {
             if directory.exists() {
                 std::fs::remove_dir_all(&directory)?;
@@ -125,7 +126,8 @@ impl Input {
 
     async fn run(&self, directory: &Path, target: Option<&OsStr>) -> Result<f64> {
         let outcome: Outcome = script("run", self.workload, directory, target).await?;
-        let (actual, expected) = (&outcome.checksum, &self.manifest.checksum);
+        let actual = &outcome.checksum;
+        let expected = &self.manifest.checksum;
         ensure!(
             actual == expected,
             "wrong result: the checksum is {actual} instead of {expected}"

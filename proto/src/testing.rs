@@ -538,7 +538,8 @@ fn session_command() -> impl Strategy<Value = Command> {
             at_least: NodeId::new(id),
         }),
         (mount_id(), mount_spec(), mount_spec()).prop_map(|(mount, old, new)| {
-            let (old, new) = (old.credential, new.credential);
+            let old = old.credential;
+            let new = new.credential;
             Command::ResealCredential { mount, old, new }
         }),
         (path(), any::<bool>()).prop_map(|(path, force)| Command::Unmount { path, force }),

@@ -58,7 +58,8 @@ pub(crate) async fn socket_read(fixture: &Fixture, options: RunOptions) -> Resul
             PATH,
         ];
         let mut ours = Series::default();
-        let (mut baselines, mut ratios) = (vec![], vec![]);
+        let mut baselines = vec![];
+        let mut ratios = vec![];
         for _ in 0..options.rounds {
             let baseline = loopback::rate(streams).await?;
             ratios.push(ours.measure(fixture, &command).await? / baseline);
@@ -92,7 +93,8 @@ pub(crate) async fn same_host_read(
         PATH,
     ];
     let mut ours = Series::default();
-    let (mut baselines, mut ratios) = (vec![], vec![]);
+    let mut baselines = vec![];
+    let mut ratios = vec![];
     for _ in 0..options.rounds {
         let baseline = pread::rate(&file, 1 << 20, 2 << 30).await?;
         let rate = ours.measure(fixture, &command).await?;
@@ -128,8 +130,12 @@ pub(crate) async fn small_random_read(
             PATH,
         ]
     };
-    let (mut ours, mut pings, mut latency_ratios) = (vec![], vec![], vec![]);
-    let (mut rates, mut gets, mut redis_ratios) = (vec![], vec![], vec![]);
+    let mut ours = vec![];
+    let mut pings = vec![];
+    let mut latency_ratios = vec![];
+    let mut rates = vec![];
+    let mut gets = vec![];
+    let mut redis_ratios = vec![];
     for _ in 0..options.rounds {
         let ping = loopback::ping_pong().await?;
         let single = number(&fixture.measure(&command("1", "64MiB")).await?, "p50_us")?;
@@ -177,7 +183,9 @@ pub(crate) async fn concurrent_cold_read(
 ) -> Result<Vec<ReportLine>> {
     const READERS: usize = 8;
     let size: u64 = 1 << 30;
-    let (mut store_bytes, mut ratios, mut rates) = (vec![], vec![], vec![]);
+    let mut store_bytes = vec![];
+    let mut ratios = vec![];
+    let mut rates = vec![];
     for round in 0..options.rounds {
         let key = format!("herd-{round}");
         let path = format!("/data/{key}");
@@ -218,7 +226,8 @@ pub(crate) async fn cold_random_read(
 ) -> Result<Vec<ReportLine>> {
     let size: u64 = 1 << 30;
     let requested_bytes = size / 100;
-    let (mut store_bytes, mut ratios) = (vec![], vec![]);
+    let mut store_bytes = vec![];
+    let mut ratios = vec![];
     for round in 0..options.rounds {
         let key = format!("scattered-{round}");
         let path = format!("/data/{key}");

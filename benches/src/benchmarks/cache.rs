@@ -36,7 +36,8 @@ fn measure_trace(
     capacity_divisor: u64,
     rounds: usize,
 ) -> Result<Vec<ReportLine>> {
-    let (mut hits, mut rates) = (vec![], vec![]);
+    let mut hits = vec![];
+    let mut rates = vec![];
     let mut foyer: [(Vec<f64>, Vec<f64>); FOYER_POLICIES.len()] = Default::default();
     for seed in 0..rounds as u64 {
         let trace = Trace::zipf(BLOCKS, REQUESTS, scans, seed);

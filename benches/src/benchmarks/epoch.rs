@@ -57,7 +57,8 @@ pub(crate) async fn measure(fixture: &Fixture, options: RunOptions) -> Result<Ve
         "/data/tree",
     ];
     let mut ours = Series::default();
-    let (mut baselines, mut ratios) = (vec![], vec![]);
+    let mut baselines = vec![];
+    let mut ratios = vec![];
     for _ in 0..options.rounds {
         let baseline = tree::rate(&dir, READERS).await?;
         let rate = ours.measure(fixture, &command).await?;

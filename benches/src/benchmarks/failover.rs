@@ -65,7 +65,8 @@ pub(crate) async fn measure(bin_dir: &Path) -> Result<Vec<ReportLine>> {
         failover_times
     };
     let (names, failover_times) = tokio::join!(writers, kills);
-    let (names, failover_times) = (names?, failover_times?);
+    let names = names?;
+    let failover_times = failover_times?;
     let names: BTreeSet<String> = names.into_iter().flatten().collect();
     verify(&load, &names).await?;
     group.stop().await?;

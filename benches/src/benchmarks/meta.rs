@@ -205,7 +205,8 @@ impl Rounds {
         op: &str,
         clients: usize,
     ) -> Result<()> {
-        let (clients, duration) = (clients.to_string(), format!("{}ms", options.millis()));
+        let clients = clients.to_string();
+        let duration = format!("{}ms", options.millis());
         let command = [
             "bench",
             "meta",

@@ -212,7 +212,8 @@ fn prepare_input(fixture: &Fixture, sizes: Sizes, selection: &Selection) -> Resu
     let input = root.join(format!("mount-{small_files}-{large_mib}"));
     if !input.exists() {
         // Renamed when complete, so an interrupted run leaves nothing that is reused.
-        let (partial, mut rng) = (input.with_extension("partial"), SmallRng::seed_from_u64(26));
+        let partial = input.with_extension("partial");
+        let mut rng = SmallRng::seed_from_u64(26);
         tree::generate(
             &partial.join("small"),
             small_files,
@@ -234,10 +235,12 @@ async fn run_case(root: &Path, case: &Case, sizes: Sizes, round: usize) -> Resul
         drop_page_cache()?;
     }
     let path_of = |name: &str| root.join(name).to_string_lossy().into_owned();
-    let (files, created) = (sizes.files, (sizes.files / FILES_PER_CREATED_FILE).max(1));
+    let files = sizes.files;
+    let created = (sizes.files / FILES_PER_CREATED_FILE).max(1);
     let written = (sizes.large / 2).max(1);
     let large = format!("large/{}", tree::file_name(0));
-    let (threads, seed) = (THREADS.to_string(), round.to_string());
+    let threads = THREADS.to_string();
+    let seed = round.to_string();
     let (arguments, bytes, amount) = match case.job {
         Job::Read => {
             let bytes = sizes.large * MIB;

@@ -35,7 +35,9 @@ pub(crate) const SMALL_MEMORY: [(&str, &str); 2] = [
 /// Compares the rename latency of a large directory with that of a directory with 10 entries.
 pub(crate) async fn rename(fixture: &Fixture, options: RunOptions) -> Result<Vec<ReportLine>> {
     let large_entries = LARGE_DIR_ENTRIES * options.scale;
-    let (mut small, mut large, mut ratios) = (vec![], vec![], vec![]);
+    let mut small = vec![];
+    let mut large = vec![];
+    let mut ratios = vec![];
     for _ in 0..options.rounds {
         let small_micros = median_rename_micros(fixture, 10).await?;
         let large_micros = median_rename_micros(fixture, large_entries).await?;
@@ -91,8 +93,11 @@ pub(crate) async fn list(fixture: &mut Fixture, options: RunOptions) -> Result<V
     let copy = fixture.path("state-copy");
     engine::copy(&fixture.state_dir(), &copy)?;
     fixture.start_server(&[]).await?;
-    let (mut ours, mut scans, mut ratios) = (vec![], vec![], vec![]);
-    let (mut first, mut peak) = (vec![], vec![]);
+    let mut ours = vec![];
+    let mut scans = vec![];
+    let mut ratios = vec![];
+    let mut first = vec![];
+    let mut peak = vec![];
     for _ in 0..options.rounds {
         let listed = fixture.watch(&["fs", "ls", dir]).await?;
         anyhow::ensure!(
@@ -112,7 +117,8 @@ pub(crate) async fn list(fixture: &mut Fixture, options: RunOptions) -> Result<V
     let report_line = |workload, value, unit| {
         ReportLine::new(Benchmark::List, workload, params.clone(), value, unit)
     };
-    let (page, memory) = (0.1, f64::from(64 << 20));
+    let page = 0.1;
+    let memory = f64::from(64 << 20);
     Ok(vec![
         report_line("list", median(&ours)?, "entries/s")
             .with_baseline("RocksDB scan of the same keys", &scans, &ratios)?

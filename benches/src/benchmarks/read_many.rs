@@ -46,7 +46,9 @@ pub(crate) async fn measure(fixture: &Fixture, options: RunOptions) -> Result<Ve
     batched_reads(&fs, &paths).await?;
 
     let before = fixture.store_traffic().await?;
-    let (mut rates, mut baselines, mut ratios) = (vec![], vec![], vec![]);
+    let mut rates = vec![];
+    let mut baselines = vec![];
+    let mut ratios = vec![];
     for _ in 0..options.rounds {
         let baseline = rate(options, files, || single_reads(&fs, &paths)).await?;
         let rate = rate(options, files, || batched_reads(&fs, &paths)).await?;
@@ -97,7 +99,8 @@ async fn rate<F>(options: RunOptions, files: u64, pass: impl Fn() -> F) -> Resul
 where
     F: Future<Output = Result<()>>,
 {
-    let (started, mut files_read) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut files_read = 0;
     while started.elapsed().as_secs_f64() < options.seconds {
         pass().await?;
         files_read += files;
@@ -108,7 +111,8 @@ where
 async fn single_reads(fs: &Client, paths: &Arc<[String]>) -> Result<()> {
     let mut readers = JoinSet::new();
     for reader in 0..READERS {
-        let (fs, paths) = (fs.clone(), Arc::clone(paths));
+        let fs = fs.clone();
+        let paths = Arc::clone(paths);
         readers.spawn(async move {
             for path in paths.iter().skip(reader).step_by(READERS) {
                 ensure!(
@@ -123,7 +127,8 @@ async fn single_reads(fs: &Client, paths: &Arc<[String]>) -> Result<()> {
 }
 
 async fn batched_reads(fs: &Client, paths: &Arc<[String]>) -> Result<()> {
-    let (fs, paths) = (fs.clone(), Arc::clone(paths));
+    let fs = fs.clone();
+    let paths = Arc::clone(paths);
     // Like the baseline, this runs on the runtime's worker threads.
     let reader = tokio::spawn(async move {
         for call in paths.chunks(FILES_PER_CALL) {

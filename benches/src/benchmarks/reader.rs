@@ -35,7 +35,8 @@ enum Workload {
 /// Measures a reader's cold reads of one large file and of many small files. The baseline is a
 /// writer who is not an administrator.
 pub(crate) async fn measure(fixture: &Fixture, options: RunOptions) -> Result<Vec<ReportLine>> {
-    let (files, mebibytes) = (options.files.unwrap_or(5_000), options.size.unwrap_or(256));
+    let files = options.files.unwrap_or(5_000);
+    let mebibytes = options.size.unwrap_or(256);
     ensure!(
         files > 0 && mebibytes > 0,
         "--files and --size must be at least 1"
@@ -63,7 +64,9 @@ pub(crate) async fn measure(fixture: &Fixture, options: RunOptions) -> Result<Ve
     ];
     let mut lines = Vec::new();
     for (workload, name, params, unit) in workloads {
-        let (mut rates, mut baselines, mut ratios) = (vec![], vec![], vec![]);
+        let mut rates = vec![];
+        let mut baselines = vec![];
+        let mut ratios = vec![];
         for round in 0..options.rounds {
             let pass = |token| cold_pass(fixture, &admin, token, workload, &paths);
             // Alternate the order, so that neither user always follows the other.
@@ -137,7 +140,8 @@ async fn cold_pass(
         .await?;
     // Open the mount and the connection to the metadata server.
     fs.open(LARGE_FILE).await?;
-    let (before, started) = (fixture.store_traffic().await?, Instant::now());
+    let before = fixture.store_traffic().await?;
+    let started = Instant::now();
     let bytes = tokio::spawn(read(fs.clone(), workload, paths.to_vec())).await??;
     let seconds = started.elapsed().as_secs_f64();
     fs.close().await?;

@@ -72,8 +72,12 @@ struct StallResult {
 /// latency of the worst round.
 pub(crate) async fn measure(bin_dir: &Path, options: RunOptions) -> Result<Vec<ReportLine>> {
     let mut nodes = Nodes::start(bin_dir).await?;
-    let (mut baselines, mut after, mut ratios) = (vec![], vec![], vec![]);
-    let (mut rates, mut hedges, mut last) = (vec![], vec![], vec![]);
+    let mut baselines = vec![];
+    let mut after = vec![];
+    let mut ratios = vec![];
+    let mut rates = vec![];
+    let mut hedges = vec![];
+    let mut last = vec![];
     for round in 0..options.rounds {
         let rate = nodes.peak_rate().await? / 2.0;
         let node = format!("block-{}", round % NODES + 1);
@@ -119,10 +123,8 @@ impl Nodes {
             .tempdir()?;
         let (s3, counted) =
             processes::start_builtin_s3(&tools_dir()?, BUCKET, StoreLink::default()).await?;
-        let (dir, program) = (
-            temp_dir.path().join("cluster"),
-            bin_dir.join("arustio-server"),
-        );
+        let dir = temp_dir.path().join("cluster");
+        let program = bin_dir.join("arustio-server");
         let shape = ClusterShape {
             metadata: 1,
             block: NODES,
@@ -226,10 +228,8 @@ impl Nodes {
 
     /// Reads at `rate` requests per second, stops `node` midway, and resumes it at the end.
     async fn run_with_stopped_node(&mut self, node: &str, rate: u64) -> Result<StallResult> {
-        let (total, rate) = (
-            (rate * RUN_SECONDS * REQUEST_BYTES).to_string(),
-            rate.to_string(),
-        );
+        let total = (rate * RUN_SECONDS * REQUEST_BYTES).to_string();
+        let rate = rate.to_string();
         let mut cluster = LocalCluster::open(&self.cluster.plan().dir)?;
         let stop = async {
             sleep(STOP_AFTER).await;

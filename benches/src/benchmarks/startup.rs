@@ -12,7 +12,9 @@ use crate::report::{ReportLine, median};
 /// Measures the time from starting a new server to its first response, and the total time of
 /// `arustio fs ls`.
 pub(crate) async fn measure(fixture: &Fixture, rounds: usize) -> Result<Vec<ReportLine>> {
-    let (mut ready, mut served, mut listed) = (vec![], vec![], vec![]);
+    let mut ready = vec![];
+    let mut served = vec![];
+    let mut listed = vec![];
     for round in 0..rounds {
         let (line, response) = fixture.cold_start(round).await?;
         ready.push(line.as_secs_f64());

@@ -112,7 +112,8 @@ async fn measure_store(
     options: RunOptions,
 ) -> Result<[ReportLine; 3]> {
     let emulator = cloud.start_emulator();
-    let (uri, endpoint) = (emulator.uri(), emulator.endpoint());
+    let uri = emulator.uri();
+    let endpoint = emulator.endpoint();
     let mount_options = emulator.options().into_iter();
     let flags = Vec::from_iter(mount_options.map(|(key, value)| format!("-o{key}={value}")));
     let mut mount = vec!["fs", "mount", "/store", &uri];

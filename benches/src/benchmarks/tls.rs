@@ -47,7 +47,8 @@ async fn cached_read(
     options: RunOptions,
     streams: usize,
 ) -> Result<ReportLine> {
-    let (count, total) = (streams.to_string(), ((2 << 30) / streams).to_string());
+    let count = streams.to_string();
+    let total = ((2 << 30) / streams).to_string();
     let command = [
         "bench",
         "read",
@@ -58,7 +59,10 @@ async fn cached_read(
         &total,
         PATH,
     ];
-    let (mut rates, mut baselines, mut ratios, mut costs) = (vec![], vec![], vec![], vec![]);
+    let mut rates = vec![];
+    let mut baselines = vec![];
+    let mut ratios = vec![];
+    let mut costs = vec![];
     for _ in 0..options.rounds {
         let baseline = tls_stream::rate(&fixture.path("baseline.der"), streams).await?;
         let cpu_before = tls.cpu_seconds()?;
@@ -89,7 +93,8 @@ async fn stat(
     options: RunOptions,
     clients: usize,
 ) -> Result<ReportLine> {
-    let (count, duration) = (clients.to_string(), format!("{}ms", options.millis()));
+    let count = clients.to_string();
+    let duration = format!("{}ms", options.millis());
     let command = [
         "bench",
         "meta",
@@ -102,7 +107,9 @@ async fn stat(
         "--keep",
         "/",
     ];
-    let (mut rates, mut baselines, mut ratios) = (vec![], vec![], vec![]);
+    let mut rates = vec![];
+    let mut baselines = vec![];
+    let mut ratios = vec![];
     for _ in 0..options.rounds {
         let baseline = number(&plaintext.measure(&command).await?, "rate")?;
         let rate = number(&tls.measure(&command).await?, "rate")?;

@@ -19,8 +19,10 @@ pub(super) fn number(value: &Value, key: &str) -> Result<f64> {
 /// a plain multipart upload. Writes to both the store and the cache (`CACHE_THROUGH`) are reported
 /// without a comparison.
 pub(crate) async fn write(fixture: &Fixture, rounds: usize) -> Result<Vec<ReportLine>> {
-    let (mut through, mut cached) = (Series::default(), Series::default());
-    let (mut baselines, mut ratios) = (vec![], vec![]);
+    let mut through = Series::default();
+    let mut cached = Series::default();
+    let mut baselines = vec![];
+    let mut ratios = vec![];
     for _ in 0..rounds {
         let ours = bench_write(&mut through, fixture, "THROUGH").await?;
         let plain = fixture.plain("put", &["plain-put", GIB]).await?;
@@ -87,10 +89,14 @@ async fn bench_write(series: &mut Series, fixture: &Fixture, write_type: &str) -
 /// Measures cold sequential reads of 1 GiB, with and without cache fill, against plain S3 reads.
 /// Then measures warm reads against raw TCP over loopback.
 pub(crate) async fn cold_read(fixture: &Fixture, rounds: usize) -> Result<Vec<ReportLine>> {
-    let (mut baselines, mut loopback_rates) = (vec![], vec![]);
-    let (mut no_fill, mut fill, mut warm) =
-        (Series::default(), Series::default(), Series::default());
-    let (mut no_fill_ratios, mut fill_ratios, mut warm_ratios) = (vec![], vec![], vec![]);
+    let mut baselines = vec![];
+    let mut loopback_rates = vec![];
+    let mut no_fill = Series::default();
+    let mut fill = Series::default();
+    let mut warm = Series::default();
+    let mut no_fill_ratios = vec![];
+    let mut fill_ratios = vec![];
+    let mut warm_ratios = vec![];
     for round in 0..rounds {
         // A new object has a new content id, so each round starts cold.
         let key = format!("cold-{round}");

@@ -70,15 +70,18 @@ async fn compare_tools(
     delay: u64,
 ) -> Result<Vec<ReportLine>> {
     let files = run_options.files.unwrap_or(DEFAULT_FILES);
-    let (counted, directories) = (files * 46 / 3, files * 2);
-    let (tree, file) = (fixture.path("tree"), fixture.path("file"));
+    let counted = files * 46 / 3;
+    let directories = files * 2;
+    let tree = fixture.path("tree");
+    let file = fixture.path("file");
     let mut rng = SmallRng::seed_from_u64(46);
     for first in (0..files).step_by(FILES_PER_DIR as usize) {
         let dir = tree.join(format!("from-{first:06}"));
         tree::generate(&dir, FILES_PER_DIR.min(files - first), FILE_SIZES, &mut rng)?;
     }
     tree::generate(&file, 1, GIB..=GIB, &mut rng)?;
-    let (objects, dir_count) = (counted.to_string(), directories.to_string());
+    let objects = counted.to_string();
+    let dir_count = directories.to_string();
     fixture
         .plain("fill", &["many", &objects, &dir_count])
         .await?;
@@ -92,7 +95,8 @@ async fn compare_tools(
     let [mut file_up, mut file_warm, mut file_down, mut file_uncached]: [Times; 4] =
         Default::default();
     let [mut renamed, mut removed]: [RemovalTimes; 2] = Default::default();
-    let (fill, empty): (&[_], &[_]) = (&["fs", "load", "--wait"], &["fs", "free"]);
+    let fill: &[_] = &["fs", "load", "--wait"];
+    let empty: &[_] = &["fs", "free"];
     for _ in 0..run_options.rounds {
         comparison.upload(&tree, &mut up).await?;
         comparison.download(&tree, fill, &[], &mut warm).await?;
@@ -152,7 +156,8 @@ impl Comparison<'_> {
     async fn upload(&self, source: &Path, times: &mut Times) -> Result<()> {
         let from = source.to_str().context("the directory path is not UTF-8")?;
         for copier in self.all() {
-            let (key, started) = (copier.name(), wait_for_idle().await?);
+            let key = copier.name();
+            let started = wait_for_idle().await?;
             copier.run(self.fixture, Job::Upload { from, key }).await?;
             times.add(copier, started);
         }
@@ -179,7 +184,8 @@ impl Comparison<'_> {
             .to_str()
             .context("the directory path is not UTF-8")?;
         for copier in self.all() {
-            let (key, started) = (copier.name(), wait_for_idle().await?);
+            let key = copier.name();
+            let started = wait_for_idle().await?;
             copier
                 .run(self.fixture, Job::Download { key, to, options })
                 .await?;

@@ -160,7 +160,8 @@ impl Runner<'_> {
 
     async fn run_rounds(&self, input: &Input, rounds: usize) -> Result<Runs> {
         if input.workload != Workload::Checkpoint {
-            let (from, to) = (input.directory(), format!("/data/{}", input.name));
+            let from = input.directory();
+            let to = format!("/data/{}", input.name);
             let from = from.to_str().context("the input path is not UTF-8")?;
             let copy = ["fs", "copy-from-local", "-r", from, &to];
             self.fixture.cli().run(&copy).await?;
@@ -200,7 +201,8 @@ impl Runner<'_> {
             for &phase in phases {
                 let run = self.run_once(input, mounter, &mounted.dir, phase).await;
                 let run = run.context(phase.name())?;
-                let (workload, name) = (input.workload.name(), mounter.name());
+                let workload = input.workload.name();
+                let name = mounter.name();
                 let Run { seconds, store } = run;
                 eprintln!(
                     "{workload}, {}, {name}: {seconds:.3} s, {store}",
@@ -253,7 +255,8 @@ impl Runner<'_> {
         if writes {
             self.verify_checkpoint(input, phase).await?;
         } else if phase == Phase::Cold {
-            let (fetched, needed) = (store.bytes_read, input.manifest.needed_bytes);
+            let fetched = store.bytes_read;
+            let needed = input.manifest.needed_bytes;
             ensure!(
                 fetched >= needed,
                 "the run was not cold: it fetched {fetched} of {needed} bytes"
@@ -268,7 +271,9 @@ impl Runner<'_> {
     /// The wait is needed because the safetensors library saves to a temporary file and renames it,
     /// and Arustio moves the object in the store only after `rename` has returned.
     async fn wait_for_checkpoint(&self, phase: Phase) -> Result<u64> {
-        let (key, started, mut probes) = (phase.checkpoint().into(), Instant::now(), 0);
+        let key = phase.checkpoint().into();
+        let started = Instant::now();
+        let mut probes = 0;
         loop {
             probes += 1;
             match self.store.head(&key).await {
@@ -288,10 +293,8 @@ impl Runner<'_> {
     async fn verify_checkpoint(&self, input: &Input, phase: Phase) -> Result<()> {
         let key = &phase.checkpoint().into();
         let mut reference = std::fs::File::open(input.reference_checkpoint())?;
-        let (size, stored) = (
-            reference.metadata()?.len(),
-            self.store.head(key).await?.size,
-        );
+        let size = reference.metadata()?.len();
+        let stored = self.store.head(key).await?.size;
         ensure!(stored == size, "{key} has {stored} bytes instead of {size}");
         let starts = (0..size).step_by(VERIFY_RANGE_BYTES as usize);
         let mut ranges = futures::stream::iter(starts)
@@ -337,7 +340,8 @@ fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Repor
     let params = |phase: &str| json!({"phase": phase, "needed_bytes": needed_bytes});
     let mut lines = Vec::new();
     for phase in Phase::ALL {
-        let (times, local) = (seconds(ours(phase)), seconds(&runs[&(phase, LOCAL_DISK)]));
+        let times = seconds(ours(phase));
+        let local = seconds(&runs[&(phase, LOCAL_DISK)]);
         let ratios: Vec<_> = local.iter().zip(&times).map(|(a, b)| a / b).collect();
         let params = params(phase.name());
         let mut line = ReportLine::new(

@@ -65,7 +65,9 @@ impl fmt::Debug for TokenDigest {
 /// Panics if a token does not round-trip, or if it has a digest although it is not an access token.
 #[cfg(any(test, feature = "testing"))]
 pub fn fuzz(bytes: &[u8]) {
-    let (kind, ca, body) = (TokenKind::User, CaFingerprint([3; 32]), bytes.to_vec());
+    let kind = TokenKind::User;
+    let ca = CaFingerprint([3; 32]);
+    let body = bytes.to_vec();
     let wrapped = BearerToken { kind, ca, body }.reveal();
     for text in [&*String::from_utf8_lossy(bytes), &wrapped] {
         if let Ok(token) = text.parse::<BearerToken>() {

@@ -318,7 +318,8 @@ mod tests {
 
     #[test]
     fn a_malformed_public_key_or_an_extreme_time_is_an_error() {
-        let (ca, key) = (cluster_ca(1), LeafKey::generate().unwrap().public_key());
+        let ca = cluster_ca(1);
+        let key = LeafKey::generate().unwrap().public_key();
         let issue = |key: &[u8], millis| ca.issue(BLOCK_NAME, key, Timestamp::from_millis(millis));
         issue(&key, 0).unwrap();
         for len in 0..key.len() {

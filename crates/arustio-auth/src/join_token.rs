@@ -183,7 +183,9 @@ pub fn fuzz(bytes: &[u8]) {
         assert_eq!(StoredKeys::parse(&keys.reveal()), Some(keys));
     }
     // Wrapping the input as a token's body gets it past the checksum.
-    let (kind, ca, body) = (TokenKind::Join, CaFingerprint([3; 32]), bytes.to_vec());
+    let kind = TokenKind::Join;
+    let ca = CaFingerprint([3; 32]);
+    let body = bytes.to_vec();
     let wrapped = BearerToken { kind, ca, body }.reveal();
     let ring = StoredKeys::from_first_key([4; 32]).ring();
     for token in [&*text, &wrapped] {

@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn derived_keys_depend_on_the_key_and_the_purpose() {
-        let (one, two) = (ClusterKey::new([1; KEY_LEN]), ClusterKey::new([2; KEY_LEN]));
+        let one = ClusterKey::new([1; KEY_LEN]);
+        let two = ClusterKey::new([2; KEY_LEN]);
         let key = one.derive(Purpose::ClusterCa);
         assert_eq!(key, one.clone().derive(Purpose::ClusterCa));
         assert_ne!(key, one.derive(Purpose::MemberCa));

@@ -281,10 +281,8 @@ impl fmt::Debug for UnverifiedJwt<'_> {
 pub fn fuzz(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let (keys, token) = text.split_once('\n').unwrap_or((&text, &text));
-    let (keys, token) = (
-        IssuerKeys::parse(keys.as_bytes()),
-        UnverifiedJwt::parse(token),
-    );
+    let keys = IssuerKeys::parse(keys.as_bytes());
+    let token = UnverifiedJwt::parse(token);
     let (Some(keys), Ok(token)) = (keys, token) else {
         return;
     };

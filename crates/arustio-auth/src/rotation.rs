@@ -229,7 +229,8 @@ mod tests {
             let Some(step) = STEPS.get(sent[rotation] / 2) else {
                 continue;
             };
-            let (mut members, mut sent) = (members.clone(), sent);
+            let mut members = members.clone();
+            let mut sent = sent;
             // The two rotations visit the members in opposite orders.
             let member = &mut members[(sent[rotation] + rotation) % 2];
             if member.apply(*step, key([1, 2][rotation])).is_ok() {

@@ -39,7 +39,8 @@ impl S3KeySecrets {
 
     /// Returns the delegation token of the key `id`, in the cluster with the CA `ca`.
     pub fn delegation_token(&self, id: &str, ca: CaFingerprint) -> BearerToken {
-        let (kind, body) = (TokenKind::Delegation, self.token_body(id));
+        let kind = TokenKind::Delegation;
+        let body = self.token_body(id);
         BearerToken { kind, ca, body }
     }
 

@@ -94,7 +94,8 @@ impl<E> EvictionMap<E> {
         if slot.index() == self.slots.len() {
             push_with_small_growth(&mut self.slots, None);
         }
-        let (slots, hasher) = (&self.slots, &self.hasher);
+        let slots = &self.slots;
+        let hasher = &self.hasher;
         // When the table grows, it rehashes only the slots that it already contains.
         let rehash = |slot: &Slot| hash_of(slots, hasher, *slot);
         self.table.insert_unique(hash, slot, rehash);
@@ -367,7 +368,8 @@ mod tests {
     #[test]
     fn an_entry_costs_about_the_same_at_any_size() {
         let mut map: EvictionMap<Entry> = EvictionMap::default();
-        let (mut worst_case, mut index) = (0, 0);
+        let mut worst_case = 0;
+        let mut index = 0;
         for _ in 0..200_000 {
             map.insert(small_key(1, index), Entry::default(), 1);
             index += 1;

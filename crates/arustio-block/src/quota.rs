@@ -156,7 +156,8 @@ impl QuotaStore {
         if mounts.is_empty() {
             return;
         }
-        let (tiers, runtime) = (Arc::clone(&self.tiers), Handle::current());
+        let tiers = Arc::clone(&self.tiers);
+        let runtime = Handle::current();
         let scan = move || runtime.block_on(tiers.scan(None, usize::MAX));
         let Ok(Ok(cached)) = tokio::task::spawn_blocking(scan).await else {
             return;
@@ -363,7 +364,8 @@ impl BlockStore for QuotaStore {
     }
 
     async fn write(&self, write: BlockWrite) -> Result<WriteOutcome, BlockError> {
-        let (key, mount) = (write.key, write.key.content.mount());
+        let key = write.key;
+        let mount = write.key.content.mount();
         let Some(reserved) = self.with_ledger(mount, |ledger| ledger.reserve(&write)) else {
             return self.tiers.write(write).await;
         };

@@ -90,7 +90,8 @@ impl SealedMemfd {
         }
         seal(file)?;
         let metadata = file.metadata()?;
-        let (found, expected) = (metadata.len(), length);
+        let found = metadata.len();
+        let expected = length;
         if found != expected {
             return Err(MemfdSealError::Length { found, expected });
         }

@@ -204,8 +204,10 @@ impl Inner {
 
     /// Queues a complete block for write-back, and starts the write-back task if it is not running.
     fn queue_write_back(self: &Arc<Self>, image: &BlockImage) {
-        let (now, memory_capacity) = (Instant::now(), self.memory.capacity());
-        let (key, bytes) = (image.key, image.block_len);
+        let now = Instant::now();
+        let memory_capacity = self.memory.capacity();
+        let key = image.key;
+        let bytes = image.block_len;
         let needs_task = self
             .write_back_queue
             .lock()
@@ -350,7 +352,8 @@ impl Inner {
     /// were added during the write, returns the chunks to write next, and otherwise `None`. If the
     /// block was removed from the cache during the write, deletes it from the disk.
     async fn complete_spill(self: &Arc<Self>, written: BlockImage) -> Option<BlockImage> {
-        let (key, chunks) = (written.key, written.present_chunks());
+        let key = written.key;
+        let chunks = written.present_chunks();
         drop(written);
         let spill = {
             let mut spills = self.spills.lock();

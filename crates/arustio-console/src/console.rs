@@ -94,7 +94,8 @@ impl Console {
     /// Returns `Internal` if there are no random bytes.
     pub fn create_login(&self, user: ConsoleUser) -> Result<String> {
         let secret = self.new_secret()?;
-        let (name, expires) = (user.name.clone(), after(self.settings.login_lifetime));
+        let name = user.name.clone();
+        let expires = after(self.settings.login_lifetime);
         self.logins.lock().insert(&secret, name, expires, user);
         Ok(format!("{ROOT}#login={secret}"))
     }
@@ -161,15 +162,18 @@ impl Console {
     }
 
     fn log_in(&self, request: &Parts, cookie: &SessionCookie) -> Result<Response<Bytes>> {
-        let (value, key) = (self.new_secret()?, self.new_secret()?);
+        let value = self.new_secret()?;
+        let key = self.new_secret()?;
         let take = |secret| self.logins.lock().take(secret, Instant::now());
         let user = key_header(request).and_then(take).ok_or_else(|| {
             unauthenticated("this login URL has expired or has already been used")
         })?;
         let mut body = self.describe(&user);
         body["key"] = key.as_str().into();
-        let (name, lifetime) = (user.name.clone(), self.settings.session_lifetime);
-        let (secret, session) = (format!("{value};{key}"), Arc::new(Session::new(user)));
+        let name = user.name.clone();
+        let lifetime = self.settings.session_lifetime;
+        let secret = format!("{value};{key}");
+        let session = Arc::new(Session::new(user));
         let evicted = (self.sessions.lock()).insert(&secret, name, after(lifetime), session);
         self.close(evicted);
         Ok(cookie.set(response::document(&body), &value, lifetime))
@@ -271,7 +275,8 @@ impl SessionCookie {
     }
 
     fn set(&self, response: Response<Bytes>, value: &str, lifetime: Duration) -> Response<Bytes> {
-        let (name, seconds) = (&self.name, lifetime.as_secs());
+        let name = &self.name;
+        let seconds = lifetime.as_secs();
         let secure = if self.is_secure { "; Secure" } else { "" };
         let header = format!(
             "{name}={value}; Path={ROOT}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}"

@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn a_value_is_available_until_it_expires_or_is_taken() {
-        let (mut table, now) = (SecretTable::new(), Instant::now());
+        let mut table = SecretTable::new();
+        let now = Instant::now();
         let later = now + Duration::from_secs(1);
         table.insert("first", "ann".to_owned(), later, 1);
         table.insert("second", "ann".to_owned(), later, 2);
@@ -105,7 +106,8 @@ mod tests {
 
     #[test]
     fn a_user_who_fills_the_table_displaces_only_their_own_oldest_entries() {
-        let (mut table, now) = (SecretTable::new(), Instant::now());
+        let mut table = SecretTable::new();
+        let now = Instant::now();
         let after = |seconds: usize| now + Duration::from_secs(seconds as u64);
         table.insert("ann", "ann".to_owned(), after(1), 0);
         let insert = |n: usize| table.insert(&n.to_string(), "bob".to_owned(), after(n + 1), n);

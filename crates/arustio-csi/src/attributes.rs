@@ -28,7 +28,9 @@ impl VolumeAttributes {
     /// Parses the attributes. An error never contains the value of an unknown key, which could be a
     /// misplaced secret.
     pub(crate) fn parse(attributes: &BTreeMap<String, String>) -> Result<Self, Status> {
-        let (mut path, mut uid, mut gid) = (None, None, None);
+        let mut path = None;
+        let mut uid = None;
+        let mut gid = None;
         for (key, value) in attributes {
             let reject = |why: String| invalid(format!("invalid volume attribute `{key}`: {why}"));
             match key.as_str() {

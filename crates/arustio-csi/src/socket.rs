@@ -28,7 +28,8 @@ pub(crate) fn listen(path: &Path, mode: u32) -> io::Result<(UnixListener, Socket
     if fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
         fs::remove_file(path)?;
     }
-    let (listener, file) = (UnixListener::bind(path)?, SocketFile(path.to_owned()));
+    let listener = UnixListener::bind(path)?;
+    let file = SocketFile(path.to_owned());
     fs::set_permissions(path, Permissions::from_mode(mode))?;
     Ok((listener, file))
 }

@@ -74,7 +74,8 @@ pub(crate) async fn run(args: MountArgs) -> anyhow::Result<()> {
     let mut stdout = BufReader::new(child.stdout.take().context("no stdout")?).lines();
     // The child prints one line when it serves the mount.
     let Some(ready) = stdout.next_line().await? else {
-        let (status, error) = (child.wait().await?, log.await?);
+        let status = child.wait().await?;
+        let error = log.await?;
         let message = format!("the FUSE process failed to start ({status}): {error}");
         let report = failure(Code::Unavailable, &message);
         handoff.report(Some(&report)).await;

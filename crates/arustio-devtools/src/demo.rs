@@ -245,7 +245,8 @@ async fn mount(fixture: &Fixture, table: &mut Table) -> Result<()> {
 }
 
 async fn write(fixture: &Fixture, table: &mut Table, big: &Path, tree: &Path) -> Result<()> {
-    let (big, tree) = (path_str(big), path_str(tree));
+    let big = path_str(big);
+    let tree = path_str(tree);
     let command = ["fs", "copy-from-local", big, "/data/big.bin"];
     step(fixture, table, "write large file to S3", &command).await?;
     let command = ["fs", "copy-from-local", "-r", tree, "/data/tree"];

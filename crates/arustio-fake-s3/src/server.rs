@@ -210,7 +210,8 @@ impl S3ServerBuilder {
         for name in &self.buckets {
             store.create_bucket(name);
         }
-        let (faults, stats) = (Faults::default(), Stats::new());
+        let faults = Faults::default();
+        let stats = Stats::new();
         let accepted_keys = AcceptedKeys::new(&self.access_key, &self.secret_key);
         let frontend = Frontend {
             service: service(

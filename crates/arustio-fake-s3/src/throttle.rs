@@ -59,7 +59,8 @@ impl RateLimiter {
     }
 
     fn record(&mut self, bytes: usize) {
-        let (now, scheduled) = (Instant::now(), self.timer.deadline());
+        let now = Instant::now();
+        let scheduled = self.timer.deadline();
         let idle = now.saturating_duration_since(scheduled) > MAX_CATCH_UP;
         let start = if idle { now } else { scheduled };
         let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.get() as f64);
@@ -139,7 +140,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reads_are_limited() {
         let mut stream = Throttled::new(tokio::io::repeat(0), RATE);
-        let (started, mut buffer) = (Instant::now(), vec![0; BYTES / 100]);
+        let started = Instant::now();
+        let mut buffer = vec![0; BYTES / 100];
         for _ in 0..100 {
             stream.read_exact(&mut buffer).await.unwrap();
         }

@@ -120,7 +120,8 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
         mut reserve: impl FnMut(usize) -> bool,
     ) -> io::Result<Option<ReceivedPayload>> {
         let mut remaining = header.payload_length as usize;
-        let (mut buffer, mut crc32c) = (self.buffers.take(remaining), 0);
+        let mut buffer = self.buffers.take(remaining);
+        let mut crc32c = 0;
         while remaining > 0 {
             let next = RESERVATION_SIZE.min(remaining);
             if !reserve(next) {
@@ -226,7 +227,8 @@ mod tests {
 
     #[tokio::test]
     async fn batch_of_any_length_is_received_into_a_pooled_buffer() {
-        let (data, buffers) = (vec![7; 600 << 10], BufferPool::default());
+        let data = vec![7; 600 << 10];
+        let buffers = BufferPool::default();
         let header = Header::request(FrameOperation::ReadMany, 1).with_payload(&data);
         let mut receiver = FrameReceiver::new(&data[..], buffers.clone());
         let payload = receiver.payload(&header, || {}).await.unwrap();

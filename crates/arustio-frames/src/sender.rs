@@ -465,7 +465,8 @@ impl Queue {
             None => frame.file.is_none(),
         });
         let segments = batch.flat_map(|(_, frame)| &frame.segments);
-        let (mut count, mut more) = (0, false);
+        let mut count = 0;
+        let mut more = false;
         for (slice, segment) in slices.iter_mut().zip(segments) {
             more = segment.file.is_some();
             if more {

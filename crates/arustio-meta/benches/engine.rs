@@ -18,7 +18,8 @@ const FILES_PER_BATCH: u64 = 64;
 
 fn keys(c: &mut Criterion) {
     let mut group = c.benchmark_group("key");
-    let (parent, mount) = (InodeId::new(0x1234_5678), MountId::new(3));
+    let parent = InodeId::new(0x1234_5678);
+    let mount = MountId::new(3);
     let name = "file-0001.parquet";
     let object = UfsKey::new("warehouse/table/part=7/file-0001.parquet");
     group.bench_function("dentry", |b| {

@@ -117,7 +117,8 @@ impl Fixture {
 
     /// Encodes a rename that alternately moves a directory from `/full` to `/new` and back.
     fn rename(&mut self) -> Vec<Vec<u8>> {
-        let (full_path, new_path) = (path("/full/moved"), path("/new/moved"));
+        let full_path = path("/full/moved");
+        let new_path = path("/new/moved");
         self.op_count += 1;
         let (from, to) = match self.op_count % 2 {
             1 => (full_path, new_path),

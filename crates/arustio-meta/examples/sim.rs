@@ -167,7 +167,8 @@ fn print_progress(options: Options, results: &Mutex<Results>, last_progress: &Mu
     if last_progress.elapsed() >= PROGRESS_INTERVAL {
         *last_progress = Instant::now();
         let results = results.lock();
-        let (done, failed) = (results.reports.len(), results.failures.len());
+        let done = results.reports.len();
+        let failed = results.failures.len();
         eprintln!(
             "sim: {done} of {} seeds done, {failed} failed",
             options.seeds

@@ -350,7 +350,8 @@ impl<S: StateMachine> SnapshotPreparer for ThreadedPreparer<S> {
 
     fn start_sync(&self) -> Result<(), StateMachineError> {
         let sync_job = self.machine.read().sync_job();
-        let (inbox, sync_result) = (Arc::clone(&self.inbox), Arc::clone(&self.sync_result));
+        let inbox = Arc::clone(&self.inbox);
+        let sync_result = Arc::clone(&self.sync_result);
         Self::spawn("sync", move || {
             let result = sync_job();
             *sync_result.lock() = Some(result);

@@ -426,8 +426,9 @@ impl StateMachine for Namespace {
     }
 
     fn install(&mut self, from: &Path) -> Result<Applied, StateMachineError> {
-        let (before, limits, mutations) =
-            (self.identity, self.limits_by_level.clone(), self.mutations);
+        let before = self.identity;
+        let limits = self.limits_by_level.clone();
+        let mutations = self.mutations;
         self.engine.restore(from)?;
         *self = Self {
             limits_by_level: limits,

@@ -265,7 +265,8 @@ impl Inner {
     /// Returns the start time of the last sync that covered `target`. A sync of a whole directory
     /// covers each of its entries.
     fn last_sync(&self, target: &SyncTarget) -> Option<SyncTime> {
-        let (dir, name) = (target.dir, None);
+        let dir = target.dir;
+        let name = None;
         let syncs = [&SyncTarget { dir, name }, target];
         let syncs = syncs
             .into_iter()

@@ -190,10 +190,8 @@ fn n9_restored_cluster_has_the_same_entries_and_never_reuses_ids() {
     let namespace = target.namespace();
     // A content ID chosen by a writer survives the restore. An ID derived from an object changes,
     // so that it cannot match anything that the old cluster cached after the backup.
-    let (old, new) = (
-        stat(&original.namespace, "/data/n"),
-        stat(&namespace, "/data/n"),
-    );
+    let old = stat(&original.namespace, "/data/n");
+    let new = stat(&namespace, "/data/n");
     assert_eq!(old.content_id(), new.content_id());
     assert_eq!(
         namespace.identity(),
@@ -222,10 +220,8 @@ fn n9_derived_content_ids_change_after_a_restore() {
     let (bytes, _) = write_backup(&*original.engine);
     let target = Target::empty();
     target.restore(&bytes).unwrap();
-    let (old, new) = (
-        stat(&original.namespace, "/data/a"),
-        stat(&target.namespace(), "/data/a"),
-    );
+    let old = stat(&original.namespace, "/data/a");
+    let new = stat(&target.namespace(), "/data/a");
     assert_eq!(old.source, new.source);
     assert_ne!(old.content_id(), new.content_id());
 }
@@ -249,7 +245,8 @@ fn q1_pins_and_quotas_survive_a_restore() {
     };
     assert_eq!(pins(&namespace), pins(&original.namespace));
     // The leader protects the files that are at the pin's path and in its mount.
-    let (pin, file) = (pins(&namespace).remove(0).pin, stat(&namespace, "/data/a"));
+    let pin = pins(&namespace).remove(0).pin;
+    let file = stat(&namespace, "/data/a");
     assert_eq!((&pin.path, Some(pin.mount)), (&file.path, file.mount));
     let quota = arustio_types::ByteSize(30 << 10);
     assert_eq!(namespace.cache_quotas().unwrap(), [(pin.mount, quota)]);

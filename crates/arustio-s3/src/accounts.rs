@@ -71,7 +71,8 @@ impl AccountCache {
     pub fn new(max_clients: usize, resolve: KeyResolver, builder: ClientFactory) -> Self {
         let max_clients = NonZeroUsize::new(max_clients).unwrap_or(NonZeroUsize::MIN);
         // `LruCache::new` would allocate its whole table immediately.
-        let (mut keys, mut accounts) = (LruCache::unbounded(), LruCache::unbounded());
+        let mut keys = LruCache::unbounded();
+        let mut accounts = LruCache::unbounded();
         keys.resize(MAX_CACHED_KEYS);
         accounts.resize(max_clients);
         let evicted = Vec::new();

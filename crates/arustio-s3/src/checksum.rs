@@ -162,7 +162,8 @@ mod tests {
     fn the_checksum_of_an_object_is_derived_from_those_of_its_parts() {
         for algorithm in ["crc32", "crc32c", "crc64nvme", "sha256"] {
             let encoded = |data: &[u8]| encode(&checksum(algorithm, data));
-            let (first, second) = (encoded(b"hello "), encoded(b"world"));
+            let first = encoded(b"hello ");
+            let second = encoded(b"world");
             let parts = [(first.as_str(), 6), (second.as_str(), 5)];
             let both = [
                 checksum(algorithm, b"hello "),

@@ -98,7 +98,8 @@ impl RangeReader {
             Some(reservation) => (wanted, reservation),
             None => (left.min(MIN_WINDOW_BYTES), Reservation::default()),
         };
-        let (reader, start) = (Arc::clone(&self.reader), self.rest.start);
+        let reader = Arc::clone(&self.reader);
+        let start = self.rest.start;
         self.rest.start += length;
         async move {
             if length <= MIN_WINDOW_BYTES {

@@ -125,7 +125,8 @@ impl Recorder {
     /// Records that the request failed, and logs the error if it indicates a fault of the server.
     pub(crate) fn fail(&mut self, status: u16, code: &str, message: Option<&str>) {
         if status == 500 {
-            let (request_id, target) = (&self.request_id, &self.record.target);
+            let request_id = &self.request_id;
+            let target = &self.record.target;
             tracing::warn!(
                 request_id,
                 path = target,
@@ -140,7 +141,8 @@ impl Recorder {
 
 impl Drop for Recorder {
     fn drop(&mut self) {
-        let (record, exchange) = (&mut self.record, &self.exchange);
+        let record = &mut self.record;
+        let exchange = &self.exchange;
         if let Some(operation) = exchange.operation.get() {
             (record.operation, record.is_mutation) = (operation.name, operation.is_mutation);
         }

@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn a_grant_includes_lower_levels_and_covers_one_mount() {
-        let (granted, other) = (MountId::new(1), MountId::new(2));
+        let granted = MountId::new(1);
+        let other = MountId::new(2);
         let permissions = Permissions::Mounts([(granted, Access::ReadFill)].into());
         assert!(permissions.allows(granted, Access::Read));
         assert!(permissions.allows(granted, Access::ReadFill));

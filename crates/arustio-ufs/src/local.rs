@@ -191,7 +191,8 @@ impl UnderFileSystem for LocalUfs {
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         let at = self.location(key);
-        let (owned_key, required) = (key.clone(), options.required);
+        let owned_key = key.clone();
+        let required = options.required;
         let (file, entry) = self
             .blocking(move |tree| open_version(tree, &owned_key, required))
             .await?;
@@ -262,7 +263,8 @@ impl UnderFileSystem for LocalUfs {
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {
-        let (tree, prefix) = (Arc::clone(&self.tree), prefix.clone());
+        let tree = Arc::clone(&self.tree);
+        let prefix = prefix.clone();
         let found = async move {
             let found = blocking(&tree, move |tree| commit::uploads(tree, &prefix)).await?;
             Ok::<_, UfsError>(futures::stream::iter(found.into_iter().map(Ok)))
@@ -277,7 +279,8 @@ impl UnderFileSystem for LocalUfs {
         options: AbortOptions,
     ) -> Result<()> {
         let deadline_timer = DeadlineTimer::new(options.deadline);
-        let (key, upload) = (key.clone(), upload.clone());
+        let key = key.clone();
+        let upload = upload.clone();
         self.blocking(move |tree| {
             deadline_timer.check(tree.location(&key))?;
             commit::abort(tree, &key, &upload)
@@ -311,7 +314,8 @@ impl UnderFileSystem for LocalUfs {
         options: UfsCopyOptions,
     ) -> Result<Written> {
         let deadline_timer = DeadlineTimer::new(options.deadline);
-        let (source, target) = (source.clone(), target.clone());
+        let source = source.clone();
+        let target = target.clone();
         self.blocking(move |tree| copy(tree, &source, &target, options, deadline_timer))
             .await
     }
@@ -323,7 +327,8 @@ impl UnderFileSystem for LocalUfs {
         options: UfsRenameOptions,
     ) -> Result<Written> {
         let deadline_timer = DeadlineTimer::new(options.deadline);
-        let (source, target) = (source.clone(), target.clone());
+        let source = source.clone();
+        let target = target.clone();
         self.blocking(move |tree| rename::rename(tree, &source, &target, &options, deadline_timer))
             .await
     }
@@ -409,7 +414,9 @@ impl FileBody {
         let Some(file) = self.file.clone() else {
             return Ok(Bytes::new());
         };
-        let (key, version, position) = (self.key.clone(), self.version.clone(), self.position);
+        let key = self.key.clone();
+        let version = self.version.clone();
+        let position = self.position;
         let length = (self.end - position).min(READ_CHUNK_SIZE);
         let chunk = blocking(&self.tree, move |tree| {
             let mut bytes = BytesMut::zeroed(usize::try_from(length).unwrap_or(0));

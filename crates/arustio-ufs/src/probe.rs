@@ -342,10 +342,8 @@ impl<'a> Probe<'a> {
     }
 
     async fn clean_up(&self) -> Result<()> {
-        let (one, two) = (
-            self.remove(&self.key).await,
-            self.remove(&self.copy_key).await,
-        );
+        let one = self.remove(&self.key).await;
+        let two = self.remove(&self.copy_key).await;
         one.and(two)
     }
 }

@@ -66,7 +66,8 @@ mod tests {
     #[test]
     fn repeated_passes_yield_all_items_in_order_with_bounded_memory() {
         for (count, capacity) in [(0_usize, 3), (3, 3), (4, 3), (1_000, 7), (100_000, 1_000)] {
-            let (mut seen, mut rounds) = (Vec::new(), 0);
+            let mut seen = Vec::new();
+            let mut rounds = 0;
             loop {
                 let last_seen = seen.last().copied();
                 let mut smallest = SmallestItems::with_capacity(capacity);

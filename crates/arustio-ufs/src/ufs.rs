@@ -530,7 +530,8 @@ impl UfsListOptions {
         limit: usize,
     ) -> (Vec<(&'a UfsKey, &'a T)>, ListPage) {
         let prefix = self.prefix.as_str();
-        let (mut found, mut page) = (Vec::<(&UfsKey, &T)>::new(), ListPage::default());
+        let mut found = Vec::<(&UfsKey, &T)>::new();
+        let mut page = ListPage::default();
         let mut from = match after {
             Some(after) if after.as_str() >= prefix => Bound::Excluded(after.clone()),
             _ => Bound::Included(self.prefix.clone()),

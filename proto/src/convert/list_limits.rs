@@ -78,7 +78,8 @@ impl Counter {
         message: usize,
         depth: usize,
     ) -> Result<(), ConvertError> {
-        let (what, fields) = (self.what, MESSAGES[message]);
+        let what = self.what;
+        let fields = MESSAGES[message];
         let malformed = |source| ConvertError::Decode { what, source };
         while !bytes.is_empty() && !fields.is_empty() && depth <= MAX_DEPTH {
             let (number, wire_type) = decode_key(&mut bytes).map_err(malformed)?;
@@ -109,7 +110,8 @@ impl Counter {
     }
 
     fn add(&mut self, field: &'static str, elements: usize) -> Result<(), ConvertError> {
-        let (what, limit) = (self.what, max_elements(field));
+        let what = self.what;
+        let limit = max_elements(field);
         let count = self.counts.entry(field).or_default();
         *count += elements;
         if *count > limit {
@@ -129,7 +131,8 @@ mod tests {
     use crate::meta::v1::command::Kind as CommandKind;
 
     fn encode(kind: CommandKind) -> Vec<u8> {
-        let (format, kind) = (COMMAND_FORMAT, Some(kind));
+        let format = COMMAND_FORMAT;
+        let kind = Some(kind);
         wire::Command { format, kind }.encode_to_vec()
     }
 
@@ -143,7 +146,8 @@ mod tests {
     }
 
     fn free(inodes: usize) -> Vec<u8> {
-        let (effect, inodes) = (1, vec![1 << 40; inodes]);
+        let effect = 1;
+        let inodes = vec![1 << 40; inodes];
         encode(CommandKind::FreeDetached(wire::FreeDetached {
             effect,
             rejected: inodes.clone(),

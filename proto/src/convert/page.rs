@@ -29,7 +29,8 @@ impl From<&Page> for wire::Page {
     fn from(page: &Page) -> Self {
         let shared = page.entries.shared();
         let mut bytes = Vec::with_capacity(page.entries.len() * TYPICAL_ENTRY_BYTES);
-        let (mut fields, mut previous) = (Fields::default(), Previous::default());
+        let mut fields = Fields::default();
+        let mut previous = Previous::default();
         for entry in page.entries.iter() {
             fields.0.clear();
             encode_entry(&mut fields, &entry, &page.entries, &mut previous);
@@ -63,7 +64,8 @@ impl TryFrom<wire::Page> for Page {
         let count = limit(page.count);
         check_length(count, MAX_LIST_ENTRIES, FIELD)?;
         let mut entries = Entries::with_capacity(shared, count);
-        let (mut encoded, mut previous) = (wire::PageEntry::default(), Previous::default());
+        let mut encoded = wire::PageEntry::default();
+        let mut previous = Previous::default();
         let mut rest = &page.entries[..];
         for _ in 0..count {
             encoded.clear();
@@ -158,8 +160,10 @@ fn non_default<T: Default + PartialEq>(value: T) -> Option<T> {
 
 /// Writes `entry`, which is one of `entries`, with the tags of `PageEntry` in `query.proto`.
 fn encode_entry(to: &mut Fields, entry: &Entry<'_>, entries: &Entries, previous: &mut Previous) {
-    let (shared, source) = (entries.shared(), entry.source);
-    let (inode, changed_at) = (entry.inode.get() as i64, entry.changed_at.get() as i64);
+    let shared = entries.shared();
+    let source = entry.source;
+    let inode = entry.inode.get() as i64;
+    let changed_at = entry.changed_at.get() as i64;
     let modified = entry.modified.millis();
     to.bytes(1, Some(entry.name));
     to.signed(2, non_default(to_delta(&mut previous.inode, inode)));
@@ -222,7 +226,8 @@ fn decode_entry<'a>(
     shared: &SharedEntryFields,
     previous: &mut Previous,
 ) -> Result<Entry<'a>, ConvertError> {
-    let (key, version_id) = (from.key.as_deref(), from.version_id.as_deref());
+    let key = from.key.as_deref();
+    let version_id = from.version_id.as_deref();
     check_length(from.identity.len(), MAX_IDENTITY, "entry.identity")?;
     check_length(
         version_id.map_or(0, str::len),

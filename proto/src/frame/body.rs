@@ -227,7 +227,9 @@ pub fn decode_grants(bytes: &[u8]) -> Result<Vec<LeaseGrant>, FrameError> {
     let mut end = 0;
     let mut grant = |mut raw: &[u8]| {
         let mut field = || take(&mut raw).map(u64::from_le_bytes);
-        let (lease, offset, length) = (field()?, field()?, field()?);
+        let lease = field()?;
+        let offset = field()?;
+        let length = field()?;
         let is_valid = offset >= end && length > 0;
         end = offset.checked_add(length)?;
         is_valid.then_some(LeaseGrant {

@@ -506,7 +506,8 @@ impl Header {
             return Err(FrameError::ChecksumMismatch);
         }
         let request_id = u64::from_le_bytes(field(bytes, 16));
-        let (code, status) = (bytes[5], u16::from_le_bytes(field(bytes, 8)));
+        let code = bytes[5];
+        let status = u16::from_le_bytes(field(bytes, 8));
         let operation = FrameOperation::from_code(code);
         let operation = operation.ok_or(FrameError::FrameOperation { code, request_id })?;
         let unknown = FrameError::Status {

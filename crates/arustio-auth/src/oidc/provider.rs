@@ -29,7 +29,8 @@ fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerif
     if algorithm.family() != key.family() {
         return Err(ErrorKind::InvalidAlgorithm.into());
     }
-    let (algorithm, key) = (*algorithm, key.clone());
+    let algorithm = *algorithm;
+    let key = key.clone();
     Ok(Box::new(RingVerifier { algorithm, key }))
 }
 

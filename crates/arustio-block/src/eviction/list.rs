@@ -111,7 +111,8 @@ impl QueueSet {
 
     pub(super) fn remove(&mut self, slot: Slot) -> u64 {
         let node = &self.nodes[slot.index()];
-        let (weight, pinned) = (u64::from(node.weight), node.pins > 0);
+        let weight = u64::from(node.weight);
+        let pinned = node.pins > 0;
         if !node.parked {
             self.unlink(slot.0);
         }
@@ -231,7 +232,8 @@ impl QueueSet {
 
     fn unlink(&mut self, index: u32) {
         let node = &self.nodes[index as usize];
-        let (prev, next) = (node.prev, node.next);
+        let prev = node.prev;
+        let next = node.next;
         let queue = &mut self.queues[usize::from(node.queue)];
         queue.weight -= u64::from(node.weight);
         match self.nodes.get_mut(prev as usize) {

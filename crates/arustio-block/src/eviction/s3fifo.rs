@@ -74,7 +74,8 @@ impl S3Fifo {
         {
             return Some((PROTECTED, slot));
         }
-        let (small, main) = (self.queues.weight_of(SMALL), self.queues.weight_of(MAIN));
+        let small = self.queues.weight_of(SMALL);
+        let main = self.queues.weight_of(MAIN);
         let first = if small * SMALL_QUEUE_DIVISOR >= small + main {
             SMALL
         } else {

@@ -103,7 +103,8 @@ fn distant_deadline() -> Instant {
 
 #[tokio::test(start_paused = true)]
 async fn r5_one_reader_fetches_and_the_others_are_served_as_bytes_arrive() {
-    let (fills, key) = (fills(), small_key(1, 0));
+    let fills = fills();
+    let key = small_key(1, 0);
     let id = lease(&fills, &query(key, 0..LEN, 1)).await;
     let reader = tokio::spawn(serve(
         Arc::clone(&fills),
@@ -137,7 +138,8 @@ async fn r5_one_reader_fetches_and_the_others_are_served_as_bytes_arrive() {
 
 #[tokio::test(start_paused = true)]
 async fn r5_an_unleased_range_next_to_a_leased_one_is_granted_immediately() {
-    let (fills, key) = (fills(), small_key(1, 0));
+    let fills = fills();
+    let key = small_key(1, 0);
     lease(&fills, &query(key, 0..HALF, 1)).await;
     let offer = offer(&fills, &query(key, 0..LEN, 2)).await;
     let ranges: Vec<_> = offer
@@ -154,9 +156,11 @@ async fn r5_an_unleased_range_next_to_a_leased_one_is_granted_immediately() {
 
 #[tokio::test(start_paused = true)]
 async fn r4_a_slow_holder_loses_its_lease_to_the_next_waiter() {
-    let (fills, key) = (fills(), small_key(1, 0));
+    let fills = fills();
+    let key = small_key(1, 0);
     let first = lease(&fills, &query(key, 0..LEN, 1)).await;
-    let (started, deadline) = (Instant::now(), distant_deadline());
+    let started = Instant::now();
+    let deadline = distant_deadline();
     let next = serve(Arc::clone(&fills), query(key, 0..LEN, 2), deadline).await;
     assert_eq!(Instant::now() - started, settings().lease);
     let second = next.unwrap().grants[0].lease;
@@ -188,7 +192,8 @@ async fn r4_a_slow_holder_loses_its_lease_to_the_next_waiter() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_holder_keeps_its_lease_while_no_other_reader_wants_the_range() {
-    let (fills, key) = (fills(), small_key(1, 0));
+    let fills = fills();
+    let key = small_key(1, 0);
     let id = lease(&fills, &query(key, 0..LEN, 1)).await;
     tokio::time::advance(settings().lease * 4).await;
     let stored = fills.fill(id, write(key, 0..HALF)).await.unwrap();
@@ -206,7 +211,8 @@ async fn a_slow_holder_keeps_its_lease_while_no_other_reader_wants_the_range() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_of_a_disconnected_holder_are_released_immediately() {
-    let (fills, key) = (fills(), small_key(1, 0));
+    let fills = fills();
+    let key = small_key(1, 0);
     lease(&fills, &query(key, 0..LEN, 7)).await;
     let started = Instant::now();
     let reader = tokio::spawn(serve(
@@ -227,7 +233,8 @@ async fn a_rejection_that_applies_to_all_readers_is_cached_temporarily() {
         (LeaseEndReason::Uncacheable, FillRejection::Uncacheable),
         (LeaseEndReason::NoCapacity, FillRejection::Busy),
     ] {
-        let (fills, key) = (fills(), small_key(1, 0));
+        let fills = fills();
+        let key = small_key(1, 0);
         let id = lease(&fills, &query(key, 0..LEN, 1)).await;
         let reader = tokio::spawn(serve(
             Arc::clone(&fills),
@@ -253,7 +260,8 @@ async fn a_rejection_that_applies_to_all_readers_is_cached_temporarily() {
 
 #[tokio::test(start_paused = true)]
 async fn a_corrupt_fill_is_rejected_and_ends_the_lease() {
-    let (fills, key) = (fills(), small_key(1, 0));
+    let fills = fills();
+    let key = small_key(1, 0);
     let id = lease(&fills, &query(key, 0..LEN, 1)).await;
     let mut wrong = write(key, 0..LEN);
     wrong.checksum = Checksum(wrong.checksum.0 ^ 1);
@@ -267,7 +275,8 @@ async fn a_corrupt_fill_is_rejected_and_ends_the_lease() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_without_capacity_rejects_readers_as_busy() {
-    let (fills, key) = (fills_over(100, settings()), small_key(1, 0));
+    let fills = fills_over(100, settings());
+    let key = small_key(1, 0);
     let id = lease(&fills, &query(key, 0..LEN, 1)).await;
     let outcome = fills.fill(id, write(key, 0..LEN)).await.unwrap();
     assert_eq!(outcome, FillOutcome::Rejected(WriteRejection::TooLarge));
@@ -307,7 +316,8 @@ async fn leases_and_waiters_are_bounded() {
 
 #[tokio::test(start_paused = true)]
 async fn bytes_written_without_a_lease_are_served_to_waiters() {
-    let (fills, key) = (fills(), small_key(1, 0));
+    let fills = fills();
+    let key = small_key(1, 0);
     lease(&fills, &query(key, 0..LEN, 1)).await;
     let reader = tokio::spawn(serve(
         Arc::clone(&fills),
@@ -322,7 +332,8 @@ async fn bytes_written_without_a_lease_are_served_to_waiters() {
 
 #[tokio::test(start_paused = true)]
 async fn a_reader_waits_no_longer_than_its_deadline() {
-    let (fills, key) = (fills(), small_key(1, 0));
+    let fills = fills();
+    let key = small_key(1, 0);
     lease(&fills, &query(key, 0..LEN, 1)).await;
     let deadline = Instant::now() + Duration::from_secs(1);
     let response = serve(Arc::clone(&fills), query(key, 0..LEN, 2), deadline).await;
@@ -532,7 +543,8 @@ proptest! {
         for step in steps {
             match step {
                 Step::Request { block, gaps, holder } => {
-                    let (key, gaps) = (small_key(1, block), disjoint_ranges(gaps));
+                    let key = small_key(1, block);
+                    let gaps = disjoint_ranges(gaps);
                     // Retrying is the reader's job. Nothing runs concurrently here.
                     let decision = loop {
                         let seen = table.version(&key);

@@ -94,7 +94,8 @@ async fn conforms() {
 
 #[tokio::test]
 async fn q1_protected_blocks_survive_a_scan_until_they_are_released() {
-    let (before, after) = (content(OTHER, 1), content(OTHER, 2));
+    let before = content(OTHER, 1);
+    let after = content(OTHER, 2);
     for store in both_kinds().await {
         load(&store, before, 8).await;
         store.protect(&pins(&[after, before]));
@@ -118,7 +119,8 @@ async fn q1_protected_blocks_survive_a_scan_until_they_are_released() {
 
 #[tokio::test]
 async fn q1_the_startup_scan_of_a_smaller_disk_keeps_protected_blocks() {
-    let (disk, pinned) = (MemDisk::new(), pins(&[content(OTHER, 1)]));
+    let disk = MemDisk::new();
+    let pinned = pins(&[content(OTHER, 1)]);
     let store = tiered(disk.clone(), CAPACITY_BLOCKS, pinned.clone()).await;
     load(&store, content(OTHER, 1), 8).await;
     load(&store, content(OTHER, 2), 24).await;
@@ -129,7 +131,8 @@ async fn q1_the_startup_scan_of_a_smaller_disk_keeps_protected_blocks() {
 
 #[tokio::test]
 async fn q2_protected_blocks_never_fill_a_node() {
-    let (pinned, other) = (content(OTHER, 1), content(OTHER, 2));
+    let pinned = content(OTHER, 1);
+    let other = content(OTHER, 2);
     let store = memory_only();
     store.protect(&pins(&[pinned]));
     load(&store, pinned, 2 * CAPACITY_BLOCKS).await;
@@ -142,7 +145,8 @@ async fn q2_protected_blocks_never_fill_a_node() {
 
 #[tokio::test]
 async fn q2_protected_blocks_beyond_the_limit_do_not_displace_earlier_ones() {
-    let (earlier, replicas) = (content(OTHER, 1), content(LIMITED, 1));
+    let earlier = content(OTHER, 1);
+    let replicas = content(LIMITED, 1);
     let store = memory_only();
     store.protect(&pins(&[earlier, replicas]));
     load(&store, earlier, 8).await;
@@ -152,7 +156,9 @@ async fn q2_protected_blocks_beyond_the_limit_do_not_displace_earlier_ones() {
 
 #[tokio::test]
 async fn q5_a_mount_at_its_quota_evicts_only_its_own_unprotected_blocks() {
-    let (pinned, scanned, other) = (content(LIMITED, 1), content(LIMITED, 2), content(OTHER, 1));
+    let pinned = content(LIMITED, 1);
+    let scanned = content(LIMITED, 2);
+    let other = content(OTHER, 1);
     for store in both_kinds().await {
         store.protect(&pins(&[pinned]));
         load(&store, other, 10).await;
@@ -177,7 +183,8 @@ async fn q5_a_mount_at_its_quota_evicts_only_its_own_unprotected_blocks() {
 
 #[tokio::test]
 async fn q5_a_quota_evicts_replicas_of_pinned_blocks_but_not_their_primary_copies() {
-    let (pinned, node) = (content(LIMITED, 1), NodeId::new(1));
+    let pinned = content(LIMITED, 1);
+    let node = NodeId::new(1);
     let weights = BTreeMap::from([(node, 100), (NodeId::new(2), 200)]);
     let node_info = |(&id, &weight): (&NodeId, &u32)| NodeInfo {
         id,

@@ -75,7 +75,8 @@ fn a_memfd_with_a_writable_mapping_is_rejected() {
 fn a_concurrent_writer_cannot_change_sealed_bytes() {
     let client_file = filled();
     let writer = client_file.try_clone().unwrap();
-    let (started, stop) = (AtomicBool::new(false), AtomicBool::new(false));
+    let started = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut byte = 0_u8;
@@ -180,7 +181,8 @@ async fn a_passed_whole_block_keeps_its_memfd_and_is_counted_normally() {
     let copied = tier();
     let plain = BlockWrite::whole(small_key(1, 0), MountId::new(1), content());
     copied.write(plain).await.unwrap();
-    let (client_file, tier) = (filled(), tier());
+    let client_file = filled();
+    let tier = tier();
     let sealed = SealedMemfd::from_untrusted(&client_file, LENGTH).unwrap();
     let stored = tier.write(write(&sealed)).await.unwrap();
     assert_eq!(stored, WriteOutcome::Stored);

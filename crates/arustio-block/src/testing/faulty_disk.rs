@@ -144,7 +144,8 @@ impl Faults {
 
     fn corrupt(&self, bytes: Bytes) -> Bytes {
         let mut plan = self.plan.lock();
-        let (short, flip) = (plan.short_reads, plan.bit_flips);
+        let short = plan.short_reads;
+        let flip = plan.bit_flips;
         if bytes.is_empty() {
             return bytes;
         }

@@ -90,10 +90,8 @@ impl WriteBackQueue {
             (self.flushing, self.has_task) = (false, false);
             return NextWrite::Empty;
         };
-        let (next, deadline) = (
-            self.next.unwrap_or(now),
-            oldest.queued_at + MAX_WRITE_BACK_DELAY,
-        );
+        let next = self.next.unwrap_or(now);
+        let deadline = oldest.queued_at + MAX_WRITE_BACK_DELAY;
         let at = next.min(deadline);
         if !self.flushing && self.bytes <= max_queued_bytes && now < at {
             return NextWrite::At(at);
@@ -134,7 +132,8 @@ mod tests {
 
     #[test]
     fn blocks_are_written_once_the_cache_is_idle() {
-        let (mut queue, start) = (WriteBackQueue::default(), Instant::now());
+        let mut queue = WriteBackQueue::default();
+        let start = Instant::now();
         assert_eq!(queue.next_write(start, MAX_QUEUED_BYTES), NextWrite::Empty);
         assert!(queue.push(key(0), 10, start, MEMORY_CAPACITY));
         assert_eq!(
@@ -168,7 +167,8 @@ mod tests {
             (64, 2.0),
             (4_096, (MAX_WRITE_BACK_DELAY - IDLE_THRESHOLD).as_secs_f64()),
         ] {
-            let (mut queue, start) = (WriteBackQueue::default(), Instant::now());
+            let mut queue = WriteBackQueue::default();
+            let start = Instant::now();
             for index in 0..blocks {
                 queue.push(key(index), BLOCK, start, u64::MAX);
             }
@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn a_block_is_written_by_its_deadline_even_if_others_keep_arriving() {
-        let (mut queue, start) = (WriteBackQueue::default(), Instant::now());
+        let mut queue = WriteBackQueue::default();
+        let start = Instant::now();
         queue.push(key(0), 10, start, MEMORY_CAPACITY);
         let end = start + MAX_WRITE_BACK_DELAY;
         queue.push(key(1), 10, end - IDLE_THRESHOLD / 2, MEMORY_CAPACITY);
@@ -206,7 +207,8 @@ mod tests {
 
     #[test]
     fn blocks_over_the_queue_limit_are_written_immediately() {
-        let (mut queue, start) = (WriteBackQueue::default(), Instant::now());
+        let mut queue = WriteBackQueue::default();
+        let start = Instant::now();
         for index in 0..12 {
             queue.push(key(index), 10, start, MEMORY_CAPACITY);
         }
@@ -226,7 +228,8 @@ mod tests {
 
     #[test]
     fn a_flush_makes_blocks_due_until_the_queue_is_empty() {
-        let (mut queue, start) = (WriteBackQueue::default(), Instant::now());
+        let mut queue = WriteBackQueue::default();
+        let start = Instant::now();
         queue.start_flush();
         queue.push(key(0), 10, start, MEMORY_CAPACITY);
         assert_eq!(
@@ -256,7 +259,8 @@ mod tests {
 
     #[test]
     fn only_one_task_is_started_until_the_queue_is_reported_empty() {
-        let (mut queue, start) = (WriteBackQueue::default(), Instant::now());
+        let mut queue = WriteBackQueue::default();
+        let start = Instant::now();
         assert!(queue.push(key(0), 10, start, MEMORY_CAPACITY));
         assert_eq!(
             queue.next_write(start + IDLE_THRESHOLD, MAX_QUEUED_BYTES),
@@ -281,7 +285,8 @@ mod tests {
 
     #[test]
     fn an_undrained_queue_is_bounded_by_the_memory_capacity() {
-        let (mut queue, start) = (WriteBackQueue::default(), Instant::now());
+        let mut queue = WriteBackQueue::default();
+        let start = Instant::now();
         for index in 0..1_000 {
             queue.push(key(index), 10, start, MEMORY_CAPACITY);
         }

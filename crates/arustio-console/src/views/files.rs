@@ -82,7 +82,8 @@ pub(super) async fn usage(client: &Client, path: &FsPath) -> Result<Value> {
 /// file's content.
 pub(super) async fn explain(client: &Client, path: &FsPath) -> Result<Value> {
     let explanation = client.explain(path).await?;
-    let (status, settings) = (&explanation.status, &explanation.settings);
+    let status = &explanation.status;
+    let settings = &explanation.settings;
     let setting = |(key, value): (&str, String)| {
         let origin = settings.origin(key).map(FsPath::as_str);
         json!({"key": key, "value": value, "origin": origin})

@@ -122,9 +122,11 @@ mod tests {
 
     #[tokio::test]
     async fn the_join_token_is_replaced_daily_and_after_a_key_rotation() {
-        let (objects, ca) = (FakeObjects::default(), CaFingerprint([7; 32]));
+        let objects = FakeObjects::default();
+        let ca = CaFingerprint([7; 32]);
         let token = |serial: u8| {
-            let (kind, body) = (TokenKind::Join, vec![serial; 41]);
+            let kind = TokenKind::Join;
+            let body = vec![serial; 41];
             BearerToken { kind, ca, body }.reveal()
         };
         // Each step has a key, a time, the token that it could issue, and the expected token.
@@ -134,7 +136,8 @@ mod tests {
             ("first", MILLIS_PER_DAY, 3, 3),
             ("rotated", MILLIS_PER_DAY, 4, 4),
         ] {
-            let (now, issue) = (Timestamp::from_millis(millis), async || Ok(token(serial)));
+            let now = Timestamp::from_millis(millis);
+            let issue = async || Ok(token(serial));
             publish(&objects, key, now, issue).await.unwrap();
             let secret = objects.get(ReleaseObject::JoinToken).await.unwrap();
             assert_eq!(secret_text(&secret, "token"), Some(token(expected)));

@@ -154,7 +154,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_first_member_generates_a_key_and_the_others_copy_it() {
-        let (dir, objects) = (tempfile::tempdir().unwrap(), FakeObjects::default());
+        let dir = tempfile::tempdir().unwrap();
+        let objects = FakeObjects::default();
         let [first, second, replaced] = ["1", "2", "3"].map(|it| dir.path().join(it).join("key"));
         let error = ensure_key(&objects, &second, 2).await.unwrap_err();
         assert!(error.to_string().contains("metadata.memberIds"), "{error}");
@@ -170,7 +171,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_key_on_the_volume_is_never_replaced() {
-        let (dir, objects) = (tempfile::tempdir().unwrap(), FakeObjects::default());
+        let dir = tempfile::tempdir().unwrap();
+        let objects = FakeObjects::default();
         let path = dir.path().join("key");
         fs::write(&path, "old").unwrap();
         fs::set_permissions(&path, Permissions::from_mode(0o660)).unwrap();

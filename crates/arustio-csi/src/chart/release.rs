@@ -67,7 +67,8 @@ impl<'a> Release<'a> {
             ReleaseObject::JoinToken => ("secrets", "join-token"),
             ReleaseObject::Client => ("configmaps", "client"),
         };
-        let (namespace, name) = (&self.args.namespace, &self.args.name);
+        let namespace = &self.args.namespace;
+        let name = &self.args.name;
         let path = format!("/api/v1/namespaces/{namespace}/{resource}/{name}-{suffix}");
         let response = self.api.request(method, &path, body).await;
         response.with_context(|| format!("cannot access {resource}/{name}-{suffix}"))

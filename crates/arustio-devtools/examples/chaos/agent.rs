@@ -204,7 +204,8 @@ pub(crate) async fn call_library(fs: &Client, operation: &Operation) -> Result<R
                 .open_with(&fs_path(path)?, OpenOptions::default())
                 .await?;
             let buffers: Vec<_> = reader.stream(0..u64::MAX).try_collect().await?;
-            let (reply, stats) = (verified(&buffers.concat()), reader.stats());
+            let reply = verified(&buffers.concat());
+            let stats = reader.stats();
             let must_hit = matches!(
                 (operation, &reply),
                 (Operation::ReadCached { .. }, Reply::Content(_))

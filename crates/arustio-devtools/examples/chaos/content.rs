@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn corrupted_truncated_and_mixed_contents_are_rejected() {
-        let (bytes, other) = (generate(7), generate(8));
+        let bytes = generate(7);
+        let other = generate(8);
         assert_eq!(verify(&bytes).unwrap(), 7);
         let last = bytes.len() - 1;
         let mut flipped = bytes.clone();

@@ -60,7 +60,8 @@ pub(crate) async fn run(bin_dir: &Path, dir: &Path, seed: u64, rounds: &[Round])
         Arc::clone(&pending),
     ));
     let mut load = JoinSet::new();
-    let (clients, fs) = (testbed.clients.clone(), testbed.fs.clone());
+    let clients = testbed.clients.clone();
+    let fs = testbed.fs.clone();
     load.spawn(workload::run(Arc::clone(&recorder), clients, fs, seed));
 
     let mut outcomes = Vec::new();

@@ -272,7 +272,9 @@ fn with_visible_failed_write(mut events: Vec<Event<u64>>) -> Option<Vec<Event<u6
 
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (called, client, call) = (self.called.as_secs_f64(), &self.client, self.call);
+        let called = self.called.as_secs_f64();
+        let client = &self.client;
+        let call = self.call;
         match &self.result {
             Some((returned, reply)) => {
                 let returned = returned.as_secs_f64();

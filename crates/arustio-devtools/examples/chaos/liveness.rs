@@ -139,7 +139,8 @@ pub(crate) async fn compare_with_bucket(testbed: &Testbed, deadline: Instant) ->
     // An ordinary listing would sync with the bucket first, which would hide any difference.
     let options = ListOptions::new().recursive(true).stale_ok(true);
     let files = retry_until(deadline, async || {
-        let (mut files, mut directories) = (BTreeMap::new(), BTreeSet::new());
+        let mut files = BTreeMap::new();
+        let mut directories = BTreeSet::new();
         let mut entries = testbed.fs.list(&root, options.clone());
         while let Some(entry) = entries.try_next().await? {
             let path = entry.path.relative_to(&root).unwrap_or_default().to_owned();

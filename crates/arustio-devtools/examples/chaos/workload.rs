@@ -76,7 +76,8 @@ impl Recorder {
         call: Call<u64>,
         delay: Duration,
     ) -> impl Future<Output = Reply> + use<> {
-        let (recorder, client) = (Arc::clone(self), Arc::clone(client));
+        let recorder = Arc::clone(self);
+        let client = Arc::clone(client);
         let mut histories = self.histories.lock();
         let operation = histories[history].operation(call);
         let index = histories[history].records.len();
@@ -260,7 +261,8 @@ mod tests {
 
     #[test]
     fn a_run_with_an_idle_client_or_mostly_errors_fails() {
-        let (changes, reads) = ((Reply::Done, 10), (Reply::Content(1), 10));
+        let changes = (Reply::Done, 10);
+        let reads = (Reply::Content(1), 10);
         let good = history(&[changes.clone(), reads.clone()]);
         let writer = ("busy", true);
         check_coverage(&good, &[writer]).unwrap();

@@ -269,7 +269,8 @@ fn remove_cgroup(dir: &Path) {
 /// namespace.
 async fn mount_overlay(dir: &str) -> Result<()> {
     let layer = format!("/run/layer{dir}");
-    let (upper, work) = (format!("{layer}/upper"), format!("{layer}/work"));
+    let upper = format!("{layer}/upper");
+    let work = format!("{layer}/work");
     std::fs::create_dir_all(&upper)?;
     std::fs::create_dir_all(&work)?;
     let layers = format!("lowerdir={dir},upperdir={upper},workdir={work}");

@@ -139,7 +139,8 @@ async fn wait_for_three_block_nodes(client: &Client) -> Result<()> {
 /// configuration, and that a process in its container has no access to the metadata.
 async fn block_nodes_have_no_key(fixture: &Fixture, project: &Project) -> Result<()> {
     let paths = ["cluster.key", "container.dump"].map(|name| fixture.dir.join(name));
-    let (key, dump) = (paths[0].to_string_lossy(), paths[1].to_string_lossy());
+    let key = paths[0].to_string_lossy();
+    let dump = paths[1].to_string_lossy();
     let source = format!(
         "{}:/etc/arustio/cluster.key",
         project.container("meta1").await?

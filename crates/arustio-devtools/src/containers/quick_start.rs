@@ -217,7 +217,8 @@ impl Client {
         let to = self.dir.join(format!("{name}.to"));
         std::fs::write(&from, &bytes)?;
         let _ = std::fs::remove_file(&to);
-        let (from, to) = (from.to_str(), to.to_str());
+        let from = from.to_str();
+        let to = to.to_str();
         let (from, to) = from.zip(to).context("the path is not valid UTF-8")?;
         let path = format!("/data/{name}");
         self.arustio(&["fs", "copy-from-local", from, &path])

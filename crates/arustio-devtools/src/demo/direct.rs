@@ -23,7 +23,9 @@ pub(super) async fn checksum_file(store: &AmazonS3, key: &str) -> Result<u32> {
     let size = store.head(&key).await?.size;
     // Each part has its own task, so that downloads continue while a part is checksummed.
     let read_part = |part| {
-        let (store, key, offset) = (store.clone(), key.clone(), part * part_bytes);
+        let store = store.clone();
+        let key = key.clone();
+        let offset = part * part_bytes;
         let range = offset..size.min(offset + part_bytes);
         tokio::spawn(async move { store.get_range(&key, range).await })
     };

@@ -46,7 +46,8 @@ pub(crate) async fn verify_listing(fs: &Client, model: &Tree) -> Result<()> {
 async fn list(fs: &Client, model: &Tree) -> Result<(Tree, BTreeSet<String>)> {
     let options = ListOptions::new().recursive(true);
     let mount = FsPath::new(MOUNT)?;
-    let (mut files, mut directories) = (Tree::default(), BTreeSet::new());
+    let mut files = Tree::default();
+    let mut directories = BTreeSet::new();
     let mut entries = fs.list(&mount, options);
     while let Some(entry) = entries.try_next().await? {
         let path = entry.path.relative_to(&mount).unwrap_or_default();
@@ -74,7 +75,8 @@ pub(crate) async fn verify_reads(fs: &Client, tree: &Tree) -> Result<(StepCounte
         .into_iter()
         .map(|(path, digest)| verify_file(fs.clone(), path, digest));
     let mut reads = stream::iter(reads).buffer_unordered(READ_CONCURRENCY);
-    let (mut counters, mut total) = (StepCounters::default(), ReadStats::default());
+    let mut counters = StepCounters::default();
+    let mut total = ReadStats::default();
     while let Some((bytes, stats)) = reads.try_next().await? {
         counters.operations += 1;
         counters.bytes += bytes;

@@ -135,7 +135,8 @@ impl Fixture {
         let host = host.map_or_else(ProcessHost::loopback, |(name, address)| {
             ProcessHost::namespace(name, address)
         });
-        let (bin_dir, data) = (&options.bin_dir, scratch.path("s3"));
+        let bin_dir = &options.bin_dir;
+        let data = scratch.path("s3");
         let s3 = processes::start_s3_in(&host, options.s3, bin_dir, &data, BUCKET);
         let (s3, store) = s3.await?;
         let servers = cluster.plan().metadata().join(",");
@@ -255,7 +256,8 @@ impl Fixture {
         command.args(["--json", "--verbose"]).args(args);
         command.env("ARUSTIO_LOG", "warn");
         let output = command.output().await.context("cannot start the CLI")?;
-        let (stdout, stderr) = (lossy(&output.stdout), lossy(&output.stderr));
+        let stdout = lossy(&output.stdout);
+        let stderr = lossy(&output.stderr);
         let line = format!("{}: {}\n{stderr}", display_command(args), output.status);
         self.cli_log.lock().write_all(line.as_bytes())?;
         ensure!(

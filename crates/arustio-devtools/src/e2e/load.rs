@@ -92,7 +92,8 @@ impl Load {
             .collect();
         let files = Arc::new(files);
         for number in 0..READERS {
-            let (fs, files) = (fixture.client().await?, Arc::clone(&files));
+            let fs = fixture.client().await?;
+            let files = Arc::clone(&files);
             let shared = Arc::clone(&load.shared);
             load.tasks.spawn(run_reader(fs, files, number, shared));
         }

@@ -59,7 +59,8 @@ pub(crate) fn nth_largest_dir(fixture: &Fixture, rank: usize) -> Result<(String,
 
 async fn sync_external_changes(fixture: &mut Fixture) -> Result<StepCounters> {
     let (dir, subtree) = nth_largest_dir(fixture, 0)?;
-    let (bucket, fs) = (fixture.bucket()?, fixture.client().await?);
+    let bucket = fixture.bucket()?;
+    let fs = fixture.client().await?;
     let key = |path: &str| Key::from(format!("{PREFIX}/{path}"));
     // Cache the old metadata and data first. Readers must not see them after the sync.
     compare::verify_reads(&fs, &subtree).await?;
@@ -137,7 +138,8 @@ async fn rename(fixture: &mut Fixture) -> Result<StepCounters> {
 }
 
 async fn mv(fixture: &Fixture, from: &str, to: &str) -> Result<StepCounters> {
-    let (from, to) = (format!("{MOUNT}/{from}"), format!("{MOUNT}/{to}"));
+    let from = format!("{MOUNT}/{from}");
+    let to = format!("{MOUNT}/{to}");
     Ok(fixture
         .arustio(&["fs", "mv", "--wait", &from, &to])
         .await?
@@ -196,10 +198,8 @@ async fn copy_between_mounts(fixture: &mut Fixture) -> Result<StepCounters> {
         .arustio(&["fs", "cp", "-r", &from, "/local/copy"])
         .await?
         .counters();
-    let (local, expected) = (
-        fixture.path("local"),
-        subtree.with_prefix_replaced(&format!("{dir}/"), ""),
-    );
+    let local = fixture.path("local");
+    let expected = subtree.with_prefix_replaced(&format!("{dir}/"), "");
     counters += compare::verify_local_dir(&local.join("copy"), &expected).await?;
     std::fs::write(local.join("copy").join("from-outside"), "hello")?;
     counters += fixture

@@ -100,7 +100,8 @@ impl Fixture {
         let scratch = self.temp_dir.path().join("scratch").join(program.name);
         fs::create_dir_all(&scratch)?;
         let log_path = self.temp_dir.path().join(format!("{}.log", program.name));
-        let (one, other) = (self.one.read_log()?, self.other.read_log()?);
+        let one = self.one.read_log()?;
+        let other = self.other.read_log()?;
         let result = self.run_script(program, &scratch, &log_path).await;
         if result.is_err() {
             print_tail(program.name, &fs::read_to_string(&log_path)?);
@@ -150,10 +151,8 @@ impl Fixture {
 
 impl FuseMount {
     async fn start(arustio: &ArustioCommand, temp_dir: &Path, name: &str) -> Result<Self> {
-        let (dir, log) = (
-            temp_dir.join(name),
-            temp_dir.join(format!("mount-{name}.log")),
-        );
+        let dir = temp_dir.join(name);
+        let log = temp_dir.join(format!("mount-{name}.log"));
         fs::create_dir_all(&dir)?;
         let mut command = arustio.command();
         command.env("XDG_CACHE_HOME", temp_dir.join("cache"));

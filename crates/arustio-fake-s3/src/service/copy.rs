@@ -49,7 +49,8 @@ pub(super) async fn copy(
     // MD5.
     let md5 = source.blob.md5().await;
     let object = Arc::new(Stored::new(source.blob.clone(), md5, attributes));
-    let (etag, modified) = (object.etag.clone(), object.modified);
+    let etag = object.etag.clone();
+    let modified = object.modified;
     exchange.before_apply().await?;
     store.write(&input.bucket, |bucket| {
         bucket.put(input.key, object, &destination)

@@ -36,7 +36,8 @@ pub(super) async fn objects_v2(
     })?;
     let encoder = KeyEncoder::new(input.encoding_type.as_ref());
     let key_count = i32::try_from(page.entries.len()).ok();
-    let (is_truncated, next) = (page.truncated, page.next());
+    let is_truncated = page.truncated;
+    let next = page.next();
     let (contents, common_prefixes) = split(page, encoder);
     Ok(ListObjectsV2Output {
         name: Some(input.bucket),
@@ -137,7 +138,8 @@ impl KeyEncoder {
 }
 
 fn split(page: Page, encoder: KeyEncoder) -> (Vec<Object>, Vec<CommonPrefix>) {
-    let (mut contents, mut groups) = (Vec::new(), Vec::new());
+    let mut contents = Vec::new();
+    let mut groups = Vec::new();
     for entry in page.entries {
         match entry {
             Entry::Group(prefix) => groups.push(CommonPrefix {

@@ -229,7 +229,8 @@ pub(super) async fn delete_many(
     }
     let quiet = input.delete.quiet.unwrap_or(false);
     exchange.before_apply().await?;
-    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+    let mut deleted = Vec::new();
+    let mut errors = Vec::new();
     store.write(&input.bucket, |bucket| {
         for object in input.delete.objects {
             let conditions = delete_conditions(store, object.e_tag.map(ETagCondition::ETag))?;

@@ -112,7 +112,8 @@ impl RawResponse {
 
     /// Returns the content of every XML element named `element` in the body, with entities decoded.
     pub(crate) fn xml_values(&self, element: &str) -> Vec<String> {
-        let (open, close) = (format!("<{element}>"), format!("</{element}>"));
+        let open = format!("<{element}>");
+        let close = format!("</{element}>");
         let text = self.text();
         let parts = text.split(&open).skip(1);
         parts

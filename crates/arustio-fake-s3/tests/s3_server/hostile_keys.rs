@@ -31,7 +31,8 @@ const KEYS: &[&str] = &[
 /// Lists the bucket, following continuation tokens to the last page. Returns the keys and the
 /// common prefixes.
 async fn list(client: &Client, query: &[(&str, &str)]) -> (Vec<String>, Vec<String>) {
-    let (mut keys, mut prefixes) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut prefixes = Vec::new();
     let mut token = None::<String>;
     loop {
         let mut call = client.call("GET", "/data").query("list-type", "2");

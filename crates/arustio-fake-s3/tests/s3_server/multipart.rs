@@ -142,10 +142,8 @@ async fn uploads_are_listed_and_aborted() {
         (page.xml_values("Key"), page.xml_value("IsTruncated")),
         (vec!["dir/x".to_owned()], "true".to_owned())
     );
-    let (key, id) = (
-        page.xml_value("NextKeyMarker"),
-        page.xml_value("NextUploadIdMarker"),
-    );
+    let key = page.xml_value("NextKeyMarker");
+    let id = page.xml_value("NextUploadIdMarker");
     let rest = list(&[
         ("prefix", "dir/"),
         ("key-marker", &key),

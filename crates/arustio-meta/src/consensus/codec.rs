@@ -224,7 +224,8 @@ pub(crate) fn decode_membership(bytes: &[u8]) -> Result<Membership, FatalError> 
         ..Membership::default()
     };
     for _ in 0..reader.read_u64()? {
-        let (id, instance) = (reader.id()?, reader.read_u128()?);
+        let id = reader.id()?;
+        let instance = reader.read_u128()?;
         let address = reader.text()?;
         let info = MemberInfo { address, instance };
         group.members.insert(id, info);
@@ -386,7 +387,8 @@ fn decode_and_validate(bytes: &[u8], local_id: NodeId) -> Result<Message, &'stat
 /// Checks that the entries of a Raft append message have consecutive indexes and non-decreasing
 /// terms. The terms must lie between the term of the preceding log entry and the sender's term.
 fn validate_append(append: &Message) -> Result<(), &'static str> {
-    let (mut index, mut term) = (append.index, append.log_term.max(1));
+    let mut index = append.index;
+    let mut term = append.log_term.max(1);
     for entry in &append.entries {
         if index.checked_add(1) != Some(entry.index) || entry.term < term {
             return Err("the entries are not consecutive");

@@ -387,7 +387,8 @@ impl RaftLog {
         }
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0u64;
-        let (start, end) = (key(low), key(high));
+        let start = key(low);
+        let end = key(high);
         let scan = Scan::range(&start, Some(&end));
         self.engine.try_scan(Family::Log, scan, |key, value| {
             let entry = entry_at(key, value)?;

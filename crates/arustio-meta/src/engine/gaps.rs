@@ -89,7 +89,8 @@ impl EmptyRanges {
     }
 
     fn insert_range(&mut self, family: Family, start: &[u8], end: &[u8]) {
-        let (mut start, mut end) = (start.to_vec(), end.to_vec());
+        let mut start = start.to_vec();
+        let mut end = end.to_vec();
         if let Some(before) = self.range_at(family, &start) {
             start = before.0;
             end = end.max(before.1);
@@ -300,7 +301,8 @@ mod tests {
                         gaps.write(batch, Durability::Buffered).unwrap();
                     }
                     Step::Read(start, end, limit) => {
-                        let (start, end) = ([start], end.map(|end| [end]));
+                        let start = [start];
+                        let end = end.map(|end| [end]);
                         let end = end.as_ref().map(|end| &end[..]);
                         let scan = Scan::range(&start, end).limit(limit);
                         let found = gaps.scan_to_vec(Family::Jobs, scan).unwrap();

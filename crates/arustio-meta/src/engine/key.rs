@@ -145,7 +145,8 @@ pub fn pending_op(id: u64) -> Vec<u8> {
 /// Returns the index key that links an object key to the pending operation `id`: an intent or an
 /// effect, each in its own column family.
 pub fn pending_op_by_key(mount: MountId, key: &UfsKey, id: u64) -> Vec<u8> {
-    let (mount, id) = (mount.get().to_be_bytes(), id.to_be_bytes());
+    let mount = mount.get().to_be_bytes();
+    let id = id.to_be_bytes();
     tagged(BY_KEY, &[&mount, key.as_str().as_bytes(), &[0], &id])
 }
 
@@ -164,7 +165,8 @@ pub fn pending_ops_under(mount: MountId, prefix: &str) -> Vec<u8> {
 /// Returns the index key, in the `effects` column family, that links an object key prefix to the
 /// pending operation `id`, which deletes or renames all objects under that prefix.
 pub fn tree_op_by_prefix(mount: MountId, prefix: &UfsKey, id: u64) -> Vec<u8> {
-    let (mount, id) = (mount.get().to_be_bytes(), id.to_be_bytes());
+    let mount = mount.get().to_be_bytes();
+    let id = id.to_be_bytes();
     tagged(BY_TREE, &[&mount, prefix.as_str().as_bytes(), &[0], &id])
 }
 
@@ -392,7 +394,8 @@ pub fn removal(dir: InodeId, name: &str) -> Vec<u8> {
 /// Returns the index key, in the `jobs` column family, that orders the tombstone of a removed
 /// directory entry by the log index of its removal.
 pub fn removal_by_index(index: LogIndex, dir: InodeId, name: &str) -> Vec<u8> {
-    let (index, dir) = (index.get().to_be_bytes(), dir.get().to_be_bytes());
+    let index = index.get().to_be_bytes();
+    let dir = dir.get().to_be_bytes();
     tagged(REMOVAL_BY_INDEX, &[&index, &dir, name.as_bytes()])
 }
 
@@ -432,7 +435,8 @@ pub fn uploads_under(prefix: &str) -> Vec<u8> {
 /// Returns the index key, in the `jobs` column family, that orders the unfinished uploads of a mount
 /// by their expiry. Its value is `record_key`.
 pub fn upload_expiry(mount: MountId, expires_at: u64, record_key: &[u8]) -> Vec<u8> {
-    let (mount, expires_at) = (mount.get().to_be_bytes(), expires_at.to_be_bytes());
+    let mount = mount.get().to_be_bytes();
+    let expires_at = expires_at.to_be_bytes();
     tagged(UPLOAD_BY_EXPIRY, &[&mount, &expires_at, record_key])
 }
 

@@ -207,7 +207,9 @@ impl RocksEngine {
     /// opens the result. If opening fails, puts the previous database back.
     fn swap(&self) -> Result<DB, EngineError> {
         let dir = self.dir();
-        let (db, new, old) = (dir.join("db"), dir.join("db.new"), dir.join("db.old"));
+        let db = dir.join("db");
+        let new = dir.join("db.new");
+        let old = dir.join("db.old");
         rename(&db, &old)?;
         rename(&new, &db)?;
         sync_dir(&self.path)?;
@@ -655,7 +657,8 @@ impl EngineDir<'_> {
     }
 
     fn write_engine_file(&self) -> Result<(), EngineError> {
-        let (staging, path) = (self.join("ENGINE.new"), self.join("ENGINE"));
+        let staging = self.join("ENGINE.new");
+        let path = self.join("ENGINE");
         let text = format!("{ENGINE_FILE_MAGIC} {} format {FORMAT}\n", self.kind.name());
         fs::write(&staging, text)
             .and_then(|()| File::open(&staging)?.sync_all())
@@ -667,7 +670,9 @@ impl EngineDir<'_> {
     /// Completes or rolls back a restore that was interrupted by a crash, and removes its
     /// leftovers.
     fn finish_restore(&self) -> Result<(), EngineError> {
-        let (db, new, old) = (self.join("db"), self.join("db.new"), self.join("db.old"));
+        let db = self.join("db");
+        let new = self.join("db.new");
+        let old = self.join("db.old");
         if !db.exists() && old.exists() {
             // `db.new` was complete before the old database was moved away.
             rename(if new.exists() { &new } else { &old }, &db)?;
@@ -692,7 +697,8 @@ impl EngineDir<'_> {
         fs::create_dir(&new).map_err(io_error("create the directory", &new))?;
         for entry in fs::read_dir(from).map_err(failed("list a checkpoint"))? {
             let entry = entry.map_err(failed("list a checkpoint"))?;
-            let (source, target) = (entry.path(), new.join(entry.file_name()));
+            let source = entry.path();
+            let target = new.join(entry.file_name());
             // SST files are immutable, so a hard link is enough.
             let table = source.extension().is_some_and(|ext| ext == "sst");
             if table && fs::hard_link(&source, &target).is_ok() {

@@ -215,7 +215,8 @@ impl<'v> ListedDir<'v> {
         dentry: &DentryRecord,
         stored: &'a StoredInode,
     ) -> Read<Entry<'a>> {
-        let (mount_ctx, dir) = (self.resolved.mount_ctx.as_ref(), stored.dir.as_ref());
+        let mount_ctx = self.resolved.mount_ctx.as_ref();
+        let dir = stored.dir.as_ref();
         let block_size = stored
             .block_size()
             .map_err(record::corrupt::<InodeRecord>)?;

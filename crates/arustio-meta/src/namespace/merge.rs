@@ -440,7 +440,8 @@ impl MergeState<'_> {
             // the response is outdated.
             if self.is_trusted(txn, name, entry.changed_at)? {
                 file.headers = PackedHeaders::new(Some(stored));
-                let (inode, index) = (InodeRecord::File(file), self.ctx.log_index);
+                let inode = InodeRecord::File(file);
+                let index = self.ctx.log_index;
                 return dentry::link(txn, self.dir.id, name, entry.child, &inode, index);
             }
             self.skip(name);

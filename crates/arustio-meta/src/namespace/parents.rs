@@ -20,7 +20,9 @@ use crate::engine::record::{InodeRecord, Parent};
 /// pointers form a cycle.
 pub(crate) fn path_of(txn: &Txn<'_>, directory: InodeId) -> Read<Result<FsPath, Rejection>> {
     let root = txn.root()?;
-    let (mut current, mut names, mut path_bytes) = (directory, Vec::new(), 0);
+    let mut current = directory;
+    let mut names = Vec::new();
+    let mut path_bytes = 0;
     while current != root && path_bytes <= MAX_PATH {
         let Some(parent) = linked_parent(txn, current)? else {
             return Ok(Err(no_such_directory(directory)));
@@ -52,7 +54,8 @@ pub(crate) fn mount_of(
     directory: InodeId,
     known: &mut BTreeMap<InodeId, Option<MountId>>,
 ) -> Read<Option<MountId>> {
-    let (mut current, mut visited) = (directory, Vec::new());
+    let mut current = directory;
+    let mut visited = Vec::new();
     let mount = loop {
         if let Some(mount) = known.get(&current) {
             break *mount;

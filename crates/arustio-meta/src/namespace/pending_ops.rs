@@ -118,7 +118,8 @@ pub(crate) fn delete_effect(txn: &mut Txn<'_>, effect: &Effect) {
 /// Returns the keys of the index entries for an effect. The index is used to look up effects by the
 /// object key or prefix that they apply to.
 pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
-    let (mount, id) = (effect.mount, effect.id.get());
+    let mount = effect.mount;
+    let id = effect.id.get();
     match &effect.kind {
         EffectKind::Delete { key, .. } | EffectKind::PutMarker { key, .. } => {
             vec![key::pending_op_by_key(mount, key, id)]
@@ -202,7 +203,8 @@ pub(crate) fn enclosing_tree_effect(
     path: &FsPath,
 ) -> Read<Option<PendingOp>> {
     let key = mount_ctx.dir_key(path);
-    let (mount, key) = (mount_ctx.id(), key.as_str());
+    let mount = mount_ctx.id();
+    let key = key.as_str();
     for (slash, _) in key.match_indices('/') {
         let prefix = key::tree_ops_on_prefix(mount, &key[..=slash]);
         if let Some(id) = first_id(txn, Family::Effects, &prefix)? {
@@ -237,7 +239,8 @@ pub(crate) fn first_below(
     dir: &FsPath,
 ) -> Read<Option<PendingOp>> {
     let prefix = mount_ctx.dir_key(dir);
-    let (mount, prefix) = (mount_ctx.id(), prefix.as_str());
+    let mount = mount_ctx.id();
+    let prefix = prefix.as_str();
     if let Some(id) = first_id(txn, Family::Intents, &key::pending_ops_under(mount, prefix))? {
         return Ok(Some(PendingOp::Intent(IntentId::new(id))));
     }

@@ -172,7 +172,9 @@ fn hides_settings(view: &QueryView<'_>, missing: &MissingPath, hidden: bool) -> 
 
 fn conf(view: &QueryView<'_>, path: &FsPath) -> Read<QueryResponse> {
     let txn = &view.txn;
-    let (mut own, mut source, mut hidden) = (settings::own(txn, path)?, path.clone(), false);
+    let mut own = settings::own(txn, path)?;
+    let mut source = path.clone();
+    let mut hidden = false;
     if !view.caller.is_admin() {
         let lookup = view.caller.find(txn, path)?;
         if let Resolution::MissingPath(missing) = lookup.resolution
@@ -259,7 +261,9 @@ fn list_pending(
     limit: usize,
 ) -> Read<QueryResponse> {
     let limit = page_size(limit);
-    let (mut intents, mut effects, mut next) = (Vec::new(), Vec::new(), None);
+    let mut intents = Vec::new();
+    let mut effects = Vec::new();
+    let mut next = None;
     let (first_intent, first_effect) = match after {
         None => (Some(0), Some(0)),
         Some(PendingOp::Intent(id)) => (id.get().checked_add(1), Some(0)),

@@ -213,7 +213,8 @@ fn delete_acknowledged(txn: &mut Txn<'_>, id: SessionId, from: u64, to: u64) -> 
         let numbers = from..to;
         numbers.map(|sequence| key::outcome(id, sequence)).collect()
     } else {
-        let (first, end) = (key::outcome(id, from), key::outcome(id, to));
+        let first = key::outcome(id, from);
+        let end = key::outcome(id, to);
         txn.keys_in(Family::Sessions, Scan::range(&first, Some(&end)))?
     };
     for record_key in to_delete {
@@ -333,7 +334,8 @@ pub(crate) fn revoke(
     client: ClientId,
     lease_end: u64,
 ) -> Step<Outcome> {
-    let (mut revoked, mut has_foreign) = (Vec::new(), false);
+    let mut revoked = Vec::new();
+    let mut has_foreign = false;
     for record_key in txn.keys(Family::Sessions, &key::client_sessions(client), MAX_REVOKED)? {
         if let Some(id) = txn
             .get_u64(Family::Sessions, &record_key)?

@@ -43,7 +43,8 @@ pub(crate) fn origins(txn: &Txn<'_>, path: &FsPath) -> Read<Vec<Origin>> {
         conf.cache_quota = conf.cache_quota.filter(|_| distance == 0);
         for (key, _) in conf.entries() {
             if !found.iter().any(|origin| origin.key == key) {
-                let (key, path) = (key.to_owned(), path.clone());
+                let key = key.to_owned();
+                let path = path.clone();
                 found.push(Origin { key, path });
             }
         }

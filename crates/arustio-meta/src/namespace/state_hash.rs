@@ -55,7 +55,8 @@ impl StateHash {
 
     /// Computes the hash by scanning all of `engine`. Returns it with the total number of records.
     pub(crate) fn compute(engine: &dyn KvEngine) -> Read<(Self, u64)> {
-        let (mut hash, mut records) = (Self::default(), 0);
+        let mut hash = Self::default();
+        let mut records = 0;
         for family in EngineKind::State.families() {
             engine.scan(*family, Scan::all(), &mut |record_key, value| {
                 records += 1;
@@ -78,7 +79,8 @@ impl StateHash {
         let mut hash = self;
         let mut batch = Batch::new();
         for change in changes {
-            let (family, record_key) = (change.family, change.key);
+            let family = change.family;
+            let record_key = change.key;
             let is_hashed = Self::is_hashed(family, &record_key);
             if let Some(old) = change.old.as_ref().filter(|_| is_hashed) {
                 hash.remove(family, &record_key, old);

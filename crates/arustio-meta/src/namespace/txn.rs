@@ -252,7 +252,8 @@ impl<'e> Txn<'e> {
         let (Some(first), Some(last)) = (order.first(), order.last()) else {
             return Ok(());
         };
-        let (first, last) = (ids[*first].get(), ids[*last].get());
+        let first = ids[*first].get();
+        let last = ids[*last].get();
         if last - first < MAX_DENSE_IDS_PER_INODE * ids.len() as u64 {
             self.scan_inodes(ids, &order, visit)
         } else {

@@ -72,7 +72,8 @@ pub(crate) fn ancestors(txn: &Txn<'_>, path: &FsPath) -> Read<Ancestors> {
 
 /// Returns the ancestors of `path` that exist, starting with `/`, so that an index is a depth.
 pub(crate) fn dirs_above(txn: &Txn<'_>, path: &FsPath) -> Read<Vec<SavedDir>> {
-    let (mut dirs, mut next) = (Vec::new(), Some(txn.root()?));
+    let mut dirs = Vec::new();
+    let mut next = Some(txn.root()?);
     for name in path.components() {
         let Some(id) = next else { break };
         let InodeRecord::Dir(dir) = txn.linked_inode(id)? else {

@@ -50,7 +50,8 @@ pub(crate) fn change(
     caller: &Caller,
     change: &UploadChange,
 ) -> Step<Outcome> {
-    let (path, id) = (&change.path, change.id);
+    let path = &change.path;
+    let id = change.id;
     match &change.step {
         UploadStep::Create { tag, headers } => create(txn, ctx, caller, change, tag, headers)?,
         UploadStep::Activate {
@@ -234,7 +235,8 @@ pub(crate) fn query(
             let after = after.as_ref().map(|(path, id)| key::upload(path, *id));
             let start = after.map(|after| [after, vec![0]].concat());
             let is_listed = |upload: &UploadRecord| upload.is_open(now) && is_owner(caller, upload);
-            let (prefix, limit) = (key::uploads_under(prefix), (*limit).clamp(1, MAX_PAGE));
+            let prefix = key::uploads_under(prefix);
+            let limit = (*limit).clamp(1, MAX_PAGE);
             scan(txn, &prefix, &start.unwrap_or_default(), limit, is_listed)?
         }
         UploadQuery::OnPath(path) => {
@@ -292,7 +294,8 @@ fn scan(
 
 /// Returns up to `limit` uploads in `mount` that expire by `time`, without their headers.
 fn expiring(txn: &Txn<'_>, mount: MountId, time: u64, limit: usize) -> Read<Vec<UploadRecord>> {
-    let (index, mut record_keys) = (key::uploads_by_expiry(mount), Vec::new());
+    let index = key::uploads_by_expiry(mount);
+    let mut record_keys = Vec::new();
     txn.each(Family::Jobs, &index, &[], limit, &mut |index_key, value| {
         let expiry = index_key.get(index.len()..).and_then(key::number);
         if expiry.is_none_or(|expiry| expiry > time) {

@@ -34,7 +34,8 @@ fn mounted(files: usize) -> (World, Arc<ReadCounter>) {
 
 /// Asserts that four times as many files cost at most five times as much.
 fn assert_linear_cost(cost: impl Fn(usize) -> u64) {
-    let (small, large) = (cost(2_000), cost(8_000));
+    let small = cost(2_000);
+    let large = cost(8_000);
     assert!(
         large <= 5 * small,
         "{small} keys read for 2,000 files, {large} for 8,000"

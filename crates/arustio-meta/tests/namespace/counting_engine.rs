@@ -93,7 +93,9 @@ impl KvEngine for CountingEngine {
         scan: Scan<'_>,
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError> {
-        let (mut visited, mut last, mut stopped) = (0, None, false);
+        let mut visited = 0;
+        let mut last = None;
+        let mut stopped = false;
         self.inner.scan(family, scan, &mut |key, value| {
             visited += 1;
             let flow = visit(key, value);

@@ -142,7 +142,8 @@ fn applying_a_batch_equals_applying_its_entries_one_by_one() {
         .zip(1..)
         .map(|(payload, index)| entry(index, payload))
         .collect();
-    let (mut whole, mut single) = (empty_namespace(), empty_namespace());
+    let mut whole = empty_namespace();
+    let mut single = empty_namespace();
     let batched = whole.apply(&entries).unwrap();
     let one_by_one: Vec<_> = entries
         .iter()
@@ -249,7 +250,8 @@ fn a4_resealing_never_overwrites_a_concurrent_change_of_the_credential() {
     let mount = MountId::new(1);
     let sealed = |text: &str| Credential::Sealed(text.into());
     let reseal = |world: &mut World, old, new| {
-        let (old, new) = (sealed(old), sealed(new));
+        let old = sealed(old);
+        let new = sealed(new);
         let command = Command::ResealCredential { mount, old, new };
         assert_eq!(
             world.apply(&RequestContext::default(), &command),
@@ -534,7 +536,10 @@ fn n5_listed_entries_match_their_stat_results() {
 
 /// Runs a paginated usage query and returns the totals as `(files, directories, bytes, pages)`.
 fn total_usage(namespace: &Namespace, dir: &str) -> (u64, u64, u64, usize) {
-    let (mut files, mut directories, mut bytes, mut parts) = (0, 0, 0, 0);
+    let mut files = 0;
+    let mut directories = 0;
+    let mut bytes = 0;
+    let mut parts = 0;
     let mut after = None;
     loop {
         let request = Query::Usage {
@@ -566,7 +571,8 @@ fn n4_usage_of_a_large_tree_is_paginated_and_counts_each_entry_once() {
             .join(" ")
     };
     for at in 0..9 {
-        let (from, to) = (at * 1_000, (at + 1) * 1_000);
+        let from = at * 1_000;
+        let to = (at + 1) * 1_000;
         let files = names("=V", from..to - 10);
         let range = format!("from=n{from:05} to=n{to:05}");
         world.run(&format!("c1 merge /data {files} {range}"));

@@ -241,7 +241,8 @@ fn w3_recovery_publishes_with_the_id_and_attributes_of_the_intent() {
         expect(&mut world, &format!("c1 claim {intent}"), "claimed");
         expect(&mut world, &format!("c1 commit {intent} v=N"), "committed");
     }
-    let (new, existing) = (stat(&world, "/data/n"), stat(&world, "/data/a"));
+    let new = stat(&world, "/data/n");
+    let existing = stat(&world, "/data/a");
     assert_eq!(
         (new.id.get(), new.mode, &*new.owner),
         (MINTED, 0o600, "ann")

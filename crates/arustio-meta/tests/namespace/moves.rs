@@ -378,7 +378,8 @@ proptest! {
                 }
                 ConcurrentOp::Move(which, to) => {
                     harness.create_parents(&to);
-                    let (from, proofs) = (which.get(&names), harness.proofs(&to));
+                    let from = which.get(&names);
+                    let proofs = harness.proofs(&to);
                     harness.run_until_unblocked(&format!("c1 mv /data/{from} /data/{to} replace{proofs}"));
                     let bytes = files.remove(from).unwrap();
                     files.insert(to, bytes);

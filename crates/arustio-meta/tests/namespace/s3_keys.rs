@@ -78,7 +78,8 @@ fn resealing_neither_overwrites_nor_restores_an_s3_key() {
     run(&mut world, "c1 access add-s3-key system id=1 => done");
     let old = world.namespace.s3_keys_of("system").unwrap().remove(0);
     let reseal = |world: &mut World, sealed: &[u8]| {
-        let (old, sealed) = (old.clone(), sealed.to_vec());
+        let old = old.clone();
+        let sealed = sealed.to_vec();
         let change = AccessChange::S3Key(S3KeyChange::Reseal { old, sealed });
         assert_eq!(
             world.send("c1", &Command::ChangeAccess(change)),

@@ -71,7 +71,8 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         PendingOp::Intent(_) => PendingOp::Intent(IntentId::new(number)),
         PendingOp::Effect(_) => PendingOp::Effect(EffectId::new(number)),
     };
-    let (effect, path) = (EffectId::new(number), at.clone());
+    let effect = EffectId::new(number);
+    let path = at.clone();
     let mut command = command;
     match &mut command {
         Command::Mount(spec) | Command::UpdateMount(spec) => spec.path = path,

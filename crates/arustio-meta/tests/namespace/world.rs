@@ -464,7 +464,8 @@ impl World {
     /// Parses a script line that starts with a client's name.
     pub(crate) fn parse_command(&mut self, line: &str) -> Command {
         let args = &ScriptLine::parse(line);
-        let (proofs, guards) = (self.proofs(args), guards(args));
+        let proofs = self.proofs(args);
+        let guards = guards(args);
         let keep_parent = args.flag("keep_parent").then(|| self.write_id(args));
         match args.at(1) {
             "keep" => Command::KeepSession,
@@ -767,7 +768,8 @@ fn upload_change(args: &ScriptLine<'_>) -> Command {
         "abort" => UploadStep::Abort,
         _ => UploadStep::Remove,
     };
-    let (path, id) = (path(args.at(3)), WriteId::new(args.at(4).parse().unwrap()));
+    let path = path(args.at(3));
+    let id = WriteId::new(args.at(4).parse().unwrap());
     Command::ChangeUpload(UploadChange { path, id, step })
 }
 

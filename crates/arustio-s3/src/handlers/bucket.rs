@@ -119,7 +119,8 @@ pub(crate) async fn create_bucket(
     account: &Account,
     input: CreateBucketInput,
 ) -> S3Result<CreateBucketOutput> {
-    let (client, path) = (&account.client, names::bucket_path(&input.bucket)?);
+    let client = &account.client;
+    let path = names::bucket_path(&input.bucket)?;
     let output = CreateBucketOutput {
         location: Some(path.to_string()),
     };

@@ -71,9 +71,11 @@ pub(crate) async fn copy_object(
         destination.write(data, headers).await?
     } else {
         let upload = destination.start_upload(headers).await?;
-        let (source, mut first) = (&source, Some(first));
+        let source = &source;
+        let mut first = Some(first);
         let copy_part = |number: u32| {
-            let (mut first, upload) = (first.take(), &upload);
+            let mut first = first.take();
+            let upload = &upload;
             let start = u64::from(number - 1) * first_length;
             let length = first_length.min(source.size - start);
             async move {

@@ -52,7 +52,8 @@ pub(crate) async fn delete_objects(
     account: &Account,
     input: DeleteObjectsInput,
 ) -> S3Result<DeleteObjectsOutput> {
-    let (client, objects) = (&account.client, input.delete.objects);
+    let client = &account.client;
+    let objects = input.delete.objects;
     if !(1..=MAX_KEYS).contains(&objects.len()) {
         return Err(s3_error!(MalformedXML, "specify 1 to {MAX_KEYS} keys"));
     }
@@ -63,10 +64,12 @@ pub(crate) async fn delete_objects(
     let bucket = &bucket::require(account, &input.bucket).await?.path;
     let delete = |object| async move { (delete_key(client, bucket, &object).await, object) };
     let results = stream::iter(objects).map(delete).buffered(CONCURRENCY);
-    let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+    let mut deleted = Vec::new();
+    let mut errors = Vec::new();
     let mut dirs = BTreeSet::new();
     for (result, object) in results.collect::<Vec<_>>().await {
-        let (key, version_id) = (Some(object.key), object.version_id);
+        let key = Some(object.key);
+        let version_id = object.version_id;
         match result {
             Ok(dir) => {
                 dirs.extend(dir);
@@ -146,7 +149,8 @@ async fn delete_file(client: &Client, path: &FsPath) -> Result<bool> {
         match client.stat(path, options).await {
             Ok(file) if !file.is_dir() => {
                 existed = true;
-                let (path, id) = (file.path, file.id);
+                let path = file.path;
+                let id = file.id;
                 let guarded = DeleteOptions::new().guards(vec![Guard {
                     path: path.clone(),
                     id,

@@ -118,7 +118,8 @@ pub(crate) async fn get_object(
     object::check_version_id(input.version_id.as_deref())?;
     let select = |status: &FileStatus| describe(context, status, input.range, input.part_number);
     let object = open(context, &input.bucket, &input.key, select).await?;
-    let (mut headers, mut cache) = (object.selection, "hit");
+    let mut headers = object.selection;
+    let mut cache = "hit";
     if let Some((reader, data)) = object.data {
         if reader.stats().ufs_requests > 0 {
             cache = "miss";

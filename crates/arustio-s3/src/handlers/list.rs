@@ -107,7 +107,8 @@ impl Page {
         let path = names::bucket_path(bucket)?;
         let walk = Walk::start(&account.client, &path, query).await;
         let mut walk = walk.map_err(from_fs)?;
-        let (mut page, mut last) = (Self::default(), None);
+        let mut page = Self::default();
+        let mut last = None;
         while let Some(item) = walk.next().await.map_err(from_fs)? {
             if page.len() == limit {
                 page.next = last;
@@ -182,7 +183,8 @@ pub(crate) async fn list_objects_v2(
     input: ListObjectsV2Input,
 ) -> S3Result<ListObjectsV2Output> {
     let encoding = Encoding::new(input.encoding_type.as_ref())?;
-    let (now, start_after) = (SystemClock.now(), text(input.start_after.as_ref()));
+    let now = SystemClock.now();
+    let start_after = text(input.start_after.as_ref());
     let Continuation { started, after } = match text(input.continuation_token.as_ref()) {
         "" => Continuation {
             started: now,

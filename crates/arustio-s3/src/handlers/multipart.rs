@@ -83,7 +83,8 @@ pub(crate) async fn complete_multipart_upload(
     let listed = input.multipart_upload.and_then(|upload| upload.parts);
     let listed = listed.unwrap_or_default();
     let parts = numbered_parts(&listed)?;
-    let (client, id) = (context.client(), &input.upload_id);
+    let client = context.client();
+    let id = &input.upload_id;
     let destination = Destination::new(context, &input.bucket, &input.key).await?;
     let path = upload_path(&input.bucket, &input.key)?;
     let status = match client.list_parts(&path, id).await {
@@ -210,7 +211,8 @@ pub(crate) async fn list_multipart_uploads(
         Some(format!("{prefix}{head}{delimiter}"))
     };
 
-    let (mut uploads, mut prefixes) = (Vec::new(), Vec::new());
+    let mut uploads = Vec::new();
+    let mut prefixes = Vec::new();
     // The last entry of the response, and the last upload that was examined.
     let mut last = (key_marker.clone(), id_marker.clone());
     let mut after = Some(last.clone()).filter(|(key, _)| !key.is_empty());

@@ -253,7 +253,9 @@ impl Drop for InternalUpload<'_> {
             return;
         };
         let Destination { context, path, .. } = self.destination;
-        let (account, path, id) = (Arc::clone(&context.account), path.clone(), self.id.clone());
+        let account = Arc::clone(&context.account);
+        let path = path.clone();
+        let id = self.id.clone();
         let abort = async move {
             if let Err(error) = account.client.abort_upload(&path, &id).await {
                 tracing::debug!(%error, "cannot abort the upload of a failed request; it will expire");

@@ -267,11 +267,9 @@ impl Entries {
             key: source.key.map(|key| self.push_text(key)),
             version_id: source.version_id.map(|id| self.push_text(id)),
         });
-        let (name, owner, group) = (
-            self.push_text(entry.name),
-            self.push_text(entry.owner),
-            self.push_text(entry.group),
-        );
+        let name = self.push_text(entry.name);
+        let owner = self.push_text(entry.owner);
+        let group = self.push_text(entry.group);
         let target = entry.target.map(|target| self.push_text(target));
         self.rows.push(Row {
             inode: entry.inode,

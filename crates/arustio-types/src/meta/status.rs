@@ -277,7 +277,8 @@ mod tests {
     fn s8_an_etag_is_the_stores_or_does_not_look_like_an_md5() {
         let etag = |identity: &str| {
             let mut status = FileStatus::new(FsPath::root(), InodeId::new(1), FileKind::File);
-            let (key, version) = (crate::UfsKey::new("k"), crate::ObjectVersion::new(identity));
+            let key = crate::UfsKey::new("k");
+            let version = crate::ObjectVersion::new(identity);
             status.source = Some(Source { key, version });
             status.etag().unwrap()
         };

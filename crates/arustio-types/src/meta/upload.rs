@@ -83,7 +83,8 @@ pub enum UploadStep {
 impl UploadChange {
     /// Returns the change that applies `step` to `upload`.
     pub fn of(upload: &UploadRecord, step: UploadStep) -> Self {
-        let (path, id) = (upload.path.clone(), upload.id);
+        let path = upload.path.clone();
+        let id = upload.id;
         Self { path, id, step }
     }
 }

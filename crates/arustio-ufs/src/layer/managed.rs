@@ -308,7 +308,8 @@ impl UnderFileSystem for ManagedUfs {
         payload: Payload,
         options: UfsWriteOptions,
     ) -> Result<Written> {
-        let (write_id, deadline) = (options.write_id, options.deadline);
+        let write_id = options.write_id;
+        let deadline = options.deadline;
         let write = |deadline| {
             let options = UfsWriteOptions {
                 deadline,
@@ -447,7 +448,8 @@ impl UnderFileSystem for ManagedUfs {
         target: &UfsKey,
         options: UfsCopyOptions,
     ) -> Result<Written> {
-        let (write_id, deadline) = (options.write_id, options.deadline);
+        let write_id = options.write_id;
+        let deadline = options.deadline;
         let copy = |deadline| {
             let options = UfsCopyOptions {
                 deadline,
@@ -466,7 +468,8 @@ impl UnderFileSystem for ManagedUfs {
         target: &UfsKey,
         options: UfsRenameOptions,
     ) -> Result<Written> {
-        let (write_id, deadline) = (options.write_id, options.deadline);
+        let write_id = options.write_id;
+        let deadline = options.deadline;
         let rename = |deadline| {
             let options = UfsRenameOptions {
                 deadline,
@@ -491,7 +494,8 @@ const OVERSIZED_REASON: &str = "the store reports a size of more than 1 PiB";
 fn skip_oversized(mut page: ListPage) -> ListPage {
     let is_oversized = |entry: &mut ObjectEntry| entry.size > MAX_OBJECT_BYTES;
     for entry in page.entries.extract_if(.., is_oversized) {
-        let (name, reason) = (entry.key.to_string(), OVERSIZED_REASON);
+        let name = entry.key.to_string();
+        let reason = OVERSIZED_REASON;
         page.skipped.push(Skipped { name, reason });
     }
     page
@@ -668,7 +672,8 @@ impl ManagedResumedUpload {
 impl ResumedUpload for ManagedResumedUpload {
     async fn stream_part(&self, number: u32, body: PartBody) -> Result<PartInfo> {
         // The source of the data sets the speed, so a permit would let it block other requests.
-        let (metrics, sent) = (&self.ufs.metrics, self.inner.stream_part(number, body));
+        let metrics = &self.ufs.metrics;
+        let sent = self.inner.stream_part(number, body);
         let part = metrics.count(Operation::Part, sent).await;
         let part = part.map_err(map_upload_not_found)?;
         metrics.record_bytes_sent(Operation::Part, part.size);

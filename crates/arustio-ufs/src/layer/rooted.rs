@@ -192,7 +192,8 @@ impl UnderFileSystem for Rooted {
         target: &UfsKey,
         options: UfsCopyOptions,
     ) -> Result<Written> {
-        let (source, target) = (self.add_prefix(source), self.add_prefix(target));
+        let source = self.add_prefix(source);
+        let target = self.add_prefix(target);
         self.inner.copy(&source, &target, options).await
     }
 
@@ -202,7 +203,8 @@ impl UnderFileSystem for Rooted {
         target: &UfsKey,
         options: UfsRenameOptions,
     ) -> Result<Written> {
-        let (source, target) = (self.add_prefix(source), self.add_prefix(target));
+        let source = self.add_prefix(source);
+        let target = self.add_prefix(target);
         self.inner.rename(&source, &target, options).await
     }
 }

@@ -191,7 +191,8 @@ async fn run_all_mutations(
     deadline: Duration,
     delay_next: impl AsyncFn(),
 ) -> Vec<Result<()>> {
-    let (key, other) = (UfsKey::new("a"), UfsKey::new("b"));
+    let key = UfsKey::new("a");
+    let other = UfsKey::new("b");
     let write_id = WriteId::new(1);
     let stale_version = ObjectVersion::new("gone");
     let mut results = Vec::new();

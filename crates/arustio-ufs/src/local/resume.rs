@@ -57,7 +57,8 @@ impl ResumedLocalUpload {
         &self,
         work: impl FnOnce(StagedObject) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (key, id) = (self.key.clone(), self.id.clone());
+        let key = self.key.clone();
+        let id = self.id.clone();
         blocking(&self.tree, move |tree| {
             work(StagedObject::reopen(tree, &key, &id)?)
         })
@@ -90,7 +91,8 @@ impl ResumedUpload for ResumedLocalUpload {
     }
 
     async fn select_parts(&self, parts: &[(u32, String)]) -> Result<u64> {
-        let (parts, at) = (parts.to_vec(), self.tree.location(&self.key));
+        let parts = parts.to_vec();
+        let at = self.tree.location(&self.key);
         let assemble = move |staged: StagedObject| {
             let size = selected_size(&at, &stored_parts(&staged)?, &parts)?;
             let assembled = TemporaryFile::create(staged)?;
@@ -114,7 +116,8 @@ impl ResumedUpload for ResumedLocalUpload {
         let assembled = self.assembled.lock().clone();
         let assembled = assembled.ok_or_else(|| nothing_selected(self.tree.location(&self.key)))?;
         self.with_staged(move |staged| {
-            let (name, file) = (&assembled.name, &assembled.file);
+            let name = &assembled.name;
+            let file = &assembled.file;
             staged.commit_file(name, file, &options.mode, deadline_timer)
         })
         .await
@@ -196,7 +199,8 @@ fn stored_parts(staged: &StagedObject) -> Result<Vec<PartInfo>> {
 }
 
 fn part_info(number: u32, stat: &Stat) -> PartInfo {
-    let (seconds, nanos) = (stat.st_mtime, stat.st_mtime_nsec);
+    let seconds = stat.st_mtime;
+    let nanos = stat.st_mtime_nsec;
     PartInfo {
         number,
         etag: format!("{:x}-{seconds:x}.{nanos:x}-{:x}", stat.st_ino, stat.st_size),

@@ -47,10 +47,8 @@ pub(super) fn write_obstacle(root: &OwnedFd) -> Option<String> {
     let (Ok(table), Ok(stat)) = (table, rustix::fs::fstat(root)) else {
         return Some("cannot read its mount options from /proc/self/mountinfo".to_owned());
     };
-    let (major, minor) = (
-        rustix::fs::major(stat.st_dev),
-        rustix::fs::minor(stat.st_dev),
-    );
+    let major = rustix::fs::major(stat.st_dev);
+    let minor = rustix::fs::minor(stat.st_dev);
     obstacle_in_table(
         &String::from_utf8_lossy(&table),
         &format!("{major}:{minor}"),

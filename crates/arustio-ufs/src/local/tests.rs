@@ -352,7 +352,8 @@ async fn u4_a_read_only_file_can_be_renamed() {
     std::fs::write(dir.path().join("a"), "for reading").unwrap();
     let readonly = std::fs::Permissions::from_mode(0o444);
     std::fs::set_permissions(dir.path().join("a"), readonly).unwrap();
-    let (from, to) = (UfsKey::new("a"), UfsKey::new("d/b"));
+    let from = UfsKey::new("a");
+    let to = UfsKey::new("d/b");
     let source = ufs.head(&from).await.unwrap().unwrap();
     let options = UfsRenameOptions {
         source_version: source.version,
@@ -377,7 +378,8 @@ async fn u4_a_rename_that_is_not_permitted_keeps_the_version_of_its_source() {
         );
     }
     let (dir, ufs) = temp_store();
-    let (from, to) = (UfsKey::new("from/f"), UfsKey::new("to/f"));
+    let from = UfsKey::new("from/f");
+    let to = UfsKey::new("to/f");
     put(&ufs, "to/other").await;
     put(&ufs, "from/f").await;
     let before = ufs.head(&from).await.unwrap().unwrap();

@@ -178,7 +178,8 @@ impl Upload for LocalUpload {
     }
 
     async fn put_part(&self, number: u32, payload: Payload, _deadline: Duration) -> Result<()> {
-        let (staged, parts) = (Arc::clone(&self.staged), Arc::clone(&self.parts));
+        let staged = Arc::clone(&self.staged);
+        let parts = Arc::clone(&self.parts);
         blocking(&self.tree, move |_| {
             let part = parts.lock().assign_offset(number, payload.len());
             let (file, position) = match part.offset {
@@ -202,7 +203,8 @@ impl Upload for LocalUpload {
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
         let deadline_timer = DeadlineTimer::new(options.deadline);
-        let (staged, parts) = (Arc::clone(&self.staged), Arc::clone(&self.parts));
+        let staged = Arc::clone(&self.staged);
+        let parts = Arc::clone(&self.parts);
         blocking(&self.tree, move |tree| {
             let mut parts = parts.lock();
             let count = u32::try_from(parts.placed.len()).unwrap_or(u32::MAX);

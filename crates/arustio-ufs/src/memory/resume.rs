@@ -85,7 +85,8 @@ impl ResumedUpload for ResumedMemoryUpload {
         let bytes = selected
             .ok_or_else(|| nothing_selected(self.at.clone()))?
             .to_bytes();
-        let (store, key) = (&self.store, &self.at.key);
+        let store = &self.store;
+        let key = &self.at.key;
         let mut state = store.state.lock();
         let write_id = self.pending(&mut state)?.write_id;
         store.check_precondition(&state, self.at.clone(), key, &options.mode)?;

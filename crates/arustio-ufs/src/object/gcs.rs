@@ -123,9 +123,11 @@ impl UnderFileSystem for GcsUfs {
         payload: Payload,
         options: UfsWriteOptions,
     ) -> Result<Written> {
-        let (bucket, timer) = (&self.bucket, DeadlineTimer::new(options.deadline));
+        let bucket = &self.bucket;
+        let timer = DeadlineTimer::new(options.deadline);
         bucket.check_writable(key)?;
-        let (mode, check) = (&options.mode, options.condition_check);
+        let mode = &options.mode;
+        let check = options.condition_check;
         let (support, replaced) = match mode {
             WriteMode::ReplaceIf(version) => (bucket.capabilities.replace_if, Some(version)),
             WriteMode::CreateOnly | WriteMode::Replace => (bucket.capabilities.create_only, None),
@@ -183,7 +185,8 @@ impl UnderFileSystem for GcsUfs {
     }
 
     async fn delete(&self, key: &UfsKey, options: UfsDeleteOptions) -> Result<Deleted> {
-        let (bucket, timer) = (&self.bucket, DeadlineTimer::new(options.deadline));
+        let bucket = &self.bucket;
+        let timer = DeadlineTimer::new(options.deadline);
         if let Some(required) = &options.required
             && bucket.capabilities.delete_if != Support::Atomic
             && options.condition_check == ConditionCheck::WithFallback
@@ -219,9 +222,11 @@ impl UnderFileSystem for GcsUfs {
         target: &UfsKey,
         options: UfsCopyOptions,
     ) -> Result<Written> {
-        let (bucket, timer) = (&self.bucket, DeadlineTimer::new(options.deadline));
+        let bucket = &self.bucket;
+        let timer = DeadlineTimer::new(options.deadline);
         bucket.check_writable(target)?;
-        let (mode, check) = (&options.mode, options.condition_check);
+        let mode = &options.mode;
+        let check = options.condition_check;
         let stale = || UfsError::Stale {
             at: bucket.description.location(source),
         };

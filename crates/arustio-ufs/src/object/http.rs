@@ -309,7 +309,8 @@ mod tests {
     #[tokio::test]
     async fn c2_the_ca_of_a_mount_is_not_a_path_and_never_receives_the_clients_credentials() {
         let server = FakeWebServer::start().await.unwrap();
-        let (bundle, huge) = (("ca_bundle", CA_PEM), CA_PEM.repeat(100));
+        let bundle = ("ca_bundle", CA_PEM);
+        let huge = CA_PEM.repeat(100);
         let cases: [(Pairs, &str); 5] = [
             (&[bundle], "set AWS_CA_BUNDLE on each client"),
             (&[bundle, ("session_token", "t")], "no credentials"),
@@ -374,7 +375,8 @@ mod tests {
             response: idle_timeout,
         };
         let (address, release_tx) = stalling_store().await;
-        let (metrics, setup) = (Arc::default(), ClientSetup::default());
+        let metrics = Arc::default();
+        let setup = ClientSetup::default();
         let client = client_with_timeouts(&address, metrics, S3_DIALECT, setup, timeouts).unwrap();
         let request = http::Request::get(format!("http://{address}/"));
         let request = request.body(Bytes::new().into()).unwrap();

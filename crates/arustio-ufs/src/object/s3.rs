@@ -549,7 +549,8 @@ impl UnderFileSystem for S3Ufs {
         payload: Payload,
         options: UfsWriteOptions,
     ) -> Result<Written> {
-        let (shared, deadline_timer) = (&self.shared, DeadlineTimer::new(options.deadline));
+        let shared = &self.shared;
+        let deadline_timer = DeadlineTimer::new(options.deadline);
         let keep_from = match &options.mode {
             WriteMode::ReplaceIf(version) if options.keep_headers => Some(version),
             _ => None,
@@ -571,7 +572,8 @@ impl UnderFileSystem for S3Ufs {
         key: &UfsKey,
         options: UfsUploadOptions,
     ) -> Result<Box<dyn Upload>> {
-        let (shared, deadline_timer) = (&self.shared, DeadlineTimer::new(options.deadline));
+        let shared = &self.shared;
+        let deadline_timer = DeadlineTimer::new(options.deadline);
         let keep_from = options.keep_headers_of.as_ref();
         let headers =
             WriteHeaders::for_write(shared, key, options.headers.as_deref(), keep_from).await?;

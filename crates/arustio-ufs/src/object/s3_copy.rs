@@ -210,11 +210,9 @@ impl CopyJob<'_> {
     /// side. The target is checked before the copy. If the store does not enforce the source
     /// version, the source is checked afterward, and the copy is deleted if that check fails.
     async fn copy_object_with_checks(&self) -> Result<Written> {
-        let (shared, mode, condition_check) = (
-            self.shared,
-            &self.options.mode,
-            self.options.condition_check,
-        );
+        let shared = self.shared;
+        let mode = &self.options.mode;
+        let condition_check = self.options.condition_check;
         shared
             .check_precondition(self.target, mode, Support::Checked, condition_check)
             .await?;
@@ -285,7 +283,8 @@ impl CopyJob<'_> {
     /// Copies the object with a multipart upload whose parts the store copies server-side. The
     /// precondition on the target is checked when the upload is completed.
     async fn multipart_copy(&self) -> Result<Written> {
-        let (target, write_id) = (self.target, self.options.write_id);
+        let target = self.target;
+        let write_id = self.options.write_id;
         let headers = self.headers_with_tags().await?;
         let upload = S3Upload::begin(
             self.shared,
@@ -334,7 +333,8 @@ impl CopyJob<'_> {
     /// Writes `content` to the target. Only the target's precondition is needed, because `content`
     /// was read from the required version of the source.
     async fn rewrite(&self, content: Payload) -> Result<Written> {
-        let (shared, object_headers) = (self.shared, &self.headers_with_tags().await?);
+        let shared = self.shared;
+        let object_headers = &self.headers_with_tags().await?;
         let mode = self.options.mode.clone();
         let options = UfsWriteOptions::new(mode, self.options.write_id, self.remaining_time()?);
         write(shared, self.target, content, &options, object_headers).await

@@ -295,8 +295,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cached_headers_expire_even_if_the_object_is_rewritten() {
-        let (cache, key) = (HeaderCache::default(), UfsKey::new("k"));
-        let (old, new) = (ObjectVersion::new("1"), ObjectVersion::new("2"));
+        let cache = HeaderCache::default();
+        let key = UfsKey::new("k");
+        let old = ObjectVersion::new("1");
+        let new = ObjectVersion::new("2");
         cache.insert(&key, &old, &WriteHeaders::new(HeaderMap::new()));
         tokio::time::advance(MAX_CACHE_AGE / 2).await;
         cache.insert(&key, &new, &cache.get(&key, &old).unwrap());
@@ -307,8 +309,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_full_cache_keeps_the_objects_that_are_still_being_written() {
-        let (cache, version) = (HeaderCache::default(), ObjectVersion::new("1"));
-        let (log, none) = (UfsKey::new("log"), WriteHeaders::new(HeaderMap::new()));
+        let cache = HeaderCache::default();
+        let version = ObjectVersion::new("1");
+        let log = UfsKey::new("log");
+        let none = WriteHeaders::new(HeaderMap::new());
         cache.insert(&log, &version, &none);
         for number in 0..3 * MAX_CACHED_OBJECTS.get() {
             tokio::time::advance(Duration::from_millis(1)).await;

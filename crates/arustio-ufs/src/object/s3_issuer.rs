@@ -157,7 +157,8 @@ impl S3Issuer {
     /// request, and `Unsupported` if the store's policies cannot express the prefix.
     pub async fn assume_role(&self, readonly: bool) -> Result<Option<StsCredential>> {
         let options = &self.request.options;
-        let (role, endpoint) = (options.get("sts_role_arn"), sts_endpoint(options)?);
+        let role = options.get("sts_role_arn");
+        let endpoint = sts_endpoint(options)?;
         let is_configured = role.is_some() || endpoint.is_some();
         let required = options.flag("sts")?.or(is_configured.then_some(true));
         if !required.unwrap_or(self.settings.is_third_party) {

@@ -58,7 +58,8 @@ pub(super) fn presigned_get(
         Some(format!("{name}={value}"))
     });
     let query = pairs.collect::<Vec<_>>().join("&");
-    let (path, host) = (url.path(), url.authority());
+    let path = url.path();
+    let host = url.authority();
     let canonical_request = format!(
         "GET\n{path}\n{query}\nhost:{host}\nif-match:{etag}\n\n{SIGNED_HEADERS}\nUNSIGNED-PAYLOAD"
     );

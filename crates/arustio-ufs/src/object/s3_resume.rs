@@ -89,7 +89,8 @@ impl ResumedS3Upload {
 #[async_trait]
 impl ResumedUpload for ResumedS3Upload {
     async fn stream_part(&self, number: u32, body: PartBody) -> Result<PartInfo> {
-        let (size, text) = (body.length(), number.to_string());
+        let size = body.length();
+        let text = number.to_string();
         let (mut chunks, failure) = body.into_chunks(self.shared.location(&self.key));
         let request = S3Request {
             method: Method::PUT,

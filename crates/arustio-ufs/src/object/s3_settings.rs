@@ -54,7 +54,8 @@ impl std::fmt::Debug for StaticCredentials {
 impl S3Settings {
     /// Resolves and validates the settings for `request`. Fails if an option is invalid.
     pub(super) fn new(request: &OpenRequest) -> Result<Self, ConfigError> {
-        let (options, environment) = (&request.options, &request.environment);
+        let options = &request.options;
+        let environment = &request.environment;
         StaticCredentials::from_mount(&options.secret)?;
         let bucket = request.uri.authority().to_owned();
         let profile = Profile::read(environment);
@@ -380,7 +381,8 @@ fn read_small_file(path: &Path) -> Option<String> {
 /// Returns the settings in the sections of the INI document `text` whose name `is_selected`, or
 /// `None` if there is no such section. As in the AWS CLI, text after a section's name is ignored.
 fn ini_section(text: &str, is_selected: impl Fn(&str) -> bool) -> Option<BTreeMap<&str, &str>> {
-    let (mut settings, mut in_section) = (None, false);
+    let mut settings = None;
+    let mut in_section = false;
     for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
         if let Some(header) = line.strip_prefix('[') {
             let name = header.split_once(']');

@@ -92,7 +92,8 @@ impl S3Upload {
         range: Option<Range<u64>>,
         deadline_timer: &DeadlineTimer,
     ) -> Result<()> {
-        let (shared, text) = (&self.shared, number.to_string());
+        let shared = &self.shared;
+        let text = number.to_string();
         let range =
             range.map(|range| format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
         let copied = loop {
@@ -262,7 +263,9 @@ impl Drop for S3Upload {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
-        let (shared, key, id) = (Arc::clone(&self.shared), self.key.clone(), self.id.clone());
+        let shared = Arc::clone(&self.shared);
+        let key = self.key.clone();
+        let id = self.id.clone();
         runtime.spawn(async move {
             if let Err(error) = abort(&shared, &key, &id, ABORT_DEADLINE).await {
                 tracing::warn!(%error, "failed to abort a dropped upload");
@@ -281,7 +284,8 @@ pub(super) async fn complete(
     options: &CompleteOptions,
     set_in_doubt: impl Fn(bool),
 ) -> Result<Written> {
-    let (deadline_timer, mode) = (DeadlineTimer::new(options.deadline), &options.mode);
+    let deadline_timer = DeadlineTimer::new(options.deadline);
+    let mode = &options.mode;
     loop {
         let support = shared.capabilities().complete_if;
         shared

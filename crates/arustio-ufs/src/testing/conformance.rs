@@ -510,7 +510,8 @@ pub async fn link_flag_is_stored_and_copied(fixture: &StoreUnderTest) {
         ..UfsWriteOptions::new(WriteMode::CreateOnly, fixture.write_id(), DEADLINE)
     };
     for (name, link) in [("links/link", true), ("links/file", false)] {
-        let (key, copy) = (fixture.key(name), fixture.key(&format!("{name}-copy")));
+        let key = fixture.key(name);
+        let copy = fixture.key(&format!("{name}-copy"));
         let written = fixture.ufs.write(&key, "../a".into(), options(link)).await;
         let options = UfsCopyOptions {
             source_version: written.expect("create succeeds").version,
@@ -611,7 +612,8 @@ pub async fn copies_enforce_both_preconditions(fixture: &StoreUnderTest) {
         deadline: DEADLINE,
         condition_check: crate::ConditionCheck::WithFallback,
     };
-    let (from, to) = (fixture.key("copy/nothing"), fixture.key("copy/nothing-too"));
+    let from = fixture.key("copy/nothing");
+    let to = fixture.key("copy/nothing-too");
     fixture
         .ufs
         .copy(&from, &to, options)

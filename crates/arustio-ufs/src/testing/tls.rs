@@ -37,7 +37,8 @@ pub(crate) async fn tls_endpoint(backend: &str) -> String {
     let backend = backend.trim_start_matches("http://").to_owned();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (handshake, backend) = (acceptor.accept(stream), backend.clone());
+            let handshake = acceptor.accept(stream);
+            let backend = backend.clone();
             tokio::spawn(async move {
                 let mut client = handshake.await?;
                 let mut server = TcpStream::connect(backend).await?;

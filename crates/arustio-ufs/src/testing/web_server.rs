@@ -56,7 +56,8 @@ impl FakeWebServer {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let endpoint = format!("http://{}", listener.local_addr()?);
         let state = Arc::<Mutex<WebServerState>>::default();
-        let (shared, mut task) = (Arc::clone(&state), JoinSet::new());
+        let shared = Arc::clone(&state);
+        let mut task = JoinSet::new();
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
@@ -168,7 +169,8 @@ impl WebServerState {
         let Some(content) = self.files.get(path) else {
             return empty("404");
         };
-        let (etag, size) = (format!("\"{}\"", object_id(content)), content.len());
+        let etag = format!("\"{}\"", object_id(content));
+        let size = content.len();
         if headers.get("if-match").is_some_and(|it| *it != etag) {
             return empty("412");
         }
@@ -183,7 +185,8 @@ impl WebServerState {
         let (mut head, body) = match range {
             Some(range) if range.start >= size => return empty("416"),
             Some(range) => {
-                let (first, last) = (range.start, range.end - 1);
+                let first = range.start;
+                let last = range.end - 1;
                 let head = format!("206\ncontent-range: bytes {first}-{last}/{size}");
                 (head, content.slice(range))
             }
@@ -208,7 +211,8 @@ impl WebServerState {
         } else if path.contains("/tree/") {
             let prefix = path.replace("/tree/", "/resolve/") + "/";
             let files = self.files.iter().filter_map(|(path, content)| {
-                let (path, oid) = (path.strip_prefix(&prefix)?, object_id(content));
+                let path = path.strip_prefix(&prefix)?;
+                let oid = object_id(content);
                 let size = content.len();
                 Some(format!(
                     r#"{{"type":"file","path":"{path}","oid":"{oid}","size":{size}}}"#

@@ -178,10 +178,8 @@ impl DiskBackend for LocalDisk {
     /// Checks that the lock file's path still refers to the file that this process locked, and that
     /// the tmp directory can be listed.
     fn check(&self) -> io::Result<()> {
-        let (held, current) = (
-            self.lock.metadata()?,
-            fs::metadata(self.root.join(LOCK_FILE))?,
-        );
+        let held = self.lock.metadata()?;
+        let current = fs::metadata(self.root.join(LOCK_FILE))?;
         if (held.dev(), held.ino()) != (current.dev(), current.ino()) {
             return Err(io::Error::other(
                 "the cache directory was replaced by another directory",

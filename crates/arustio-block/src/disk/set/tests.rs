@@ -137,7 +137,8 @@ async fn a_missing_directory_goes_offline_and_is_reopened_when_it_returns() {
         })
         .collect();
     assert!(!in_a.is_empty() && in_a.len() < 60, "{in_a:?}");
-    let (a, moved) = (root.path().join("a"), root.path().join("away"));
+    let a = root.path().join("a");
+    let moved = root.path().join("away");
     fs::rename(&a, &moved).unwrap();
     for index in 0..100 {
         assert_eq!(is_cached(&disks, index).await, !in_a.contains(&index));
@@ -223,7 +224,8 @@ fn member_without_dir(tier: DiskTier, config: &CheckedDisk) -> Member {
 
 impl From<DiskTier> for Disks {
     fn from(tier: DiskTier) -> Self {
-        let (config, clock) = (tier.files.config.clone(), Arc::clone(&tier.files.clock));
+        let config = tier.files.config.clone();
+        let clock = Arc::clone(&tier.files.clock);
         Self::from_members(vec![member_without_dir(tier, &config)], &config, clock)
     }
 }

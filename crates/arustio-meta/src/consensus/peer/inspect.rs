@@ -40,18 +40,21 @@ pub(crate) fn promise(bytes: &[u8], to: arustio_types::NodeId) -> Option<Promise
     let message = codec::decode_message(bytes, to).ok()?;
     let kind = message.msg_type;
     if kind == MessageType::MsgRequestVote as i32 {
-        let (term, candidate) = (message.term, message.from);
+        let term = message.term;
+        let candidate = message.from;
         return Some(Promise::Vote { term, candidate });
     }
     if message.reject {
         return None;
     }
     if kind == MessageType::MsgRequestVoteResponse as i32 {
-        let (term, candidate) = (message.term, message.to);
+        let term = message.term;
+        let candidate = message.to;
         return Some(Promise::Vote { term, candidate });
     }
     if kind == MessageType::MsgAppendResponse as i32 {
-        let (term, index) = (message.term, message.index);
+        let term = message.term;
+        let index = message.index;
         return Some(Promise::Stored { term, index });
     }
     None

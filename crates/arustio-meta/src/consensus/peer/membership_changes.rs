@@ -106,7 +106,8 @@ impl Peer {
         let staying = staying
             .filter(|id| Some(*id) != leaving)
             .chain(joining.iter().copied());
-        let (mut all, mut active) = (0, 0);
+        let mut all = 0;
+        let mut active = 0;
         for id in staying {
             all += 1;
             active += usize::from(self.is_responsive(id));

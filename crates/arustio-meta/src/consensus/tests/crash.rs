@@ -31,7 +31,8 @@ impl Disk {
     }
 
     fn open(&self) -> Result<Arc<RwLock<Register>>, FatalError> {
-        let (log, state) = (Arc::clone(&self.log), Arc::clone(&self.state));
+        let log = Arc::clone(&self.log);
+        let state = Arc::clone(&self.state);
         open_single_member(log, state, 1).map(|(_, machine)| machine)
     }
 
@@ -180,7 +181,8 @@ fn same_seed_produces_the_same_trace_and_stored_bytes() {
 fn replicated_time_follows_the_leaders_clock_and_never_decreases() {
     let disk = Disk::new();
     let time_after = |clocks: [u64; 3]| {
-        let (log, state) = (Arc::clone(&disk.log), Arc::clone(&disk.state));
+        let log = Arc::clone(&disk.log);
+        let state = Arc::clone(&disk.state);
         let (mut member, machine) = open_single_member(log, state, 1).unwrap();
         clocks.map(|clock| {
             let _response = propose(&mut member, 0, 0);

@@ -68,7 +68,8 @@ fn conflicting_entries_are_reported_unless_their_term_is_stale() {
 
 #[test]
 fn a_read_index_request_that_returns_to_its_sender_is_dropped_silently() {
-    let (mut sender, mut deposed) = (peer(1), peer(2));
+    let mut sender = peer(1);
+    let mut deposed = peer(2);
     deliver(&mut sender, &first_append(2, 1, 5)).unwrap();
     deliver(&mut deposed, &first_append(1, 2, 6)).unwrap();
     let request = Message {

@@ -73,7 +73,8 @@ proptest! {
         let state = Arc::new(MemEngine::new(EngineKind::State));
         let start_member = || {
             let no_peers = (Arc::new(NullTransport), PathBuf::new());
-            let (log, state) = (Arc::clone(&log) as _, Arc::clone(&state) as _);
+            let log = Arc::clone(&log) as _;
+            let state = Arc::clone(&state) as _;
             let opened = open(1, &[1, 2, 3], &config(), log, state, no_peers.0, no_peers.1, 1);
             let (mut member, _machine) = opened.unwrap();
             member.start().unwrap();

@@ -109,7 +109,8 @@ impl World {
     ) -> Node {
         let seed = self.rng.random();
         let transport = Arc::clone(&self.transport) as Arc<dyn RaftTransport>;
-        let (held_log, held_state) = (Arc::clone(&log), Arc::clone(&state));
+        let held_log = Arc::clone(&log);
+        let held_state = Arc::clone(&state);
         let dir = self.dir.path().join(format!("{id}-{seed:x}"));
         std::fs::create_dir(&dir).unwrap();
         let config = self.config.clone();
@@ -135,7 +136,8 @@ impl World {
     /// Simulates a power loss on one node and restarts it. Some of its unsynced writes may survive.
     pub(super) fn crash(&mut self, index: usize) {
         let node = &self.nodes[index];
-        let (log, state) = (node.log.unsynced(), node.state.unsynced());
+        let log = node.log.unsynced();
+        let state = node.state.unsynced();
         let log = node.log.after_crash(self.rng.random_range(0..=log));
         let state = node.state.after_crash(self.rng.random_range(0..=state));
         let id = index as u64 + 1;

@@ -90,7 +90,8 @@ fn crashed_copy(
     corrupt: impl FnOnce(&mut Vec<u8>),
 ) -> tempfile::TempDir {
     let scratch = tempfile::tempdir().unwrap();
-    let (running, copy) = (scratch.path().join("living"), scratch.path().join("db"));
+    let running = scratch.path().join("living");
+    let copy = scratch.path().join("db");
     let engine = open(kind, &running).unwrap();
     for name in ["a", "b", "c"] {
         let mut batch = Batch::new();
@@ -119,7 +120,8 @@ fn flip(bytes: &mut [u8], at: usize) {
 
 #[test]
 fn n3_log_engine_rejects_a_corrupt_wal_and_drops_only_a_torn_write() {
-    let (log, family) = (EngineKind::Log, Family::Log);
+    let log = EngineKind::Log;
+    let family = Family::Log;
     for at_end in [false, true] {
         let corrupt = |bytes: &mut Vec<u8>| {
             let at = if at_end { bytes.len() - 20 } else { 30 };
@@ -138,7 +140,8 @@ fn n3_log_engine_rejects_a_corrupt_wal_and_drops_only_a_torn_write() {
 
 #[test]
 fn state_engine_recovers_up_to_the_first_corrupt_wal_record() {
-    let (state, family) = (EngineKind::State, Family::Inodes);
+    let state = EngineKind::State;
+    let family = Family::Inodes;
     let scratch = crashed_copy(state, family, |bytes| {
         let at = bytes.len() / 2;
         flip(bytes, at);
@@ -154,7 +157,8 @@ fn interrupted_restore_leaves_the_old_or_the_new_contents() {
         [(true, true, "2"), (true, false, "1"), (false, true, "1")]
     {
         let scratch = tempfile::tempdir().unwrap();
-        let (path, other) = (scratch.path().join("e"), scratch.path().join("other"));
+        let path = scratch.path().join("e");
+        let other = scratch.path().join("other");
         create_with_one_key(&path);
         {
             let engine = open(EngineKind::State, &other).unwrap();

@@ -107,14 +107,16 @@ impl Verifier<'_> {
     fn check_directory(&mut self, id: InodeId, dir: &DirRecord) -> Read<()> {
         let actual = self.scan_entries(id)?;
         if dir.children != actual.names {
-            let (stored, found) = (dir.children, actual.names);
+            let stored = dir.children;
+            let found = actual.names;
             self.defer_problem(
                 id,
                 format!("its stored entry count is {stored}, but it has {found} entries"),
             );
         }
         if dir.child_totals != actual.direct {
-            let (stored, found) = (dir.child_totals, actual.direct);
+            let stored = dir.child_totals;
+            let found = actual.direct;
             self.defer_problem(
                 id,
                 format!(

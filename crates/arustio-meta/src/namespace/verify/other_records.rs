@@ -17,7 +17,8 @@ impl Verifier<'_> {
     pub(super) fn check_mounts(&mut self) -> Read<()> {
         let mut paths = BTreeMap::new();
         for mount in std::mem::take(&mut self.mounts).into_values() {
-            let (id, path) = (mount.id, &mount.spec.path);
+            let id = mount.id;
+            let path = &mount.spec.path;
             self.check_id_issued("mount", id.get(), self.counters.mount);
             let mounted_id = match self.txn.inode(mount.root)? {
                 Some(InodeRecord::Dir(dir)) => dir.mount,
@@ -87,7 +88,8 @@ impl Verifier<'_> {
     /// Checks that each session is indexed by its nonce and its expiry, and that deleted sessions
     /// have left no records.
     pub(super) fn check_sessions(&mut self) -> Read<()> {
-        let (mut counted, mut stored) = (BTreeMap::<Vec<u8>, u64>::new(), BTreeMap::new());
+        let mut counted = BTreeMap::<Vec<u8>, u64>::new();
+        let mut stored = BTreeMap::new();
         each(
             self.engine,
             Family::Sessions,

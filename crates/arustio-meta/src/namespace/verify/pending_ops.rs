@@ -92,7 +92,8 @@ impl Verifier<'_> {
     }
 
     pub(super) fn check_effects(&mut self) -> Read<()> {
-        let (mut last_id, mut entries) = (0, 0);
+        let mut last_id = 0;
+        let mut entries = 0;
         each(
             self.engine,
             Family::Effects,

@@ -88,7 +88,8 @@ impl SharedState {
     /// replace files and block renames, so histories that contain these writes cannot be checked
     /// for linearizability.
     pub(super) fn aborted_but_written(&self) -> BTreeSet<u128> {
-        let (written_contents, aborted) = (self.written_contents.borrow(), self.aborted.borrow());
+        let written_contents = self.written_contents.borrow();
+        let aborted = self.aborted.borrow();
         let tokens = written_contents.values().copied();
         tokens
             .filter(|token| aborted.contains(&WriteId::new(*token)))

@@ -291,7 +291,8 @@ impl<'t> World<'t> {
     }
 
     fn check_entry(&mut self, observed: super::observed::ObservedEntry) -> Checked<()> {
-        let (member, position) = (observed.member, observed.position);
+        let member = observed.member;
+        let position = observed.position;
         for index in self.reference.observe(observed)? {
             let Some(record) = self.reference.record(index) else {
                 continue;

@@ -247,7 +247,8 @@ impl<'a> Walk<'a> {
                 continue;
             };
             if !entry.status.is_dir() || self.query.common_prefix(&entry.key).is_some() {
-                let (key, status) = (entry.key, Some(entry.status));
+                let key = entry.key;
+                let status = Some(entry.status);
                 return Ok(Some(Item { key, status }));
             }
             if let Some(task) = entry.prefetch.take().or_else(|| self.spawn_open(&entry)) {

@@ -61,7 +61,8 @@ impl Container {
         let timer = DeadlineTimer::new(deadline);
         let copy = |(key, version, range): BlockSource| async move {
             let length = range.end - range.start;
-            let (range, required) = (Some(range), Some(version));
+            let range = Some(range);
+            let required = Some(version);
             let read = self.read(&key, UfsReadOptions { range, required }).await?;
             let body = StreamedBody::new(length, read.body);
             let request = BlobRequest::put_streamed(target, length, body);

@@ -179,7 +179,8 @@ impl Container {
         let key = key.as_str();
         let separator = if key.is_empty() { "" } else { "/" };
         let path = utf8_percent_encode(key, PATH_ENCODE_SET);
-        let (endpoint, container) = (&self.settings.endpoint, &self.settings.container);
+        let endpoint = &self.settings.endpoint;
+        let container = &self.settings.container;
         Ok(format!("{endpoint}/{container}{separator}{path}"))
     }
 
@@ -234,8 +235,10 @@ impl Container {
         let Fault::Rejected(response) = &fault else {
             return context.into_error(fault);
         };
-        let (at, detail) = (context.at.clone(), fault.describe());
-        let (container, account) = (&self.settings.container, &self.settings.account);
+        let at = context.at.clone();
+        let detail = fault.describe();
+        let container = &self.settings.container;
+        let account = &self.settings.account;
         match (response.code.as_str(), response.status) {
             ("ContainerNotFound" | "ContainerBeingDeleted", _) => UfsError::RootMissing {
                 ufs: at.ufs,

@@ -61,7 +61,8 @@ impl Container {
         mode: &WriteMode,
         deadline: Duration,
     ) -> Result<Written> {
-        let (at, timer) = (self.location(key), DeadlineTimer::new(deadline));
+        let at = self.location(key);
+        let timer = DeadlineTimer::new(deadline);
         let written = Written::acknowledged(directory_version());
         if self.directory_blob(key).await?.is_none() {
             if matches!(mode, WriteMode::ReplaceIf(_)) {
@@ -104,7 +105,8 @@ impl Container {
         required: Option<&ObjectVersion>,
         deadline: Duration,
     ) -> Result<()> {
-        let (timer, mut rejected) = (DeadlineTimer::new(deadline), None);
+        let timer = DeadlineTimer::new(deadline);
+        let mut rejected = None;
         let name = UfsKey::new(key.as_str().trim_end_matches('/'));
         for _ in 0..MAX_DELETE_ATTEMPTS {
             let etag = self.head_directory(key).await?.map(|found| found.version);

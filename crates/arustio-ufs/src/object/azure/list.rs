@@ -433,10 +433,8 @@ impl Listing {
             }
             return Ok(());
         };
-        let (at, what) = (
-            self.container.location(&self.options.prefix),
-            what.to_owned(),
-        );
+        let at = self.container.location(&self.options.prefix);
+        let what = what.to_owned();
         Err(UfsError::Failed { at, what })
     }
 
@@ -446,7 +444,8 @@ impl Listing {
         if !marker.is_empty() {
             return Ok(Vec::new());
         }
-        let (prefix, start) = (self.options.prefix.as_str(), self.start());
+        let prefix = self.options.prefix.as_str();
+        let start = self.start();
         let mut markers = Vec::new();
         if Some(&self.options.prefix) > self.options.start_after.as_ref() {
             markers.push(self.options.prefix.clone());

@@ -72,7 +72,8 @@ impl SasSigner {
         if let Some((_, key)) = cached.as_ref().filter(|(until, _)| *until >= expiry) {
             return Ok(key.clone());
         }
-        let (root, until) = (UfsKey::default(), expiry.saturating_add(KEY_REUSE_MILLIS));
+        let root = UfsKey::default();
+        let until = expiry.saturating_add(KEY_REUSE_MILLIS);
         let document = format!(
             "<?xml version=\"1.0\" encoding=\"utf-8\"?>\
              <KeyInfo><Start>{}</Start><Expiry>{}</Expiry></KeyInfo>",
@@ -107,7 +108,8 @@ impl ReadPresigner for SasSigner {
         now: Timestamp,
         valid_for: Duration,
     ) -> Result<PresignedRead> {
-        let (container, settings) = (&self.container, &self.container.settings);
+        let container = &self.container;
+        let settings = &self.container.settings;
         let key = UfsKey::new(&format!("{}{}", container.prefix, source.key));
         let error = |fault| container.error(&key, fault);
         // A line break would shift the fields of the string to sign.

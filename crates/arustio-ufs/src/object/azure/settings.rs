@@ -29,8 +29,10 @@ pub(super) struct AzureSettings {
 impl AzureSettings {
     /// Resolves the settings from the URI, the options and the environment, in that order.
     pub(super) fn new(request: &OpenRequest) -> Result<Self, ConfigError> {
-        let (options, environment) = (&request.options, &request.environment);
-        let (mut uri, option) = (request.uri.clone(), options.get("account"));
+        let options = &request.options;
+        let environment = &request.environment;
+        let mut uri = request.uri.clone();
+        let option = options.get("account");
         let own_account = environment.get("AZURE_STORAGE_ACCOUNT_NAME");
         uri.add_azure_account(option.or(own_account).unwrap_or_default());
         let Some((container, account)) = uri.authority().split_once('@') else {
@@ -182,7 +184,8 @@ mod tests {
 
     #[test]
     fn the_endpoint_of_the_client_is_trusted_only_for_its_own_account() {
-        let (azure, proxy) = ("https://a.blob.core.windows.net", "https://proxy.example");
+        let azure = "https://a.blob.core.windows.net";
+        let proxy = "https://proxy.example";
         let endpoint = |url| ("AZURE_STORAGE_ENDPOINT", url);
         let named = [endpoint(proxy), ("AZURE_STORAGE_ACCOUNT_NAME", "a")];
         for (url, variables) in [(azure, &[endpoint(azure)][..]), (proxy, &named)] {

@@ -139,7 +139,8 @@ impl UnderFileSystem for AzureUfs {
         payload: Payload,
         options: UfsWriteOptions,
     ) -> Result<Written> {
-        let (container, mode) = (&self.container, &options.mode);
+        let container = &self.container;
+        let mode = &options.mode;
         container.check_writable(key)?;
         let timer = DeadlineTimer::new(options.deadline);
         let keep_from = match mode {
@@ -196,7 +197,8 @@ impl UnderFileSystem for AzureUfs {
     ) -> Result<Box<dyn Upload>> {
         self.container.check_writable(key)?;
         let timer = DeadlineTimer::new(options.deadline);
-        let (explicit, keep_from) = (options.headers.as_deref(), options.keep_headers_of.as_ref());
+        let explicit = options.headers.as_deref();
+        let keep_from = options.keep_headers_of.as_ref();
         let attributes = Attributes {
             headers: self.headers_for_write(key, explicit, keep_from).await?,
             write_id: options.write_id,
@@ -240,10 +242,8 @@ impl UnderFileSystem for AzureUfs {
     }
 
     async fn delete(&self, key: &UfsKey, options: UfsDeleteOptions) -> Result<Deleted> {
-        let (timer, required) = (
-            DeadlineTimer::new(options.deadline),
-            options.required.as_ref(),
-        );
+        let timer = DeadlineTimer::new(options.deadline);
+        let required = options.required.as_ref();
         if let Some(version) = required
             && needs_check(
                 self.container.capabilities.delete_if,
@@ -281,7 +281,8 @@ impl UnderFileSystem for AzureUfs {
         target: &UfsKey,
         options: UfsCopyOptions,
     ) -> Result<Written> {
-        let (container, timer) = (&self.container, DeadlineTimer::new(options.deadline));
+        let container = &self.container;
+        let timer = DeadlineTimer::new(options.deadline);
         container.check_writable(target)?;
         let at = container.location(source);
         let found = container.head(source).await?;
@@ -293,14 +294,16 @@ impl UnderFileSystem for AzureUfs {
             version,
             ..
         } = found.ok_or(UfsError::Stale { at })?;
-        let (headers, write_id) = (headers.unwrap_or_default(), options.write_id);
+        let headers = headers.unwrap_or_default();
+        let write_id = options.write_id;
         let attributes = Attributes {
             headers,
             write_id,
             link,
         };
         if container.is_real_directory(target) && size == 0 {
-            let (mode, deadline) = (&options.mode, timer.remaining());
+            let mode = &options.mode;
+            let deadline = timer.remaining();
             let created = container.create_directory(target, &attributes, mode, deadline);
             return created.await;
         }

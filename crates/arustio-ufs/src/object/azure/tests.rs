@@ -173,7 +173,8 @@ async fn persistent_throttling_and_redirects_are_reported_with_a_fix() {
 async fn keys_that_listings_would_hide_cannot_be_written() {
     let (url, requests) = serve(|_, _| OK).await;
     let ufs = open(&request(&url, &[("sas_token", "sig=a")], &[]));
-    let (source, id) = (UfsKey::new("source"), WriteId::new(1));
+    let source = UfsKey::new("source");
+    let id = WriteId::new(1);
     for key in [".arustio-uploads/x", "a/.arustio-uploads/"].map(UfsKey::new) {
         let write = UfsWriteOptions::new(WriteMode::Replace, id, DEADLINE);
         let copy = UfsCopyOptions {

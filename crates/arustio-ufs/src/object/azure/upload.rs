@@ -189,7 +189,8 @@ impl StoredUpload {
             write_id,
             link: false,
         };
-        let (key, mode) = (&self.key, &options.mode);
+        let key = &self.key;
+        let mode = &options.mode;
         if needs_check(
             self.container.capabilities.complete_if,
             options.condition_check,
@@ -326,10 +327,12 @@ pub(super) struct ResumedBlockUpload {
 #[async_trait]
 impl ResumedUpload for ResumedBlockUpload {
     async fn stream_part(&self, number: u32, body: PartBody) -> Result<PartInfo> {
-        let (stored, container) = (&self.stored, &self.stored.container);
+        let stored = &self.stored;
+        let container = &self.stored.container;
         stored.check_number(number)?;
         stored.record().await?;
-        let (key, size) = (stored.part_key(number), body.length());
+        let key = stored.part_key(number);
+        let size = body.length();
         let (mut chunks, failure) = body.into_chunks(container.location(&stored.key));
         let request = if size == 0 {
             // An empty body is never polled, so its source must be checked first.
@@ -366,7 +369,8 @@ impl ResumedUpload for ResumedBlockUpload {
     }
 
     async fn select_parts(&self, parts: &[(u32, String)]) -> Result<u64> {
-        let (stored, found) = (&self.stored, self.list_parts().await?);
+        let stored = &self.stored;
+        let found = self.list_parts().await?;
         let at = stored.container.location(&stored.key);
         let size = selected_size(&at, &found, parts)?;
         let is_selected = |part: &&PartInfo| {
@@ -395,7 +399,8 @@ impl ResumedUpload for ResumedBlockUpload {
     }
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
-        let (stored, blocks) = (&self.stored, self.selected.lock().clone());
+        let stored = &self.stored;
+        let blocks = self.selected.lock().clone();
         let at = stored.container.location(&stored.key);
         let blocks = blocks.ok_or_else(|| nothing_selected(at))?;
         stored.complete(&blocks, self.write_id, &options).await

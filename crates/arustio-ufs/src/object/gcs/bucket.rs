@@ -377,7 +377,8 @@ impl Bucket {
         options: &UfsUploadOptions,
     ) -> Result<Attributes> {
         self.check_writable(key)?;
-        let (explicit, keep_from) = (options.headers.as_deref(), options.keep_headers_of.as_ref());
+        let explicit = options.headers.as_deref();
+        let keep_from = options.keep_headers_of.as_ref();
         let attributes = self.new_attributes(key, explicit, keep_from).await?;
         Ok(attributes.with_write_id(options.write_id))
     }
@@ -461,7 +462,8 @@ fn assumed_capabilities(support: Support) -> Capabilities {
 
 /// Returns the operation that a request is counted as, and the permission that it requires.
 fn classify(request: &HttpRequest) -> (Operation, &'static str) {
-    let (get, create) = ("storage.objects.get", "storage.objects.create");
+    let get = "storage.objects.get";
+    let create = "storage.objects.create";
     let path = request.uri().path();
     // The segments after the bucket. An object's name is one segment, because `/` is encoded.
     let segments = path.strip_prefix("/storage/v1/b/");

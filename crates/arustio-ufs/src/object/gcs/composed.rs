@@ -136,7 +136,8 @@ impl ComposedUpload {
         payload: &Payload,
         timer: DeadlineTimer,
     ) -> Result<Object> {
-        let (bucket, mode) = (&self.bucket, &WriteMode::Replace);
+        let bucket = &self.bucket;
+        let mode = &WriteMode::Replace;
         bucket
             .insert(&self.key, name, attributes, payload, mode, timer)
             .await
@@ -217,7 +218,8 @@ impl ComposedUpload {
         let join_group = |group: Vec<Component>| async move {
             let id = self.bucket.random_id(&self.key)?;
             let name = format!("{}joined-{id}", self.parts_prefix);
-            let (attributes, mode) = (Attributes::default(), WriteMode::Replace);
+            let attributes = Attributes::default();
+            let mode = WriteMode::Replace;
             let joined = self.compose(&name, &group, &attributes, &mode, timer);
             let joined = joined.await?;
             self.confirm(&joined, timer).await?;
@@ -238,12 +240,15 @@ impl ComposedUpload {
         options: &CompleteOptions,
         timer: DeadlineTimer,
     ) -> Result<Written> {
-        let (bucket, key, mode) = (&self.bucket, &self.key, &options.mode);
+        let bucket = &self.bucket;
+        let key = &self.key;
+        let mode = &options.mode;
         let record = self.record().await?;
         let mut attributes = record.attributes;
         attributes.metadata.remove(TARGET_KEY);
         // In a versioned bucket, the generation of a deleted record would still be a valid source.
-        let (name, generation) = (record.name, None);
+        let name = record.name;
+        let generation = None;
         sources.push(Component { name, generation });
         // The probe measures resumable uploads, which proves nothing about `compose`.
         bucket
@@ -272,7 +277,8 @@ impl Upload for ComposedUpload {
     }
 
     async fn put_part(&self, number: u32, payload: Payload, deadline: Duration) -> Result<()> {
-        let (name, timer) = (self.part_name(number), DeadlineTimer::new(deadline));
+        let name = self.part_name(number);
+        let timer = DeadlineTimer::new(deadline);
         let attributes = Attributes::default();
         let part = self.put(&name, &attributes, &payload, timer).await?;
         self.confirm(&part, timer).await?;
@@ -305,7 +311,8 @@ impl Upload for ComposedUpload {
 #[async_trait]
 impl ResumedUpload for ComposedUpload {
     async fn stream_part(&self, number: u32, body: PartBody) -> Result<PartInfo> {
-        let (bucket, size) = (&self.bucket, body.length());
+        let bucket = &self.bucket;
+        let size = body.length();
         let (mut chunks, failure) = body.into_chunks(self.location());
         let mut call = Call::new(Method::POST, format!("/upload{}", bucket.objects_path()));
         call.query.push(("uploadType", "media".to_owned()));
@@ -331,7 +338,8 @@ impl ResumedUpload for ComposedUpload {
 
     async fn list_parts(&self) -> Result<Vec<PartInfo>> {
         self.record().await?;
-        let (mut staged, mut parts) = (self.staged(), Vec::new());
+        let mut staged = self.staged();
+        let mut parts = Vec::new();
         let numbers = 1..=self.bucket.capabilities.max_parts;
         while let Some(object) = staged.try_next().await? {
             let suffix = object.name.strip_prefix(&self.parts_prefix);

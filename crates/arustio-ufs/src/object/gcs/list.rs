@@ -85,7 +85,8 @@ impl Listing {
     }
 
     async fn fetch(&mut self, count: usize, token: Option<String>) -> Result<Response> {
-        let (bucket, options) = (&self.bucket, &self.options);
+        let bucket = &self.bucket;
+        let options = &self.options;
         let mut call = Call::new(Method::GET, bucket.objects_path());
         // One more, because `startOffset` is inclusive.
         let count = count.saturating_add(1).min(PAGE_SIZE);

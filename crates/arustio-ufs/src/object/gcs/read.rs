@@ -87,7 +87,8 @@ async fn send(
 ) -> Result<HttpResponse> {
     // Without this header, the store decompresses gzip-encoded objects and ignores the range.
     let mut headers = vec![("accept-encoding", "gzip".to_owned())];
-    let (range, required) = (options.range.as_ref(), options.required.as_ref());
+    let range = options.range.as_ref();
+    let required = options.required.as_ref();
     headers.extend(range.map(|range| ("range", range_header(range))));
     headers.extend(required.map(|version| (IF_GENERATION_HEADER, generation(version))));
     let get = |path: String, is_presigned: bool| {

@@ -177,11 +177,13 @@ impl Upload for ResumableUpload {
     }
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
-        let (session, timer) = (&self.session, DeadlineTimer::new(options.deadline));
+        let session = &self.session;
+        let timer = DeadlineTimer::new(options.deadline);
         if options.mode != session.mode {
             return Err(session.misuse("the upload was started with another precondition"));
         }
-        let (bucket, check) = (&session.bucket, options.condition_check);
+        let bucket = &session.bucket;
+        let check = options.condition_check;
         let support = bucket.capabilities.complete_if;
         bucket
             .check_precondition(&session.key, &session.mode, support, check)
@@ -294,7 +296,8 @@ impl Session {
     }
 
     fn misuse(&self, what: &str) -> UfsError {
-        let (at, what) = (self.location(), what.to_owned());
+        let at = self.location();
+        let what = what.to_owned();
         UfsError::InvalidArgument { at, what }
     }
 

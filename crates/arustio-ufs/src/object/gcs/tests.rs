@@ -26,7 +26,8 @@ async fn server(responses: &[(u16, &'static str)]) -> (String, RequestLog) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let requests = RequestLog::default();
-    let (responses, log) = (responses.to_vec(), Arc::clone(&requests));
+    let responses = responses.to_vec();
+    let log = Arc::clone(&requests);
     tokio::spawn(async move {
         for (status, text) in responses {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -197,7 +198,8 @@ async fn a_reader_renews_an_expired_url() {
 #[tokio::test]
 async fn an_interrupted_copy_continues_with_its_token() {
     const DONE: &str = r#"{"resource":{"name":"b","generation":"8","size":"3"}}"#;
-    let (source, step) = ((200, OBJECT), (200, r#"{"rewriteToken":"half"}"#));
+    let source = (200, OBJECT);
+    let step = (200, r#"{"rewriteToken":"half"}"#);
     let (endpoint, requests) = server(&[source, step, (503, ""), source, (200, DONE)]).await;
     let store = GcsProvider.open(&anonymous(&endpoint)).unwrap();
     let options = UfsCopyOptions {
@@ -207,7 +209,8 @@ async fn an_interrupted_copy_continues_with_its_token() {
         deadline: DEADLINE,
         condition_check: ConditionCheck::StoreOnly,
     };
-    let (source, target) = (UfsKey::new("a"), UfsKey::new("b"));
+    let source = UfsKey::new("a");
+    let target = UfsKey::new("b");
     let copy = || store.copy(&source, &target, options.clone());
     copy().await.unwrap_err();
     copy().await.unwrap();

@@ -221,10 +221,8 @@ impl Repository {
     }
 
     async fn revision(&self) -> Result<Revision> {
-        let (at, url) = (
-            self.root(),
-            append(&self.api_url, ["revision", &self.revision]),
-        );
+        let at = self.root();
+        let url = append(&self.api_url, ["revision", &self.revision]);
         let response = self.get(&at, url).await?;
         let revision: Revision = self.parse(response).await?;
         let is_other_commit =
@@ -237,7 +235,8 @@ impl Repository {
 
     /// Fails if this client may not download the files of a gated repository.
     async fn check_gate(&self) -> Result<()> {
-        let (at, url) = (self.root(), append(&self.api_url, ["auth-check"]));
+        let at = self.root();
+        let url = append(&self.api_url, ["auth-check"]);
         let sent = self.fetcher.send(&at, Method::GET, url, HeaderMap::new());
         let response = sent.await?;
         // A mirror may not implement this request.
@@ -252,9 +251,11 @@ impl Repository {
     }
 
     async fn load(&self) -> Result<Snapshot> {
-        let (at, revision) = (self.root(), self.revision().await?);
+        let at = self.root();
+        let revision = self.revision().await?;
         let modified = revision.last_modified.as_deref().and_then(parse_date);
-        let (commit, mut files) = (revision.sha, BTreeMap::new());
+        let commit = revision.sha;
+        let mut files = BTreeMap::new();
         let mut url = append(&self.api_url, ["tree", &commit]);
         url.set_query(Some("recursive=true"));
         for _ in 0..MAX_TREE_PAGES {
@@ -266,7 +267,8 @@ impl Repository {
                 if !is_valid_path(&file.path) || !is_object_id(&file.oid) {
                     return Err(invalid_response(&at, "a file has an invalid path or ID"));
                 }
-                let (key, version) = (UfsKey::new(&file.path), ObjectVersion::new(&file.oid));
+                let key = UfsKey::new(&file.path);
+                let version = ObjectVersion::new(&file.oid);
                 files.insert(key.clone(), file_entry(&key, file.size, modified, version));
             }
             match next {
@@ -295,7 +297,8 @@ impl FileSource for Repository {
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
-        let (at, snapshot) = (self.description.location(key), self.snapshot().await?);
+        let at = self.description.location(key);
+        let snapshot = self.snapshot().await?;
         let required = options.required.as_ref();
         let is_required = |file: &&ObjectEntry| required.is_none_or(|it| *it == file.version);
         let Some(entry) = snapshot.files.get(key).filter(is_required).cloned() else {

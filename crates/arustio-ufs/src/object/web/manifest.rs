@@ -46,7 +46,8 @@ impl UfsProvider for HttpsProvider {
     }
 
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
-        let (uri, endpoint) = (&request.uri, request.options.get("endpoint"));
+        let uri = &request.uri;
+        let endpoint = request.options.get("endpoint");
         let invalid_uri = |reason| ConfigError::InvalidUri {
             uri: uri.to_string(),
             reason,
@@ -255,7 +256,8 @@ impl FileSource for Site {
 
     async fn page(&self, options: &UfsListOptions, limit: usize) -> Result<ListPage> {
         let manifest = self.manifest().await?;
-        let (after, limit) = (options.start_after.as_ref(), limit.min(LIST_PAGE_SIZE));
+        let after = options.start_after.as_ref();
+        let limit = limit.min(LIST_PAGE_SIZE);
         let (found, mut page) = options.select_page(&manifest.files, after, limit);
         let keys: Vec<UfsKey> = found.into_iter().map(|(key, ())| key.clone()).collect();
         let entries = try_join_all(keys.iter().map(|key| self.stat(key))).await?;

@@ -184,7 +184,8 @@ async fn token_is_not_sent_to_an_endpoint_that_only_the_mount_names_or_for_other
 
 #[tokio::test]
 async fn token_does_not_follow_a_redirect_to_another_host_or_back() {
-    let (hub, cdn) = (server().await, FakeWebServer::start().await.unwrap());
+    let hub = server().await;
+    let cdn = FakeWebServer::start().await.unwrap();
     redirect(&hub, "/resolve/", "/moved");
     redirect(&hub, "/moved", format!("{}/x?sig=secret", cdn.endpoint()));
     redirect(&cdn, "/x", format!("{}/data/a", hub.endpoint()));
@@ -261,7 +262,8 @@ async fn public_server_behind_a_proxy_can_redirect_only_to_public_hosts() {
         }
         return;
     }
-    let (proxy, internal) = (server().await, server().await);
+    let proxy = server().await;
+    let internal = server().await;
     let (_, port) = internal.endpoint().rsplit_once(':').unwrap();
     proxy.put("http://cdn.invalid/", "");
     proxy.put("http://10.0.0.2/", "");
@@ -316,7 +318,8 @@ async fn site_behind_tls_needs_a_trusted_certificate_and_cannot_redirect_to_http
 
 #[tokio::test]
 async fn redirect_of_the_hub_is_reused_until_it_fails() {
-    let (hub, cdn) = (server().await, server().await);
+    let hub = server().await;
+    let cdn = server().await;
     let downloads = || {
         let requests = hub.state().requests.clone();
         requests

@@ -97,7 +97,8 @@ mod tests {
     async fn delay_is_bounded_and_applies_to_one_origin() {
         let at = KeyLocation::new(&"hf://a/b".into(), &UfsKey::default());
         let [hub, cdn] = ["https://hub/a", "https://cdn/a"].map(|url| Url::parse(url).unwrap());
-        let (throttle, start) = (Throttle::default(), Instant::now());
+        let throttle = Throttle::default();
+        let start = Instant::now();
         throttle.delay(&hub, Duration::MAX);
         throttle.wait(&at, &cdn).await.unwrap();
         throttle.wait(&at, &hub).await.unwrap_err();

@@ -39,7 +39,8 @@ pub async fn uploads_with_an_early_precondition_enforce_it(fixture: &StoreUnderT
         let aborted = upload.abort(AbortOptions { deadline: DEADLINE }).await;
         aborted.expect("abort succeeds");
     };
-    let (create, replace) = (WriteMode::CreateOnly, WriteMode::Replace);
+    let create = WriteMode::CreateOnly;
+    let replace = WriteMode::Replace;
     let small = [Bytes::from("small")];
 
     let upload = start(&create, &parts).await;

@@ -18,12 +18,14 @@ async fn detached(
     fixture: &StoreUnderTest,
     name: &str,
 ) -> (UploadId, impl Fn() -> Box<dyn ResumedUpload>) {
-    let (key, write_id) = (fixture.key(name), fixture.write_id());
+    let key = fixture.key(name);
+    let write_id = fixture.write_id();
     let options = UfsUploadOptions::new(write_id, DEADLINE);
     let upload = fixture.ufs.begin_upload(&key, options).await;
     let upload = upload.expect("an upload can be started");
     upload.detach().await.expect("an upload can be detached");
-    let (ufs, id) = (Arc::clone(&fixture.ufs), upload.id().clone());
+    let ufs = Arc::clone(&fixture.ufs);
+    let id = upload.id().clone();
     (id.clone(), move || ufs.resume_upload(&key, &id, write_id))
 }
 
@@ -134,7 +136,8 @@ pub async fn failed_part_bodies_store_nothing(fixture: &StoreUnderTest) {
     }
     assert_eq!(listed(&*upload).await, [(name_of(&kept), 4)]);
 
-    let (key, options) = (fixture.key(name), AbortOptions { deadline: DEADLINE });
+    let key = fixture.key(name);
+    let options = AbortOptions { deadline: DEADLINE };
     let aborted = fixture.ufs.abort_upload(&key, &id, options).await;
     aborted.expect("an upload can be aborted");
     let empty = PartBody::new(0, stream::empty().boxed());

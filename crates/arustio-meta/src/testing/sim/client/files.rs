@@ -135,7 +135,8 @@ impl Client {
                 .await
             }
             Call::Rename(from, to) | Call::Replace(from, to) => {
-                let (from, to) = (file(from), file(to));
+                let from = file(from);
+                let to = file(to);
                 let write_id = WriteId::new(self.shared.next_id());
                 self.change(|proofs| Command::Rename {
                     from: from.clone(),

@@ -29,7 +29,8 @@ impl AppliedOnce {
         context: &RequestContext,
         command: &Command,
     ) -> Checked<()> {
-        let (session, sequence) = (context.id.session.get(), context.id.sequence);
+        let session = context.id.session.get();
+        let sequence = context.id.sequence;
         if sequence == 0 {
             return Ok(());
         }

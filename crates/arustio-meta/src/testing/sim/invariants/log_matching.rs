@@ -28,7 +28,8 @@ impl LogMatching {
     /// entries follows by induction.
     pub(super) fn check(&mut self, id: NodeId, peer: &Peer, state: &PeerState) -> Checked<()> {
         let seen = self.seen.entry(id).or_default();
-        let (first, last) = (state.truncated.index.get() + 1, state.last.index.get());
+        let first = state.truncated.index.get() + 1;
+        let last = state.last.index.get();
         seen.split_off(&(last + 1));
         if seen.last_key_value() == Some((&last, &state.last.term)) {
             return Ok(());

@@ -30,7 +30,8 @@ impl OneVote {
         let Some((&term, &candidate)) = last else {
             return Ok(());
         };
-        let (stored, vote) = (state.stored_term, state.stored_vote);
+        let stored = state.stored_term;
+        let vote = state.stored_vote;
         if stored > term || (stored == term && vote == candidate) {
             return Ok(());
         }

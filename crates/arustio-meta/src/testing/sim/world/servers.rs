@@ -178,7 +178,8 @@ impl World<'_> {
     /// removal is a violation.
     fn handle_fatal_error(&mut self, index: usize, error: &FatalError) -> Checked<()> {
         let server = &mut self.servers[index];
-        let (id, boot_count) = (server.id, server.boot_count);
+        let id = server.id;
+        let boot_count = server.boot_count;
         if server
             .process
             .as_ref()
@@ -226,7 +227,8 @@ impl World<'_> {
 
     fn after_round(&mut self, index: usize) -> Checked<()> {
         let server = &self.servers[index];
-        let (id, boot_count) = (server.id, server.boot_count);
+        let id = server.id;
+        let boot_count = server.boot_count;
         let Some(process) = &server.process else {
             return Ok(());
         };
@@ -246,7 +248,8 @@ impl World<'_> {
     fn dispatch_outgoing(&mut self) {
         let messages = std::mem::take(&mut *self.env.transport.messages.lock());
         for envelope in messages {
-            let (from, to) = (envelope.from.member.get(), envelope.to.get());
+            let from = envelope.from.member.get();
+            let to = envelope.to.get();
             if let Some(promise) = promise(&envelope.bytes, envelope.to) {
                 let promised = self.invariants.on_promise(envelope.from.member, promise);
                 self.violation = self.violation.take().or(promised.err());
@@ -260,7 +263,8 @@ impl World<'_> {
         for snapshot in snapshots {
             let latency = Duration::from_millis(self.rng.random_range(SNAPSHOT_TRANSFER_MS));
             let envelope = &snapshot.envelope;
-            let (from, to) = (envelope.from.member.get(), envelope.to.get());
+            let from = envelope.from.member.get();
+            let to = envelope.to.get();
             let arrives = !self
                 .network
                 .send(from, to, &mut self.fault_counts)
@@ -308,7 +312,8 @@ impl World<'_> {
     /// Completes a snapshot transfer like the real transport: copies the directory, delivers the
     /// message, then reports the result to the sender.
     pub(super) fn finish_snapshot_transfer(&mut self, snapshot: OutgoingSnapshot, arrives: bool) {
-        let (from, to) = (snapshot.envelope.from.member, snapshot.envelope.to);
+        let from = snapshot.envelope.from.member;
+        let to = snapshot.envelope.to;
         let target = self
             .server_index(to)
             .filter(|index| arrives && self.servers[*index].process.is_some());

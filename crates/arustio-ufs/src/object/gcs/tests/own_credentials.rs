@@ -25,7 +25,8 @@ struct Script(Mutex<VecDeque<(u16, &'static str)>>, RequestLog);
 impl HttpService for Script {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let body = request.body().as_bytes().cloned().unwrap_or_default();
-        let (url, headers) = (request.uri(), request.headers());
+        let url = request.uri();
+        let headers = request.headers();
         let body = String::from_utf8_lossy(&body);
         self.1.lock().push(format!("{url} {headers:?} {body}"));
         let (status, body) = self.0.lock().pop_front().unwrap();
@@ -123,7 +124,8 @@ async fn a_subject_token_from_a_url_impersonates_an_account_that_signs_urls() {
         "format": { "type": "json", "subject_token_field_name": "value" },
     }));
     file["service_account_impersonation_url"] = IMPERSONATION_URL.into();
-    let (subject, signed) = (r#"{"value":"oidc"}"#, r#"{"signedBlob":"q80="}"#);
+    let subject = r#"{"value":"oidc"}"#;
+    let signed = r#"{"signedBlob":"q80="}"#;
     let responses = [(200, subject), FIRST, IMPERSONATED, (200, signed)];
     let (credentials, log) = credentials(home.path(), &file, &responses);
     assert_eq!(credentials.authorization().await.unwrap(), "Bearer robot");

@@ -135,7 +135,8 @@ async fn the_session_url_is_not_disclosed() {
 
 #[tokio::test]
 async fn the_probe_checks_the_completion_if_the_store_rejects_the_start() {
-    let (ok, rejected) = ((200, OBJECT), (412, ""));
+    let ok = (200, OBJECT);
+    let rejected = (412, "");
     let published = (200, r#"{"name":"data/a","generation":"8","size":"5"}"#);
     for (last, expected) in [(rejected, Support::Atomic), (published, Support::Checked)] {
         let responses = [ok, rejected, STARTED, ok, last, (499, ""), ok];
