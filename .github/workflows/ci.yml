@@ -1,4 +1,4 @@
-# Every job runs an xtask command, so a failure can be reproduced locally.
+# Runs `.ci/run`, so a failure can be reproduced locally.
 name: CI
 
 on:
@@ -6,32 +6,53 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+    inputs:
+      full:
+        description: Also run the slow checks
+        type: boolean
+        default: false
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.ref }}
+  group: ci-${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
-env:
-  CARGO_INCREMENTAL: 0
-
 jobs:
-  check:
-    name: cargo xtask ${{ matrix.command }}
+  ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        command: [ci, msrv, package --verify]
+    timeout-minutes: ${{ inputs.full && 360 || 90 }}
+    env:
+      # The cache action saves this directory.
+      CARGO_BUILD_BUILD_DIR: ${{ github.workspace }}/target
+      CARGO_INCREMENTAL: 0
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - run: rustup update stable --no-self-update
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - uses: Swatinem/rust-cache@v2
         with:
-          key: ${{ strategy.job-index }}
-      - run: cargo xtask ${{ matrix.command }}
+          save-if: ${{ !inputs.full }}
+      - name: Allow the user namespaces that some tests create
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      # The built-in cluster of `cargo xtask kube` needs cgroup v1, which the runner does not have.
+      - name: Free disk space and start a Kubernetes cluster
+        if: inputs.full
+        run: |
+          sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+          kind create cluster
+          echo 'ARUSTIO_KUBE_LOAD_IMAGE=kind load image-archive' >>"$GITHUB_ENV"
+      - name: Run the checks as root
+        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run ${{ inputs.full && '--full' || '' }}
+      - name: Make the build readable for the cache action
+        run: sudo chown -R "$USER" target "$HOME/.cargo"
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: ci-logs
+          path: target/ci/logs/

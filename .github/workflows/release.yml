@@ -13,9 +13,8 @@ permissions:
 jobs:
   ci:
     uses: ./.github/workflows/ci.yml
-
-  audit:
-    uses: ./.github/workflows/audit.yml
+    with:
+      full: true
 
   dist:
     runs-on: ubuntu-24.04
@@ -49,7 +48,7 @@ jobs:
 
   release:
     if: github.ref_type == 'tag'
-    needs: [ci, audit, dist]
+    needs: [ci, dist]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:

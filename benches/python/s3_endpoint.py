@@ -1,4 +1,4 @@
-"""Measures the S3 endpoint against its targets. Run it with `cargo xtask bench-s3`.
+"""Measures the S3 endpoint against its targets. Run it with `cargo xtask bench s3-endpoint`.
 
 get     Warm GETs of 4 KiB and 1 MiB, compared with MinIO serving the same objects from the page
         cache. MinIO is also Arustio's store. wrk sends presigned URLs over 32 connections, so both

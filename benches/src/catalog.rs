@@ -1,7 +1,4 @@
 //! The names of the benchmarks, and the arguments that select them.
-//!
-//! xtask compiles this file too, so that it can list and validate the names without building the
-//! benchmarks. It must therefore depend only on clap.
 
 use std::fmt;
 
@@ -108,5 +105,14 @@ impl BenchmarkNames {
         } else {
             named
         }
+    }
+
+    /// Returns the name and description of each selected benchmark, one per line.
+    pub(crate) fn listing(&self) -> String {
+        let lines = self.selected().into_iter().filter_map(|benchmark| {
+            let value = benchmark.to_possible_value()?;
+            Some(format!("{benchmark:<22}{}\n", value.get_help()?))
+        });
+        lines.collect()
     }
 }

@@ -46,6 +46,9 @@ struct Args {
     /// The benchmarks to run
     #[command(flatten)]
     names: catalog::BenchmarkNames,
+    /// List the benchmarks instead of running them
+    #[arg(long)]
+    list: bool,
     /// Print only JSON, one object per line
     #[arg(long)]
     json: bool,
@@ -109,6 +112,10 @@ async fn main() -> ExitCode {
         Some(Helper::Tree(tree)) => tree::run(&tree),
         Some(Helper::Append(append)) => append::run(&append),
         Some(Helper::Engine(engine)) => engine::run(&engine),
+        None if args.list => {
+            print!("{}", args.names.listing());
+            Ok(())
+        }
         None => {
             benchmarks::run(
                 args.bin_dir,
@@ -144,5 +151,31 @@ mod tests {
         }
         assert_eq!(parse("bench --row 7").names.selected(), [Benchmark::Write]);
         assert!(parse("bench echo serve").helper.is_some());
+    }
+
+    #[test]
+    fn benchmarks_are_selected_by_name_or_by_former_identifier() {
+        let parse = |line: &str| Args::try_parse_from(line.split(' '));
+        let selected = |line| parse(line).unwrap().names.selected();
+        let both = [Benchmark::Stat, Benchmark::Failover];
+        assert_eq!(selected("bench stat failover"), both);
+        assert_eq!(selected("bench --row 4"), [Benchmark::ColdRead]);
+        assert_eq!(selected("bench --row stop"), [Benchmark::StalledNode]);
+        for line in ["bench mount --only list", "bench --row mount --only list"] {
+            assert_eq!(selected(line), [Benchmark::Mount]);
+        }
+        assert!(parse("bench --only list").is_err());
+        let unknown = parse("bench nothing").unwrap_err().to_string();
+        assert!(unknown.contains("cached-read, local-read"), "{unknown}");
+    }
+
+    #[test]
+    fn every_benchmark_is_listed_and_documented() {
+        let page = include_str!("../../docs/performance.md");
+        let names = Args::try_parse_from(["bench", "--list"]).unwrap().names;
+        for benchmark in names.selected() {
+            assert!(names.listing().contains(&format!("{benchmark}  ")));
+            assert!(page.contains(&format!("`{benchmark}`")), "{benchmark}");
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask charts`: generates the charts and result tables from `docs/results.toml`.
+//! `cargo xtask docs`: generates the charts and result tables from `docs/results.toml`.
 //!
 //! A table replaces the text between `<!-- results: NAME -->` and `<!-- end -->` in
 //! `docs/performance.md`. A chart refers to cells of the tables and has no numbers of its own.
@@ -184,7 +184,7 @@ mod tests {
         for (path, text) in &files {
             assert!(
                 read(&root, path).unwrap() == *text,
-                "{path} differs from {DATA}; edit the data and run `cargo xtask charts`"
+                "{path} differs from {DATA}; edit the data and run `cargo xtask docs`"
             );
         }
         for entry in std::fs::read_dir(root.join(CHARTS)).unwrap() {

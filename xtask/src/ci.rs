@@ -1,418 +1,263 @@
-//! `cargo xtask ci`: runs every check, fastest first, and prints the command that reruns each one.
+//! `cargo xtask ci`: runs the lints and every functional suite, and with `--full` the slow checks
+//! too (ADR 0078).
 //!
-//! The run stops at the first failure, because later steps take longer and would mostly fail for
-//! the same reason. The last line states the overall result. A step with nothing to check is
-//! reported as skipped and passes.
+//! Each step runs in its own process and writes to its own log, so that steps can overlap. A stage
+//! runs all its steps, and the run stops after the first stage with a failure. A step that this
+//! machine cannot run is reported as skipped, and fails if the variable `CI` is set.
 
-use std::path::PathBuf;
-use std::thread;
-use std::time::Instant;
+mod features;
+mod package;
+mod steps;
+mod tools;
 
-use anyhow::{Context as _, Result};
-use cargo_metadata::{Metadata, Package, TargetKind};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fmt, fs, thread};
 
-use crate::chaos::{self, Chaos};
-use crate::programs::{self, Profile};
-use crate::setup::{self, BuildEnv};
-use crate::shell::{Cmd, find_program, human_time};
-use crate::suite::Phase;
-use crate::{busy, layers, package, python, spelling, stores, suite, tidy, tools, workspace};
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+use clap::builder::PossibleValuesParser;
 
-/// The action that a CI step performs.
-enum Action {
-    Xtask(fn() -> Result<()>),
-    Commands(Vec<Cmd>),
-    Phase(Phase),
-    Tests { concurrent: Vec<Cmd> },
-    Skip(&'static str),
+use self::steps::{ADVISORIES, BUILD, FULL, Lane, STAGES, Stage, Step};
+use crate::shell::{Cmd, Exit, human_time, is_ci};
+use crate::{files, setup, workspace};
+
+/// Run the lints and every functional suite.
+#[derive(Debug, Args)]
+pub(crate) struct Ci {
+    /// Also run the slow checks, which take hours: the steps from `exhaustive` on
+    #[arg(long, conflicts_with = "step")]
+    full: bool,
+    /// Run only this step
+    #[arg(value_parser = PossibleValuesParser::new(all_steps().map(|(_, step)| step.name)))]
+    step: Option<String>,
+    /// Do not run the step `build` first
+    #[arg(long, hide = true, requires = "step")]
+    built: bool,
 }
 
-struct Step {
-    name: &'static str,
-    /// The command that reruns this step if it is an xtask subcommand. Empty otherwise.
-    xtask_command: &'static str,
-    action: Action,
-}
-
-impl Step {
-    fn xtask_command(
-        name: &'static str,
-        xtask_command: &'static str,
-        action: fn() -> Result<()>,
-    ) -> Self {
-        Self {
-            name,
-            xtask_command,
-            action: Action::Xtask(action),
-        }
-    }
-
-    fn commands(name: &'static str, commands: Vec<Cmd>) -> Self {
-        Self {
-            name,
-            xtask_command: "",
-            action: Action::Commands(commands),
-        }
-    }
-
-    fn phase(name: &'static str, phase: Phase) -> Self {
-        Self {
-            name,
-            xtask_command: "",
-            action: Action::Phase(phase),
-        }
-    }
-
-    fn tests(name: &'static str, concurrent: Vec<Cmd>) -> Self {
-        Self {
-            name,
-            xtask_command: "",
-            action: Action::Tests { concurrent },
-        }
-    }
-
-    fn skip(name: &'static str, reason: &'static str) -> Self {
-        Self {
-            name,
-            xtask_command: "",
-            action: Action::Skip(reason),
-        }
-    }
-
-    fn run(self, env: &BuildEnv) -> Result<()> {
-        match self.action {
-            Action::Xtask(action) => {
-                println!("$ {}", self.xtask_command);
-                action()
-            }
-            Action::Commands(commands) => commands.into_iter().try_for_each(|command| {
-                println!("$ {command}");
-                command.quiet_env(env).run()
-            }),
-            Action::Phase(phase) => phase.run(None, env),
-            Action::Tests { concurrent } => tests(&concurrent, env),
-            Action::Skip(reason) => {
-                println!("{reason}");
-                Ok(())
-            }
-        }
-    }
-}
-
-pub(crate) fn run() -> Result<()> {
-    let start = Instant::now();
-    let env = setup::ensure_build_tools()?;
-    let steps = steps(&workspace::members()?)?;
-    let count = steps.len();
-    let mut done = Vec::new();
-    for (index, step) in steps.into_iter().enumerate() {
-        let (name, step_start) = (step.name, Instant::now());
-        let skipped = matches!(step.action, Action::Skip(_));
-        println!("\nci {}/{count}: {name}", index + 1);
-        let result = step.run(&env);
-        let time = human_time(step_start.elapsed());
-        if let Err(error) = result {
-            println!(
-                "\nci: FAILED in step {}/{count}, {name}, after {time}",
-                index + 1
-            );
-            return Err(error).with_context(|| format!("ci step {name} failed"));
-        }
-        let outcome = if skipped {
-            "skipped".to_owned()
-        } else {
-            format!("passed in {time}")
+impl Ci {
+    pub(crate) fn run(&self) -> Result<()> {
+        let Some(name) = &self.step else {
+            return run_stages(STAGES.iter().chain(self.full.then_some(&FULL)));
         };
-        println!("ci {}/{count}: {name} {outcome}", index + 1);
-        done.push((name, outcome));
+        let found = all_steps().find(|(_, step)| step.name == name);
+        let (stage, step) = found.with_context(|| format!("there is no step {name}"))?;
+        if stage.needs_build && !self.built {
+            (BUILD.run)()?;
+        }
+        (step.run)()
+    }
+}
+
+fn all_steps() -> impl Iterator<Item = (&'static Stage, &'static Step)> {
+    STAGES.iter().chain([&FULL]).flat_map(|stage| {
+        let steps = stage.lanes.iter().flat_map(|lane| lane.steps);
+        steps.map(move |step| (stage, step))
+    })
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Outcome {
+    Passed,
+    /// This machine cannot run the step, for the given reason.
+    Skipped(String),
+    Failed,
+}
+
+/// The result of one step.
+struct Report {
+    name: &'static str,
+    outcome: Outcome,
+    time: Duration,
+    log: String,
+}
+
+impl Report {
+    fn is_failure(&self, is_ci: bool) -> bool {
+        match self.outcome {
+            Outcome::Passed => false,
+            Outcome::Skipped(_) => is_ci && self.name != ADVISORIES.name,
+            Outcome::Failed => true,
+        }
+    }
+
+    /// Returns the number of Rust tests that were ignored, because they lack a prerequisite.
+    fn ignored_tests(&self) -> usize {
+        let lines = self.log.lines();
+        lines.filter(|line| line.contains("... ignored, ")).count()
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = human_time(self.time);
+        write!(f, "{:<11} ", self.name)?;
+        match &self.outcome {
+            Outcome::Passed => match self.ignored_tests() {
+                0 => write!(f, "passed in {time}"),
+                count => write!(f, "passed in {time}, but {count} skipped; see its log"),
+            },
+            Outcome::Skipped(reason) if self.is_failure(is_ci()) => {
+                write!(f, "FAILED, because no step may be skipped in CI: {reason}")
+            }
+            Outcome::Skipped(reason) => write!(f, "skipped: {reason}"),
+            Outcome::Failed => write!(f, "FAILED after {time}"),
+        }
+    }
+}
+
+fn run_stages<'a>(stages: impl Iterator<Item = &'a Stage>) -> Result<()> {
+    let start = Instant::now();
+    // The steps have no terminal on which they could prompt for the installation of a tool.
+    setup::ensure_build_tools()?;
+    let runner = Runner::new()?;
+    println!("ci: the logs are in {}", runner.log_dir.display());
+    let mut reports = Vec::new();
+    for stage in stages {
+        reports.extend(runner.run_stage(stage));
+        if reports.iter().any(|report| report.is_failure(is_ci())) {
+            break;
+        }
+    }
+    summarize(&reports, start.elapsed())
+}
+
+/// Prints the logs of the failed steps and the result of every step. Fails if a step has failed.
+fn summarize(reports: &[Report], time: Duration) -> Result<()> {
+    let mut failed = Vec::new();
+    for report in reports.iter().filter(|report| report.is_failure(is_ci())) {
+        println!("\nci: the log of {}:", report.name);
+        for line in report.log.lines().filter(|line| !line.ends_with("... ok")) {
+            println!("{line}");
+        }
+        failed.push(report.name);
     }
     println!();
-    for (name, outcome) in done {
-        println!("{name:<10} {outcome}");
+    for report in reports {
+        println!("{report}");
     }
-    println!(
-        "ci: all {count} steps passed in {}",
-        human_time(start.elapsed())
+    let time = human_time(time);
+    ensure!(
+        failed.is_empty(),
+        "{} failed after {time}; run one step again with `cargo xtask ci STEP`",
+        failed.join(", ")
     );
+    let passed = reports.iter().filter(|it| it.outcome == Outcome::Passed);
+    let passed = passed.count();
+    let skipped = reports.len() - passed;
+    println!("ci: {passed} steps passed and {skipped} skipped in {time}");
     Ok(())
 }
 
-fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
-    let clippy =
-        Cmd::cargo("clippy --workspace --all-targets --all-features --").args(["-D", "warnings"]);
-    // `--all-targets` omits a test target that does not run by default.
-    let clippy_stores = Cmd::cargo("clippy --workspace --all-features --test")
-        .arg(stores::TEST_TARGET)
-        .words("-- -D warnings");
-    let csi_skipped = python::csi_sanity_unavailable();
-    let compiled = standalone_checks(metadata)
-        .into_iter()
-        .chain(package::docs(metadata))
-        .map(|command| command.arg("--quiet"))
-        .chain(
-            ["test-python", "test-s3", "test-console"]
-                .into_iter()
-                .chain(csi_skipped.is_none().then_some("test-csi"))
-                .map(|name| pytest(metadata, name).arg("--no-run")),
-        )
-        .chain(bench_command(metadata).map(|command| command.arg("--no-run")))
-        .chain([Cmd::cargo("xtask e2e --no-run")]);
-    Ok(vec![
-        Step::commands("format", vec![Cmd::cargo("fmt --all --check")]),
-        Step::xtask_command("tidy", "cargo xtask tidy", tidy::run),
-        Step::xtask_command("spelling", "cargo xtask spelling", spelling::run),
-        workflows()?,
-        Step::xtask_command("layers", "cargo xtask layers", layers::run),
-        Step::xtask_command("package", "cargo xtask package", package::run),
-        deny()?,
-        Step::commands("clippy", vec![clippy, clippy_stores]),
-        Step::tests("tests", compiled.collect()),
-        Step::phase("doc tests", suite::doc_tests()),
-        Step::xtask_command("busy", "cargo xtask busy", busy::run),
-        examples(metadata),
-        Step::commands("python", vec![pytest(metadata, "test-python")]),
-        Step::commands("s3 clients", vec![pytest(metadata, "test-s3")]),
-        Step::commands("console", vec![pytest(metadata, "test-console")]),
-        match stores::unavailable() {
-            Some(reason) => Step::skip("stores", reason),
-            None => Step::commands("stores", vec![Cmd::cargo("xtask test-stores")]),
-        },
-        monitoring(metadata),
-        match python::helm_unavailable() {
-            Some(reason) => Step::skip("chart", reason),
-            None => Step::commands("chart", vec![Cmd::cargo("xtask test-chart")]),
-        },
-        match csi_skipped {
-            Some(reason) => Step::skip("csi-sanity", reason),
-            None => Step::commands("csi-sanity", vec![pytest(metadata, "test-csi")]),
-        },
-        benches(metadata),
-        Step::xtask_command("sim, chaos", "cargo xtask chaos", sim_and_chaos),
-        demo()?,
-        e2e(),
-    ])
+/// Starts each step as `PROGRAM ci --built STEP`.
+struct Runner {
+    program: PathBuf,
+    log_dir: PathBuf,
 }
 
-/// Runs the tests in parallel with the compile-only commands in `concurrent`. This saves time
-/// because the tests mostly wait, and cargo does not lock the build directory while they run. The
-/// file system model test runs more steps here than by default.
-fn tests(concurrent: &[Cmd], env: &BuildEnv) -> Result<()> {
-    let steps = ("ARUSTIO_MODEL_STEPS".to_owned(), "10000".into());
-    // The deepest tree that the 1,024 bytes of an S3 key allow.
-    let depth = ("TREE_DEPTH".to_owned(), "510".into());
-    let env = &[env.as_slice(), &[steps, depth]].concat();
-    let phases = suite::phases();
-    phases.iter().try_for_each(|phase| phase.build(env))?;
-    thread::scope(|scope| {
-        let compiled = scope.spawn(|| {
-            concurrent.iter().try_for_each(|command| {
-                println!("$ {command}");
-                command.clone().quiet_env(env).run()
-            })
-        });
-        let tested = phases.iter().try_for_each(|phase| phase.test(None, env));
-        let compiled = compiled.join();
-        tested.and_then(|()| compiled.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-    })
-}
+impl Runner {
+    fn new() -> Result<Self> {
+        Ok(Self {
+            program: std::env::current_exe().context("cannot find the xtask binary")?,
+            log_dir: files::empty_dir(workspace::target_dir()?.join("ci/logs"))?,
+        })
+    }
 
-/// Returns the step that checks the workflows, which is skipped if its tool cannot be installed.
-fn workflows() -> Result<Step> {
-    Ok(match tools::actionlint_unavailable()? {
-        Some(reason) => Step::skip("workflows", reason),
-        None => Step::xtask_command("workflows", "cargo xtask workflows", tools::check_workflows),
-    })
-}
+    fn run_stage(&self, stage: &Stage) -> Vec<Report> {
+        thread::scope(|scope| {
+            let spawn = |lane| scope.spawn(move || self.run_lane(lane));
+            let lanes: Vec<_> = stage.lanes.iter().map(spawn).collect();
+            let joined = lanes.into_iter().map(|lane| lane.join());
+            joined
+                .flat_map(|lane| lane.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+                .collect()
+        })
+    }
 
-/// Returns the cargo-deny step, which is skipped if the tool is not installed. It adds license and
-/// source checks to the bans that `cargo xtask layers` already enforces.
-fn deny() -> Result<Step> {
-    Ok(match find_program("cargo-deny") {
-        Some(_) => Step::commands(
-            "deny",
-            tools::deny_commands(&Cmd::cargo("deny"), "bans licenses sources")?,
-        ),
-        None => Step::skip(
-            "deny",
-            "cargo-deny is not installed; the bans were checked by `cargo xtask layers`",
-        ),
-    })
-}
-
-/// Returns the commands that compile each library separately, so that it cannot rely on features
-/// that other packages enable. If a library's default features enable optional dependencies, it is
-/// also compiled with `--no-default-features`, and with each of several default features alone.
-fn standalone_checks(metadata: &Metadata) -> Vec<Cmd> {
-    let mut libraries: Vec<_> = metadata
-        .packages
-        .iter()
-        .filter(|package| is_library(package))
-        .collect();
-    libraries.sort_by(|a, b| a.name.cmp(&b.name));
-    let mut commands = Vec::new();
-    for package in libraries {
-        let check = Cmd::cargo("check --package").arg(package.name.as_str());
-        commands.push(check.clone());
-        if has_default_optional_deps(package) {
-            let minimal = check.arg("--no-default-features");
-            commands.push(minimal.clone());
-            let defaults = package.features.get("default");
-            for feature in defaults.filter(|all| all.len() > 1).into_iter().flatten() {
-                commands.push(minimal.clone().arg("--features").arg(feature));
-            }
+    fn run_lane(&self, lane: &Lane) -> Vec<Report> {
+        let mut reports = Vec::new();
+        for step in lane.steps {
+            println!("ci: {:<11} started", step.name);
+            let command = Cmd::new("nice")
+                .args(["-n", &lane.niceness.to_string()])
+                .arg(&self.program)
+                .args(["ci", "--built", step.name]);
+            let log_file = self.log_dir.join(step.name).with_extension("log");
+            let report = run_step(step.name, command, &log_file);
+            println!("ci: {report}");
+            reports.push(report);
         }
+        reports
     }
-    commands
 }
 
-fn has_default_optional_deps(package: &Package) -> bool {
-    let mut names = vec!["default"];
-    while let Some(feature) = names.pop() {
-        let enabled = package.features.get(feature).into_iter().flatten();
-        for one in enabled {
-            if one.starts_with("dep:") {
-                return true;
-            }
-            names.push(one);
+fn run_step(name: &'static str, command: Cmd, log_file: &Path) -> Report {
+    let start = Instant::now();
+    let result = command.log_to(log_file).run();
+    let mut log = String::from_utf8_lossy(&fs::read(log_file).unwrap_or_default()).into_owned();
+    let outcome = match result {
+        Ok(()) => Outcome::Passed,
+        Err(error) if Exit::is_unsupported(&error) => {
+            // A program that skips its checks prints the reason last.
+            let reason = log.lines().last().unwrap_or_default();
+            Outcome::Skipped(reason.trim_start_matches("xtask: ").to_owned())
         }
-    }
-    false
-}
-
-fn is_library(package: &Package) -> bool {
-    let is_dev_only = package.publish.as_ref().is_some_and(Vec::is_empty);
-    !is_dev_only && !workspace::targets(package, TargetKind::Lib).is_empty()
-}
-
-/// Returns the step that runs the examples, to check that they work and not just compile. They are
-/// started directly, because `cargo run` would recompile every crate with the features of a single
-/// package.
-fn examples(metadata: &Metadata) -> Step {
-    let Some(package) = workspace::find(metadata, "arustio-examples") else {
-        return Step::skip("examples", "there is no package arustio-examples yet");
+        Err(error) => {
+            log += &format!("{error:#}");
+            Outcome::Failed
+        }
     };
-    let built = programs::output_dir(metadata, Profile::Dev);
-    let run = |kind: TargetKind, dir: PathBuf| {
-        let targets = workspace::targets(package, kind).into_iter();
-        targets.map(move |target| Cmd::new(dir.join(&target.name)))
-    };
-    let examples = run(TargetKind::Example, built.join("examples"));
-    let programs: Vec<Cmd> = examples.chain(run(TargetKind::Bin, built)).collect();
-    if programs.is_empty() {
-        Step::skip(
-            "examples",
-            "the package arustio-examples has no binaries or examples yet",
-        )
-    } else {
-        let build = [suite::programs()].into_iter();
-        Step::commands("examples", build.chain(programs).collect())
+    Report {
+        name,
+        outcome,
+        time: start.elapsed(),
+        log,
     }
-}
-
-/// Returns the command that runs a pytest suite with the binaries of the test build. It names
-/// their directory, so that it does not relink them while the tests run.
-fn pytest(metadata: &Metadata, subcommand: &str) -> Cmd {
-    Cmd::cargo(&format!("xtask {subcommand} --profile dev --bin-dir"))
-        .arg(programs::output_dir(metadata, Profile::Dev))
-}
-
-/// Returns the step that tests the dashboard and the alert rules, which is skipped if Prometheus
-/// cannot be installed.
-fn monitoring(metadata: &Metadata) -> Step {
-    match python::prometheus_unavailable() {
-        Some(reason) => Step::skip("monitoring", reason),
-        None => Step::commands("monitoring", vec![pytest(metadata, "test-monitoring")]),
-    }
-}
-
-/// Returns the step that runs each benchmark once as a smoke test.
-fn benches(metadata: &Metadata) -> Step {
-    match bench_command(metadata) {
-        Some(command) => Step::commands("benches", vec![command]),
-        None => Step::skip("benches", "there are no benchmarks yet"),
-    }
-}
-
-/// Returns the command that runs each benchmark once, or `None` if there are none. It is a single
-/// command, because selecting one package changes the features and recompiles everything.
-fn bench_command(metadata: &Metadata) -> Option<Cmd> {
-    let mut names: Vec<&str> = metadata
-        .packages
-        .iter()
-        .flat_map(|package| workspace::targets(package, TargetKind::Bench))
-        .map(|bench| bench.name.as_str())
-        .collect();
-    names.sort_unstable();
-    if names.is_empty() {
-        return None;
-    }
-    let command = names
-        .into_iter()
-        .fold(Cmd::cargo("test --workspace"), |command, name| {
-            command.arg("--bench").arg(name)
-        });
-    Some(command)
-}
-
-/// Runs the Raft simulation and two minutes of the fault injection (chaos) test concurrently. The
-/// chaos test mostly waits, and the simulation only computes and does not depend on real time.
-fn sim_and_chaos() -> Result<()> {
-    let sim = || {
-        let command = Cmd::cargo("xtask sim --seeds 300 --seed 1");
-        println!("$ {command}");
-        command.run()
-    };
-    if let Some(reason) = chaos::unsupported() {
-        println!("chaos: skipped, because {reason}");
-        return sim();
-    }
-    // Build first: the simulation's optimized build uses the same directory.
-    let chaos = Chaos::default().prepare()?;
-    thread::scope(|scope| {
-        let simulation = scope.spawn(sim);
-        let chaos_result = chaos.run();
-        let simulation = simulation.join();
-        chaos_result
-            .and_then(|()| simulation.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-    })
-}
-
-/// Returns the step that runs the demo. It reuses the development build, because only correctness
-/// matters here.
-fn demo() -> Result<Step> {
-    Ok(if programs::demo_exists()? {
-        Step::commands("demo", vec![Cmd::cargo("xtask demo --small --profile dev")])
-    } else {
-        Step::skip(
-            "demo",
-            "the package arustio-devtools has no binary arustio-demo yet",
-        )
-    })
-}
-
-/// Returns the step that runs the end-to-end test with the development build and the small data
-/// set. The results in docs/reliability.md are measured with release builds instead.
-fn e2e() -> Step {
-    Step::commands("e2e", vec![Cmd::cargo("xtask e2e --small --profile dev")])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn run_script(name: &'static str, script: &str) -> Report {
+        let log_file = std::env::temp_dir().join(format!("arustio-{name}-{}", std::process::id()));
+        let report = run_step(name, Cmd::new("sh").args(["-c", script]), &log_file);
+        fs::remove_file(log_file).unwrap();
+        report
+    }
+
     #[test]
-    fn each_store_backend_compiles_alone_and_is_part_of_the_client() {
-        let metadata = workspace::members().unwrap();
-        let checks = standalone_checks(&metadata);
-        let checks: Vec<_> = checks.iter().map(Cmd::to_string).collect();
-        // Every released binary and the wheel contain the client.
-        let client = workspace::find(&metadata, "arustio-client").unwrap();
-        let mut dependencies = client.dependencies.iter();
-        let ufs = dependencies.find(|it| it.name == "arustio-ufs").unwrap();
-        for backend in ["azure", "gcs", "hf", "https", "s3"] {
-            let flags = format!("arustio-ufs --no-default-features --features {backend}");
-            assert!(checks.iter().any(|it| it.ends_with(&flags)), "{checks:#?}");
-            assert!(ufs.features.iter().any(|it| it == backend), "{backend}");
+    fn a_skipped_step_has_its_reason_and_fails_only_in_ci() {
+        let script = "echo probing; echo 'xtask: it needs root' >&2; exit 77";
+        let report = run_script("skipped", script);
+        assert_eq!(report.outcome, Outcome::Skipped("it needs root".into()));
+        assert!(report.is_failure(true));
+        assert!(!report.is_failure(false));
+        assert!(!run_script(ADVISORIES.name, script).is_failure(true));
+    }
+
+    #[test]
+    fn a_step_that_passes_reports_its_skipped_tests() {
+        let report = run_script("ignored", "echo 'test a ... ignored, needs FUSE'");
+        assert!(report.to_string().contains("but 1 skipped"), "{report}");
+    }
+
+    #[test]
+    fn a_failed_step_fails_the_run_and_retains_its_log() {
+        let report = run_script("failed", "echo the cause; exit 1");
+        assert!(report.log.starts_with("the cause\n"), "{}", report.log);
+        assert!(summarize(&[report], Duration::ZERO).is_err());
+        assert!(summarize(&[run_script("passed", "true")], Duration::ZERO).is_ok());
+    }
+
+    #[test]
+    fn every_step_has_a_unique_name_and_is_documented() {
+        let page = include_str!("../../docs/testing.md");
+        for (_, step) in all_steps() {
+            let same_name = all_steps().filter(|(_, other)| other.name == step.name);
+            assert_eq!(same_name.count(), 1, "{}", step.name);
+            assert!(page.contains(&format!("`{}`", step.name)), "{}", step.name);
         }
     }
 }

@@ -6,7 +6,6 @@
 //! commit and binaries always give the same artifacts.
 
 mod debian;
-pub(crate) mod files;
 pub(crate) mod licenses;
 mod man;
 mod verify;
@@ -17,10 +16,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
-use crate::programs::{self, PROGRAMS};
+use crate::build::{self, PROGRAMS};
 use crate::rocksdb::RocksDb;
+use crate::setup::{self, Need};
 use crate::shell::{Cmd, human_size};
-use crate::{setup, workspace};
+use crate::{files, workspace};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const CHECKSUM_FILE: &str = "SHA256SUMS";
@@ -47,15 +47,15 @@ pub(crate) struct Dist {
 
 impl Dist {
     pub(crate) fn run(&self) -> Result<()> {
-        setup::install_dist_tools()?;
+        setup::install_missing(Need::Dist)?;
         if self.verify {
             verify::prepare()?;
         }
         let bin_dir = match &self.bin_dir {
             Some(dir) => std::path::absolute(dir)?,
-            None => programs::build_release(&[], RocksDb::Bundled)?,
+            None => build::release(&[], RocksDb::Bundled)?,
         };
-        let target = workspace::members()?.target_directory.into_std_path_buf();
+        let target = workspace::target_dir()?;
         let output = files::empty_dir(target.join("dist"))?;
         let staging = files::empty_dir(target.join("dist-staging"))?;
         let time = commit_time()?;

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 
-use crate::programs::{self, PROGRAMS};
+use crate::build::{self, PROGRAMS};
 use crate::rocksdb::{self, RocksDb};
 use crate::shell::{Exit, human_size};
-use crate::workspace;
+use crate::{files, workspace};
 
 /// Install `arustio` and `arustio-server`.
 #[derive(Debug, Args)]
@@ -32,13 +32,13 @@ impl Install {
     pub(crate) fn run(&self) -> Result<()> {
         let bin = bin_dir(self.prefix.as_deref())?;
         let built = match self.rocksdb {
-            RocksDb::Bundled => programs::build_release(&[], self.rocksdb)?,
-            RocksDb::System => programs::build_optimized(&PROGRAMS)?,
+            RocksDb::Bundled => build::release(&[], self.rocksdb)?,
+            RocksDb::System => build::optimized(&PROGRAMS)?,
         };
 
         fs::create_dir_all(&bin).with_context(|| format!("cannot create {}", bin.display()))?;
         for program in PROGRAMS {
-            let size = replace(&built.join(program), &bin.join(program))?;
+            let size = files::replace(&built.join(program), &bin.join(program))?;
             println!(
                 "installed {} ({})",
                 bin.join(program).display(),
@@ -97,9 +97,9 @@ impl Uninstall {
 /// Returns the paths that `--purge` removes: the server's default data directory, the cache
 /// directory, the build directory, and the RocksDB configuration file that points into the cache.
 fn purge_paths() -> Result<[PathBuf; 4]> {
-    let data = xdg_dir("XDG_DATA_HOME", ".local/share")?.join("arustio");
-    let cache = xdg_dir("XDG_CACHE_HOME", ".cache")?.join("arustio");
-    let target = workspace::members()?.target_directory.into_std_path_buf();
+    let data = files::xdg_dir("XDG_DATA_HOME", ".local/share")?.join("arustio");
+    let cache = files::cache_dir()?;
+    let target = workspace::target_dir()?;
     Ok([data, cache, target, rocksdb::config_path()?])
 }
 
@@ -151,35 +151,12 @@ fn remove(path: &Path) -> Result<()> {
     result.with_context(|| format!("cannot remove {}", path.display()))
 }
 
-/// Replaces `to` with a copy of `from` and returns its size in bytes. The copy is staged and then
-/// renamed, so a binary that is currently running is not corrupted.
-pub(crate) fn replace(from: &Path, to: &Path) -> Result<u64> {
-    let staging = to.with_extension("new");
-    let size = fs::copy(from, &staging)
-        .with_context(|| format!("cannot copy {} to {}", from.display(), staging.display()))?;
-    fs::rename(&staging, to).with_context(|| format!("cannot write {}", to.display()))?;
-    Ok(size)
-}
-
 fn bin_dir(prefix: Option<&Path>) -> Result<PathBuf> {
     let prefix = match prefix {
         Some(prefix) => std::path::absolute(prefix).context("the prefix is not a valid path")?,
-        None => home()?.join(".local"),
+        None => files::home()?.join(".local"),
     };
     Ok(prefix.join("bin"))
-}
-
-pub(crate) fn xdg_dir(variable: &str, home_relative_default: &str) -> Result<PathBuf> {
-    let configured = std::env::var_os(variable)
-        .map(PathBuf::from)
-        .filter(|dir| dir.is_absolute());
-    configured.map_or_else(|| Ok(home()?.join(home_relative_default)), Ok)
-}
-
-fn home() -> Result<PathBuf> {
-    let home = std::env::var_os("HOME").map(PathBuf::from);
-    home.filter(|home| home.is_absolute())
-        .context("HOME is not set; specify a directory with --prefix")
 }
 
 fn on_path(dir: &Path) -> bool {

@@ -6,8 +6,6 @@
 //! of all packages), and the source lines that refer to an external package.
 //!
 //! The rules in [`check`] are pure functions from facts to findings. They never build anything.
-//!
-//! The command also checks that every integration test target belongs to a crate.
 
 mod check;
 mod facts;
@@ -17,15 +15,13 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 
-use crate::shell::human_time;
-use crate::{crate_tests, workspace};
+use crate::shell::{human_time, plural};
 
 pub(crate) fn run() -> Result<()> {
     let start = Instant::now();
     let table = table::read()?;
     let facts = facts::gather(&table)?;
-    let mut findings = check::all(&table, &facts);
-    findings.extend(crate_tests::check(&workspace::members()?)?);
+    let findings = check::all(&table, &facts);
     for finding in &findings {
         eprintln!("layers: {finding}");
     }
@@ -41,8 +37,4 @@ pub(crate) fn run() -> Result<()> {
         human_time(start.elapsed())
     );
     Ok(())
-}
-
-pub(crate) fn plural(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

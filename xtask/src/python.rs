@@ -1,4 +1,4 @@
-//! Builds and tests the Python package: `cargo xtask wheel` and `cargo xtask test-python`.
+//! Builds and tests the Python package: `cargo xtask wheel` and `cargo xtask test python`.
 //!
 //! Its crate is not a workspace member, so that no other command needs Python or compiles PyO3. It
 //! has its own lock file and its own subdirectory of the target and build directories.
@@ -19,24 +19,13 @@ use std::path::PathBuf;
 use anyhow::Result;
 
 pub(crate) use self::console::TestConsole;
-pub(crate) use self::environment::find_interpreter;
-pub(crate) use self::kubernetes::{
-    Kube, TestChart, TestCsi, csi_sanity_unavailable, helm_unavailable,
-};
-pub(crate) use self::monitoring::{TestMonitoring, prometheus_unavailable};
-pub(crate) use self::s3_clients::{BenchS3, TestS3};
+pub(crate) use self::kubernetes::{Kube, TestChart, TestCsi};
+pub(crate) use self::monitoring::TestMonitoring;
+pub(crate) use self::s3_clients::{TestS3, bench_s3};
 pub(crate) use self::suite::TestPython;
 pub(crate) use self::wheel::Wheel;
 use crate::shell::Cmd;
-use crate::workspace;
-
-/// The package's directory, relative to the workspace root.
-pub(crate) const PACKAGE_DIR: &str = "crates/arustio-python";
-
-/// Returns the path of the crate's manifest.
-pub(crate) fn manifest() -> Result<PathBuf> {
-    Ok(workspace::root()?.join(PACKAGE_DIR).join("Cargo.toml"))
-}
+use crate::workspace::{self, PYTHON_DIR};
 
 /// The directories in which the package is built.
 struct Dirs {
@@ -49,17 +38,16 @@ struct Dirs {
 
 impl Dirs {
     fn new() -> Result<Self> {
-        Self::of(PACKAGE_DIR, "python")
+        Self::of(PYTHON_DIR, "python")
     }
 
     /// Returns the directories of the Python project in `package`, whose output goes into
     /// subdirectories called `name`.
     fn of(package: &str, name: &str) -> Result<Self> {
-        let metadata = workspace::members()?;
         Ok(Self {
             package: workspace::root()?.join(package),
-            target: metadata.target_directory.join(name).into(),
-            build: workspace::build_dir(&metadata).join(name),
+            target: workspace::target_dir()?.join(name),
+            build: workspace::build_dir()?.join(name),
         })
     }
 
@@ -70,9 +58,4 @@ impl Dirs {
             ("CARGO_BUILD_BUILD_DIR".into(), self.build.clone().into()),
         ])
     }
-}
-
-fn print_and_run(command: &Cmd) -> Result<()> {
-    eprintln!("$ {command}");
-    command.run()
 }

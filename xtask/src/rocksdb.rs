@@ -14,10 +14,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 
-use crate::install::xdg_dir;
-use crate::setup::{self, OfferResult};
+use crate::apt::{self, OfferResult};
 use crate::shell::{Cmd, Exit, find_program};
-use crate::workspace;
+use crate::{files, workspace};
 
 /// The RocksDB library to link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -81,7 +80,7 @@ pub(crate) fn configure(requested: Option<RocksDb>) -> Result<()> {
         None => {
             if find_system_library().is_err() {
                 let benefit = "avoids compiling RocksDB, which takes about 17 minutes on two cores";
-                if setup::offer_package(PACKAGE, benefit, is_supported_apt_version)?
+                if apt::offer_package(PACKAGE, benefit, is_supported_apt_version)?
                     == OfferResult::Declined
                 {
                     return choose_source(&settings);
@@ -181,7 +180,7 @@ fn find_system_library() -> Result<Library> {
         let (major, minor) = version;
         anyhow::bail!("{PACKAGE} has version {major}.{minor}, but only 7.8 to 10.4 are supported");
     }
-    let compiler = setup::cxx_compiler().context("no C++ compiler was found")?;
+    let compiler = cxx_compiler().context("no C++ compiler was found")?;
     let find = |name: &&str| {
         let found = Cmd::new(&compiler)
             .arg(format!("-print-file-name={name}"))
@@ -195,6 +194,18 @@ fn find_system_library() -> Result<Library> {
     };
     let archives = LIBRARIES.iter().map(find).collect::<Result<_>>()?;
     Ok(Library { version, archives })
+}
+
+/// Returns the C++ compiler that builds and links RocksDB.
+pub(crate) fn cxx_compiler() -> Option<PathBuf> {
+    std::env::var("CXX")
+        .ok()
+        .and_then(|cxx| find_program(cxx.split_whitespace().last()?))
+        .or_else(|| {
+            ["c++", "g++", "clang++"]
+                .iter()
+                .find_map(|name| find_program(name))
+        })
 }
 
 fn is_supported(version: Version) -> bool {
@@ -223,7 +234,7 @@ fn is_supported_apt_version(candidate: &str) -> bool {
 /// their position cannot be controlled.
 fn link(settings: &Path, library: &Library) -> Result<()> {
     let (major, minor) = library.version;
-    let cache = xdg_dir("XDG_CACHE_HOME", ".cache")?.join("arustio");
+    let cache = files::cache_dir()?;
     let dir = cache.join(format!("rocksdb-{major}.{minor}"));
     let archive = dir.join("librocksdb.a");
     if !archive.is_file() {

@@ -15,17 +15,19 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::io::{IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 
-use crate::dist::files;
-use crate::python;
 use crate::rocksdb::{self, RocksDb};
-use crate::shell::{Cmd, Exit, find_program};
-use crate::stores;
+use crate::shell::{BuildEnv, Cmd, Exit, find_program, is_root};
+use crate::{apt, emulators};
+
+/// Prints the interpreter's real path if it is suitable. Debian packages `ensurepip` separately.
+const PYTHON_PROBE: &str = "import importlib.util, os, sys
+if sys.version_info >= (3, 11) and importlib.util.find_spec('ensurepip'):
+    print(os.path.realpath(sys.executable))";
 
 /// A required or optional system tool, and how to find and install it.
 struct Tool {
@@ -37,21 +39,24 @@ struct Tool {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Need {
+pub(crate) enum Need {
     Required,
-    /// The tool only speeds up builds or checks. It is installed only if another tool has to be
-    /// installed anyway.
+    /// The tool only speeds up builds. It is installed only if another tool has to be installed
+    /// anyway.
     Faster,
-    /// The tool is needed for the fault injection test. It is installed by `cargo xtask chaos`, and
-    /// by `cargo xtask setup` as root.
+    /// Some Rust tests are ignored without the tool. `cargo xtask setup` installs it as root.
+    Tests,
+    /// The tool is needed and installed by `cargo xtask test busy`.
+    Busy,
+    /// The tool is needed and installed by `cargo xtask chaos` and `cargo xtask kube`.
     Chaos,
     /// The tool is needed and installed by `cargo xtask dist`.
     Dist,
     /// The tool is needed and installed by `cargo xtask dist --verify`.
     DistVerify,
-    /// The tool is needed and installed by `cargo xtask wheel` and `cargo xtask test-python`.
+    /// The tool is needed and installed by `cargo xtask wheel` and `cargo xtask test python`.
     Python,
-    /// The tool is needed and installed by `cargo xtask test-console`.
+    /// The tool is needed and installed by `cargo xtask test console`.
     Browser,
     /// The tool is optional. `cargo xtask setup` lists it, but never installs it.
     Optional,
@@ -61,7 +66,7 @@ const TOOLS: &[Tool] = &[
     Tool {
         name: "C++ compiler",
         purpose: "compiles and links C++ code",
-        find: cxx_compiler,
+        find: rocksdb::cxx_compiler,
         apt_packages: &["g++"],
         need: Need::Required,
     },
@@ -87,18 +92,25 @@ const TOOLS: &[Tool] = &[
         need: Need::Faster,
     },
     Tool {
-        name: "stress-ng",
-        purpose: "optional: generates the load for `cargo xtask busy`",
-        find: || find_program("stress-ng"),
-        apt_packages: &["stress-ng"],
-        need: Need::Faster,
-    },
-    Tool {
         name: "ip",
-        purpose: "creates the network namespaces of `cargo xtask chaos`",
+        purpose: "creates the network namespaces of some tests and of `cargo xtask chaos`",
         find: || find_program("ip"),
         apt_packages: &["iproute2"],
-        need: Need::Chaos,
+        need: Need::Tests,
+    },
+    Tool {
+        name: "systemd-analyze",
+        purpose: "checks the systemd units in a test",
+        find: || find_program("systemd-analyze"),
+        apt_packages: &["systemd"],
+        need: Need::Tests,
+    },
+    Tool {
+        name: "stress-ng",
+        purpose: "generates the load for `cargo xtask test busy`",
+        find: || find_program("stress-ng"),
+        apt_packages: &["stress-ng"],
+        need: Need::Busy,
     },
     Tool {
         name: "nft",
@@ -137,14 +149,14 @@ const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "python3",
-        purpose: "3.11 or later with venv, for `cargo xtask wheel` and `test-python`",
-        find: python::find_interpreter,
+        purpose: "3.11 or later with venv, for `cargo xtask wheel` and `test python`",
+        find: python,
         apt_packages: &["python3-venv"],
         need: Need::Python,
     },
     Tool {
         name: "chromium",
-        purpose: "runs the pages of `cargo xtask test-console`",
+        purpose: "runs the pages of `cargo xtask test console`",
         find: chromium,
         apt_packages: &["chromium"],
         need: Need::Browser,
@@ -158,41 +170,20 @@ const TOOLS: &[Tool] = &[
     },
 ];
 
-/// Environment variables to set for build commands.
-pub(crate) type BuildEnv = Vec<(String, OsString)>;
-
 /// Ensures that the required tools are installed and RocksDB is configured, and returns the
 /// environment for build commands. Prints nothing if no setup is needed.
 pub(crate) fn ensure_build_tools() -> Result<BuildEnv> {
-    let missing = missing(Need::Required);
-    if !missing.is_empty() {
-        install_tools(&missing)?;
-    }
+    install_missing(Need::Required)?;
     rocksdb::configure(None)?;
     Ok(compiler_cache(std::env::var_os("PATH"), &|name| {
         std::env::var_os(name)
     }))
 }
 
-/// Installs the system tools that `cargo xtask chaos` needs.
-pub(crate) fn install_chaos_tools() -> Result<()> {
-    install_missing(Need::Chaos)
-}
-
-/// Installs the system tools that `cargo xtask dist` needs.
-pub(crate) fn install_dist_tools() -> Result<()> {
-    install_missing(Need::Dist)
-}
-
-/// Installs the additional system tools that `cargo xtask dist --verify` needs.
-pub(crate) fn install_dist_verify_tools() -> Result<()> {
-    install_missing(Need::DistVerify)
-}
-
 /// Returns the Python interpreter, and installs one if none is suitable.
 pub(crate) fn ensure_python() -> Result<PathBuf> {
     install_missing(Need::Python)?;
-    python::find_interpreter().context("Python 3.11 or later was not found")
+    python().context("Python 3.11 or later was not found")
 }
 
 /// Returns the Chromium executable, and installs it if there is none.
@@ -201,12 +192,24 @@ pub(crate) fn ensure_chromium() -> Result<PathBuf> {
     chromium().context("Chromium was not found")
 }
 
+/// Returns a Python 3.11 or later that can create virtual environments.
+fn python() -> Option<PathBuf> {
+    let versioned = (11..20).map(|minor| format!("python3.{minor}"));
+    let mut names = ["python3".to_owned()].into_iter().chain(versioned);
+    names.find_map(|name| {
+        let probe = Cmd::new(find_program(&name)?).args(["-c", PYTHON_PROBE]);
+        let path = PathBuf::from(probe.read().ok()?.trim());
+        path.is_file().then_some(path)
+    })
+}
+
 fn chromium() -> Option<PathBuf> {
     let names = ["google-chrome", "chromium", "chromium-browser"];
     names.into_iter().find_map(find_program)
 }
 
-fn install_missing(need: Need) -> Result<()> {
+/// Installs the missing tools that have the given `need`.
+pub(crate) fn install_missing(need: Need) -> Result<()> {
     match missing(need).as_slice() {
         [] => Ok(()),
         tools => install_tools(tools),
@@ -228,12 +231,18 @@ impl Setup {
             rocksdb::configure(self.rocksdb)?;
         }
         ensure_build_tools()?;
-        if is_root() {
-            install_chaos_tools()?;
-        }
-        stores::install_emulators();
+        install_test_tools()?;
         print_tools()
     }
+}
+
+/// Installs what the Rust tests need, as far as this user can.
+pub(crate) fn install_test_tools() -> Result<()> {
+    if is_root() {
+        install_missing(Need::Tests)?;
+    }
+    emulators::install_available();
+    Ok(())
 }
 
 fn print_tools() -> Result<()> {
@@ -242,32 +251,15 @@ fn print_tools() -> Result<()> {
             (tool.find)().map_or_else(|| "not found".to_owned(), |path| path.display().to_string());
         println!("{:<15} {location}  ({})", tool.name, tool.purpose);
     }
-    println!(
-        "{:<15} {}  (the store of `cargo xtask chaos`)",
-        "MinIO",
-        describe_minio()
-    );
     let micromamba = find_program("micromamba").map(|path| path.display().to_string());
     println!(
-        "{:<15} {}  (installs PyTorch for `cargo xtask test-python --all`)",
+        "{:<15} {}  (installs MinIO, Helm and other tools from conda-forge)",
         "micromamba",
         micromamba.as_deref().unwrap_or("not found")
     );
     println!("{:<15} {}", "RocksDB", rocksdb::describe()?);
     println!("setup: all required build tools are installed");
     Ok(())
-}
-
-/// Describes where `arustio_testkit::processes::find_minio` gets MinIO.
-fn describe_minio() -> String {
-    if let Some(path) = find_program("minio") {
-        return path.display().to_string();
-    }
-    let mut installers = ["micromamba", "go"].into_iter();
-    match installers.find(|name| find_program(name).is_some()) {
-        Some(name) => format!("installed with {name} on first use"),
-        None => "not found; put `minio` on the PATH, or install micromamba or Go".to_owned(),
-    }
 }
 
 fn missing(need: Need) -> Vec<&'static Tool> {
@@ -292,10 +284,10 @@ fn install_tools(required: &[&'static Tool]) -> Result<()> {
         ))
         .into());
     };
-    if !may_install(&commands)? {
+    if !apt::may_install(&commands)? {
         return Err(Exit::needs_user(format!(
-            "the build needs the missing tools listed above. Run this command, then retry:\n  {}",
-            command_line(&commands)
+            "the tools listed above are missing. Run this command, then retry:\n  {}",
+            apt::command_line(&commands)
         ))
         .into());
     }
@@ -307,184 +299,16 @@ fn install_tools(required: &[&'static Tool]) -> Result<()> {
         return Err(Exit::needs_user(format!(
             "{} is still not found after `{}`",
             tool.name,
-            command_line(&commands)
+            apt::command_line(&commands)
         ))
         .into());
     }
     Ok(())
 }
 
-/// The result of offering to install an optional package.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OfferResult {
-    Installed,
-    /// The user declined the installation.
-    Declined,
-    /// The user could not be prompted, or no supported version is available.
-    Unavailable,
-}
-
-/// Offers to install an optional package if `is_supported` accepts apt's version of it. Installs it
-/// automatically as root or in CI, and prompts on a terminal otherwise.
-pub(crate) fn offer_package(
-    package: &str,
-    purpose: &str,
-    is_supported: fn(&str) -> bool,
-) -> Result<OfferResult> {
-    let Some(commands) = install_packages(&[package]) else {
-        return Ok(OfferResult::Unavailable);
-    };
-    // apt has no candidate version until its package lists have been fetched.
-    let candidate = match candidate(package)? {
-        None if is_root() => {
-            commands[0].run()?;
-            candidate(package)?
-        }
-        known => known,
-    };
-    if !candidate.is_some_and(|version| is_supported(&version)) {
-        return Ok(OfferResult::Unavailable);
-    }
-    eprintln!("setup: {package} {purpose}");
-    if !may_install(&commands)? {
-        let prompted = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-        if prompted {
-            return Ok(OfferResult::Declined);
-        }
-        eprintln!("setup: to install it, run: {}", command_line(&commands));
-        return Ok(OfferResult::Unavailable);
-    }
-    for command in &commands {
-        eprintln!("setup: {command}");
-        command.run()?;
-    }
-    Ok(OfferResult::Installed)
-}
-
-/// Downloads those of `packages` that apt knows, and unpacks them under `dir` without installing
-/// them or their dependencies. Use it for a package whose installation would start a service.
-pub(crate) fn unpack_packages(packages: &[&str], dir: &Path) -> Result<()> {
-    let [update, _] = install_packages(packages).context("apt-get is not available")?;
-    let download = |downloads: &Path| {
-        let mut command = Cmd::new("apt-get").arg("download").current_dir(downloads);
-        for package in packages {
-            if candidate(package)?.is_some() {
-                command = command.arg(package);
-            }
-        }
-        eprintln!("setup: {command}");
-        command.run()
-    };
-    let downloads = files::empty_dir(dir.join("downloads"))?;
-    // The package lists may be missing, or list a version that the mirror has replaced.
-    if let Err(error) = download(&downloads) {
-        if !may_install(std::slice::from_ref(&update))? {
-            return Err(Exit::needs_user(format!("{error}; run `{update}` and retry")).into());
-        }
-        update.run()?;
-        download(&downloads)?;
-    }
-    for file in files::list(&downloads)? {
-        let extract = Cmd::new("dpkg-deb").arg("--extract");
-        extract.arg(downloads.join(file)).arg(dir).run()?;
-    }
-    fs::remove_dir_all(&downloads).with_context(|| format!("cannot remove {}", downloads.display()))
-}
-
-/// Calls [`unpack_packages`], unless it has already succeeded for `dir`.
-pub(crate) fn unpack_packages_once(packages: &[&str], dir: &Path) -> Result<()> {
-    let _lock = files::lock_dir(dir)?;
-    let stamp = dir.join("unpacked");
-    if !stamp.exists() {
-        unpack_packages(packages, dir)?;
-        files::write(&stamp, "")?;
-    }
-    Ok(())
-}
-
-/// Returns the version of `package` that apt would install, if any.
-fn candidate(package: &str) -> Result<Option<String>> {
-    let policy = Cmd::new("apt-cache").arg("policy").arg(package).read()?;
-    let version = policy
-        .lines()
-        .find_map(|line| line.trim().strip_prefix("Candidate: "));
-    Ok(version
-        .filter(|version| *version != "(none)")
-        .map(str::to_owned))
-}
-
-/// Returns the `apt-get update` and `apt-get install` commands for `tools`, with sudo unless
-/// running as root. Returns `None` if apt-get is not available.
 fn install_commands(tools: &[&Tool]) -> Option<[Cmd; 2]> {
-    let packages: Vec<&str> = tools
-        .iter()
-        .flat_map(|tool| tool.apt_packages)
-        .copied()
-        .collect();
-    install_packages(&packages)
-}
-
-fn install_packages(packages: &[&str]) -> Option<[Cmd; 2]> {
-    find_program("apt-get")?;
-    let apt = || {
-        if is_root() {
-            Cmd::new("apt-get")
-        } else {
-            Cmd::new("sudo").arg("apt-get")
-        }
-    };
-    let install = apt()
-        .words("install --yes --no-install-recommends")
-        .args(packages);
-    Some([
-        apt().arg("update"),
-        install.quiet_env(&[("DEBIAN_FRONTEND".into(), "noninteractive".into())]),
-    ])
-}
-
-fn command_line(commands: &[Cmd]) -> String {
-    commands
-        .iter()
-        .map(Cmd::to_string)
-        .collect::<Vec<_>>()
-        .join(" && ")
-}
-
-fn may_install(commands: &[Cmd]) -> Result<bool> {
-    let ci = std::env::var("CI").is_ok_and(|value| value == "true" || value == "1");
-    if is_root() || ci && find_program("sudo").is_some() {
-        return Ok(true);
-    }
-    if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
-        return Ok(false);
-    }
-    eprint!("setup: run `{}` now? [y/N] ", command_line(commands));
-    std::io::stderr()
-        .flush()
-        .context("cannot write to the terminal")?;
-    let mut response = String::new();
-    std::io::stdin()
-        .read_line(&mut response)
-        .context("cannot read from the terminal")?;
-    Ok(matches!(response.trim(), "y" | "Y" | "yes"))
-}
-
-pub(crate) fn is_root() -> bool {
-    Cmd::new("id")
-        .arg("-u")
-        .read()
-        .is_ok_and(|id| id.trim() == "0")
-}
-
-pub(crate) fn cxx_compiler() -> Option<PathBuf> {
-    std::env::var("CXX")
-        .ok()
-        .and_then(|cxx| find_program(cxx.split_whitespace().last()?))
-        .or_else(|| {
-            ["c++", "g++", "clang++"]
-                .iter()
-                .find_map(|name| find_program(name))
-        })
+    let packages = tools.iter().flat_map(|tool| tool.apt_packages);
+    apt::install_commands(&packages.copied().collect::<Vec<_>>())
 }
 
 fn protoc() -> Option<PathBuf> {
@@ -630,12 +454,12 @@ mod tests {
         }
         let commands = install_commands(&TOOLS.iter().collect::<Vec<_>>())
             .expect("apt-get should be available");
-        let line = command_line(&commands);
+        let line = apt::command_line(&commands);
         assert!(line.contains("apt-get update && "), "{line}");
         assert!(
             line.ends_with(
-                "g++ clang libclang-dev protobuf-compiler ccache stress-ng iproute2 nftables \
-                 dpkg-dev lintian mmdebstrap systemd-container python3-venv chromium mold"
+                "g++ clang libclang-dev protobuf-compiler ccache iproute2 systemd stress-ng \
+                 nftables dpkg-dev lintian mmdebstrap systemd-container python3-venv chromium mold"
             ),
             "{line}"
         );

@@ -12,6 +12,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 
+/// The conventional exit code of a check that was skipped.
+const EXIT_CODE_SKIPPED: u8 = 77;
+
+/// Environment variables to set for build commands.
+pub(crate) type BuildEnv = Vec<(String, OsString)>;
+
 /// A program with its arguments and additional environment variables.
 #[derive(Debug, Clone)]
 pub(crate) struct Cmd {
@@ -20,6 +26,7 @@ pub(crate) struct Cmd {
     shown_env: Vec<(String, String)>,
     quiet_env: Vec<(String, OsString)>,
     stdin: Option<PathBuf>,
+    log: Option<PathBuf>,
     current_dir: Option<PathBuf>,
 }
 
@@ -31,6 +38,7 @@ impl Cmd {
             shown_env: Vec::new(),
             quiet_env: Vec::new(),
             stdin: None,
+            log: None,
             current_dir: None,
         }
     }
@@ -77,6 +85,12 @@ impl Cmd {
         self
     }
 
+    /// Redirects the command's standard output and standard error to `file`.
+    pub(crate) fn log_to(mut self, file: &Path) -> Self {
+        self.log = Some(file.to_owned());
+        self
+    }
+
     /// Runs the command in the directory `dir`.
     pub(crate) fn current_dir(mut self, dir: &Path) -> Self {
         self.current_dir = Some(dir.to_owned());
@@ -99,7 +113,7 @@ impl Cmd {
     }
 
     /// Runs the command with inherited output. Fails with an error that includes the command line
-    /// unless it exits successfully.
+    /// unless it exits successfully. If it reports that it was skipped, so does the error.
     pub(crate) fn run(&self) -> Result<()> {
         let mut command = self.command();
         if let Some(file) = &self.stdin {
@@ -107,13 +121,28 @@ impl Cmd {
                 File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
             command.stdin(file);
         }
+        if let Some(log) = &self.log {
+            let log =
+                File::create(log).with_context(|| format!("cannot create {}", log.display()))?;
+            command.stdin(Stdio::null());
+            command.stdout(log.try_clone()?).stderr(log);
+        }
         let status = command
             .status()
             .with_context(|| format!("cannot start `{self}`"))?;
         if status.success() {
             return Ok(());
         }
+        if status.code() == Some(EXIT_CODE_SKIPPED.into()) {
+            return Err(Exit::unsupported(format!("`{self}` cannot run on this machine")).into());
+        }
         bail!("`{self}` failed ({status})")
+    }
+
+    /// Prints the command line on stderr, and then calls [`Self::run`].
+    pub(crate) fn print_and_run(&self) -> Result<()> {
+        eprintln!("$ {self}");
+        self.run()
     }
 
     /// Runs the command and returns its standard output. Standard error is inherited.
@@ -129,18 +158,19 @@ impl Cmd {
         String::from_utf8(output.stdout).with_context(|| format!("`{self}` did not print UTF-8"))
     }
 
-    /// Replaces this process with the command, which then receives signals and determines the exit
-    /// code. Returns only on failure.
+    /// Prints the command line, and replaces this process with the command, which then receives
+    /// signals and determines the exit code. Returns only on failure.
     #[cfg(unix)]
     pub(crate) fn exec(&self) -> Result<()> {
         use std::os::unix::process::CommandExt as _;
+        eprintln!("$ {self}");
         let error = self.command().exec();
         Err(error).with_context(|| format!("cannot start `{self}`"))
     }
 
     #[cfg(not(unix))]
     pub(crate) fn exec(&self) -> Result<()> {
-        self.run()
+        self.print_and_run()
     }
 }
 
@@ -200,13 +230,19 @@ impl Exit {
         }
     }
 
-    /// Creates an error for a check that this machine cannot run. Its exit code is 77, the
-    /// convention for a skipped test.
+    /// Creates an error for a check that this machine cannot run. Its exit code is
+    /// [`EXIT_CODE_SKIPPED`].
     pub(crate) fn unsupported(message: impl Into<String>) -> Self {
         Self {
-            code: 77,
+            code: EXIT_CODE_SKIPPED,
             message: message.into(),
         }
+    }
+
+    /// Returns whether `error` was created by [`Self::unsupported`].
+    pub(crate) fn is_unsupported(error: &anyhow::Error) -> bool {
+        let exit = error.downcast_ref::<Self>();
+        exit.is_some_and(|exit| exit.code == EXIT_CODE_SKIPPED)
     }
 
     pub(crate) fn code(&self) -> ExitCode {
@@ -221,6 +257,30 @@ impl fmt::Display for Exit {
 }
 
 impl std::error::Error for Exit {}
+
+/// Returns the command that installs `packages` from conda-forge into its next argument.
+pub(crate) fn conda_create(packages: &str) -> Result<Cmd> {
+    let micromamba = find_program("micromamba").ok_or_else(|| {
+        Exit::unsupported(format!(
+            "this command needs `{packages}` from conda-forge; install micromamba and retry"
+        ))
+    })?;
+    let create = Cmd::new(micromamba)
+        .words("create --yes --quiet --override-channels --channel conda-forge");
+    Ok(create.words(packages).arg("--prefix"))
+}
+
+pub(crate) fn is_root() -> bool {
+    Cmd::new("id")
+        .arg("-u")
+        .read()
+        .is_ok_and(|id| id.trim() == "0")
+}
+
+/// Returns whether the variable `CI` is set and not empty.
+pub(crate) fn is_ci() -> bool {
+    std::env::var_os("CI").is_some_and(|value| !value.is_empty())
+}
 
 /// Returns the path of the executable `name` on the `PATH`, if there is one.
 pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
@@ -239,6 +299,10 @@ fn is_program(file: &Path) -> bool {
 #[cfg(not(unix))]
 fn is_program(file: &Path) -> bool {
     file.is_file()
+}
+
+pub(crate) fn plural(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Formats a duration, for example as `950 ms`, `8.3 s` or `17 min 5 s`.

@@ -1,114 +1,96 @@
-//! `cargo xtask test`: builds and runs the tests in phases. Also has `cargo xtask docs`.
+//! `cargo xtask test`: runs the Rust tests, or a suite that needs other tools.
+
+mod busy;
+pub(crate) mod stores;
 
 use std::num::NonZero;
 use std::thread;
 use std::time::Instant;
 
 use anyhow::Result;
-use clap::Args;
+use clap::{Args, Subcommand};
 
-use crate::crate_tests;
-use crate::progress;
-use crate::setup::{self, BuildEnv};
-use crate::shell::{Cmd, human_time};
+use crate::programs::{self, Forwarded};
+use crate::shell::{BuildEnv, Cmd, human_time};
+use crate::{python, setup};
 
-/// Build and run all tests, or those of one crate.
+/// Run the Rust tests, or another suite.
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+#[command(subcommand_value_name = "SUITE", subcommand_help_heading = "Suites")]
 pub(crate) struct Test {
-    /// Run only the tests whose name contains this string
-    filter: Option<String>,
-    /// Run only the tests of this crate, including the integration tests that cover it
-    #[arg(short, long, value_name = "CRATE")]
-    package: Option<String>,
+    #[command(subcommand)]
+    suite: Option<Suite>,
+    /// Arguments for `cargo test --workspace`, such as a part of a test's name
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    args: Vec<String>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Suite {
+    /// Lint the Python package, and test its wheel in a fresh virtual environment
+    Python(python::TestPython),
+    /// Test the S3 endpoint with boto3, the AWS CLI, pyarrow, Delta Lake and other clients
+    S3(python::TestS3),
+    /// Test the Azure and GCS backends against Azurite and fake-gcs-server
+    Stores(stores::Stores),
+    /// Test the web console in headless Chromium, and save screenshots
+    Console(python::TestConsole),
+    /// Test the Grafana dashboard and the alert rules with a real Prometheus
+    Monitoring(python::TestMonitoring),
+    /// Lint the Helm chart, and test its templates and its values schema
+    Chart(python::TestChart),
+    /// Run csi-sanity against the CSI driver, without a cluster (needs root)
+    Csi(python::TestCsi),
+    /// Run third-party programs on a FUSE mount: fsx, pjdfstest, fio, git, sqlite and more
+    MountSuite(Forwarded),
+    /// Run the integration tests under heavy CPU and disk load
+    Busy,
 }
 
 impl Test {
-    pub(crate) fn run(&self) -> Result<()> {
+    pub(crate) fn run(self) -> Result<()> {
         let start = Instant::now();
-        let filter = self.filter.as_deref();
-        if let Some(package) = &self.package {
-            crate_tests::run(package, filter)?;
-        } else {
-            let env = setup::ensure_build_tools()?;
-            for phase in phases().into_iter().chain([doc_tests()]) {
-                phase.run(filter, &env)?;
-            }
-        }
-        println!("test: all tests passed in {}", human_time(start.elapsed()));
+        match self.suite {
+            None => rust_tests(&self.args)?.print_and_run(),
+            Some(Suite::Python(suite)) => suite.run(),
+            Some(Suite::S3(suite)) => suite.run(),
+            Some(Suite::Stores(suite)) => suite.run(),
+            Some(Suite::Console(suite)) => suite.run(),
+            Some(Suite::Monitoring(suite)) => suite.run(),
+            Some(Suite::Chart(suite)) => suite.run(),
+            Some(Suite::Csi(suite)) => suite.run(),
+            Some(Suite::MountSuite(args)) => programs::mount_suite(args),
+            Some(Suite::Busy) => busy::run(rust_tests(&[])?),
+        }?;
+        println!("test: passed in {}", human_time(start.elapsed()));
         Ok(())
     }
 }
 
+/// Installs the missing build tools, and returns the `cargo test` command for `args`.
+pub(crate) fn rust_tests(args: &[String]) -> Result<Cmd> {
+    let env = [setup::ensure_build_tools()?, threads()].concat();
+    Ok(cargo_test(args).quiet_env(&env))
+}
+
+/// Returns the command that tests the whole workspace, unless `args` select packages.
+fn cargo_test(args: &[String]) -> Cmd {
+    let selects_package = |arg: &String| arg.starts_with("-p") || arg.starts_with("--package");
+    let workspace = (!args.iter().any(selects_package)).then_some("--workspace");
+    Cmd::cargo("test").args(workspace).args(args)
+}
+
 /// Runs the tests that compare `docs/reference` with the code, in the mode that rewrites the pages.
 pub(crate) fn regenerate_reference() -> Result<()> {
-    let env = setup::ensure_build_tools()?;
-    let tests =
-        Cmd::cargo("test --workspace --test programs reference::").env("ARUSTIO_UPDATE_DOCS", "1");
-    eprintln!("$ {tests}");
-    tests.quiet_env(&env).run()
-}
-
-/// One cargo command of the test run.
-#[derive(Debug)]
-pub(crate) struct Phase {
-    cmd: Cmd,
-    /// Whether the phase has a separate build step.
-    builds: bool,
-    runs_tests: bool,
-}
-
-impl Phase {
-    pub(crate) fn run(&self, filter: Option<&str>, env: &BuildEnv) -> Result<()> {
-        self.build(env)?;
-        self.test(filter, env)
-    }
-
-    pub(crate) fn build(&self, env: &BuildEnv) -> Result<()> {
-        if !self.builds {
-            return Ok(());
-        }
-        let build = if self.runs_tests {
-            self.cmd.clone().arg("--no-run")
-        } else {
-            self.cmd.clone()
-        };
-        eprintln!("$ {build}");
-        progress::build(build, env)
-    }
-
-    pub(crate) fn test(&self, filter: Option<&str>, env: &BuildEnv) -> Result<()> {
-        if !self.runs_tests {
-            return Ok(());
-        }
-        let run = filter
-            .into_iter()
-            .fold(self.cmd.clone(), |run, filter| run.arg(filter));
-        eprintln!("$ {run}");
-        run.quiet_env(env).run()
-    }
-}
-
-/// Returns all phases except the doc tests. The binaries are built first, because integration tests
-/// start them.
-pub(crate) fn phases() -> [Phase; 2] {
-    [
-        Phase {
-            cmd: programs(),
-            builds: true,
-            runs_tests: false,
-        },
-        Phase {
-            cmd: Cmd::cargo("test --workspace --tests").quiet_env(&threads()),
-            builds: true,
-            runs_tests: true,
-        },
-    ]
+    let tests = rust_tests(&[])?.words("--test programs reference::");
+    tests.env("ARUSTIO_UPDATE_DOCS", "1").print_and_run()
 }
 
 /// Returns the environment that raises the number of test threads, unless `RUST_TEST_THREADS` is
-/// already set. Most tests wait for other threads and processes, so one thread per core leaves half
-/// of the machine idle.
-pub(crate) fn threads() -> BuildEnv {
+/// already set. Many tests wait for other threads and processes, so one thread per core leaves the
+/// machine partly idle.
+fn threads() -> BuildEnv {
     const PER_CORE: usize = 6;
     const VAR: &str = "RUST_TEST_THREADS";
     if std::env::var_os(VAR).is_some() {
@@ -119,34 +101,14 @@ pub(crate) fn threads() -> BuildEnv {
     vec![(VAR.to_owned(), threads.to_string().into())]
 }
 
-/// Returns the command that builds every binary with the features that the tests need. `--examples`
-/// makes cargo include the development dependencies; without them, every crate would be compiled
-/// twice.
-pub(crate) fn programs() -> Cmd {
-    Cmd::cargo("build --workspace --bins --examples --features arustio-examples/embedded-server")
-}
-
-pub(crate) fn doc_tests() -> Phase {
-    Phase {
-        cmd: Cmd::cargo("test --workspace --doc"),
-        builds: false,
-        runs_tests: true,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_built_before_the_tests_that_start_them() {
-        let shown = phases().map(|phase| phase.cmd.to_string());
-        assert_eq!(
-            shown,
-            [
-                "cargo build --workspace --bins --examples --features arustio-examples/embedded-server",
-                "cargo test --workspace --tests"
-            ]
-        );
+    fn the_whole_workspace_is_tested_unless_a_package_is_selected() {
+        let shown = |args: [&str; 2]| cargo_test(&args.map(String::from)).to_string();
+        assert_eq!(shown(["--lib", "a"]), "cargo test --workspace --lib a");
+        assert_eq!(shown(["-p", "a"]), "cargo test -p a");
     }
 }

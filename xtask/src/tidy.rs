@@ -18,8 +18,7 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 
-use crate::layers::plural;
-use crate::shell::human_time;
+use crate::shell::{human_time, plural};
 use crate::source::{self, Source};
 
 /// A rule violation at a specific file and line.

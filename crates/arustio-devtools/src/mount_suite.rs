@@ -1,4 +1,4 @@
-//! Runs third-party programs on a FUSE mount, for `cargo xtask mount-suite`.
+//! Runs third-party programs on a FUSE mount, for `cargo xtask test mount-suite`.
 //!
 //! [`run`] starts an S3 server, `arustio-server` and two FUSE mounts of one bucket, each in its own
 //! process. It then runs file system test suites and common tools on the mounts. Each program is

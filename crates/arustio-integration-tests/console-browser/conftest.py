@@ -20,7 +20,7 @@ def pytest_addoption(parser):
 
 @pytest.fixture(scope="session")
 def bin_dir(pytestconfig):
-    return pytestconfig.getoption("bin_dir") or pytest.fail("run `cargo xtask test-console`")
+    return pytestconfig.getoption("bin_dir") or pytest.fail("run `cargo xtask test console`")
 
 
 @pytest.fixture(scope="session")

@@ -15,5 +15,5 @@ def pytest_addoption(parser):
 def path_option(pytestconfig):
     """A function that returns the path in a required option."""
     return lambda name: Path(
-        pytestconfig.getoption(name) or pytest.fail("run `cargo xtask test-monitoring`")
+        pytestconfig.getoption(name) or pytest.fail("run `cargo xtask test monitoring`")
     )

@@ -29,7 +29,7 @@ def _isolated_environment():
 
 @pytest.fixture(scope="session")
 def bin_dir(pytestconfig):
-    return pytestconfig.getoption("bin_dir") or pytest.fail("run `cargo xtask test-s3`")
+    return pytestconfig.getoption("bin_dir") or pytest.fail("run `cargo xtask test s3`")
 
 
 @pytest.fixture(scope="session")

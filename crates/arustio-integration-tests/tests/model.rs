@@ -11,7 +11,7 @@
 //! A failing seed is shrunk by replaying it with fewer and fewer steps, and the remaining steps are
 //! printed. `ARUSTIO_MODEL_SEED` sets the first seed, and `ARUSTIO_MODEL_STEPS` the total number of
 //! steps. `ARUSTIO_MODEL_STORE`, which is `azure`, `data-lake` or `gcs`, replaces the S3 buckets
-//! with an emulator, as `cargo xtask test-stores` does.
+//! with an emulator, as `cargo xtask test stores` does.
 
 mod check;
 mod runner;

@@ -1,4 +1,4 @@
-"""Fixtures for all tests. `cargo xtask test-python` runs them against the installed wheel."""
+"""Fixtures for all tests. `cargo xtask test python` runs them against the installed wheel."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def fake_s3() -> Iterator[Callable[..., FakeS3]]:
     """
     binary = os.environ.get("ARUSTIO_FAKE_S3")
     if not binary:
-        pytest.fail("set ARUSTIO_FAKE_S3 to the fake-s3 binary, or run `cargo xtask test-python`")
+        pytest.fail("set ARUSTIO_FAKE_S3 to the fake-s3 binary, or run `cargo xtask test python`")
 
     with contextlib.ExitStack() as cleanup:
 

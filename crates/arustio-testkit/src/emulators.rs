@@ -157,7 +157,7 @@ impl Emulator {
         let shown = program.display();
         assert!(
             program.exists(),
-            "{shown} is missing; run `cargo xtask test-stores`"
+            "{shown} is missing; run `cargo xtask test stores`"
         );
         let started = (0..MAX_START_ATTEMPTS).find_map(|_| {
             let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr();

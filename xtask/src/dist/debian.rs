@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
-use super::{UNITS, VERSION, files, licenses};
-use crate::programs::PROGRAMS;
+use super::{UNITS, VERSION, licenses};
+use crate::build::PROGRAMS;
 use crate::shell::Cmd;
-use crate::workspace;
+use crate::{files, workspace};
 
 /// The format requires an email address. The project has none, so this one is in the reserved
 /// domain `.invalid`.

@@ -10,9 +10,8 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use cargo_metadata::{Metadata, Package};
 
-use super::files;
 use crate::shell::Cmd;
-use crate::{python, workspace};
+use crate::{files, workspace};
 
 pub(crate) const FILE_NAME: &str = "THIRD-PARTY-LICENSES";
 const NOTICE_PREFIXES: [&str; 5] = ["LICENSE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
@@ -29,7 +28,7 @@ pub(super) fn collect() -> Result<String> {
 
 /// Returns the text of [`FILE_NAME`] for the binaries and the Python module.
 pub(crate) fn collect_for_wheel() -> Result<String> {
-    let module_tree = Cmd::cargo("tree --manifest-path").arg(python::manifest()?);
+    let module_tree = Cmd::cargo("tree --manifest-path").arg(workspace::python_manifest()?);
     let mut linked = linked_crates(binaries_tree())?;
     linked.extend(linked_crates(module_tree)?);
     let workspaces = [workspace::resolved()?, workspace::resolved_python()?];

@@ -6,7 +6,7 @@
 
 use anyhow::{Context as _, Result};
 
-use crate::programs::PROGRAMS;
+use crate::build::PROGRAMS;
 
 /// Returns the man page of `program` in roff format.
 pub(super) fn render(reference: &str, program: &str, version: &str, date: &str) -> Result<String> {

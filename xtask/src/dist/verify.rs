@@ -9,9 +9,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::files;
-use crate::shell::{Cmd, Exit};
-use crate::{setup, workspace};
+use crate::setup::{self, Need};
+use crate::shell::{Cmd, Exit, is_root};
+use crate::{files, workspace};
 
 const SCRIPT: &str = include_str!("verify.sh");
 /// The packages that the checks need, in addition to the dependencies of the Debian package.
@@ -33,10 +33,10 @@ TimeoutStartSec=10min
 
 /// Installs the tools that [`run`] needs, or fails if this machine cannot run it.
 pub(super) fn prepare() -> Result<()> {
-    if !setup::is_root() || !Path::new("/dev/fuse").exists() {
+    if !is_root() || !Path::new("/dev/fuse").exists() {
         return Err(Exit::unsupported("`--verify` needs root and /dev/fuse").into());
     }
-    setup::install_dist_verify_tools()
+    setup::install_missing(Need::DistVerify)
 }
 
 /// Verifies the artifacts in the directory `artifacts`, one of which is `package`.

@@ -7,28 +7,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
-use super::{Dirs, print_and_run};
-use crate::dist::files;
-use crate::setup;
-use crate::shell::{Cmd, Exit, find_program};
+use super::Dirs;
+use crate::shell::{Cmd, conda_create};
+use crate::{files, setup};
 
 /// PyTorch comes from conda-forge, because PyPI has only the CUDA build of several gigabytes.
 const CONDA_PACKAGES: &str = "python=3.11 pytorch-cpu=2.13.0 pip";
-/// Prints the interpreter's real path if it is suitable. Debian packages `ensurepip` separately.
-const INTERPRETER_PROBE: &str = "import importlib.util, os, sys
-if sys.version_info >= (3, 11) and importlib.util.find_spec('ensurepip'):
-    print(os.path.realpath(sys.executable))";
-
-/// Returns a Python 3.11 or later that can create virtual environments.
-pub(crate) fn find_interpreter() -> Option<PathBuf> {
-    let versioned = (11..20).map(|minor| format!("python3.{minor}"));
-    let mut names = ["python3".to_owned()].into_iter().chain(versioned);
-    names.find_map(|name| {
-        let probe = Cmd::new(find_program(&name)?).args(["-c", INTERPRETER_PROBE]);
-        let path = PathBuf::from(probe.read().ok()?.trim());
-        path.is_file().then_some(path)
-    })
-}
 
 /// A virtual environment or a conda environment.
 pub(super) struct Environment {
@@ -39,7 +23,7 @@ impl Environment {
     /// Replaces `dir` with an empty virtual environment of the interpreter `python`.
     pub(super) fn fresh(python: &Path, dir: PathBuf) -> Result<Self> {
         let create = Cmd::new(python).words("-I -m venv --clear").arg(&dir);
-        print_and_run(&create)?;
+        create.print_and_run()?;
         Ok(Self { dir })
     }
 
@@ -87,11 +71,11 @@ impl Environment {
             fs::remove_dir_all(&environment.dir)
                 .with_context(|| format!("cannot remove {}", environment.dir.display()))?;
         }
-        print_and_run(&create)?;
+        create.print_and_run()?;
         if let Some(requirements) = requirements {
             // Compiling all modules would double the time, and the tests import few of them.
             let install = environment.pip_install().words("--no-compile -r");
-            print_and_run(&install.arg(requirements))?;
+            install.arg(requirements).print_and_run()?;
         }
         files::write(&stamp, &specification)?;
         Ok(environment)
@@ -108,6 +92,15 @@ impl Environment {
     pub(super) fn add_packages_of(&self, other: &Self) -> Result<()> {
         let line = format!("{}\n", other.site_packages()?.display());
         files::write(&self.site_packages()?.join("dependencies.pth"), &line)
+    }
+
+    /// Checks the format and the lints of the Python files in `dir` with this environment's ruff.
+    pub(super) fn lint(&self, dir: &Path) -> Result<()> {
+        for verb in ["format --check", "check"] {
+            let ruff = Cmd::new(self.bin_dir().join("ruff")).words(verb);
+            ruff.arg("--no-cache").current_dir(dir).print_and_run()?;
+        }
+        Ok(())
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -135,16 +128,4 @@ impl Environment {
 
 fn requirements(dirs: &Dirs, name: &str) -> PathBuf {
     dirs.package.join(format!("requirements/{name}.txt"))
-}
-
-/// Returns the command that installs `packages` from conda-forge into its next argument.
-fn conda_create(packages: &str) -> Result<Cmd> {
-    let micromamba = find_program("micromamba").ok_or_else(|| {
-        Exit::needs_user(format!(
-            "this command needs `{packages}` from conda-forge; install micromamba and retry"
-        ))
-    })?;
-    let create = Cmd::new(micromamba)
-        .words("create --yes --quiet --override-channels --channel conda-forge");
-    Ok(create.words(packages).arg("--prefix"))
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask kube`, `test-chart` and `test-csi`: test the Helm chart and the CSI driver.
+//! `cargo xtask kube`, `test chart` and `test csi`: test the Helm chart and the CSI driver.
 //!
 //! All three run parts of one pytest suite. Only `kube` needs a cluster, which the suite's
 //! `node.sh` starts. Each tool comes from the `PATH`, or else is installed once in the build
@@ -12,12 +12,11 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 
+use super::Dirs;
 use super::environment::Environment;
-use super::s3_clients::{Binaries, path_option, prepend_path, suite_dirs};
-use super::{Dirs, print_and_run};
-use crate::programs::{CSI_DRIVER, PROGRAMS, S3_SERVER};
-use crate::setup;
-use crate::shell::{Cmd, Exit};
+use super::s3_clients::{path_option, prepend_path, suite_dirs};
+use crate::build::{Binaries, CLUSTER_PROGRAMS, CSI_DRIVER, PROGRAMS};
+use crate::shell::{Cmd, Exit, is_root};
 
 /// The directory of the pytest suite, relative to the workspace root.
 const SUITE_DIR: &str = "crates/arustio-integration-tests/kubernetes";
@@ -85,9 +84,6 @@ pub(crate) struct TestChart {
 /// Run csi-sanity against the CSI driver, without a cluster.
 #[derive(Debug, Args)]
 pub(crate) struct TestCsi {
-    /// Only compile and install what the test needs
-    #[arg(long)]
-    no_run: bool,
     #[command(flatten)]
     binaries: Binaries,
 }
@@ -98,7 +94,7 @@ impl Kube {
         let dir = std::path::absolute(self.dir.as_ref().unwrap_or(&dirs.target))?;
         let script = Cmd::new(dirs.package.join("node.sh")).arg(&dir);
         if self.down {
-            return print_and_run(&script.arg("down"));
+            return script.arg("down").print_and_run();
         }
         if !self.current_context
             && let Some(reason) = node_unsupported()
@@ -107,7 +103,7 @@ impl Kube {
         }
 
         let libraries = libraries()?;
-        let bin_dir = self.binaries.build_programs(&image_programs())?;
+        let bin_dir = self.binaries.build(&image_programs())?;
         let mut path = tools::for_stages(&dirs)?;
         let python = if self.current_context {
             libraries.python()
@@ -116,7 +112,7 @@ impl Kube {
             let cni_path = tools::cni_dir(&dirs)?.into();
             let script = script.quiet_env(&[("CNI_PATH".into(), cni_path)]);
             if self.keep {
-                print_and_run(&prepend_path(script.clone().arg("up"), path.clone())?)?;
+                prepend_path(script.clone().arg("up"), path.clone())?.print_and_run()?;
             }
             script.arg("once").arg(libraries.interpreter())
         };
@@ -132,7 +128,6 @@ impl Kube {
             .arg(format!("--load-image={load_image}"))
             .args(self.keep.then_some("--keep"))
             .args(&self.pytest_args);
-        eprintln!("$ {pytest}");
         // After Ctrl-C, the shell must wait until the script has deleted the cluster.
         prepend_path(pytest, path)?.exec()
     }
@@ -160,50 +155,33 @@ impl Stage {
 
 impl TestChart {
     pub(crate) fn run(&self) -> Result<()> {
-        let (dirs, libraries) = (dirs()?, libraries()?);
-        for verb in ["format --check", "check"] {
-            let ruff = Cmd::new(libraries.bin_dir().join("ruff")).words(verb);
-            print_and_run(&ruff.arg("--no-cache").current_dir(&dirs.package))?;
-        }
+        let dirs = dirs()?;
+        let libraries = libraries()?;
+        libraries.lint(&dirs.package)?;
         let pytest = pytest(libraries.python(), &dirs).arg("test_chart.py");
         let path = tools::helm(&dirs)?.into_iter().collect();
-        print_and_run(&prepend_path(pytest.args(&self.pytest_args), path)?)
+        prepend_path(pytest.args(&self.pytest_args), path)?.print_and_run()
     }
 }
 
 impl TestCsi {
     pub(crate) fn run(&self) -> Result<()> {
-        let (dirs, libraries) = (dirs()?, libraries()?);
-        let path = tools::csi_sanity(&dirs)?.into_iter().collect();
-        let programs = [image_programs(), vec![S3_SERVER]].concat();
-        let bin_dir = self.binaries.build_programs(&programs)?;
-        if self.no_run {
-            return Ok(());
-        }
-        if let Some(reason) = csi_sanity_unavailable() {
+        if !can_mount() {
+            let reason = "the CSI driver needs root, /dev/fuse and mount namespaces";
             return Err(Exit::unsupported(reason).into());
         }
+        let dirs = dirs()?;
+        let libraries = libraries()?;
+        let path = tools::csi_sanity(&dirs)?.into_iter().collect();
+        let programs = [&CLUSTER_PROGRAMS[..], &[CSI_DRIVER]].concat();
+        let bin_dir = self.binaries.build(&programs)?;
         // No mount and no process outlives these namespaces, even if the test fails.
         let python = Cmd::new("unshare").words("--mount --pid --fork --mount-proc --kill-child");
         let pytest = pytest(python.arg(libraries.interpreter()), &dirs)
             .arg("test_csi_sanity.py")
             .arg(path_option("--bin-dir", &bin_dir));
-        print_and_run(&prepend_path(pytest, path)?)
+        prepend_path(pytest, path)?.print_and_run()
     }
-}
-
-/// Returns the reason why [`TestChart`] cannot run on this machine, if there is one.
-pub(crate) fn helm_unavailable() -> Option<&'static str> {
-    (!tools::any_on_path(&["helm", "micromamba"]))
-        .then_some("Helm cannot be installed; install Helm or micromamba first")
-}
-
-/// Returns the reason why [`TestCsi`] cannot run on this machine, if there is one.
-pub(crate) fn csi_sanity_unavailable() -> Option<&'static str> {
-    if !tools::any_on_path(&["csi-sanity", "go"]) {
-        return Some("csi-sanity cannot be installed; install Go first");
-    }
-    (!can_mount()).then_some("the CSI driver needs root, /dev/fuse and mount namespaces")
 }
 
 /// Returns the reason why `node.sh` cannot start a cluster on this machine, if there is one.
@@ -216,7 +194,7 @@ fn node_unsupported() -> Option<&'static str> {
 
 fn can_mount() -> bool {
     let probe = Cmd::new("unshare").words("--mount --pid --fork --mount-proc true");
-    setup::is_root() && Path::new("/dev/fuse").exists() && probe.run().is_ok()
+    is_root() && Path::new("/dev/fuse").exists() && probe.run().is_ok()
 }
 
 fn dirs() -> Result<Dirs> {
@@ -242,8 +220,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::dist::files;
-    use crate::workspace;
+    use crate::{files, workspace};
 
     #[derive(Debug, Parser)]
     struct KubeCommand {

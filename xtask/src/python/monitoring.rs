@@ -1,20 +1,19 @@
-//! `cargo xtask test-monitoring`: tests the files in `deploy/monitoring` with a real Prometheus.
+//! `cargo xtask test monitoring`: tests the files in `deploy/monitoring` with a real Prometheus.
 //!
 //! Prometheus comes from the `PATH`, or else from the distribution's packages. The conda-forge
 //! package has no `promtool`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Instant;
 
 use anyhow::Result;
 use clap::Args;
 
 use super::environment::Environment;
-use super::print_and_run;
-use super::s3_clients::{Binaries, path_option, suite_dirs};
-use crate::shell::{Cmd, Exit, find_program, human_time};
-use crate::{setup, workspace};
+use super::s3_clients::{path_option, suite_dirs};
+use crate::build::{Binaries, CLUSTER_PROGRAMS};
+use crate::shell::{Exit, find_program};
+use crate::{apt, workspace};
 
 /// The directory of the pytest suite, relative to the workspace root.
 const SUITE_DIR: &str = "crates/arustio-integration-tests/monitoring";
@@ -36,32 +35,24 @@ pub(crate) struct TestMonitoring {
 
 impl TestMonitoring {
     pub(crate) fn run(&self) -> Result<()> {
-        let start = Instant::now();
         let suite = workspace::root()?.join(SUITE_DIR);
         // The environment of the S3 client tests has everything that this suite needs.
         let libraries = Environment::with_requirements(&suite_dirs()?, "test")?;
-        for verb in ["format --check", "check"] {
-            let ruff = Cmd::new(libraries.bin_dir().join("ruff")).words(verb);
-            print_and_run(&ruff.arg("--no-cache").current_dir(&suite))?;
-        }
+        libraries.lint(&suite)?;
 
         let mut pytest = libraries.python().words("-m pytest -p no:cacheprovider");
         for name in PROMETHEUS_PROGRAMS {
             pytest = pytest.arg(path_option(&format!("--{name}"), &ensure_program(name)?));
         }
-        let pytest = pytest.arg(path_option("--bin-dir", &self.binaries.build()?));
-        print_and_run(&pytest.args(&self.pytest_args).current_dir(&suite))?;
-        let time = human_time(start.elapsed());
-        println!("test-monitoring: all checks passed in {time}");
-        Ok(())
+        let pytest = pytest.arg(path_option(
+            "--bin-dir",
+            &self.binaries.build(&CLUSTER_PROGRAMS)?,
+        ));
+        pytest
+            .args(&self.pytest_args)
+            .current_dir(&suite)
+            .print_and_run()
     }
-}
-
-/// Returns the reason why [`TestMonitoring`] cannot run on this machine, if there is one.
-pub(crate) fn prometheus_unavailable() -> Option<&'static str> {
-    let is_installed = |name| find_program(name).is_some();
-    let available = PROMETHEUS_PROGRAMS.into_iter().all(is_installed) || is_installed("apt-get");
-    (!available).then_some(PROMETHEUS_MISSING)
 }
 
 /// Returns the path of `name`, which is one of [`PROMETHEUS_PROGRAMS`]. If it is not on the `PATH`,
@@ -70,10 +61,10 @@ fn ensure_program(name: &str) -> Result<PathBuf> {
     if let Some(path) = find_program(name) {
         return Ok(path);
     }
-    if let Some(reason) = prometheus_unavailable() {
-        return Err(Exit::needs_user(reason).into());
+    if find_program("apt-get").is_none() {
+        return Err(Exit::unsupported(PROMETHEUS_MISSING).into());
     }
-    let dir = workspace::build_dir(&workspace::members()?).join("prometheus");
-    setup::unpack_packages_once(&PROMETHEUS_PROGRAMS, &dir)?;
+    let dir = workspace::build_dir()?.join("prometheus");
+    apt::unpack_packages_once(&PROMETHEUS_PROGRAMS, &dir)?;
     Ok(dir.join("usr/bin").join(name))
 }

@@ -1,17 +1,16 @@
-//! `cargo xtask test-s3` and `cargo xtask bench-s3`: run third-party S3 clients against the
-//! endpoint of real servers.
+//! `cargo xtask test s3` and `cargo xtask bench s3-endpoint`: run third-party S3 clients against
+//! the endpoint of real servers.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use anyhow::Result;
 use clap::Args;
 
+use super::Dirs;
 use super::environment::Environment;
-use super::{Dirs, print_and_run};
-use crate::programs::{self, PROGRAMS, Profile, S3_SERVER};
-use crate::shell::{Cmd, Exit, find_program, human_time};
+use crate::build::{Binaries, CLUSTER_PROGRAMS};
+use crate::shell::{Cmd, Exit, find_program};
 use crate::workspace;
 
 /// The directory of the pytest suite, relative to the workspace root.
@@ -43,9 +42,6 @@ pub(crate) struct TestS3 {
     /// With `--all`, leave out Spark, which needs Java, Maven and most of the disk space
     #[arg(long, requires = "all")]
     no_spark: bool,
-    /// Only compile and install what the tests need
-    #[arg(long)]
-    no_run: bool,
     #[command(flatten)]
     binaries: Binaries,
     /// Arguments for pytest, such as `-- -k boto3`
@@ -53,29 +49,8 @@ pub(crate) struct TestS3 {
     pytest_args: Vec<OsString>,
 }
 
-/// Measure the S3 endpoint against MinIO and against reading a store directly.
-#[derive(Debug, Args)]
-pub(crate) struct BenchS3 {
-    #[command(flatten)]
-    binaries: Binaries,
-    /// Arguments for the benchmark, such as `-- --only get`
-    #[arg(last = true)]
-    benchmark_args: Vec<OsString>,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct Binaries {
-    /// Use the binaries in this directory instead of building them
-    #[arg(long, value_name = "DIR")]
-    bin_dir: Option<PathBuf>,
-    /// The build profile; `dev` reuses the test build
-    #[arg(long, value_enum, default_value_t = Profile::Release)]
-    profile: Profile,
-}
-
 impl TestS3 {
     pub(crate) fn run(&self) -> Result<()> {
-        let start = Instant::now();
         let dirs = suite_dirs()?;
         let libraries = Environment::with_requirements(&dirs, "test")?;
         let mut pytest = python(&dirs, &libraries).words("-m pytest -p no:cacheprovider");
@@ -89,50 +64,28 @@ impl TestS3 {
             (true, true) => pytest.args(["-m", "not spark"]),
             (true, false) => pytest.arg(path_option("--spark-dir", install_spark(&dirs)?.dir())),
         };
-        let pytest = pytest.arg(path_option("--bin-dir", &self.binaries.build()?));
-        if self.no_run {
-            return Ok(());
-        }
+        let pytest = pytest.arg(path_option(
+            "--bin-dir",
+            &self.binaries.build(&CLUSTER_PROGRAMS)?,
+        ));
 
-        for verb in ["format --check", "check"] {
-            let ruff = Cmd::new(libraries.bin_dir().join("ruff")).words(verb);
-            print_and_run(&ruff.arg("--no-cache").current_dir(&dirs.package))?;
-        }
-        print_and_run(&prepend_path(pytest.args(&self.pytest_args), path)?)?;
-        let time = human_time(start.elapsed());
-        println!("test-s3: all checks passed in {time}");
-        Ok(())
+        libraries.lint(&dirs.package)?;
+        prepend_path(pytest.args(&self.pytest_args), path)?.print_and_run()
     }
 }
 
-impl BenchS3 {
-    pub(crate) fn run(&self) -> Result<()> {
-        let dirs = suite_dirs()?;
-        let libraries = Environment::with_requirements(&dirs, "test")?;
-        let tools = Environment::with_programs(&dirs, "benchmark", BENCHMARK_PACKAGES)?;
-        let benchmark = python(&dirs, &libraries)
-            .arg(workspace::root()?.join(BENCHMARK))
-            .arg("--bin-dir")
-            .arg(self.binaries.build()?)
-            .args(&self.benchmark_args);
-        print_and_run(&prepend_path(benchmark, vec![tools.bin_dir()])?)
-    }
-}
-
-impl Binaries {
-    /// Builds the binaries unless `--bin-dir` is set, and returns their directory.
-    pub(super) fn build(&self) -> Result<PathBuf> {
-        self.build_programs(&[&PROGRAMS[..], &[S3_SERVER]].concat())
-    }
-
-    /// Builds at least `names` unless `--bin-dir` is set, and returns their directory.
-    pub(super) fn build_programs(&self, names: &[&str]) -> Result<PathBuf> {
-        match (&self.bin_dir, self.profile) {
-            (Some(dir), _) => Ok(std::path::absolute(dir)?),
-            (None, Profile::Dev) => programs::build_dev(),
-            (None, Profile::Release) => programs::build_optimized(names),
-        }
-    }
+/// Measures the S3 endpoint of the binaries in `bin_dir` against MinIO and against reading a store
+/// directly.
+pub(crate) fn bench_s3(bin_dir: &Path, args: &[String]) -> Result<()> {
+    let dirs = suite_dirs()?;
+    let libraries = Environment::with_requirements(&dirs, "test")?;
+    let tools = Environment::with_programs(&dirs, "benchmark", BENCHMARK_PACKAGES)?;
+    let benchmark = python(&dirs, &libraries)
+        .arg(workspace::root()?.join(BENCHMARK))
+        .arg("--bin-dir")
+        .arg(bin_dir)
+        .args(args);
+    prepend_path(benchmark, vec![tools.bin_dir()])?.print_and_run()
 }
 
 pub(super) fn suite_dirs() -> Result<Dirs> {
@@ -182,5 +135,5 @@ fn download_jar(artifact: &str, dir: &Path) -> Result<()> {
         .words("--quiet --batch-mode dependency:copy")
         .arg(format!("-Dartifact={artifact}"))
         .arg(format!("-DoutputDirectory={}", dir.display()));
-    print_and_run(&copy)
+    copy.print_and_run()
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask test-python`: lints the Python package, and tests its wheel in a fresh virtual
+//! `cargo xtask test python`: lints the Python package, and tests its wheel in a fresh virtual
 //! environment.
 //!
 //! That environment contains only the wheel. It imports the test dependencies from a cached one,
@@ -6,19 +6,18 @@
 
 use std::ffi::OsString;
 use std::path::Path;
-use std::time::Instant;
 
 use anyhow::Result;
 use clap::Args;
 
 use super::environment::Environment;
-use super::{Dirs, PACKAGE_DIR, Wheel, manifest, print_and_run};
-use crate::programs::S3_SERVER;
-use crate::shell::{Cmd, human_time};
-use crate::workspace;
+use super::{Dirs, Wheel};
+use crate::build::S3_SERVER;
+use crate::shell::Cmd;
+use crate::workspace::{self, PYTHON_DIR, python_manifest};
 
 /// The directories that ruff checks, relative to the workspace root.
-const LINTED_DIRS: [&str; 3] = [PACKAGE_DIR, "examples/python", "benches/python"];
+const LINTED_DIRS: [&str; 3] = [PYTHON_DIR, "examples/python", "benches/python"];
 /// The pytest arguments that exclude the tests that need PyTorch or Ray.
 const WITHOUT_TORCH_AND_RAY: [&str; 4] = [
     "--ignore-glob=tests/test_torch*",
@@ -34,9 +33,6 @@ pub(crate) struct TestPython {
     /// 3 GiB of disk)
     #[arg(long)]
     all: bool,
-    /// Only compile and install what the checks need
-    #[arg(long)]
-    no_run: bool,
     #[command(flatten)]
     wheel: Wheel,
     /// Arguments for pytest, such as `-- -k fsspec`
@@ -46,25 +42,22 @@ pub(crate) struct TestPython {
 
 impl TestPython {
     pub(crate) fn run(&self) -> Result<()> {
-        let start = Instant::now();
         let dirs = Dirs::new()?;
         let dependencies = if self.all {
             Environment::with_pytorch(&dirs, "all")?
         } else {
             Environment::with_requirements(&dirs, "test")?
         };
-        if !self.no_run {
-            check_style(&dirs, &dependencies)?;
-        }
+        check_style(&dirs, &dependencies)?;
         let bin_dir = self.wheel.binaries(&[S3_SERVER])?;
         let wheel = self.wheel.build(&dirs, &bin_dir)?;
-        print_and_run(&clippy(&dirs, &dependencies)?)?;
-        if self.no_run {
-            return Ok(());
-        }
+        clippy(&dirs, &dependencies)?.print_and_run()?;
 
         let venv = Environment::fresh(&dependencies.interpreter(), dirs.target.join("venv"))?;
-        print_and_run(&venv.pip_install().arg("--no-index").arg(wheel))?;
+        venv.pip_install()
+            .arg("--no-index")
+            .arg(wheel)
+            .print_and_run()?;
         venv.add_packages_of(&dependencies)?;
         // With `-I`, Python ignores PYTHONPATH and the working directory, so it can import only the
         // installed package.
@@ -72,23 +65,25 @@ impl TestPython {
         let mypy = python
             .clone()
             .words("-m mypy --package arustio --cache-dir");
-        print_and_run(&mypy.arg(dirs.build.join("mypy-cache")))?;
+        mypy.arg(dirs.build.join("mypy-cache")).print_and_run()?;
 
         let mut pytest = python.words("-m pytest -p no:cacheprovider");
         if !self.all {
             pytest = pytest.args(WITHOUT_TORCH_AND_RAY);
         }
         let env = test_env(&venv, &dependencies, &bin_dir)?;
-        print_and_run(&pytest.args(&self.pytest_args).quiet_env(&env))?;
-        let time = human_time(start.elapsed());
-        println!("test-python: all checks passed in {time}");
-        Ok(())
+        pytest
+            .args(&self.pytest_args)
+            .quiet_env(&env)
+            .print_and_run()
     }
 }
 
 /// Runs rustfmt and ruff.
 fn check_style(dirs: &Dirs, tools: &Environment) -> Result<()> {
-    print_and_run(&Cmd::cargo("fmt --check --manifest-path").arg(manifest()?))?;
+    Cmd::cargo("fmt --check --manifest-path")
+        .arg(python_manifest()?)
+        .print_and_run()?;
     let root = workspace::root()?;
     let linted = LINTED_DIRS.map(|dir| root.join(dir));
     for verb in ["format --check", "check"] {
@@ -96,9 +91,9 @@ fn check_style(dirs: &Dirs, tools: &Environment) -> Result<()> {
         let ruff = Cmd::new(tools.bin_dir().join("ruff"))
             .words(verb)
             .words("--no-cache --config pyproject.toml")
-            .args(linted.iter().filter(|dir| dir.exists()))
+            .args(&linted)
             .current_dir(&dirs.package);
-        print_and_run(&ruff)?;
+        ruff.print_and_run()?;
     }
     Ok(())
 }
@@ -108,7 +103,7 @@ fn clippy(dirs: &Dirs, tools: &Environment) -> Result<Cmd> {
     // one. Another optimization level gives them separate outputs, so neither build is invalidated.
     let separate = |name| format!("--config=profile.dev.package.{name}.opt-level=0");
     let clippy = Cmd::cargo("clippy --locked --manifest-path")
-        .arg(manifest()?)
+        .arg(python_manifest()?)
         .args(["pyo3", "pyo3-ffi"].map(separate))
         .words("-- -D warnings")
         .quiet_env(&[("PYO3_PYTHON".into(), tools.interpreter().into())]);

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
+use super::Dirs;
 use super::environment::Environment;
-use super::{Dirs, manifest};
-use crate::dist::{self, files, licenses};
-use crate::programs::{self, PROGRAMS, Profile};
+use crate::build::{self, PROGRAMS, Profile};
+use crate::dist::{self, licenses};
 use crate::rocksdb::{self, RocksDb};
 use crate::shell::{Cmd, human_size};
-use crate::{progress, setup, workspace};
+use crate::{files, setup, workspace};
 
 /// The start of the name of each shared library that a manylinux wheel may depend on and that Rust
 /// or RocksDB uses.
@@ -81,9 +81,8 @@ impl Wheel {
                 bail!("`--rocksdb bundled` selects a release build; omit `--profile dev`")
             }
             (Some(dir), ..) => Ok(std::path::absolute(dir)?),
-            (None, Profile::Dev, _) => programs::build_dev(),
-            (None, _, RocksDb::System) => programs::build_optimized(&[&PROGRAMS, helpers].concat()),
-            (None, _, RocksDb::Bundled) => programs::build_release(helpers, RocksDb::Bundled),
+            (None, profile, RocksDb::System) => profile.build(&[&PROGRAMS, helpers].concat()),
+            (None, _, RocksDb::Bundled) => build::release(helpers, RocksDb::Bundled),
         }
     }
 
@@ -104,8 +103,7 @@ impl Wheel {
             .arg("--out")
             .arg(&output)
             .current_dir(&staging);
-        eprintln!("$ {build}");
-        progress::build(dirs.apply(build), &Vec::new())?;
+        build::with_progress(dirs.apply(build), &Vec::new())?;
         let wheel = wheels_in(&output)?.pop();
         wheel.with_context(|| format!("maturin wrote no wheel to {}", output.display()))
     }
@@ -153,7 +151,10 @@ impl Wheel {
         let project = files::read(&dirs.package.join("pyproject.toml"))?;
         let license_files = format!("license-files = [\"LICENSE\", {:?}]", licenses::FILE_NAME);
         let project = add_to_table(&project, "project", &license_files)?;
-        let paths = format!("data = \"data\"\nmanifest-path = {:?}", manifest()?);
+        let paths = format!(
+            "data = \"data\"\nmanifest-path = {:?}",
+            workspace::python_manifest()?
+        );
         let project = add_to_table(&project, "tool.maturin", &paths)?;
         files::write(&staging.join("pyproject.toml"), &project)
     }

@@ -1,4 +1,4 @@
-//! Implements `cargo xtask mount-suite`: runs third-party programs on a FUSE mount.
+//! Implements `cargo xtask test mount-suite`: runs third-party programs on a FUSE mount.
 //!
 //! The suite uses free loopback ports and one temporary directory, and unmounts everything on exit.
 #![forbid(unsafe_code)]

@@ -1,4 +1,4 @@
-//! Tests that need a store emulator or the network. `cargo xtask test-stores` runs them.
+//! Tests that need a store emulator or the network. `cargo xtask test stores` runs them.
 
 #![forbid(unsafe_code)]
 #![expect(

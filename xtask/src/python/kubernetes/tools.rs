@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::dist::files;
+use crate::python::Dirs;
 use crate::python::environment::Environment;
-use crate::python::{Dirs, print_and_run};
-use crate::setup;
+use crate::setup::{self, Need};
 use crate::shell::{Cmd, Exit, find_program};
+use crate::{apt, files};
 
 const KUBERNETES_VERSION: &str = "1.34.3";
 const HELM_PACKAGE: &str = "kubernetes-helm=4.2.0";
@@ -19,10 +19,6 @@ const NODE_PROGRAMS: &str =
     "kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet etcd coredns";
 const CSI_SANITY_MODULE: &str = "github.com/kubernetes-csi/csi-test/v5@v5.6.0";
 const CSI_PROVISIONER_MODULE: &str = "github.com/kubernetes-csi/external-provisioner/v6@v6.4.1";
-
-pub(super) fn any_on_path(programs: &[&str]) -> bool {
-    programs.iter().any(|name| find_program(name).is_some())
-}
 
 pub(super) fn helm(dirs: &Dirs) -> Result<Option<PathBuf>> {
     from_conda(dirs, "helm", "helm", HELM_PACKAGE)
@@ -50,7 +46,8 @@ pub(super) fn for_stages(dirs: &Dirs) -> Result<Vec<PathBuf>> {
 
 /// Installs the programs that `node.sh` runs.
 pub(super) fn for_node(dirs: &Dirs) -> Result<Vec<PathBuf>> {
-    setup::install_chaos_tools()?;
+    setup::install_missing(Need::Tests)?;
+    setup::install_missing(Need::Chaos)?;
     let packages = format!(
         "kubernetes-server={KUBERNETES_VERSION} kubernetes-node={KUBERNETES_VERSION} etcd=3.4.16 \
          coredns=1.8.4"
@@ -83,7 +80,7 @@ fn from_conda(dirs: &Dirs, name: &str, programs: &str, packages: &str) -> Result
 /// Unpacks `packages`, which starts no service, and returns the root of their files.
 fn from_debian(dirs: &Dirs, name: &str, packages: &[&str]) -> Result<PathBuf> {
     let dir = dirs.build.join(name);
-    setup::unpack_packages_once(packages, &dir)?;
+    apt::unpack_packages_once(packages, &dir)?;
     Ok(dir)
 }
 
@@ -98,17 +95,20 @@ fn from_go(dirs: &Dirs, name: &str, module: &str) -> Result<Option<PathBuf>> {
     if !dir.join(name).exists() {
         if find_program("go").is_none() {
             let message = format!("this command needs `{name}`; install Go and retry");
-            return Err(Exit::needs_user(message).into());
+            return Err(Exit::unsupported(message).into());
         }
         eprintln!("compiling {name}, which takes several minutes the first time");
         let go = Cmd::new("go").env("CGO_ENABLED", "0").current_dir(&dir);
-        print_and_run(&go.clone().words("mod download").arg(module))?;
+        go.clone()
+            .words("mod download")
+            .arg(module)
+            .print_and_run()?;
         let source = go.clone().words("list -m -f {{.Dir}}").arg(module).read()?;
         // `go install` rejects a module with `replace` directives. `-mod=readonly` ignores its
         // vendor directory, which is incomplete in a downloaded module.
         let build = go.words("build -mod=readonly -o").arg(dir.join(name));
         let build = build.arg(format!("./cmd/{name}"));
-        print_and_run(&build.current_dir(source.trim().as_ref()))?;
+        build.current_dir(source.trim().as_ref()).print_and_run()?;
     }
     Ok(Some(dir))
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask busy`: runs the integration tests once under heavy CPU and disk load.
+//! `cargo xtask test busy`: runs the integration tests once under heavy CPU and disk load.
 //!
 //! No test may depend on the speed of the machine. The tests at risk are those that start servers
 //! or processes and wait for them, which are the integration tests. Every target in a `tests/`
@@ -13,13 +13,14 @@ use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::process::{Child, Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use cargo_metadata::{Metadata, TargetKind};
 
-use crate::shell::{Cmd, find_program, human_time};
-use crate::{setup, suite, workspace};
+use crate::setup::{self, Need};
+use crate::shell::Cmd;
+use crate::workspace;
 
 const STRESS_TOOL: &str = "stress-ng";
 /// The integration test target that is not run under CPU and disk load, because it does not depend
@@ -30,34 +31,19 @@ const MAX_STRESS_DURATION: Duration = Duration::from_secs(4 * 60);
 const CPU_WORKERS_PER_CORE: usize = 2;
 const IO_WORKERS_PER_CORE: usize = 1;
 
-pub(crate) fn run() -> Result<()> {
-    if find_program(STRESS_TOOL).is_none() {
-        println!("busy: skipped, because {STRESS_TOOL} is not installed; see `cargo xtask setup`");
-        return Ok(());
-    }
-    let env = setup::ensure_build_tools()?;
+/// Runs the integration tests with the `cargo test` command `tests`.
+pub(super) fn run(tests: Cmd) -> Result<()> {
+    setup::install_missing(Need::Busy)?;
+    let targets = targets(&workspace::members()?);
     // The model tests do not depend on timing, so a few steps are enough here.
-    let tests = targets(&workspace::members()?)
-        .into_iter()
-        .fold(Cmd::cargo("test --workspace"), |tests, target| {
-            tests.arg("--test").arg(target)
-        })
-        .quiet_env(&suite::threads())
+    let tests = tests
+        .args(targets.iter().flat_map(|target| ["--test", target]))
         .env("ARUSTIO_MODEL_STEPS", "500")
         .env("ARUSTIO_MOUNT_OPS", "50");
     // Build before starting the load, which would only slow down the compiler.
-    for build in [suite::programs(), tests.clone().arg("--no-run")] {
-        eprintln!("$ {build}");
-        build.quiet_env(&env).run()?;
-    }
-    let start = Instant::now();
-    let stress = StressProcess::start()?;
-    eprintln!("$ {tests}");
-    tests.quiet_env(&env).run()?;
-    drop(stress);
-    let time = human_time(start.elapsed());
-    println!("busy: the integration tests passed under {STRESS_TOOL} load in {time}");
-    Ok(())
+    tests.clone().arg("--no-run").print_and_run()?;
+    let _stress = StressProcess::start()?;
+    tests.print_and_run()
 }
 
 fn targets(metadata: &Metadata) -> BTreeSet<String> {

@@ -1,19 +1,14 @@
-//! `cargo xtask package`: checks that each published package has complete metadata and contains
-//! only the expected files. Also provides the commands that build its documentation as docs.rs
-//! does.
-//!
-//! This check uploads nothing, and builds the packages only with `--verify`. `cargo xtask e2e`
-//! verifies that the library is usable from outside the workspace.
+//! Checks that each published package has complete metadata, contains only the expected files, and
+//! builds from its archive. Nothing is uploaded.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail};
 use cargo_metadata::{Metadata, Package};
-use clap::Args;
 
 use crate::shell::{Cmd, human_size};
-use crate::{setup, workspace};
+use crate::{build, workspace};
 
 /// The files that cargo adds to every package.
 const CARGO_FILES: [&str; 5] = [
@@ -53,39 +48,22 @@ const MAX_FILE_BYTES: u64 = 256 << 10;
 /// The maximum number of keywords that crates.io accepts.
 const MAX_KEYWORDS: usize = 5;
 
-/// Check the metadata and contents of the packages that would be published.
-#[derive(Debug, Args)]
-pub(crate) struct Check {
-    /// Also run `cargo package`, which builds each package from its archive
-    #[arg(long)]
-    verify: bool,
-}
-
-impl Check {
-    pub(crate) fn run(&self) -> Result<()> {
-        run()?;
-        if !self.verify {
-            return Ok(());
-        }
-        let env = setup::ensure_build_tools()?;
-        let metadata = workspace::members()?;
-        let names = published(&metadata).flat_map(|package| ["--package", package.name.as_str()]);
-        // Cargo caches each extracted package by its version and the path of the build directory.
-        // In a directory that was used before, it would verify against the earlier sources.
-        let run_id = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos();
-        let dir = metadata.target_directory.join(format!("package-{run_id}"));
-        let package = Cmd::cargo("package --allow-dirty")
-            .args(names)
-            .env("CARGO_BUILD_BUILD_DIR", dir.as_str());
-        eprintln!("$ {package}");
-        let result = package.quiet_env(&env).run();
-        let _not_created = std::fs::remove_dir_all(&dir);
-        result
-    }
+/// Runs `cargo package`, which builds each published package from its archive.
+pub(super) fn verify() -> Result<()> {
+    let metadata = workspace::members()?;
+    let names = published(&metadata).flat_map(|package| ["--package", package.name.as_str()]);
+    // Cargo caches each extracted package by its version and the path of the build directory. In a
+    // directory that was used before, it would verify against the earlier sources.
+    let run_id = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos();
+    let dir = metadata.target_directory.join(format!("package-{run_id}"));
+    let package = Cmd::cargo("package --allow-dirty").args(names);
+    let result = build::run(package.env("CARGO_BUILD_BUILD_DIR", dir.as_str()));
+    let _not_created = std::fs::remove_dir_all(&dir);
+    result
 }
 
 /// Checks the manifest and contents of every published package.
-pub(crate) fn run() -> Result<()> {
+pub(super) fn check() -> Result<()> {
     let metadata = workspace::members()?;
     let mut findings = Vec::new();
     let mut count = 0;
@@ -112,7 +90,7 @@ pub(crate) fn run() -> Result<()> {
 
 /// Returns the commands that build each published package's documentation with its docs.rs
 /// features.
-pub(crate) fn docs(metadata: &Metadata) -> Vec<Cmd> {
+pub(super) fn docs(metadata: &Metadata) -> Vec<Cmd> {
     let docs = published(metadata).map(|package| {
         let doc = Cmd::cargo("doc --no-deps --package").arg(package.name.as_str());
         let doc = doc.args(docs_features(package));
@@ -121,7 +99,7 @@ pub(crate) fn docs(metadata: &Metadata) -> Vec<Cmd> {
     docs.collect()
 }
 
-fn published(metadata: &Metadata) -> impl Iterator<Item = &Package> {
+pub(super) fn published(metadata: &Metadata) -> impl Iterator<Item = &Package> {
     let packages = metadata.packages.iter();
     packages.filter(|package| package.publish.as_ref().is_none_or(|to| !to.is_empty()))
 }

@@ -27,6 +27,16 @@ pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Replaces `to` with a copy of `from` and returns its size in bytes. The copy is staged and then
+/// renamed, so a binary that is currently running is not corrupted.
+pub(crate) fn replace(from: &Path, to: &Path) -> Result<u64> {
+    let staging = to.with_extension("new");
+    let size = fs::copy(from, &staging)
+        .with_context(|| format!("cannot copy {} to {}", from.display(), staging.display()))?;
+    fs::rename(&staging, to).with_context(|| format!("cannot write {}", to.display()))?;
+    Ok(size)
+}
+
 pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
     create_parent(to)?;
     fs::rename(from, to)
@@ -75,4 +85,22 @@ fn create_parent(path: &Path) -> Result<()> {
 
 pub(crate) fn create_dir(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))
+}
+
+/// Returns Arustio's directory in the user's cache.
+pub(crate) fn cache_dir() -> Result<PathBuf> {
+    Ok(xdg_dir("XDG_CACHE_HOME", ".cache")?.join("arustio"))
+}
+
+pub(crate) fn xdg_dir(variable: &str, home_relative_default: &str) -> Result<PathBuf> {
+    let configured = std::env::var_os(variable)
+        .map(PathBuf::from)
+        .filter(|dir| dir.is_absolute());
+    configured.map_or_else(|| Ok(home()?.join(home_relative_default)), Ok)
+}
+
+pub(crate) fn home() -> Result<PathBuf> {
+    let home = std::env::var_os("HOME").map(PathBuf::from);
+    home.filter(|home| home.is_absolute())
+        .context("HOME is not set to an absolute path")
 }

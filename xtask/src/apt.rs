@@ -1,0 +1,156 @@
+//! Installs and unpacks the distribution's packages with apt.
+
+use std::fs;
+use std::io::{IsTerminal as _, Write as _};
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+
+use crate::files;
+use crate::shell::{Cmd, Exit, find_program, is_ci, is_root};
+
+/// The result of offering to install an optional package.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OfferResult {
+    Installed,
+    /// The user declined the installation.
+    Declined,
+    /// The user could not be prompted, or no supported version is available.
+    Unavailable,
+}
+
+/// Offers to install an optional package if `is_supported` accepts apt's version of it. Installs it
+/// automatically as root or in CI, and prompts on a terminal otherwise.
+pub(crate) fn offer_package(
+    package: &str,
+    purpose: &str,
+    is_supported: fn(&str) -> bool,
+) -> Result<OfferResult> {
+    let Some(commands) = install_commands(&[package]) else {
+        return Ok(OfferResult::Unavailable);
+    };
+    // apt has no candidate version until its package lists have been fetched.
+    let candidate = match candidate(package)? {
+        None if is_root() => {
+            commands[0].run()?;
+            candidate(package)?
+        }
+        known => known,
+    };
+    if !candidate.is_some_and(|version| is_supported(&version)) {
+        return Ok(OfferResult::Unavailable);
+    }
+    eprintln!("setup: {package} {purpose}");
+    if !may_install(&commands)? {
+        let prompted = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+        if prompted {
+            return Ok(OfferResult::Declined);
+        }
+        eprintln!("setup: to install it, run: {}", command_line(&commands));
+        return Ok(OfferResult::Unavailable);
+    }
+    for command in &commands {
+        eprintln!("setup: {command}");
+        command.run()?;
+    }
+    Ok(OfferResult::Installed)
+}
+
+/// Downloads those of `packages` that apt knows, and unpacks them under `dir` without installing
+/// them or their dependencies. Use it for a package whose installation would start a service.
+fn unpack_packages(packages: &[&str], dir: &Path) -> Result<()> {
+    let [update, _] = install_commands(packages).context("apt-get is not available")?;
+    let download = |downloads: &Path| {
+        let mut command = Cmd::new("apt-get").arg("download").current_dir(downloads);
+        for package in packages {
+            if candidate(package)?.is_some() {
+                command = command.arg(package);
+            }
+        }
+        eprintln!("setup: {command}");
+        command.run()
+    };
+    let downloads = files::empty_dir(dir.join("downloads"))?;
+    // The package lists may be missing, or list a version that the mirror has replaced.
+    if let Err(error) = download(&downloads) {
+        if !may_install(std::slice::from_ref(&update))? {
+            return Err(Exit::needs_user(format!("{error}; run `{update}` and retry")).into());
+        }
+        update.run()?;
+        download(&downloads)?;
+    }
+    for file in files::list(&downloads)? {
+        let extract = Cmd::new("dpkg-deb").arg("--extract");
+        extract.arg(downloads.join(file)).arg(dir).run()?;
+    }
+    fs::remove_dir_all(&downloads).with_context(|| format!("cannot remove {}", downloads.display()))
+}
+
+/// Calls [`unpack_packages`], unless it has already succeeded for `dir`.
+pub(crate) fn unpack_packages_once(packages: &[&str], dir: &Path) -> Result<()> {
+    let _lock = files::lock_dir(dir)?;
+    let stamp = dir.join("unpacked");
+    if !stamp.exists() {
+        unpack_packages(packages, dir)?;
+        files::write(&stamp, "")?;
+    }
+    Ok(())
+}
+
+/// Returns the version of `package` that apt would install, if any.
+fn candidate(package: &str) -> Result<Option<String>> {
+    let policy = Cmd::new("apt-cache").arg("policy").arg(package).read()?;
+    let version = policy
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("Candidate: "));
+    Ok(version
+        .filter(|version| *version != "(none)")
+        .map(str::to_owned))
+}
+
+/// Returns the `apt-get update` and `apt-get install` commands for `packages`, with sudo unless
+/// running as root. Returns `None` if apt-get is not available.
+pub(crate) fn install_commands(packages: &[&str]) -> Option<[Cmd; 2]> {
+    find_program("apt-get")?;
+    let apt = || {
+        if is_root() {
+            Cmd::new("apt-get")
+        } else {
+            Cmd::new("sudo").arg("apt-get")
+        }
+    };
+    let install = apt()
+        .words("install --yes --no-install-recommends")
+        .args(packages);
+    Some([
+        apt().arg("update"),
+        install.quiet_env(&[("DEBIAN_FRONTEND".into(), "noninteractive".into())]),
+    ])
+}
+
+pub(crate) fn command_line(commands: &[Cmd]) -> String {
+    commands
+        .iter()
+        .map(Cmd::to_string)
+        .collect::<Vec<_>>()
+        .join(" && ")
+}
+
+/// Returns whether `commands` may run: as root, in CI, or if the user agrees on a terminal.
+pub(crate) fn may_install(commands: &[Cmd]) -> Result<bool> {
+    if is_root() || is_ci() && find_program("sudo").is_some() {
+        return Ok(true);
+    }
+    if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
+        return Ok(false);
+    }
+    eprint!("setup: run `{}` now? [y/N] ", command_line(commands));
+    std::io::stderr()
+        .flush()
+        .context("cannot write to the terminal")?;
+    let mut response = String::new();
+    std::io::stdin()
+        .read_line(&mut response)
+        .context("cannot read from the terminal")?;
+    Ok(matches!(response.trim(), "y" | "Y" | "yes"))
+}

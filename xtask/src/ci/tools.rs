@@ -1,0 +1,127 @@
+//! Checks that need a third-party tool or toolchain.
+//!
+//! Tool versions are pinned, so that a new release cannot fail unchanged files. Each tool is
+//! installed into the build directory on first use, prebuilt if possible.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+
+use crate::shell::{Cmd, Exit, conda_create, find_program};
+use crate::{build, workspace};
+
+const ACTIONLINT_VERSION: &str = "1.7.12";
+const CARGO_DENY_VERSION: &str = "0.19.0";
+const TYPOS_VERSION: &str = "1.53.0";
+const MIN_RUST_VERSION: &str = env!("CARGO_PKG_RUST_VERSION");
+/// How long the download of the advisory database may take, in seconds. It usually takes a few.
+const ADVISORY_FETCH_TIMEOUT: &str = "60";
+
+/// Checks for misspelled and British words with [typos](https://github.com/crate-ci/typos).
+pub(super) fn check_spelling() -> Result<()> {
+    let typos = install("typos", TYPOS_VERSION, |prefix| {
+        let wheel = Cmd::new("python3")
+            .words("-m pip install --quiet --only-binary :all: --upgrade --target")
+            .arg(prefix)
+            .arg(format!("typos=={TYPOS_VERSION}"));
+        let source = cargo_install("typos-cli", TYPOS_VERSION, prefix);
+        wheel.run().or_else(|_| source.print_and_run())
+    })?;
+    Cmd::new(typos)
+        .words("--format brief --config xtask/typos.toml")
+        .current_dir(&workspace::root()?)
+        .print_and_run()
+}
+
+/// Checks the GitHub Actions workflows with [actionlint](https://github.com/rhysd/actionlint).
+pub(super) fn check_workflows() -> Result<()> {
+    let actionlint = install("actionlint", ACTIONLINT_VERSION, |prefix| {
+        if find_program("micromamba").is_some() || find_program("go").is_none() {
+            return from_conda("actionlint", ACTIONLINT_VERSION, prefix);
+        }
+        let module = format!("github.com/rhysd/actionlint/cmd/actionlint@v{ACTIONLINT_VERSION}");
+        let go = Cmd::new("go").args(["install", &module]);
+        let env = [("GOBIN".into(), prefix.join("bin").into())];
+        go.quiet_env(&env).print_and_run()
+    })?;
+    let root = workspace::root()?;
+    Cmd::new(actionlint).current_dir(&root).print_and_run()
+}
+
+/// Checks the licenses, sources and bans of `deny.toml`.
+pub(super) fn check_dependencies() -> Result<()> {
+    deny("bans licenses sources")
+}
+
+/// Checks the dependencies for security advisories. This downloads the RustSec database, so the
+/// result can change without a commit.
+pub(super) fn check_advisories() -> Result<()> {
+    let fetch = Cmd::new("timeout")
+        .arg(ADVISORY_FETCH_TIMEOUT)
+        .arg(cargo_deny()?)
+        .words("fetch db")
+        .current_dir(&workspace::root()?);
+    if fetch.print_and_run().is_err() {
+        return Err(Exit::unsupported("the RustSec advisory database is unreachable").into());
+    }
+    deny("advisories")
+}
+
+/// Runs the `checks` of cargo-deny on the workspace and on the Python crate.
+fn deny(checks: &str) -> Result<()> {
+    let root = workspace::root()?;
+    for manifest in [root.join("Cargo.toml"), workspace::python_manifest()?] {
+        Cmd::new(cargo_deny()?)
+            .arg("--manifest-path")
+            .arg(manifest)
+            .words("--locked --workspace check --config")
+            .arg(root.join("deny.toml"))
+            .words(checks)
+            .print_and_run()?;
+    }
+    Ok(())
+}
+
+fn cargo_deny() -> Result<PathBuf> {
+    install("cargo-deny", CARGO_DENY_VERSION, |prefix| {
+        if find_program("micromamba").is_some() {
+            return from_conda("cargo-deny", CARGO_DENY_VERSION, prefix);
+        }
+        cargo_install("cargo-deny", CARGO_DENY_VERSION, prefix).print_and_run()
+    })
+}
+
+/// Checks that the workspace compiles with the `rust-version` of its manifest.
+pub(super) fn check_min_rust_version() -> Result<()> {
+    let install = Cmd::new("rustup").words("toolchain install --profile minimal --no-self-update");
+    if install.arg(MIN_RUST_VERSION).print_and_run().is_err() {
+        let reason = format!("rustup cannot install Rust {MIN_RUST_VERSION}");
+        return Err(Exit::unsupported(reason).into());
+    }
+    // Only the compiler is the old one. `.cargo/config.toml` needs a current cargo, but it does not
+    // apply to projects that depend on these crates.
+    let rustc = Cmd::new("rustup").args(["which", "--toolchain", MIN_RUST_VERSION, "rustc"]);
+    let check = Cmd::cargo("check --locked --workspace --all-features");
+    build::run(check.env("RUSTC", rustc.read()?.trim()))
+}
+
+/// Returns the path of the tool `name`. If it is missing, calls `installer` first, which installs
+/// it into the `bin` subdirectory of a prefix.
+fn install(name: &str, version: &str, installer: fn(&Path) -> Result<()>) -> Result<PathBuf> {
+    let prefix = workspace::build_dir()?.join(format!("{name}-{version}"));
+    let binary = prefix.join("bin").join(name);
+    if !binary.exists() {
+        installer(&prefix)?;
+    }
+    Ok(binary)
+}
+
+fn from_conda(package: &str, version: &str, prefix: &Path) -> Result<()> {
+    let create = conda_create(&format!("{package}={version}"))?;
+    create.arg(prefix).print_and_run()
+}
+
+fn cargo_install(package: &str, version: &str, prefix: &Path) -> Cmd {
+    let install = Cmd::cargo("install --locked").args([package, "--version", version]);
+    install.arg("--root").arg(prefix)
+}

@@ -1,0 +1,123 @@
+//! Installs the object stores that the tests start: Azurite, fake-gcs-server and MinIO.
+//!
+//! They are installed in the user's cache directory, where the fixtures of `arustio-testkit` find
+//! them.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+
+use crate::files;
+use crate::shell::{Cmd, Exit, conda_create, find_program};
+
+/// A store emulator, and how to install it.
+struct Emulator {
+    name: &'static str,
+    version: &'static str,
+    program: &'static str,
+    /// The program that installs the emulator.
+    installer: &'static str,
+    /// The reason to report if `installer` is missing.
+    unavailable: &'static str,
+    /// Returns the command that installs a version into the `bin` subdirectory of a prefix.
+    install_command: fn(&str, &Path) -> Cmd,
+}
+
+const EMULATORS: [Emulator; 2] = [
+    Emulator {
+        name: "azurite",
+        version: "3.35.0",
+        program: "azurite-blob",
+        installer: "npm",
+        unavailable: "Azurite cannot be installed; install Node.js and npm first",
+        install_command: |version, prefix| {
+            let npm = Cmd::new("npm").words("install --no-audit --no-fund --global --prefix");
+            npm.arg(prefix).arg(format!("azurite@{version}"))
+        },
+    },
+    Emulator {
+        name: "fake-gcs-server",
+        version: "1.56.1",
+        program: "fake-gcs-server",
+        installer: "go",
+        unavailable: "fake-gcs-server cannot be installed; install Go first",
+        install_command: |version, prefix| {
+            let module = format!("github.com/fsouza/fake-gcs-server@v{version}");
+            let go = Cmd::new("go").arg("install").arg(module);
+            let go = go.env("CGO_ENABLED", "0");
+            go.quiet_env(&[("GOBIN".into(), prefix.join("bin").into())])
+        },
+    },
+];
+
+impl Emulator {
+    fn prefix(&self) -> Result<PathBuf> {
+        Ok(files::cache_dir()?.join(format!("{}-{}", self.name, self.version)))
+    }
+
+    fn path(&self) -> Result<PathBuf> {
+        Ok(self.prefix()?.join("bin").join(self.program))
+    }
+
+    fn is_available(&self) -> bool {
+        self.path().is_ok_and(|path| path.exists()) || find_program(self.installer).is_some()
+    }
+
+    /// Returns the path of the emulator, and installs it first if it is missing.
+    fn install(&self) -> Result<PathBuf> {
+        if !self.is_available() {
+            return Err(Exit::unsupported(self.unavailable).into());
+        }
+        let (prefix, path) = (self.prefix()?, self.path()?);
+        let _lock = files::lock_dir(&prefix)?;
+        if !path.exists() {
+            (self.install_command)(self.version, &prefix).print_and_run()?;
+        }
+        Ok(path)
+    }
+}
+
+/// Installs the emulators of Azure and GCS.
+pub(crate) fn install() -> Result<()> {
+    for emulator in &EMULATORS {
+        emulator.install()?;
+    }
+    Ok(())
+}
+
+/// Installs each store and prints its path. The stores are optional, so a failure is only printed.
+pub(crate) fn install_available() {
+    let print = |name: &str, installed: Result<PathBuf>| match installed {
+        Ok(path) => println!("{name:<15} {}  (a store for tests)", path.display()),
+        Err(error) => println!("{name:<15} not installed: {error:#}"),
+    };
+    for emulator in &EMULATORS {
+        print(emulator.name, emulator.install());
+    }
+    print("MinIO", install_minio());
+}
+
+/// Returns the path of MinIO, and installs it from conda-forge if it is missing.
+fn install_minio() -> Result<PathBuf> {
+    let prefix = files::cache_dir()?.join("minio");
+    let path = find_program("minio").unwrap_or_else(|| prefix.join("bin/minio"));
+    if !path.exists() {
+        conda_create("minio-server")?.arg(prefix).print_and_run()?;
+    }
+    Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fixtures_start_the_versions_that_are_installed() {
+        let fixtures = include_str!("../../crates/arustio-testkit/src/emulators.rs");
+        for emulator in &EMULATORS {
+            let (name, version, program) = (emulator.name, emulator.version, emulator.program);
+            let path = format!("\"{name}-{version}/bin/{program}\"");
+            assert!(fixtures.contains(&path), "{path}");
+        }
+    }
+}
