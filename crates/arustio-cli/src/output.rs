@@ -105,7 +105,7 @@ fn escape_controls(text: &str) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
-/// Formats an error for the terminal. Of advice in the form ``(library: `overwrite`, CLI: --force)``,
+/// Formats an error for the terminal. Of advice in the form ``(library: `force`, CLI: --force)``,
 /// only `(--force)` remains.
 pub(crate) fn error_line(error: &FsError) -> String {
     let mut text = error.to_string();

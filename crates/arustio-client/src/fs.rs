@@ -33,8 +33,8 @@ pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
 pub use options::{
     CreateOptions, DeleteOptions, DeleteSummary, FreeSummary, LeaseHolder, ListOptions, LoadEvent,
     LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome, MountRequest, ObjectsMove,
-    OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, PinOptions, ReadStats,
-    RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
+    OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, PinOptions, Precondition,
+    ReadStats, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
     UnmountSummary, Usage, UsageOptions, WriteStats,
 };
 pub use shard::Shard;
@@ -87,7 +87,8 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Opens a file for writing. The file appears atomically when [`FileWriter::commit`] is called.
     ///
     /// # Errors
-    /// Returns `AlreadyExists` if the file exists and [`CreateOptions::overwrite`] is not set, and
+    /// Returns `AlreadyExists` if the file exists and the precondition is
+    /// [`Precondition::Absent`], `Conflict` if it is not the required version, and
     /// `ReadOnly` in a read-only mount. A conflict with another writer may be detected only at the
     /// commit.
     ///
@@ -286,7 +287,7 @@ pub trait FileWriter: Send + fmt::Debug {
     async fn write(&mut self, bytes: Bytes) -> Result<()>;
 
     /// Appends bytes that are identical to those at the same offset in the version given by
-    /// [`CreateOptions::replaces`]. If the store supports it, they are copied on the server side
+    /// [`Precondition::Version`]. If the store supports it, they are copied on the server side
     /// instead of being uploaded again.
     ///
     /// # Errors

@@ -117,9 +117,9 @@ pub use fs::{
     FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions,
     LoadedFile, MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest,
     MultipartControl, NodeShare, ObjectsMove, OpenOptions, PathConfView, PendingItem, PendingKind,
-    PendingReport, PinOptions, ReadStats, RecoveryControl, RenameOptions, RenameSummary, Shard,
-    StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, UploadInfo, UploadOptions,
-    Usage, UsageOptions, WriteStats,
+    PendingReport, PinOptions, Precondition, ReadStats, RecoveryControl, RenameOptions,
+    RenameSummary, Shard, StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary,
+    UploadInfo, UploadOptions, Usage, UsageOptions, WriteStats,
 };
 pub use fs::{CachedRange, Explanation, ReadCost};
 pub use identity::CallerIdentity;

@@ -31,7 +31,7 @@ use crate::client::Client;
 use crate::error::{FsError, Result, not_found};
 use crate::fs::{
     Committed, CreateOptions, DeleteOptions, FileSystem, FileWriter, ListOptions, OpenOptions,
-    RenameOptions, StatOptions,
+    Precondition, RenameOptions, StatOptions,
 };
 
 /// The maximum number of concurrent deletes of one `delete_stream` call. Their metadata commands
@@ -237,13 +237,13 @@ impl ObjectStore for ArustioStore {
     ) -> object_store::Result<PutResult> {
         reject_attributes(&opts.attributes)?;
         let path = self.target_of(location)?;
-        let replaces = match &opts.mode {
-            PutMode::Update(version) => Some(expected_content(location, version)?),
-            PutMode::Overwrite | PutMode::Create => None,
+        let precondition = match &opts.mode {
+            PutMode::Create => Precondition::Absent,
+            PutMode::Overwrite => Precondition::Any,
+            PutMode::Update(version) => Precondition::Version(expected_content(location, version)?),
         };
         let options = CreateOptions::new()
-            .overwrite(opts.mode != PutMode::Create)
-            .replaces(replaces)
+            .precondition(precondition)
             .length(payload.content_length() as u64);
         let put = async {
             let mut writer = self.create(&path, options).await?;
@@ -252,7 +252,7 @@ impl ObjectStore for ArustioStore {
         };
         put.await.map(put_result).map_err(|error| {
             let is_changed = error.kind() == ErrorKind::Conflict && !error.is_busy();
-            if replaces.is_some() && (is_changed || is_absent(&error)) {
+            if precondition.version().is_some() && (is_changed || is_absent(&error)) {
                 return Error::Precondition {
                     path: location.to_string(),
                     source: error.into(),
@@ -316,7 +316,9 @@ impl ObjectStore for ArustioStore {
         let reader = self.client.open_with(&source, OpenOptions::new()).await;
         let reader = reader.map_err(|error| read_error(from, error))?;
         let options = CreateOptions::new()
-            .overwrite(options.mode == CopyMode::Overwrite)
+            .precondition(Precondition::overwrite_if(
+                options.mode == CopyMode::Overwrite,
+            ))
             .length(reader.status().size);
         let to_error = |error| write_error(to, error);
         let mut writer = self.create(&target, options).await.map_err(to_error)?;

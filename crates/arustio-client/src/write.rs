@@ -36,7 +36,7 @@ use crate::effects::abandoned::IntentGuard;
 use crate::effects::{EffectRunner, SentRequest};
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
-use crate::fs::{CreateOptions, FileWriter};
+use crate::fs::{CreateOptions, FileWriter, Precondition};
 use crate::metadata::session::Sessions;
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount};
@@ -60,7 +60,7 @@ pub(crate) struct PendingWrite {
     /// The file that this write replaces, if known.
     replaced: Option<FileStatus>,
     /// `true` if the caller named the file version that this write replaces
-    /// (`CreateOptions::replaces`). Only then can the caller declare parts of the data as unchanged
+    /// ([`Precondition::Version`]). Only then can the caller declare parts of the data as unchanged
     /// from that version.
     is_edit: bool,
     /// The modification time to record, or `None` for the time of the commit.
@@ -250,6 +250,42 @@ impl WritePath {
         result.await.map(Writer::new).map_err(commit::not_committed)
     }
 
+    /// Returns the file that the write would replace, after syncing it with the store. Fails with
+    /// `Conflict` if the precondition requires another version. The command that records the intent
+    /// checks [`Precondition::Absent`].
+    async fn file_to_replace(
+        &self,
+        path: &FsPath,
+        options: &CreateOptions,
+    ) -> Result<Option<FileStatus>> {
+        let guards = &options.guards;
+        let stat = || self.metadata.query_stat_guarded(path, guards);
+        if options.precondition == Precondition::Absent {
+            return Ok(None);
+        }
+        let current = match stat().await {
+            Ok(QueryResponse::Status(status)) if !status.is_dir() => Some(status),
+            _ => None,
+        };
+        // Replace the version that is in the store now, not a cached one that may be a minute old.
+        if let Some(status) = &current
+            && !self.store_checks_version(status, options).await?
+        {
+            let checked = self.ufs_sync.check_version(status).await;
+            checked.map_err(|error| error.unguarded(guards))?;
+        }
+        let Precondition::Version(expected) = options.precondition else {
+            return Ok(current);
+        };
+        // The sync above may have found another version.
+        match stat().await? {
+            QueryResponse::Status(status) if status.content_id() == Some(expected) => {
+                Ok(Some(status))
+            }
+            _ => Err(replace_conflict(path)),
+        }
+    }
+
     /// Returns `true` if a write can skip the `HEAD` request that checks the existing object. This
     /// requires that the caller replaces exactly the version in `status`, and that the store
     /// enforces this precondition itself.
@@ -258,8 +294,9 @@ impl WritePath {
         status: &FileStatus,
         options: &CreateOptions,
     ) -> Result<bool> {
-        let replaces_this_version =
-            options.replaces.is_some() && options.replaces == status.content_id();
+        let replaces_this_version = status
+            .content_id()
+            .is_some_and(|content| options.precondition == Precondition::Version(content));
         // A caller that streams may not be able to send the data again after a late conflict.
         let Some(mount) = status
             .mount
@@ -291,38 +328,15 @@ impl WritePath {
             .transpose()?;
         let guards = &options.guards;
         let unguarded = |error: FsError| error.unguarded(guards);
-        let mut replaced = None;
-        if options.overwrite
-            && let Ok(QueryResponse::Status(status)) =
-                self.metadata.query_stat_guarded(path, guards).await
-            && !status.is_dir()
-        {
-            // Replace the version that is in the store now, not a cached one that may be a minute
-            // old.
-            if !self.store_checks_version(&status, &options).await? {
-                let checked = self.ufs_sync.check_version(&status).await;
-                checked.map_err(unguarded)?;
-            }
-            replaced = Some(status);
-        }
-        if let Some(expected_content) = options.replaces {
-            // The sync above may have found another version.
-            let response = self.metadata.query_stat_guarded(path, guards).await?;
-            replaced = match response {
-                QueryResponse::Status(status) if status.content_id() == Some(expected_content) => {
-                    Some(status)
-                }
-                _ => return Err(replace_conflict(path)),
-            };
-        }
+        let replaced = self.file_to_replace(path, &options).await?;
+        let edited = options.precondition.version();
         let (write_id, content) =
             upload.unwrap_or_else(|| (self.entropy.write_id(), self.entropy.content_id()));
         let begin = BeginWrite {
             path: path.clone(),
-            mode: if options.overwrite {
-                CreateMode::Overwrite
-            } else {
-                CreateMode::Exclusive
+            mode: match options.precondition {
+                Precondition::Absent => CreateMode::Exclusive,
+                Precondition::Any | Precondition::Version(_) => CreateMode::Overwrite,
             },
             parents: options.parents,
             write_id,
@@ -332,7 +346,7 @@ impl WritePath {
             proofs: Vec::new(),
             guards: guards.clone(),
             id: options.id,
-            replaces: options.replaces,
+            replaces: edited,
             attributes: AttributeChange {
                 mode: options
                     .mode
@@ -380,8 +394,7 @@ impl WritePath {
         drop(starting);
         let source = replaced.as_ref().and_then(|file| file.source.as_ref());
         let expected = grant.expected.clone();
-        let changed =
-            options.replaces.is_some() && expected.as_ref() != source.map(|source| &source.version);
+        let changed = edited.is_some() && expected.as_ref() != source.map(|source| &source.version);
         let mounted = self.mounts.mounted_for_write(grant.mount).await?;
         let mut write = PendingWrite {
             write_path: Arc::clone(self),
@@ -393,8 +406,8 @@ impl WritePath {
             started,
             length: options.length,
             replaced,
-            is_edit: options.replaces.is_some(),
-            modified: options.modified.or(options.attributes.modified),
+            is_edit: edited.is_some(),
+            modified: options.attributes.modified,
             target,
             headers: begin.headers.clone(),
             intent,
@@ -404,7 +417,7 @@ impl WritePath {
             // object version.
             let is_moved = |status: &FileStatus| {
                 let version = status.source.as_ref().map(|source| &source.version);
-                status.content_id() == options.replaces && version == expected.as_ref()
+                status.content_id() == edited && version == expected.as_ref()
             };
             match self.metadata.query_stat(path).await {
                 Ok(QueryResponse::Status(status)) if is_moved(&status) => {

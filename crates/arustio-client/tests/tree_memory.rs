@@ -18,9 +18,9 @@ use arustio_client::tree::{TreeRunner, TreeSummary};
 use arustio_client::{
     Committed, CreateOptions, DeleteOptions, DeleteSummary, ErrorKind, FileReader, FileSystem,
     FileWriter, FsError, FsPath, ListOptions, MkdirOptions, MountCheck, MountControl, MountOutcome,
-    MountRequest, OpenOptions, PathConfView, ReadStats, RenameOptions, RenameSummary, Result,
-    StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
-    WriteStats,
+    MountRequest, OpenOptions, PathConfView, Precondition, ReadStats, RenameOptions, RenameSummary,
+    Result, StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage,
+    UsageOptions, WriteStats,
 };
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
@@ -244,7 +244,9 @@ async fn run_operation(runner: &TreeRunner<'_>, operation: &str, size: &str) -> 
     let mut summary = TreeSummary::default();
     match operation {
         "copy" => {
-            let options = CopyOptions::new().recursive(true).overwrite(true);
+            let options = CopyOptions::new()
+                .recursive(true)
+                .precondition(Precondition::Any);
             let target = TreeTarget {
                 place: place("/new"),
                 is_directory: true,

@@ -9,7 +9,7 @@ use arustio_client::internal::user_settings::Overrides;
 use arustio_client::{
     Builder, Bytes, CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions,
     ErrorKind, FileSystem as _, FsError, FsPath, ListOptions, LoadEvent, LoadOptions, MkdirOptions,
-    MountControl as _, MountRequest, Principal, RenameOptions, UsageOptions,
+    MountControl as _, MountRequest, Precondition, Principal, RenameOptions, UsageOptions,
 };
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use pyo3::buffer::PyBuffer;
@@ -315,7 +315,7 @@ impl Connection {
         let (runtime, writers) = (self.runtime, self.writers.clone());
         let options = CreateOptions::new()
             .parents(true)
-            .overwrite(mode == 'w')
+            .precondition(Precondition::overwrite_if(mode == 'w'))
             .length(length);
         let (file, position) = self.call(py, path, |fs, path| async move {
             let (file, position) = match mode {

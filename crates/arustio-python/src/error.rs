@@ -17,7 +17,7 @@ const PYTHON_ADVICE: [(&str, &str); 5] = [
     ("`remove_dir_all`, CLI: --recursive", "pass recursive=True"),
     ("`readonly`, CLI: --read-only", "pass read_only=True"),
     (
-        "`overwrite`, CLI: --force",
+        "`Precondition::Any`, CLI: --force",
         "pass overwrite=True, or open it with the mode \"w\"",
     ),
 ];

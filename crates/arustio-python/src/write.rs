@@ -2,7 +2,7 @@
 
 use arustio_client::{
     Bytes, Client, CreateOptions, ErrorKind, FileSystem as _, FileWriter, FsError, FsPath,
-    OpenOptions,
+    OpenOptions, Precondition,
 };
 use futures::TryStreamExt as _;
 use pyo3::buffer::PyBuffer;
@@ -25,7 +25,9 @@ pub(crate) async fn write_file(
     data: Bytes,
     overwrite: bool,
 ) -> Result<(), FsError> {
-    let options = CreateOptions::new().parents(true).overwrite(overwrite);
+    let options = CreateOptions::new()
+        .parents(true)
+        .precondition(Precondition::overwrite_if(overwrite));
     let mut file = client
         .create_with(path, options.length(data.len() as u64))
         .await?;
@@ -50,7 +52,7 @@ pub(crate) async fn append(
     // The version is final only after the first chunk.
     let mut next = chunks.try_next().await?;
     let status = old.status();
-    let options = options.overwrite(true).replaces(status.content_id());
+    let options = options.precondition(Precondition::version_of(&status));
     let mut file = client.create_with(path, options).await?;
     while let Some(chunk) = next {
         file.write_unchanged(chunk).await?;

@@ -19,7 +19,7 @@ use super::Client;
 use crate::error::{FsError, Result};
 use crate::fs::{
     CreateOptions, DeleteOptions, FileReader, FileSystem, FileWriter, ListOptions, MkdirOptions,
-    OpenOptions, RenameOptions, StatOptions,
+    OpenOptions, Precondition, RenameOptions, StatOptions,
 };
 use crate::read::reader::read_to_end;
 
@@ -149,7 +149,9 @@ impl Client {
     /// ```
     pub async fn write(&self, path: impl AsRef<str>, contents: impl AsRef<[u8]>) -> Result<()> {
         let length = contents.as_ref().len();
-        let options = CreateOptions::new().overwrite(true).length(length as u64);
+        let options = CreateOptions::new()
+            .precondition(Precondition::Any)
+            .length(length as u64);
         let mut writer = self.create_with(&parse(path)?, options).await?;
         for chunk in contents.as_ref().chunks(MAX_COPY_BYTES) {
             writer.write(Bytes::copy_from_slice(chunk)).await?;
@@ -198,7 +200,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn create(&self, path: impl AsRef<str>) -> Result<Box<dyn FileWriter>> {
-        let options = CreateOptions::new().overwrite(true);
+        let options = CreateOptions::new().precondition(Precondition::Any);
         self.create_with(&parse(path)?, options).await
     }
 
@@ -372,7 +374,7 @@ impl Client {
         let (from, to) = (parse(from)?, parse(to)?);
         let source = self.metadata(&from).await;
         let source = source.map_err(|error| error.as_part_of("copy"))?;
-        let options = CreateOptions::new().overwrite(true);
+        let options = CreateOptions::new().precondition(Precondition::Any);
         if let Some(target) = &source.target {
             return Ok(self.symlink_with(target, &to, options).await?.size);
         }

@@ -9,7 +9,7 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf};
 use arustio_types::meta::{FileStatus, Guard};
-use arustio_types::{BlockSize, ContentId, FileId, FsPath, ObjectHeaders, Timestamp};
+use arustio_types::{BlockSize, ContentId, FileId, FsPath, ObjectHeaders};
 
 use super::shard::Shard;
 use crate::error::FsError;
@@ -43,12 +43,8 @@ setters!(OpenOptions {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct CreateOptions {
-    /// Replaces an existing file. If `false` (the default), an existing file causes
-    /// `AlreadyExists`.
-    pub overwrite: bool,
-    /// Replaces the file only if it has this content ID, and fails with `Conflict` otherwise. The
-    /// new object keeps the HTTP headers, user metadata and tags of the old one.
-    pub replaces: Option<ContentId>,
+    /// What the path must contain for the write to succeed. Default: [`Precondition::Absent`].
+    pub precondition: Precondition,
     /// Fails immediately with `AlreadyExists` if another writer has the path open, which is what a
     /// lock file needs. If `false` (the default), the call waits for that write to finish.
     pub no_wait: bool,
@@ -65,19 +61,16 @@ pub struct CreateOptions {
     pub length: Option<u64>,
     /// The permission bits of a new file, such as `0o644`. A file that is replaced keeps its mode.
     pub mode: Option<u32>,
-    /// The modification time to record, such as that of a copy's source. `None` uses the current
-    /// time.
-    pub modified: Option<Timestamp>,
-    /// The attributes to set on the file when the write is committed, whether by this writer or by
-    /// crash recovery. An existing file keeps any attribute that is not set here. The `mode` and
-    /// `modified` options take precedence over these attributes, and
-    /// [`FileWriter::set_attributes`](crate::FileWriter::set_attributes) takes precedence over all
-    /// three options.
+    /// The attributes to set on the file when the write is committed. Crash recovery sets them too,
+    /// except for the modification time, which defaults to the time of the commit. An existing file
+    /// keeps its mode, owner and group unless they are set here. For a new file, `mode` takes
+    /// precedence, and [`FileWriter::set_attributes`](crate::FileWriter::set_attributes) takes
+    /// precedence over both options.
     pub attributes: AttributeChange,
     /// The file id for the new version. Two kinds of id are accepted:
     /// - A random id from [`FileId::MINTED`], the range that writers may choose from.
-    /// - The id of the version given by `replaces`, if the write only appends to that version. It
-    ///   is ignored if the new version is shorter.
+    /// - The id of the version in [`Precondition::Version`], if the write only appends to that
+    ///   version. It is ignored if the new version is shorter.
     ///
     /// In every other case, including `None`, the file gets a fresh id.
     pub id: Option<FileId>,
@@ -85,8 +78,8 @@ pub struct CreateOptions {
     /// not.
     pub guards: Vec<Guard>,
     /// The HTTP headers and user metadata of the new version. They replace all headers and tags of
-    /// an existing object, even with `replaces`. The call fails with `InvalidArgument` unless they
-    /// pass [`ObjectHeaders::validate`]. Ignored for a symbolic link.
+    /// an existing object, even in an edit. The call fails with `InvalidArgument` unless they pass
+    /// [`ObjectHeaders::validate`]. Ignored for a symbolic link.
     ///
     /// With `None`, an edit keeps the old headers. Any other write to S3 gets a content type from
     /// the file's extension.
@@ -94,20 +87,53 @@ pub struct CreateOptions {
 }
 
 setters!(CreateOptions {
-    overwrite: bool,
-    replaces: impl Into<Option<ContentId>>,
+    precondition: Precondition,
     no_wait: bool,
     parents: bool,
     write_type: impl Into<Option<WriteType>>,
     block_size: impl Into<Option<BlockSize>>,
     length: impl Into<Option<u64>>,
     mode: impl Into<Option<u32>>,
-    modified: impl Into<Option<Timestamp>>,
     attributes: AttributeChange,
     id: impl Into<Option<FileId>>,
     headers: impl Into<Option<ObjectHeaders>>,
     guards: Vec<Guard>,
 });
+
+/// What a path must contain for a write to succeed (guarantee W2).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Precondition {
+    /// The file must not exist. Otherwise the write fails with `AlreadyExists`.
+    #[default]
+    Absent,
+    /// The write creates the file, or replaces any version of it.
+    Any,
+    /// The file must have this content ID. Otherwise the write fails with `Conflict`. Such a write
+    /// is an *edit*: the new object keeps the HTTP headers, user metadata and tags of the old one.
+    Version(ContentId),
+}
+
+impl Precondition {
+    /// Returns [`Any`](Self::Any) if `overwrite` is `true`, and otherwise [`Absent`](Self::Absent).
+    pub fn overwrite_if(overwrite: bool) -> Self {
+        if overwrite { Self::Any } else { Self::Absent }
+    }
+
+    /// Returns the precondition that the file is still the version in `status`. If `status` has no
+    /// content ID, as for a directory, the result is [`Any`](Self::Any).
+    pub fn version_of(status: &FileStatus) -> Self {
+        status.content_id().map_or(Self::Any, Self::Version)
+    }
+
+    /// Returns the content ID that the file must have, if the write is an edit.
+    pub(crate) fn version(self) -> Option<ContentId> {
+        match self {
+            Self::Version(content) => Some(content),
+            Self::Absent | Self::Any => None,
+        }
+    }
+}
 
 /// Options for [`FileSystem::stat`](crate::FileSystem::stat). All flags default to `false`.
 #[derive(Debug, Clone, Default)]

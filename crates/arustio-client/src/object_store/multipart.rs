@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::error::{generic_error, write_error};
 use super::{ArustioStore, TEMPORARY_PREFIX, put_result, write_payload};
 use crate::error::{FsError, Result};
-use crate::fs::{CreateOptions, FileWriter};
+use crate::fs::{CreateOptions, FileWriter, Precondition};
 
 /// The data of a part, and where to report that the writer has accepted it.
 type Part = (Weak<Mutex<PutPayload>>, oneshot::Sender<Result<()>>);
@@ -55,7 +55,9 @@ impl ArustioStore {
     pub(super) async fn start_upload(&self, key: &Path) -> object_store::Result<Upload> {
         let target = self.target_of(key)?;
         let mut temporary = None;
-        let options = CreateOptions::new().overwrite(true).no_wait(true);
+        let options = CreateOptions::new()
+            .precondition(Precondition::Any)
+            .no_wait(true);
         let mut writer = self.create(&target, options).await;
         if writer
             .as_ref()
@@ -101,7 +103,10 @@ impl Upload {
         let wait = async {
             let writer = self
                 .store
-                .create(&target, CreateOptions::new().overwrite(true))
+                .create(
+                    &target,
+                    CreateOptions::new().precondition(Precondition::Any),
+                )
                 .await?;
             writer.abort().await
         };

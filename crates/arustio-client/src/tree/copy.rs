@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use arustio_types::meta::command::AttributeChange;
 use arustio_types::{ErrorKind, FsPath};
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -15,8 +16,8 @@ use super::plan::{PlannedCopy, TreeTarget, copy_error};
 use super::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
 use crate::error::{FsError, Result};
 use crate::fs::{
-    CreateOptions, FileReader, FileSystem, FileWriter, MkdirOptions, OpenOptions, ReadStats,
-    RenameOptions,
+    CreateOptions, FileReader, FileSystem, FileWriter, MkdirOptions, OpenOptions, Precondition,
+    ReadStats, RenameOptions,
 };
 use crate::setters::setters;
 
@@ -302,7 +303,7 @@ impl TreeRunner<'_> {
         match to {
             TreePath::Namespace(path) => {
                 let options = CreateOptions {
-                    overwrite,
+                    precondition: Precondition::overwrite_if(overwrite),
                     parents: true,
                     ..CreateOptions::default()
                 };
@@ -488,11 +489,14 @@ impl CopyTarget {
         // A pipe has no meaningful size, mode or modification time.
         let is_file = source.kind == TreeKind::File;
         let options = CreateOptions {
-            overwrite,
+            precondition: Precondition::overwrite_if(overwrite),
             parents: true,
             length: is_file.then_some(source.size),
             mode: is_file.then_some(source.mode),
-            modified: is_file.then_some(source.modified),
+            attributes: AttributeChange {
+                modified: is_file.then_some(source.modified),
+                ..AttributeChange::default()
+            },
             ..CreateOptions::default()
         };
         fs.create_with(path, options).await.map(Self::Namespace)

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use arustio_client::{
     Builder, Client, ClientConfig, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _,
-    FsError, FsPath, ListOptions, ObjectsMove, OpenOptions, RenameOptions,
+    FsError, FsPath, ListOptions, ObjectsMove, OpenOptions, Precondition, RenameOptions,
 };
 use arustio_testkit::processes::{ArustioCommand, Process};
 use futures::TryStreamExt as _;
@@ -180,7 +180,7 @@ pub(crate) async fn call_library(fs: &Client, operation: &Operation) -> Result<R
             token,
             overwrite,
         } => {
-            let options = CreateOptions::new().overwrite(*overwrite);
+            let options = CreateOptions::new().precondition(Precondition::overwrite_if(*overwrite));
             write(path, *token, options).await?;
         }
         Operation::CreateTree { path, token } => {

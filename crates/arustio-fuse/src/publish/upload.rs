@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use arustio_client::{CreateOptions, ErrorKind, FsError, OpenOptions};
+use arustio_client::{CreateOptions, ErrorKind, FsError, OpenOptions, Precondition};
 use arustio_types::FsPath;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, mode_without_privileges};
@@ -330,13 +330,20 @@ impl Publisher {
             Some(base) if record.state.extends_base() => base.id,
             _ => record.new_id.unwrap_or_else(|| self.new_id()),
         };
-        CreateOptions::new().overwrite(record.base.is_some()).replaces(record.base.as_ref().and_then(|base| base.content_id())).id(id)
-// Recovery uses these, and a later write may still clear the privileges.
-.attributes(AttributeChange {
-                mode: record.pending.mode.map(mode_without_privileges),
-                modified: None,
-                ..record.pending.clone()
-            })
+        let precondition = match &record.base {
+            Some(base) => Precondition::version_of(base),
+            None => Precondition::Absent,
+        };
+        // Recovery uses these, and a later write may still clear the privileges.
+        let attributes = AttributeChange {
+            mode: record.pending.mode.map(mode_without_privileges),
+            modified: None,
+            ..record.pending.clone()
+        };
+        CreateOptions::new()
+            .precondition(precondition)
+            .id(id)
+            .attributes(attributes)
     }
 
     /// Sends the file's remaining contents up to the offset `end` to `upload`.

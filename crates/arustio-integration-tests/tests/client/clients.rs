@@ -18,7 +18,7 @@ use arustio_client::types::meta::{
 };
 use arustio_client::{
     Builder, Client, ClientConfig, Committed, CreateOptions, DeleteOptions, ErrorKind,
-    FileSystem as _, FsError, FsPath, ListOptions, MountControl as _, PendingItem,
+    FileSystem as _, FsError, FsPath, ListOptions, MountControl as _, PendingItem, Precondition,
     RecoveryControl as _, RenameOptions, Result, SyncOptions,
 };
 use arustio_testkit::s3::Profile;
@@ -403,7 +403,9 @@ pub(crate) trait FileSystemExt {
 }
 
 async fn write(fs: &Client, path: &str, bytes: &str, overwrite: bool) -> Result<Committed> {
-    let options = CreateOptions::new().overwrite(overwrite).parents(true);
+    let options = CreateOptions::new()
+        .precondition(Precondition::overwrite_if(overwrite))
+        .parents(true);
     let mut writer = fs.create_with(&p(path), options).await?;
     writer.write(Bytes::from(bytes.to_owned())).await?;
     writer.commit().await

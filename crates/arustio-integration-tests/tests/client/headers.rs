@@ -1,8 +1,8 @@
 //! U9: edits and renames keep an object's headers, user metadata and tags.
 
 use arustio_client::{
-    Client, Committed, CreateOptions, ErrorKind, FileSystem as _, MountControl as _, Result,
-    StatOptions,
+    Client, Committed, CreateOptions, ErrorKind, FileSystem as _, MountControl as _, Precondition,
+    Result, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -34,8 +34,7 @@ fn stored(cluster: &TestCluster, key: &str) -> ObjectAttributes {
 async fn edit(fs: &Client, path: &str, bytes: &str) -> Result<Committed> {
     let status = fs.stat(&p(path), StatOptions::default()).await?;
     let options = CreateOptions::new()
-        .overwrite(true)
-        .replaces(status.content_id())
+        .precondition(Precondition::version_of(&status))
         .length(bytes.len() as u64);
     let mut writer = fs.create_with(&p(path), options).await?;
     writer.write(bytes.to_owned().into()).await?;

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use arustio_client::{
     Client, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _, ListOptions, MkdirOptions,
-    MountControl as _, RenameOptions, Result, StatOptions,
+    MountControl as _, Precondition, RenameOptions, Result, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
@@ -93,10 +93,9 @@ impl Request {
                 write(fs, new.as_str(), "new", options).await?;
             }
             Self::Replace => {
-                let replaces = fs.stat(&file, guarded(&guards)).await?.content_id();
+                let status = fs.stat(&file, guarded(&guards)).await?;
                 let options = CreateOptions::new()
-                    .overwrite(true)
-                    .replaces(replaces)
+                    .precondition(Precondition::version_of(&status))
                     .guards(guards);
                 write(fs, file.as_str(), "new", options).await?;
             }
@@ -366,7 +365,7 @@ async fn n10_an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
     let first = write(&fs, "/data/d/log", "a", minted.clone())
         .await
         .unwrap();
-    let append = minted.overwrite(true).replaces(first.content_id());
+    let append = minted.precondition(Precondition::version_of(&first));
     let second = write(&fs, "/data/d/log", "ab", append).await.unwrap();
     assert_eq!([first.id, second.id], [MINTED; 2]);
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arustio_client::{
-    Client, CreateOptions, ErrorKind, FileSystem as _, ListOptions, MountControl as _, Result,
-    StatOptions,
+    Client, CreateOptions, ErrorKind, FileSystem as _, ListOptions, MountControl as _,
+    Precondition, Result, StatOptions,
 };
 use arustio_testkit::s3::S3Operation;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -96,7 +96,7 @@ async fn invalid_link_operations_are_rejected() {
         fs.read_link(&p("/data/l")).await,
         ErrorKind::InvalidArgument,
     );
-    let overwrite = CreateOptions::new().overwrite(true);
+    let overwrite = CreateOptions::new().precondition(Precondition::Any);
     fs.symlink_with("b", &p("/data/l"), overwrite)
         .await
         .unwrap();

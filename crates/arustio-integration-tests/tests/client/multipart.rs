@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use arustio_client::{
     Client, Committed, CreateOptions, ErrorKind, FileSystem as _, MountControl as _, MountRequest,
-    MultipartControl as _, ObjectHeaders, Result, StatOptions, UploadOptions,
+    MultipartControl as _, ObjectHeaders, Precondition, Result, StatOptions, UploadOptions,
 };
 use arustio_testkit::processes::{self, ACCESS_KEY, S3Choice, SECRET_KEY};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
@@ -150,7 +150,7 @@ async fn s7_a_writer_with_a_temporary_credential_uploads_to_minio() {
     let sent = fs.upload_part(&path, &upload.id, 1, length, body).await;
     assert_fails(sent, ErrorKind::InvalidArgument);
     assert_fails(upload.create(&fs).await, ErrorKind::AlreadyExists);
-    let replaced = upload.complete(&fs, CreateOptions::new().overwrite(true));
+    let replaced = upload.complete(&fs, CreateOptions::new().precondition(Precondition::Any));
     replaced.await.unwrap();
     assert_eq!(fs.read_to_string(&upload.path).await.unwrap(), "second");
     let empty = TestUpload::start(&fs, "/data/empty", "").await;
@@ -174,7 +174,7 @@ async fn s7_another_client_continues_the_upload_of_a_dead_one() {
     assert_eq!(fs.pending_ops().await, []);
     fs.write_new("/data/f", "other").await.unwrap();
     upload.send(&fs, 2, "end").await.unwrap();
-    let replaced = upload.complete(&fs, CreateOptions::new().overwrite(true));
+    let replaced = upload.complete(&fs, CreateOptions::new().precondition(Precondition::Any));
     replaced.await.unwrap();
     assert!(cluster.object("f") == Some(multipart_content() + "end"));
 }
@@ -197,7 +197,9 @@ async fn s7_a_completion_can_be_retried_after_its_client_was_killed() {
         }
         let hang = on_completion(FaultAction::Hang);
         let victim = KillableClient::with_session(&cluster, Duration::from_secs(20)).await;
-        let options = CreateOptions::new().parents(true).overwrite(overwrite);
+        let options = CreateOptions::new()
+            .parents(true)
+            .precondition(Precondition::overwrite_if(overwrite));
         let attempt = (victim.fs.clone(), upload.clone(), options.clone());
         victim.start(async move { attempt.1.complete(&attempt.0, attempt.2).await });
         // A store without atomic conditions is checked before the retry, which then is not sent.
@@ -268,7 +270,7 @@ async fn s7_conditional_completions_have_one_winner_and_the_losers_stay_usable()
         }
         let text = racers.remove(winner).2;
         assert_eq!(fs.read_to_string("/data/dir/f").await.unwrap(), text);
-        options = options.overwrite(true).replaces(committed.content);
+        options = options.precondition(Precondition::Version(committed.content));
     }
     assert_eq!(open_uploads(&fs).await.len(), 2);
 }

@@ -6,7 +6,7 @@ use arustio_client::types::meta::Command;
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::{
     Client, Committed, CreateOptions, ErrorKind, FileSystem as _, ListOptions, MountControl as _,
-    MountRequest, ObjectHeaders, OpenOptions, Result, StatOptions,
+    MountRequest, ObjectHeaders, OpenOptions, Precondition, Result, StatOptions,
 };
 use arustio_testkit::s3::{ObjectAttributes, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
@@ -53,7 +53,9 @@ fn put(cluster: &TestCluster, key: &str, bytes: &str, content_type: &str) {
 }
 
 fn with(headers: ObjectHeaders) -> CreateOptions {
-    CreateOptions::new().overwrite(true).headers(headers)
+    CreateOptions::new()
+        .precondition(Precondition::Any)
+        .headers(headers)
 }
 
 async fn write(fs: &Client, path: &str, bytes: &str, options: CreateOptions) -> Result<Committed> {
@@ -235,14 +237,15 @@ async fn s8_edits_keep_headers_and_other_writes_replace_them_in_every_store() {
         let status = fs.stat(&p(&path), refresh).await.unwrap();
         assert_eq!(headers_of(&fs, &path).await, all_headers(), "{root}");
 
-        let edit = CreateOptions::new().overwrite(true);
-        let edited = write(&fs, &path, "12", edit.replaces(status.content_id())).await;
+        let edit = CreateOptions::new().precondition(Precondition::version_of(&status));
+        let edited = write(&fs, &path, "12", edit).await;
         let mut kept = all_headers();
         kept.metadata.remove("mtime");
         assert_eq!(headers_of(&fs, &path).await, kept, "{root}");
 
         // The data is the same, so in S3 the ETag is too.
-        let replace = with(of_type("a/b")).replaces(edited.unwrap().content);
+        let replace =
+            with(of_type("a/b")).precondition(Precondition::Version(edited.unwrap().content));
         write(&fs, &path, "12", replace).await.unwrap();
         assert_eq!(headers_of(&fs, &path).await, of_type("a/b"), "{root}");
         fs.overwrite(&path, "3").await.unwrap();

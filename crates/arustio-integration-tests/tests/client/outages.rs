@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arustio_client::types::meta::Command;
 use arustio_client::{
-    Client, CreateOptions, ErrorKind, FileSystem as _, MkdirOptions, ObjectsMove,
+    Client, CreateOptions, ErrorKind, FileSystem as _, MkdirOptions, ObjectsMove, Precondition,
     RecoveryControl as _, RenameOptions, Result,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
@@ -172,9 +172,9 @@ async fn w2_the_namespace_shows_the_winner_after_a_conflict() {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         // The writer's own client has the headers cached; the other one has to request them.
         for client in [fs.clone(), cluster.client().await] {
-            let options = CreateOptions::new()
-                .overwrite(true)
-                .replaces(fs.overwrite("/data/f", &old).await.unwrap().content);
+            let options = CreateOptions::new().precondition(Precondition::Version(
+                fs.overwrite("/data/f", &old).await.unwrap().content,
+            ));
             let mut writer = client.create_with(&p("/data/f"), options).await.unwrap();
             cluster.put("f", "theirs");
             let edit = async {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use arustio_client::types::meta::Command;
-use arustio_client::{CreateOptions, ErrorKind, FileSystem as _, PendingKind};
+use arustio_client::{CreateOptions, ErrorKind, FileSystem as _, PendingKind, Precondition};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p, with_timeout};
 
@@ -128,7 +128,7 @@ async fn p2_write_completes_a_pending_delete_first_and_reports_the_wait() {
 async fn p2_open_write_blocks_delete_and_rename_of_the_file_and_its_parents() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/d/f", "old").await.unwrap();
-    let overwrite = CreateOptions::new().overwrite(true);
+    let overwrite = CreateOptions::new().precondition(Precondition::Any);
     let mut writer = fs.create_with(&p("/data/d/f"), overwrite).await.unwrap();
     let impatient = cluster
         .client_with(|config| config.pending_wait = Duration::from_millis(50))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arustio_client::{
     Client, CreateOptions, ErrorKind, FileSystem as _, MkdirOptions, MountControl as _,
-    MountRequest, RecoveryControl as _, StatOptions,
+    MountRequest, Precondition, RecoveryControl as _, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, RuleId, S3Operation};
 use arustio_testkit::test_cluster::{
@@ -320,7 +320,7 @@ async fn w3_late_commit_keeps_attributes_changed_after_the_data_became_visible()
         let path = p("/data/f");
         cluster.put("f", "old");
         let killable = KillableClient::with_session(&cluster, 10 * HANG_TIMEOUT).await;
-        let options = CreateOptions::new().overwrite(true);
+        let options = CreateOptions::new().precondition(Precondition::Any);
         let mut writer = killable.fs.create_with(&path, options).await.unwrap();
         writer.write("newer".into()).await.unwrap();
         killable.disconnect();
@@ -350,8 +350,11 @@ async fn w3_file_is_readable_while_its_writer_stalls_between_upload_and_commit()
         // The lease outlasts the test.
         let killable = KillableClient::with_session(&cluster, 10 * HANG_TIMEOUT).await;
         let options = CreateOptions::new()
-            .overwrite(true)
-            .modified(Timestamp::from_millis(1_000));
+            .precondition(Precondition::Any)
+            .attributes(AttributeChange {
+                modified: Some(Timestamp::from_millis(1_000)),
+                ..AttributeChange::default()
+            });
         let mut writer = killable
             .fs
             .create_with(&p("/data/f"), options)

@@ -10,7 +10,7 @@ use arustio_client::types::meta::command::AttributeChange;
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::{
     CreateOptions, ErrorKind, FileSystem as _, MkdirOptions, MountControl as _, OpenOptions,
-    StatOptions,
+    Precondition, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -21,7 +21,7 @@ use crate::client::clients::{FileSystemExt as _, assert_fails, client_with_hook,
 const MIB: usize = 1 << 20;
 
 fn overwrite() -> CreateOptions {
-    CreateOptions::new().overwrite(true)
+    CreateOptions::new().precondition(Precondition::Any)
 }
 
 #[tokio::test]
@@ -432,7 +432,7 @@ async fn p2_busy_timeout_applies_only_to_writes_of_other_clients() {
     assert_eq!(committed.status.content_id(), Some(content));
     waiting.await.unwrap();
 
-    let outdated = overwrite().replaces(content);
+    let outdated = CreateOptions::new().precondition(Precondition::Version(content));
     let error = assert_fails(fs.create_with(&path, outdated).await, ErrorKind::Conflict);
     assert!(!error.is_busy(), "{error}");
 }

@@ -8,7 +8,8 @@ use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::{
     Builder, CacheControl as _, Client, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _,
     FsError, ListOptions, LoadEvent, LoadOptions, MkdirOptions, MountControl as _, MountRequest,
-    OpenOptions, RecoveryControl as _, RenameOptions, SyncOptions, Usage, UsageOptions,
+    OpenOptions, Precondition, RecoveryControl as _, RenameOptions, SyncOptions, Usage,
+    UsageOptions,
 };
 use arustio_meta::namespace::limits::Limits;
 use arustio_server::{Engine, Role};
@@ -340,7 +341,9 @@ async fn execute_on_client(clients: &[Client], step: &Step) -> Result<StepOutput
             overwrite,
             parents,
         } => {
-            let options = CreateOptions::new().overwrite(*overwrite).parents(*parents);
+            let options = CreateOptions::new()
+                .precondition(Precondition::overwrite_if(*overwrite))
+                .parents(*parents);
             write(&clients[*client], path, *content, options).await?;
         }
         Step::Read { client, path, part } => {

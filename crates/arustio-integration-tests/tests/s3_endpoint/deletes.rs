@@ -1,7 +1,7 @@
 //! S5: deleting keys and markers, and the prefixes that disappear with them.
 
 use arustio_client::{
-    CreateOptions, DeleteOptions, FileSystem as _, MountControl as _, SyncOptions,
+    CreateOptions, DeleteOptions, FileSystem as _, MountControl as _, Precondition, SyncOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::p;
@@ -176,9 +176,11 @@ async fn a_delete_that_waits_for_an_overwrite_or_an_append_removes_the_new_versi
     for is_append in [false, true] {
         fixture.put(path.as_str(), "old").await.success();
         let old = fixture.fs.metadata(path.as_str()).await.unwrap();
-        let mut options = CreateOptions::new().overwrite(true);
+        let mut options = CreateOptions::new().precondition(Precondition::Any);
         if is_append {
-            (options.replaces, options.id) = (old.content_id(), Some(old.id));
+            options = options
+                .precondition(Precondition::version_of(&old))
+                .id(old.id);
         }
         let mut writer = fixture.fs.create_with(&path, options).await.unwrap();
         writer.write("old and new".into()).await.unwrap();

@@ -1,8 +1,8 @@
 //! Large writes to Azure and GCS: races (W2), the S3 endpoint (S7), and the limit of keys (N6).
 
 use arustio_client::{
-    Client, CreateOptions, ErrorKind, FileSystem as _, MountControl as _, RecoveryControl as _,
-    RenameOptions, S3KeyControl as _, S3KeyOptions,
+    Client, CreateOptions, ErrorKind, FileSystem as _, MountControl as _, Precondition,
+    RecoveryControl as _, RenameOptions, S3KeyControl as _, S3KeyOptions,
 };
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, p};
 
@@ -57,7 +57,7 @@ async fn race_between_clusters(store: &Fixture) {
 async fn race_with_an_external_writer(store: &Fixture) {
     let (fs, path) = (&store.fs, "/data/external");
     fs.write(path, "old").await.unwrap();
-    let options = CreateOptions::new().overwrite(true);
+    let options = CreateOptions::new().precondition(Precondition::Any);
     let writer = start_writing(fs, path, options, large_content(1)).await;
     store.put("external", "replaced").await;
     assert_fails(writer.commit().await, ErrorKind::Conflict);

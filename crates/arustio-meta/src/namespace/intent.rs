@@ -193,7 +193,7 @@ fn prepare_replace(
     if request.mode == CreateMode::Exclusive {
         move_conflicts::await_name(txn, ctx, mount_ctx, path)?;
         let message = "a file with this name already exists; choose another name, or overwrite it \
-                       (library: `overwrite`, CLI: --force)";
+                       (library: `Precondition::Any`, CLI: --force)";
         return Err(Rejection::on(ErrorKind::AlreadyExists, path, message).into());
     }
     move_conflicts::await_key_free(txn, ctx, mount_ctx, path)?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use arustio_client::{
     CreateOptions, ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, MultipartControl as _,
-    PartInfo, StatOptions, UploadOptions,
+    PartInfo, Precondition, StatOptions, UploadOptions,
 };
 use arustio_types::ObjectHeaders;
 use arustio_types::meta::command::CreateMode;
@@ -149,14 +149,16 @@ impl<'a> Destination<'a> {
         F: Future<Output = arustio_client::Result<FileStatus>>,
     {
         for attempt in 0..MAX_PUBLISH_ATTEMPTS {
-            let mut options = CreateOptions::new().parents(true);
-            options.overwrite = self.conditions.is_empty();
+            let mut precondition = Precondition::overwrite_if(self.conditions.is_empty());
             if (attempt > 0 || self.conditions.needs_version())
                 && let Some(current) = self.evaluate_conditions().await?
                 && !self.conditions.is_empty()
             {
-                options = options.overwrite(true).replaces(current.content_id());
+                precondition = Precondition::version_of(&current);
             }
+            let options = CreateOptions::new()
+                .parents(true)
+                .precondition(precondition);
             match write(options).await {
                 Ok(status) => return Ok(status),
                 Err(error) if error.is_busy() => break,

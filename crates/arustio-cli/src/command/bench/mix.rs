@@ -7,7 +7,9 @@
 
 use std::time::{Duration, Instant};
 
-use arustio_client::{Client, CreateOptions, FileSystem as _, FsError, OpenOptions, StatOptions};
+use arustio_client::{
+    Client, CreateOptions, FileSystem as _, FsError, OpenOptions, Precondition, StatOptions,
+};
 use arustio_types::meta::mount::WriteType;
 use arustio_types::{ErrorKind, FsPath};
 use bytes::Bytes;
@@ -210,7 +212,9 @@ async fn write(
     content: &Bytes,
     write_type: WriteType,
 ) -> Result<(), FsError> {
-    let options = CreateOptions::new().overwrite(true).write_type(write_type);
+    let options = CreateOptions::new()
+        .precondition(Precondition::Any)
+        .write_type(write_type);
     let mut writer = fs.create_with(path, options).await?;
     writer.write(content.clone()).await?;
     writer.commit().await.map(drop)
