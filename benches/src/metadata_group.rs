@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use arustio_admin::Admin;
 use arustio_client::ClientConfig;
-use arustio_client::admin::Admin;
 use arustio_testkit::cluster::{ClusterShape, LocalCluster};
 use arustio_testkit::processes::ArustioCommand;
 use tokio::time::{Instant, sleep};

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use arustio_client::FsError;
-use arustio_client::tree::local::local_error;
+use arustio_tree::local::local_error;
 use arustio_types::ErrorKind;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::status::{FileKind, FileStatus};

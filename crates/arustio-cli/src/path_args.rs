@@ -4,9 +4,9 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use arustio_client::tree::pattern;
-use arustio_client::tree::place::TreePath;
 use arustio_client::{Client, FsError};
+use arustio_tree::pattern;
+use arustio_tree::place::TreePath;
 use arustio_types::{ErrorKind, FsPath};
 
 /// The prefix that marks a path argument as local instead of in the namespace.

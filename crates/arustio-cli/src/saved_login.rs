@@ -10,8 +10,8 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use arustio_client::internal::user_settings::SavedLogin;
-use arustio_client::tree::local::local_error;
 use arustio_client::{CallerIdentity, FsError};
+use arustio_tree::local::local_error;
 use arustio_types::ErrorKind;
 use sha2::{Digest as _, Sha256};
 

@@ -16,7 +16,7 @@ use arustio_ufs::uri::{Scheme, UfsUri};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{FsError, Result};
-use crate::setters::setters;
+use crate::setters;
 
 /// The upper bound for the `late_request` setting, which is how long a store may still execute a
 /// request after the client has disconnected. S3 rejects signed requests that are older than this,
@@ -142,6 +142,13 @@ impl ClientConfig {
             addresses: &self.addresses,
         });
         credentials.map_err(|error| FsError::new(error.kind(), error.to_string()))
+    }
+
+    /// Resolves the credentials like [`credentials`](Self::credentials), with defaults from the
+    /// environment of this process. Not part of the public API.
+    #[doc(hidden)]
+    pub fn credentials_with_env(&self) -> Result<Credentials> {
+        self.clone().with_credentials_from(env_var).credentials()
     }
 
     /// Takes the token and the CA from the environment variables that `variable` returns, unless

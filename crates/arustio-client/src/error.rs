@@ -177,7 +177,8 @@ impl FsError {
     }
 
     /// Returns whether the store or the metadata service was unreachable or did not respond.
-    pub(crate) fn is_outage(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_outage(&self) -> bool {
         matches!(
             self.kind(),
             ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Unknown

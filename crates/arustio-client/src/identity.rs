@@ -44,7 +44,8 @@ pub(crate) fn decode_identity(response: wire::WhoAmIResponse) -> Result<CallerId
     })
 }
 
-pub(crate) fn decode_grants(grants: Vec<wire::GrantEntry>) -> Result<Vec<Grant>> {
+/// Decodes the grants in a response of the user service.
+pub fn decode_grants(grants: Vec<wire::GrantEntry>) -> Result<Vec<Grant>> {
     let decode = |grant: wire::GrantEntry| {
         let grantee = grant.grantee.unwrap_or_default();
         Ok(Grant {
@@ -57,7 +58,8 @@ pub(crate) fn decode_grants(grants: Vec<wire::GrantEntry>) -> Result<Vec<Grant>>
     grants.into_iter().map(decode).collect()
 }
 
-pub(crate) fn invalid_response(error: impl std::fmt::Display) -> FsError {
+/// Returns the error for a response of the user service that cannot be decoded.
+pub fn invalid_response(error: impl std::fmt::Display) -> FsError {
     let message = format!("cannot decode the user service's response: {error}");
     FsError::new(ErrorKind::Internal, message)
 }

@@ -2,12 +2,19 @@
 //!
 //! Nothing in this module is part of the public API, and any release may change it.
 
+pub use crate::setters;
+pub use crate::ufs_sync::tree::is_not_found;
+
 pub mod block {
     pub use crate::block::*;
 }
 
 pub mod entropy {
     pub use crate::entropy::*;
+}
+
+pub mod identity {
+    pub use crate::identity::{decode_grants, invalid_response};
 }
 
 pub mod metadata {

@@ -38,21 +38,19 @@
 //! No feature is enabled by default. All types of store are supported without one: S3, Azure Blob
 //! Storage, Google Cloud Storage, the Hugging Face Hub, web servers and directories.
 //!
-//! - `admin`: the module `admin`, which manages the metadata servers, block nodes and backups.
 //! - `object-store`: the module `object_store`, which implements the trait of that crate.
-//! - `tree`: the module `tree`, which copies and mirrors trees, also to and from the local disk.
+//!
+//! The crate `arustio-admin` administers a cluster, and `arustio-tree` copies and mirrors trees.
 //!
 //! # Platform support
 //!
 //! The crate is tested on Linux. It also compiles for macOS, but is not tested there. On macOS,
-//! `tree` is not available, and blocks of a node on the same host are read through sockets instead
-//! of shared file descriptors. Windows is not supported.
+//! blocks of a node on the same host are read through sockets instead of shared file descriptors.
+//! Windows is not supported.
 // The only unsafe code is the memory mapping in `block::local::map`.
 #![deny(unsafe_code)]
 #![warn(unnameable_types)]
 
-#[cfg(feature = "admin")]
-pub mod admin;
 mod block;
 pub mod blocking;
 mod budget;
@@ -85,8 +83,6 @@ mod slow_log;
 mod store_retry;
 mod tasks;
 mod timing;
-#[cfg(all(feature = "tree", target_os = "linux"))]
-pub mod tree;
 mod ufs_sync;
 mod usage_counters;
 mod usage_reporter;

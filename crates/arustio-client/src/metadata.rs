@@ -7,11 +7,11 @@
 
 pub(crate) mod clock_skew;
 pub mod epoch;
-pub(crate) mod leader_router;
+pub mod leader_router;
 mod queries;
 pub(crate) mod remote;
 mod request_batcher;
-pub(crate) mod request_error;
+pub mod request_error;
 mod s3_keys;
 mod server_directory;
 pub(crate) mod session;
@@ -185,7 +185,7 @@ fn stat_query(path: &FsPath) -> Query {
 
 /// Returns the error for a response or outcome that does not match its request, which indicates a
 /// bug in the client or the server.
-pub(crate) fn unexpected(operation: &str, response: &impl fmt::Debug) -> FsError {
+pub fn unexpected(operation: &str, response: &impl fmt::Debug) -> FsError {
     FsError::new(
         ErrorKind::Internal,
         format!(

@@ -44,7 +44,7 @@ impl SystemMount {
     /// The mounted directory may have been renamed, so this queries the FUSE mount and blocks until
     /// it responds. If the query fails, or another mount hides this mount, the path that was
     /// originally mounted is returned.
-    pub(crate) fn current_namespace_path(&self) -> Option<PathBuf> {
+    pub fn current_namespace_path(&self) -> Option<PathBuf> {
         let mounted = join(Path::new(self.namespace_path()?), &self.root);
         let query = || {
             let device = rustix::fs::stat(&self.path).ok()?.st_dev;
@@ -84,7 +84,7 @@ pub fn namespace_path_of(local: &Path) -> Option<PathBuf> {
 }
 
 /// Appends `below` to `top`, even if `below` is absolute. The result has no trailing slash.
-pub(crate) fn join(top: &Path, below: &Path) -> PathBuf {
+pub fn join(top: &Path, below: &Path) -> PathBuf {
     let below = below.strip_prefix("/").unwrap_or(below);
     top.components().chain(below.components()).collect()
 }

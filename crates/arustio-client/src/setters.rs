@@ -4,6 +4,8 @@
 
 /// Implements `new` and one chainable setter per listed field. Each type is that of the setter's
 /// argument, which is converted to the field's type with `Into`.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! setters {
     ($name:ident { $($field:ident: $argument:ty),* $(,)? }) => {
         impl $name {
@@ -25,5 +27,3 @@ macro_rules! setters {
         }
     };
 }
-
-pub(crate) use setters;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use arustio_client::admin::Admin;
+use arustio_admin::Admin;
 use arustio_client::{Builder, Client, Result};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;

@@ -23,7 +23,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use arustio_client::admin::{Admin, JoinRoles, NewUser};
+use arustio_admin::{Admin, JoinRoles, NewUser};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};

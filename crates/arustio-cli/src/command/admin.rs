@@ -13,8 +13,8 @@ mod nodes;
 pub(crate) mod report;
 pub(super) mod users;
 
+use arustio_admin::{Admin, GroupChange, GroupMember, GroupRole, MetadataGroup};
 use arustio_client::FsError;
-use arustio_client::admin::{Admin, GroupChange, GroupMember, GroupRole, MetadataGroup};
 use arustio_client::types::{LogIndex, NodeId};
 use serde_json::{Value, json};
 
@@ -297,7 +297,7 @@ pub(super) fn columns<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> Vec<S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arustio_client::admin::GroupProgress;
+    use arustio_admin::GroupProgress;
 
     fn member(id: u64, role: GroupRole, progress: Option<(u64, bool, bool)>) -> GroupMember {
         GroupMember {

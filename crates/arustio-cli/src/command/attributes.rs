@@ -3,8 +3,8 @@
 
 use std::ffi::OsString;
 
-use arustio_client::tree::TreeRunner;
 use arustio_client::{Client, FsError};
+use arustio_tree::TreeRunner;
 use arustio_types::ErrorKind;
 use arustio_types::meta::command::AttributeChange;
 

@@ -3,8 +3,8 @@
 
 use std::ffi::OsString;
 
-use arustio_client::tree::TreeSummary;
 use arustio_client::{Client, FsError, FsPath};
+use arustio_tree::TreeSummary;
 
 use crate::output::{Output, error_line, printable};
 use crate::path_args::{fs_path, fs_paths};

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use arustio_client::admin::Admin;
+use arustio_admin::Admin;
 use arustio_client::{Client, FsError, MountControl as _};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::{ErrorKind, FsPath};

@@ -1,18 +1,18 @@
 //! `cp`, `copy-from-local`, `copy-to-local`, `mirror` and `mv`: run the tree operations of
-//! `arustio_client::tree` and print their progress and results.
+//! `arustio_tree` and print their progress and results.
 
 use std::ffi::{OsStr, OsString};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use arustio_client::tree::copy::CopyOptions;
-use arustio_client::tree::mirror::MirrorOptions;
-use arustio_client::tree::pattern::Filter;
-use arustio_client::tree::place::TreePath;
-use arustio_client::tree::plan::TreeTarget;
-use arustio_client::tree::{TreeEvent, TreeRunner, TreeSummary};
 use arustio_client::{Client, FsError, RenameOptions};
+use arustio_tree::copy::CopyOptions;
+use arustio_tree::mirror::MirrorOptions;
+use arustio_tree::pattern::Filter;
+use arustio_tree::place::TreePath;
+use arustio_tree::plan::TreeTarget;
+use arustio_tree::{TreeEvent, TreeRunner, TreeSummary};
 use serde_json::json;
 
 use super::batch::{exit_code, expand_args};

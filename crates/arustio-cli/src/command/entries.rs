@@ -4,11 +4,11 @@
 use std::cmp::Reverse;
 use std::ffi::{OsStr, OsString};
 
-use arustio_client::tree::{TreeRunner, TreeSummary};
 use arustio_client::{
     CacheControl as _, Client, CreateOptions, DeleteOptions, FileSystem as _, FsError, ListOptions,
     MkdirOptions, StatOptions,
 };
+use arustio_tree::{TreeRunner, TreeSummary};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::status::FileStatus;
 use arustio_types::{ErrorKind, FsPath, SystemClock, WallClock};

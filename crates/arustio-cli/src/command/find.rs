@@ -2,8 +2,8 @@
 
 use std::ffi::OsStr;
 
-use arustio_client::tree::pattern::NamePattern;
 use arustio_client::{Client, FileSystem as _, FsError, ListOptions, StatOptions};
+use arustio_tree::pattern::NamePattern;
 use arustio_types::meta::status::FileStatus;
 use futures::TryStreamExt;
 

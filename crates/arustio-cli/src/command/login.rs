@@ -3,8 +3,8 @@
 use std::io::{self, BufRead as _, IsTerminal as _};
 use std::path::Path;
 
-use arustio_client::tree::local::local_error;
 use arustio_client::{CallerIdentity, ClientConfig, FsError};
+use arustio_tree::local::local_error;
 use arustio_types::ErrorKind;
 use arustio_types::access::Authority;
 use rustix::termios::{self, LocalModes, OptionalActions, Termios};

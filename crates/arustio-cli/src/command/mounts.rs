@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-use arustio_client::tree::local::local_error;
 use arustio_client::{
     Client, FileSystem as _, FsError, MountControl as _, MountRequest, StatOptions,
 };
+use arustio_tree::local::local_error;
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::{ErrorKind, SystemClock, WallClock as _};

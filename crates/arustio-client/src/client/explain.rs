@@ -41,8 +41,8 @@ impl Client {
     ///
     /// Afterward, the client reports no errors for that mount, because a host without access to the
     /// store must not degrade the cluster by checking it (O11).
-    #[cfg(feature = "admin")]
-    pub(crate) async fn check_store(&self, mount: arustio_types::MountId) -> Result<()> {
+    #[doc(hidden)]
+    pub async fn check_store(&self, mount: arustio_types::MountId) -> Result<()> {
         use std::sync::atomic::Ordering;
 
         let counters = self.services.usage.mount(mount);

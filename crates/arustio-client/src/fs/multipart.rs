@@ -12,7 +12,7 @@ use futures::stream::BoxStream;
 
 use super::{Committed, CreateOptions};
 use crate::error::Result;
-use crate::setters::setters;
+use crate::setters;
 
 /// Multipart uploads that outlive the client that started them. [`Client`](crate::Client)
 /// implements it.

@@ -13,7 +13,7 @@ use arustio_types::{BlockSize, ContentId, FileId, FsPath, ObjectHeaders};
 
 use super::shard::Shard;
 use crate::error::FsError;
-use crate::setters::setters;
+use crate::setters;
 
 /// Options for [`FileSystem::open_with`](crate::FileSystem::open_with). The default opens the current version
 /// of the file.
@@ -521,6 +521,21 @@ pub struct PendingItem {
     pub age: Duration,
     /// The store's error from the most recent failed attempt, if any.
     pub last_error: Option<String>,
+}
+
+impl PendingItem {
+    /// Creates an item without a description, age or error, for the tests of other crates.
+    #[doc(hidden)]
+    pub fn new(kind: PendingKind, id: u64, subject: &str) -> Self {
+        Self {
+            kind,
+            id,
+            subject: subject.to_owned(),
+            description: String::new(),
+            age: Duration::ZERO,
+            last_error: None,
+        }
+    }
 }
 
 /// The kind of a [`PendingItem`].

@@ -61,7 +61,7 @@ const MAX_IMMEDIATE_RETRIES: u32 = 3;
 
 /// Which servers can serve a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RouteTarget {
+pub enum RouteTarget {
     /// Only the Raft leader can serve the request, directly or through a follower that forwards it.
     Leader,
     /// The request goes to the leader if the leader is known. Otherwise it goes to any server,
@@ -73,7 +73,7 @@ pub(crate) enum RouteTarget {
 
 /// When a failed request may be sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RetryPolicy {
+pub enum RetryPolicy {
     /// The request is idempotent and can always be retried.
     Always,
     /// The request is retried only if it is certain that no earlier attempt was executed.
@@ -82,7 +82,7 @@ pub(crate) enum RetryPolicy {
 
 /// The routing and retry options of one request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CallOptions {
+pub struct CallOptions {
     pub(crate) target: RouteTarget,
     pub(crate) retry: RetryPolicy,
     /// The total timeout, including retries.
@@ -93,7 +93,7 @@ pub(crate) struct CallOptions {
 
 impl CallOptions {
     /// Creates the options for a request that has not been sent before.
-    pub(crate) fn new(target: RouteTarget, retry: RetryPolicy, timeout: Duration) -> Self {
+    pub fn new(target: RouteTarget, retry: RetryPolicy, timeout: Duration) -> Self {
         Self {
             target,
             retry,
@@ -105,17 +105,18 @@ impl CallOptions {
 
 /// A successful response, and how it was obtained.
 #[derive(Debug)]
-pub(crate) struct RoutedResponse<T> {
-    pub(crate) value: T,
+pub struct RoutedResponse<T> {
+    /// The response message.
+    pub value: T,
     /// The number of attempts that may have reached a server, including the successful one.
     pub(crate) attempts: u32,
     /// The address of the server that responded.
-    pub(crate) server: String,
+    pub server: String,
 }
 
 /// Sends requests to the metadata servers, with leader discovery and retries.
 #[derive(Debug)]
-pub(crate) struct LeaderRouter {
+pub struct LeaderRouter {
     servers: Mutex<ServerDirectory>,
     connect_timeout: Duration,
     entropy: Arc<Entropy>,
@@ -310,7 +311,7 @@ impl LeaderRouter {
     ///
     /// # Errors
     /// `InvalidArgument` if an address is malformed or none is configured.
-    pub(crate) fn new(
+    pub fn new(
         config: &ClientConfig,
         credentials: Credentials,
         entropy: Arc<Entropy>,
@@ -357,7 +358,7 @@ impl LeaderRouter {
 
     /// Sends `request` to a suitable server, and retries until it succeeds, fails permanently or
     /// times out. `request` receives the channel and the timeout of one attempt.
-    pub(crate) async fn call<T, F>(
+    pub async fn call<T, F>(
         self: &Arc<Self>,
         call: CallOptions,
         request: impl Fn(Channel, Duration) -> F + Send + Sync,
@@ -400,11 +401,7 @@ impl LeaderRouter {
     /// Sends a request that only `server` can execute, without retries. If `server` is unreachable,
     /// sends the request to another metadata server, which forwards it to `server` using the Raft
     /// member ID.
-    #[cfg_attr(
-        not(feature = "admin"),
-        expect(dead_code, reason = "only `admin` calls it")
-    )]
-    pub(crate) async fn call_server<T, F>(
+    pub async fn call_server<T, F>(
         &self,
         server: &str,
         timeout: Duration,
@@ -765,7 +762,7 @@ impl LeaderRouter {
 
 /// Wraps `message` in a request with a gRPC timeout, so that the server stops working on it when
 /// the client stops waiting.
-pub(crate) fn request<T>(message: T, deadline: Duration) -> tonic::Request<T> {
+pub fn request<T>(message: T, deadline: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(deadline);
     request

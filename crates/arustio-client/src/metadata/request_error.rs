@@ -88,7 +88,7 @@ impl ServerErrors {
 
 /// The details of a request that failed permanently or ran out of retries.
 #[derive(Debug, Default)]
-pub(crate) struct RequestFailure {
+pub struct RequestFailure {
     /// An error response that a retry cannot fix.
     pub(super) final_failure: Option<Failure>,
     /// The last error response, if it reported a temporary failure and came from a server that is
@@ -104,7 +104,7 @@ pub(crate) struct RequestFailure {
 
 impl RequestFailure {
     /// Converts the failure of a request that has no side effects into an error.
-    pub(crate) fn into_query_error(self) -> FsError {
+    pub fn into_query_error(self) -> FsError {
         let message = self.message();
         match self.final_failure.or(self.transient_failure) {
             Some(failure) => error_from_failure(failure),
@@ -114,7 +114,7 @@ impl RequestFailure {
 
     /// Converts the failure of a mutation into an error, which is `Unknown` if the mutation may
     /// have been applied. `check_advice` tells the user how to find out.
-    pub(crate) fn into_mutation_error(self, check_advice: &str) -> FsError {
+    pub fn into_mutation_error(self, check_advice: &str) -> FsError {
         if !self.in_doubt {
             return self.into_query_error();
         }
@@ -190,7 +190,7 @@ fn unreachable_message(server_errors: &ServerErrors) -> String {
 }
 
 /// Converts an error response from the metadata service into an [`FsError`].
-pub(crate) fn error_from_failure(failure: Failure) -> FsError {
+pub fn error_from_failure(failure: Failure) -> FsError {
     let error = FsError::new(failure.kind, failure.message);
     match &failure.path {
         Some(path) => error.at(path),

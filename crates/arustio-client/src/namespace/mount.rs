@@ -120,7 +120,6 @@ impl NamespaceOps {
     }
 
     /// Checks that this client can list the store of an existing mount.
-    #[cfg(feature = "admin")]
     pub(crate) async fn check_store(&self, mount: arustio_types::MountId) -> Result<()> {
         let mounted = self.mounts.mounted(mount).await?;
         let listed = check_list_permission(&*mounted.ufs).await;

@@ -320,6 +320,8 @@ impl UfsSync {
     }
 }
 
-pub(crate) fn is_not_found(error: &FsError) -> bool {
+/// Returns `true` if `error` means that the path does not exist, which includes a file in place of
+/// one of its directories.
+pub fn is_not_found(error: &FsError) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }

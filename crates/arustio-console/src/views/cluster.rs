@@ -1,6 +1,6 @@
 //! The views of servers, traffic, clients, mounts, pins and pending operations.
 
-use arustio_client::admin::{
+use arustio_admin::{
     Admin, BlockNode, ClusterSummary, MetadataGroup, ReportedClient, TrafficSample,
 };
 use arustio_client::{

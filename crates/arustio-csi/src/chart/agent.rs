@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use arustio_admin::{Admin, JoinRoles, NewUser};
 use arustio_client::ClientConfig;
-use arustio_client::admin::{Admin, JoinRoles, NewUser};
 use arustio_types::token::BearerToken;
 use arustio_types::{SystemClock, Timestamp, WallClock as _};
 use ring::digest::{SHA256, digest};

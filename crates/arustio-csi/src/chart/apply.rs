@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use arustio_client::admin::Admin;
+use arustio_admin::Admin;
 use arustio_client::{Builder, Client, ClientConfig, FsPath, MountControl as _, MountRequest};
 use arustio_types::access::Access;
 use arustio_types::meta::users::Grantee;

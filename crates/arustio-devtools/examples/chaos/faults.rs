@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use arustio_client::admin::{GroupChange, GroupRole};
+use arustio_admin::{GroupChange, GroupRole};
 use arustio_testkit::cluster::{NodeRole, ProcessId, network};
 use arustio_types::NodeId;
 use rand::rngs::SmallRng;

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use arustio_client::admin::{Admin, NewUser};
+use arustio_admin::{Admin, NewUser};
 use arustio_client::{
     Builder, ClientConfig, FileSystem as _, FsPath, MkdirOptions, MountControl as _, MountRequest,
 };

@@ -1,7 +1,7 @@
 //! Checks that the cluster rejects an anonymous caller and a user without a grant.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use arustio_client::admin::NewUser;
+use arustio_admin::NewUser;
 use arustio_client::{Builder, ClientConfig, ErrorKind, FileSystem as _, FsPath, MkdirOptions};
 use arustio_testkit::cluster::add_user;
 use arustio_transport::credentials::Credentials;

@@ -1,7 +1,7 @@
 //! Frees and loads the cache, and replaces a block node while clients are reading.
 
 use anyhow::{Context as _, Result, ensure};
-use arustio_client::admin::BlockNode;
+use arustio_admin::BlockNode;
 use rustix::process::Signal;
 
 use super::compare;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use arustio_client::admin::{Admin, NewUser};
+use arustio_admin::{Admin, NewUser};
 use arustio_client::{Builder, Client, ClientConfig};
 use arustio_testkit::cluster::{ClusterShape, LocalCluster, add_user};
 use arustio_testkit::processes::{

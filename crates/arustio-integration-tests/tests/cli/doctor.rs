@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::admin::{Diagnosis, DoctorCheck, JoinRoles, diagnose};
+use arustio_admin::{Diagnosis, DoctorCheck, JoinRoles, diagnose};
 use arustio_client::{ByteSize, ClientConfig, ErrorKind, MountControl as _, MountRequest};
 use arustio_meta::engine::RocksVersion;
 use arustio_server::Role;

@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use arustio_client::admin::HealthStatus;
+use arustio_admin::HealthStatus;
 use arustio_client::{CacheControl as _, Client, ClientKind, LoadOptions};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};

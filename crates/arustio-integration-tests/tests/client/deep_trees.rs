@@ -1,14 +1,14 @@
 //! Recursive operations on very deep trees, with client and server on a small stack.
 
-use arustio_client::tree::copy::CopyOptions;
-use arustio_client::tree::mirror::MirrorOptions;
-use arustio_client::tree::place::TreePath;
-use arustio_client::tree::plan::TreeTarget;
-use arustio_client::tree::{TreeRunner, TreeSummary, pattern};
 use arustio_client::{
     CacheControl as _, FileSystem as _, ListOptions, LoadOptions, StatOptions, UsageOptions,
 };
 use arustio_testkit::test_cluster::{TestCluster, p};
+use arustio_tree::copy::CopyOptions;
+use arustio_tree::mirror::MirrorOptions;
+use arustio_tree::place::TreePath;
+use arustio_tree::plan::TreeTarget;
+use arustio_tree::{TreeRunner, TreeSummary, pattern};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::path::MAX_PATH;
 use futures::TryStreamExt as _;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_client::admin::{Admin, BlockNode};
+use arustio_admin::{Admin, BlockNode};
 use arustio_client::internal::block::{
     BlockClient as _, BlockExtent, BlockPart, BlockRead, CacheBypassReason, FramedBlocks,
     NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,

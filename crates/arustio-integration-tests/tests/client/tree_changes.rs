@@ -2,14 +2,14 @@
 
 use std::task::Poll;
 
-use arustio_client::tree::TreeRunner;
-use arustio_client::tree::mirror::MirrorOptions;
-use arustio_client::tree::place::TreePath;
 use arustio_client::{
     Client, ErrorKind, FileSystem as _, ListOptions, MountControl as _, MountRequest, SyncOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
+use arustio_tree::TreeRunner;
+use arustio_tree::mirror::MirrorOptions;
+use arustio_tree::place::TreePath;
 use futures::{FutureExt as _, TryStreamExt as _};
 
 use crate::client::clients::{FileSystemExt as _, PausingClient};

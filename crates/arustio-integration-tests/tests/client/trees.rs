@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use arustio_client::tree::TreeRunner;
 use arustio_client::{Client, DeleteOptions, FileSystem as _, ListOptions, UsageOptions};
 use arustio_testkit::s3::{Backdoor, FaultAction, FaultRule, S3Operation, S3Server};
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, p};
+use arustio_tree::TreeRunner;
 use arustio_types::path::name_fault;
 use futures::TryStreamExt as _;
 use rand::rngs::StdRng;

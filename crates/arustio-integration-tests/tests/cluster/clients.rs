@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Output;
 
-use arustio_client::admin::Admin;
+use arustio_admin::Admin;
 use arustio_client::{
     Builder, Client, ClientConfig, FileSystem as _, ListOptions, MkdirOptions, Result,
 };

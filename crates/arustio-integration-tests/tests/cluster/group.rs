@@ -1,8 +1,8 @@
 //! Tests of membership changes: adding, promoting and removing members, and rejecting invalid
 //! changes.
 
+use arustio_admin::{GroupChange, GroupRole};
 use arustio_client::ErrorKind;
-use arustio_client::admin::{GroupChange, GroupRole};
 use arustio_types::NodeId;
 use rustix::process::Signal;
 

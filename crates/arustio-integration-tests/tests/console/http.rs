@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use arustio_client::admin::Admin;
+use arustio_admin::Admin;
 use arustio_testkit::test_cluster::{TestCluster, eventually, with_timeout};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};

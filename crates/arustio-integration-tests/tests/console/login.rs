@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
+use arustio_admin::Admin;
 use arustio_client::ErrorKind;
-use arustio_client::admin::Admin;
 use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, eventually};
 use tokio::time::sleep;

@@ -1,6 +1,6 @@
 //! What the views show to whom, and their limits.
 
-use arustio_client::admin::Admin;
+use arustio_admin::Admin;
 use arustio_client::{
     CacheControl as _, FileSystem as _, ListOptions, LoadOptions, MountControl as _, PinOptions,
 };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::admin::Admin;
+use arustio_admin::Admin;
 use arustio_client::{Client, FileSystem as _, MkdirOptions, StatOptions};
 use arustio_meta::store::MetadataStore as _;
 use arustio_proto::convert;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arustio_client::admin::{Admin, BackupStream, Verification};
+use arustio_admin::{Admin, BackupStream, Verification};
 use arustio_client::{ClientConfig, FsError};
 use arustio_meta::MemberIdentity;
 use arustio_meta::backup;

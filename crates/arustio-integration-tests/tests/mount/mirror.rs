@@ -8,12 +8,12 @@ use std::fs;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
-use arustio_client::tree::mirror::MirrorOptions;
-use arustio_client::tree::pattern::Filter;
-use arustio_client::tree::place::TreePath;
-use arustio_client::tree::{TreeEvent, TreeRunner, TreeSummary};
 use arustio_client::{Client, MountControl as _, MountRequest};
 use arustio_testkit::test_cluster::{TestCluster, p};
+use arustio_tree::mirror::MirrorOptions;
+use arustio_tree::pattern::Filter;
+use arustio_tree::place::TreePath;
+use arustio_tree::{TreeEvent, TreeRunner, TreeSummary};
 use parking_lot::Mutex;
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use tokio::runtime::Runtime;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use arustio_client::admin::JoinRoles;
+use arustio_admin::JoinRoles;
 use arustio_client::{MountControl as _, MountRequest};
 use arustio_server::Role;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestServer, eventually, p, with_timeout};

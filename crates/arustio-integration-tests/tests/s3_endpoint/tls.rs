@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use arustio_admin::JoinRoles;
 use arustio_client::S3KeyControl as _;
-use arustio_client::admin::JoinRoles;
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::test_cluster::{TestServer, eventually};
 use arustio_types::token::{BLOCK_NAME, METADATA_NAME, S3_NAME};

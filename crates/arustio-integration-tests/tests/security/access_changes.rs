@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::admin::{Admin, NewUser};
+use arustio_admin::{Admin, NewUser};
 use arustio_client::{
     ErrorKind, FileSystem as _, ListOptions, MountControl as _, StatOptions, SyncOptions,
 };

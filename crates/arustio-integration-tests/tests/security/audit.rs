@@ -46,7 +46,7 @@ async fn a8_mutations_admin_actions_credentials_and_denials_are_recorded_without
     ann.create_dir("/data/b").await.unwrap_err();
     ann.create_dir("/outside").await.unwrap_err();
     ann.metadata("/private").await.unwrap_err();
-    let admin = arustio_client::admin::Admin::new(&cluster.config_as(&token)).unwrap();
+    let admin = arustio_admin::Admin::new(&cluster.config_as(&token)).unwrap();
     admin.users().await.unwrap_err();
     ann.close().await.unwrap();
     cluster.admin().remove_user("ann").await.unwrap();

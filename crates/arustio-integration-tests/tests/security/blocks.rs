@@ -4,7 +4,7 @@ mod hostile;
 
 use std::time::{Duration, Instant};
 
-use arustio_client::admin::JoinRoles;
+use arustio_admin::JoinRoles;
 use arustio_client::{
     Builder, CacheControl as _, Client, ErrorKind, FileReader, LoadOptions, PinOptions,
 };

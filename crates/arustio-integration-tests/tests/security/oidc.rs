@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 
-use arustio_client::admin::NewUser;
+use arustio_admin::NewUser;
 use arustio_client::{Builder, ClientConfig, S3KeyControl as _, S3KeyOptions, S3KeyOwners};
 use arustio_server::config::IssuerConfig;
 use arustio_testkit::s3::Profile;
@@ -167,7 +167,7 @@ async fn a7_an_oidc_user_gets_only_the_grants_of_its_oidc_names() {
     cluster.grant("group:oidc:ml", "/data", Access::Write).await;
     client.write("/data/a", "text").await.unwrap();
 
-    let admin = arustio_client::admin::Admin::new(&config).unwrap();
+    let admin = arustio_admin::Admin::new(&config).unwrap();
     let denial = admin.users().await.unwrap_err();
     assert_eq!(denial.kind(), ErrorKind::PermissionDenied);
     let record = NewUser::new("oidc:ann").admin(true);
@@ -194,7 +194,7 @@ async fn v2_an_oidc_user_logs_in_to_the_console_with_the_grants_of_its_oidc_name
     let (cluster, config) = start_cluster(vec![issuer.config()]).await;
     cluster.add_user("ann", true, &[]).await;
     let config = config.token(issuer.token(1, json!({})));
-    let admin = arustio_client::admin::Admin::new(&config).unwrap();
+    let admin = arustio_admin::Admin::new(&config).unwrap();
     let url = admin.console_login().await.unwrap().url;
     let url = url.strip_prefix("http://").unwrap();
     let (address, secret) = url.split_once("/console/#login=").unwrap();

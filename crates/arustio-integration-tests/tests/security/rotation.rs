@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arustio_client::admin::{Admin, JoinRoles};
+use arustio_admin::{Admin, JoinRoles};
 use arustio_client::{FileSystem as _, MountControl as _, OpenOptions};
 use arustio_proto::cluster::v1::Step;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use arustio_client::admin::NewUser;
+use arustio_admin::NewUser;
 use arustio_client::{
     CacheControl as _, Client, IssuedS3Key, LoadOptions, ResolvedS3Key, S3KeyControl as _,
     S3KeyOptions, S3KeyOwners,

@@ -7,8 +7,8 @@ mod members;
 
 use std::time::Duration;
 
+use arustio_admin::Admin;
 use arustio_auth::ca::{CertificateAuthority, LeafKey};
-use arustio_client::admin::Admin;
 use arustio_client::{Builder, ClientConfig};
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as meta;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::admin::{Admin, NewUser};
+use arustio_admin::{Admin, NewUser};
 use arustio_client::{Builder, CallerIdentity, ClientConfig, FsError};
 use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_proto::admin::v1::{DumpStateRequest, TakeSnapshotRequest, TakeSnapshotResponse};

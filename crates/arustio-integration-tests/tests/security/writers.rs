@@ -189,7 +189,7 @@ async fn a12_a_writer_gets_the_credential_of_the_mount_only_if_the_store_has_no_
     let access = cluster.admin().write_access(&p("/data")).await;
     assert_eq!(access.unwrap(), WriteAccess::MountCredentials);
     audit_log_with(&cluster, &["credential.mount", "writer", "/data"]).await;
-    let as_writer = arustio_client::admin::Admin::new(&cluster.config_as(&token)).unwrap();
+    let as_writer = arustio_admin::Admin::new(&cluster.config_as(&token)).unwrap();
     let denied = as_writer.write_access(&p("/data")).await.unwrap_err();
     assert_eq!(denied.kind(), ErrorKind::PermissionDenied);
 

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use arustio_client::tree::copy::CopyOptions;
-use arustio_client::tree::mirror::MirrorOptions;
-use arustio_client::tree::place::TreePath;
-use arustio_client::tree::plan::TreeTarget;
-use arustio_client::tree::{TreeRunner, TreeSummary};
 use arustio_client::{Client, ErrorKind, MountControl as _};
 use arustio_testkit::test_cluster::{TestCluster, p};
+use arustio_tree::copy::CopyOptions;
+use arustio_tree::mirror::MirrorOptions;
+use arustio_tree::place::TreePath;
+use arustio_tree::plan::TreeTarget;
+use arustio_tree::{TreeRunner, TreeSummary};
 
 use crate::emulators::{BUCKET, Emulator};
 use crate::fixture::mount_request;

@@ -3,8 +3,8 @@
 //! Only the leader exports values other than 0, so a sum over all servers counts them once. The
 //! exception is the `unavailable` status, which every server without a leader exports.
 
+use arustio_admin::HealthStatus;
 use arustio_client::ClientKind;
-use arustio_client::admin::HealthStatus;
 use arustio_meta::store::{RaftRole, StoreStatus};
 use arustio_service::metrics::{LabeledValues, MetricSample};
 use prometheus_client::metrics::MetricType;

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::admin::Admin;
+use arustio_admin::Admin;
 use arustio_client::{Builder, ClientConfig, ClientKind, FsError};
 use arustio_console::{Console, ConsoleSettings, ConsoleUser, Transport};
 use arustio_proto::failure::Failure;

@@ -1,6 +1,6 @@
 //! Users and grants in a test cluster.
 
-use arustio_client::admin::{Admin, NewUser};
+use arustio_admin::{Admin, NewUser};
 use arustio_client::{Client, ClientConfig};
 use arustio_types::access::Access;
 

@@ -3,7 +3,7 @@
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use arustio_client::admin::{Admin, ClientList, ReportedClient};
+use arustio_admin::{Admin, ClientList, ReportedClient};
 use arustio_client::types::{SystemClock, Timestamp, WallClock as _};
 use arustio_client::{ErrorKind, FsError};
 use serde_json::{Value, json};

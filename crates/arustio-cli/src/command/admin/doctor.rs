@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::admin::{Diagnosis, DoctorCheck, DoctorFinding, diagnose};
+use arustio_admin::{Diagnosis, DoctorCheck, DoctorFinding, diagnose};
 use arustio_client::{ClientConfig, FsError};
 use arustio_types::{ErrorKind, SystemClock};
 use serde_json::json;

@@ -2,8 +2,8 @@
 
 use std::io::{self, Write as _};
 
+use arustio_admin::{Admin, JoinRoles};
 use arustio_client::FsError;
-use arustio_client::admin::{Admin, JoinRoles};
 use arustio_client::types::unit::format_duration;
 use serde_json::json;
 

@@ -5,12 +5,12 @@
 
 use std::path::Path;
 
-use arustio_client::FsError;
-use arustio_client::admin::{
+use arustio_admin::{
     Admin, BackupStream, CompletedBackup, GroupChange, MemberCheck, StateHashes, StateReport,
     Verification,
 };
-use arustio_client::tree::local::LocalFile;
+use arustio_client::FsError;
+use arustio_tree::local::LocalFile;
 use arustio_types::{ErrorKind, NodeId};
 use serde_json::{Value, json};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use arustio_admin::{Admin, BlockNode, BlockNodes, NodeTier};
 use arustio_client::FsError;
-use arustio_client::admin::{Admin, BlockNode, BlockNodes, NodeTier};
 use arustio_client::types::cluster::NodeChange;
 use arustio_client::types::unit::format_duration;
 use arustio_client::types::{ErrorKind, NodeId};

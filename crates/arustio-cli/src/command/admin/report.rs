@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::admin::{
+use arustio_admin::{
     Admin, BlockNodes, ClusterOverview, ClusterSummary, GroupMember, HealthReason, HealthStatus,
     MetadataGroup, MountTraffic,
 };

@@ -4,8 +4,8 @@
 
 use std::ffi::OsStr;
 
+use arustio_admin::{Admin, IssuedToken, NewUser, UserSummary};
 use arustio_client::FsError;
-use arustio_client::admin::{Admin, IssuedToken, NewUser, UserSummary};
 use arustio_types::access::Access;
 use arustio_types::meta::store_access::WriteAccess;
 use arustio_types::meta::users::{Grant, Grantee};

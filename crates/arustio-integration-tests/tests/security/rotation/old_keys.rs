@@ -3,8 +3,8 @@
 
 use std::fs;
 
+use arustio_admin::GroupChange;
 use arustio_auth::rotation::{MAX_GENERATION_JUMP, StoredKeys};
-use arustio_client::admin::GroupChange;
 use arustio_proto::cluster::v1::{Step, UpdateKeysRequest, UpdateKeysResponse};
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1::WhoAmIRequest;

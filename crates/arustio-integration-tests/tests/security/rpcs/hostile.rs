@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use arustio_admin::JoinRoles;
 use arustio_auth::ca::LeafKey;
-use arustio_client::admin::JoinRoles;
 use arustio_proto::cluster::v1::join_request::Role;
 use arustio_proto::cluster::v1::join_response::Credentials as Granted;
 use arustio_proto::cluster::v1::{JoinRequest, JoinResponse};

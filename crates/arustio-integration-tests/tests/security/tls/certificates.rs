@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_admin::Admin;
 use arustio_auth::ca::CertificateAuthority;
-use arustio_client::admin::Admin;
 use arustio_server::{Keys, Role, ServerConfig, ServerTls};
 use arustio_testkit::test_cluster::{TestServer, eventually};
 use arustio_transport::tls::{TlsError, Trust};

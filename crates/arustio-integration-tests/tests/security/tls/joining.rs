@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use arustio_client::admin::{Admin, JoinRoles};
+use arustio_admin::{Admin, JoinRoles};
 use arustio_server::ServerConfig;
 use arustio_testkit::test_cluster::{TestServer, client_config, with_timeout};
 use arustio_types::token::{BLOCK_NAME, METADATA_NAME};

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::admin::ClusterHealth;
+use arustio_admin::ClusterHealth;
 use arustio_proto::failure::Failure;
 use arustio_service::error::failure;
 use tokio::time::{Instant, sleep};

@@ -1,0 +1,320 @@
+//! The health of a cluster: a status, and the reasons for it.
+//!
+//! [`ClusterHealth::assess`] is the only place that decides it. The CLI, the console and the
+//! leader's metrics all use that function.
+
+use arustio_client::{FsError, Result};
+use arustio_proto::admin::v1 as wire;
+use arustio_types::ErrorKind;
+
+use crate::nodes::{BlockNodes, nodes_from_wire};
+use crate::summary::{ClusterSummary, summary_from_wire};
+use crate::{Admin, MetadataGroup, group_from_wire};
+
+/// The share of recent store requests that must have failed to degrade the cluster, in percent.
+/// Stores fail a few requests in normal operation, and clients retry those.
+const MIN_STORE_ERROR_PERCENT: u64 = 5;
+/// The number of recent store requests that must have failed to degrade the cluster, so that one
+/// retry in an idle cluster does not.
+const MIN_STORE_ERRORS: u64 = 10;
+
+/// How well a cluster works, ordered from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HealthStatus {
+    /// No problem is known.
+    Healthy,
+    /// The cluster serves requests, but some are slower or fail, or it has lost redundancy.
+    Degraded,
+    /// The metadata service does not serve requests.
+    Unavailable,
+}
+
+impl HealthStatus {
+    /// All statuses, from best to worst.
+    pub const ALL: [Self; 3] = [Self::Healthy, Self::Degraded, Self::Unavailable];
+
+    /// Returns `healthy`, `degraded` or `unavailable`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Degraded => "degraded",
+            Self::Unavailable => "unavailable",
+        }
+    }
+}
+
+/// One reason why a cluster is not healthy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HealthReason {
+    /// The status that this reason causes.
+    pub status: HealthStatus,
+    /// A stable identifier for programs: `metadata_unreachable`, `no_leader`, `member_down`,
+    /// `disk_full`, `no_block_nodes`, `node_down`, `cache_not_writable`, `cache_unreachable`,
+    /// `store_errors` or `operations_failing`.
+    pub code: &'static str,
+    /// What is wrong. It may contain paths and control characters.
+    pub message: String,
+    /// What the operator can do about it.
+    pub fix: &'static str,
+}
+
+/// The health of a cluster, as returned by [`Admin::health`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClusterHealth {
+    /// The worst status among `reasons`, or `Healthy` if there are none.
+    pub status: HealthStatus,
+    /// The problems that were found.
+    pub reasons: Vec<HealthReason>,
+}
+
+/// A cluster's health and the state from which it was determined, as returned by
+/// [`Admin::overview`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClusterOverview {
+    /// The cluster's health.
+    pub health: ClusterHealth,
+    /// The metadata servers, or `None` if none of them responded.
+    pub group: Option<MetadataGroup>,
+    /// The block nodes, or `None` if there is no leader.
+    pub nodes: Option<BlockNodes>,
+    /// The traffic and the pending operations, or `None` if there is no leader.
+    pub summary: Option<ClusterSummary>,
+}
+
+impl Admin {
+    /// Returns the cluster's health. This is short for the `health` of [`overview`](Self::overview).
+    ///
+    /// # Errors
+    /// Fails as `overview` does.
+    pub async fn health(&self) -> Result<ClusterHealth> {
+        Ok(self.overview().await?.health)
+    }
+
+    /// Returns the cluster's health, servers, block nodes and traffic. This method is cancel safe.
+    ///
+    /// If no server responds or there is no leader, the result has the status `Unavailable`.
+    ///
+    /// # Errors
+    /// Returns `Unauthenticated` or `PermissionDenied` unless the caller is an administrator.
+    pub async fn overview(&self) -> Result<ClusterOverview> {
+        let group = match self.group().await {
+            Ok(group) => group,
+            Err(error) if is_outage(&error) => return Ok(unavailable(None, unreachable(&error))),
+            Err(error) => return Err(error),
+        };
+        if group.leader.is_none() {
+            return Ok(unavailable(Some(group), no_leader()));
+        }
+        match tokio::try_join!(self.nodes(), self.summary()) {
+            Ok((nodes, summary)) => Ok(ClusterOverview {
+                health: ClusterHealth::assess(&group, &nodes, &summary),
+                group: Some(group),
+                nodes: Some(nodes),
+                summary: Some(summary),
+            }),
+            Err(error) if is_outage(&error) => Ok(unavailable(Some(group), no_leader())),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl ClusterHealth {
+    /// Returns the health of a cluster whose leader has reported this state.
+    pub fn assess(group: &MetadataGroup, nodes: &BlockNodes, summary: &ClusterSummary) -> Self {
+        let mut reasons = group_reasons(group);
+        if summary.is_disk_full {
+            let message = "the leader's disk is nearly full, so it rejects new files".to_owned();
+            let fix = "free space on the disk of its data directory, or enlarge it";
+            reasons.push(degraded("disk_full", message, fix));
+        }
+        reasons.extend(node_reasons(nodes));
+        reasons.extend(traffic_reasons(summary));
+        Self::from_reasons(reasons)
+    }
+
+    /// Calls [`assess`](Self::assess) with the leader's own responses.
+    ///
+    /// # Errors
+    /// Fails if a block node's record is invalid.
+    #[doc(hidden)]
+    pub fn assess_responses(
+        group: wire::GetGroupResponse,
+        nodes: wire::ListNodesResponse,
+        summary: wire::GetSummaryResponse,
+    ) -> Result<Self> {
+        let group = group_from_wire(String::new(), group);
+        let (nodes, summary) = (nodes_from_wire(nodes)?, summary_from_wire(summary));
+        Ok(Self::assess(&group, &nodes, &summary))
+    }
+
+    fn from_reasons(reasons: Vec<HealthReason>) -> Self {
+        let worst = reasons.iter().map(|reason| reason.status).max();
+        Self {
+            status: worst.unwrap_or(HealthStatus::Healthy),
+            reasons,
+        }
+    }
+}
+
+fn is_outage(error: &FsError) -> bool {
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout)
+}
+
+fn unavailable(group: Option<MetadataGroup>, reason: HealthReason) -> ClusterOverview {
+    ClusterOverview {
+        health: ClusterHealth::from_reasons(vec![reason]),
+        group,
+        nodes: None,
+        summary: None,
+    }
+}
+
+fn unreachable(error: &FsError) -> HealthReason {
+    HealthReason {
+        status: HealthStatus::Unavailable,
+        code: "metadata_unreachable",
+        message: error.message().to_owned(),
+        fix: "check that the metadata servers are running and that this host can reach them",
+    }
+}
+
+fn no_leader() -> HealthReason {
+    HealthReason {
+        status: HealthStatus::Unavailable,
+        code: "no_leader",
+        message: "the metadata servers have no leader".to_owned(),
+        fix: "start a majority of them, and check that they can reach each other",
+    }
+}
+
+fn degraded(code: &'static str, message: String, fix: &'static str) -> HealthReason {
+    HealthReason {
+        status: HealthStatus::Degraded,
+        code,
+        message,
+        fix,
+    }
+}
+
+fn group_reasons(group: &MetadataGroup) -> Vec<HealthReason> {
+    if group.leader.is_none() {
+        return vec![no_leader()];
+    }
+    let members = group.members.iter();
+    let down = members.filter(|member| member.progress.is_some_and(|progress| !progress.active));
+    down.map(|member| {
+        let (id, address) = (member.id, &member.address);
+        let message = format!("member {id} at {address} is not responding");
+        let fix = "check that it is running and that the leader can reach it";
+        degraded("member_down", message, fix)
+    })
+    .collect()
+}
+
+fn node_reasons(nodes: &BlockNodes) -> Vec<HealthReason> {
+    let mut reasons = Vec::new();
+    if !nodes.nodes.iter().any(|node| node.state() == "serves") {
+        let message = "no block node is serving, so all reads go to the stores".to_owned();
+        let fix = "start a server with the block role";
+        reasons.push(degraded("no_block_nodes", message, fix));
+    }
+    for node in &nodes.nodes {
+        let name = format!("block node {} at {}", node.id(), node.entry.node.address);
+        match node.state() {
+            // An operator drains a node in order to stop it.
+            "down" if !node.entry.node.draining => {
+                let fix = "start it, or remove it with: arustio admin node remove ID";
+                reasons.push(degraded("node_down", format!("{name} is down"), fix));
+            }
+            "serves" => {
+                let tiers = node.tiers.iter();
+                for tier in tiers.filter(|tier| !tier.writable && tier.capacity > 0) {
+                    let message = format!("the {} tier of {name} accepts no writes", tier.name);
+                    let fix = "check the node's log, and the free space of its cache directories";
+                    reasons.push(degraded("cache_not_writable", message, fix));
+                }
+            }
+            _ => {}
+        }
+    }
+    reasons
+}
+
+fn traffic_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
+    let mut reasons = Vec::new();
+    if summary.cache_unreachable_clients > 0 {
+        let message = match summary.cache_unreachable_clients {
+            1 => "1 client cannot reach a block node".to_owned(),
+            count => format!("{count} clients cannot reach a block node"),
+        };
+        let message = with_top_user(message, summary.top_unreachable_user.as_deref());
+        let fix = "allow the block port (7412 by default) from their hosts; see: arustio admin \
+                   clients";
+        reasons.push(degraded("cache_unreachable", message, fix));
+    }
+    reasons.extend(store_reasons(summary));
+    if summary.failing_pending > 0 {
+        let message = format!(
+            "{} of {} pending operations have failed",
+            summary.failing_pending, summary.pending
+        );
+        let fix = "fix the errors that `arustio fs pending` shows";
+        reasons.push(degraded("operations_failing", message, fix));
+    }
+    reasons
+}
+
+/// Returns a reason for each mount whose store fails, so that a busy store cannot hide a dead one.
+/// If there is none, it checks the total, which also covers the mounts that the summary omits.
+fn store_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
+    let mut reasons = Vec::new();
+    for mount in &summary.mounts {
+        let stores = format!("the store of {}", mount.path);
+        reasons.extend(store_reason(
+            &stores,
+            mount.recent_ufs_errors,
+            mount.recent_ufs_requests,
+            mount.top_error_user.as_deref(),
+        ));
+    }
+    if reasons.is_empty() {
+        let total = summary.recent_usage.ufs_total();
+        let user = summary.top_error_user.as_deref();
+        reasons.extend(store_reason(
+            "the stores",
+            total.errors,
+            total.requests,
+            user,
+        ));
+    }
+    reasons
+}
+
+fn store_reason(
+    stores: &str,
+    errors: u64,
+    requests: u64,
+    top_user: Option<&str>,
+) -> Option<HealthReason> {
+    let percent = errors.saturating_mul(100) / requests.max(1);
+    (errors >= MIN_STORE_ERRORS && percent >= MIN_STORE_ERROR_PERCENT).then(|| {
+        let message =
+            format!("{errors} of {requests} requests to {stores} failed in the last 5 minutes");
+        let fix = "check the store and its credentials; see: arustio admin clients";
+        degraded("store_errors", with_top_user(message, top_user), fix)
+    })
+}
+
+/// Appends the user on whose reports a reason mostly rests, because reports can be false.
+fn with_top_user(message: String, user: Option<&str>) -> String {
+    match user {
+        Some(user) => format!("{message} (top reporting user: {user})"),
+        None => message,
+    }
+}
+
+#[cfg(test)]
+mod tests;

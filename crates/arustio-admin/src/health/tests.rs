@@ -1,0 +1,172 @@
+//! Tests of the rules that determine a cluster's health.
+
+use arustio_types::NodeId;
+use arustio_types::cluster::{DataEndpoints, NodeEntry, NodeInfo};
+
+use super::*;
+use crate::{BlockNode, NodeTier};
+
+type State = (MetadataGroup, BlockNodes, ClusterSummary);
+
+/// Returns the status and the reason codes of a healthy cluster after `change`.
+fn assess(change: impl FnOnce(&mut State)) -> (HealthStatus, Vec<&'static str>) {
+    let member = |id| wire::GroupMember {
+        id,
+        voter: true,
+        progress: Some(wire::GroupProgress {
+            active: true,
+            ..wire::GroupProgress::default()
+        }),
+        ..wire::GroupMember::default()
+    };
+    let group = wire::GetGroupResponse {
+        leader: 1,
+        members: (1..=3).map(member).collect(),
+        ..wire::GetGroupResponse::default()
+    };
+    let nodes = BlockNodes {
+        nodes: vec![node(1), node(2)],
+        epoch: 1,
+    };
+    let mut state = (
+        group_from_wire(String::new(), group),
+        nodes,
+        ClusterSummary::default(),
+    );
+    change(&mut state);
+    let health = ClusterHealth::assess(&state.0, &state.1, &state.2);
+    (
+        health.status,
+        health.reasons.iter().map(|reason| reason.code).collect(),
+    )
+}
+
+fn node(id: u64) -> BlockNode {
+    let node = NodeInfo {
+        id: NodeId::new(id),
+        address: format!("node{id}:7411"),
+        weight: 100,
+        draining: false,
+        data: DataEndpoints::default(),
+    };
+    let tier = NodeTier {
+        name: "disk".to_owned(),
+        capacity: 1,
+        used: 0,
+        blocks: 0,
+        pinned: 0,
+        writable: true,
+        hits: 0,
+        partial_hits: 0,
+        misses: 0,
+    };
+    BlockNode {
+        entry: NodeEntry {
+            node,
+            instance: id.into(),
+            removed: false,
+        },
+        is_alive: true,
+        since_heartbeat: None,
+        has_current_quotas: true,
+        tiers: vec![tier],
+    }
+}
+
+fn fail_requests(state: &mut State, errors: u64, requests: u64) {
+    let usage = &mut state.2.recent_usage.ufs[0];
+    (usage.errors, usage.requests) = (errors, requests);
+}
+
+#[test]
+fn o3_each_problem_has_its_status_and_code() {
+    type Change = fn(&mut State);
+    let problems: [(&str, Change); 8] = [
+        ("member_down", |state| {
+            state.0.members[2].progress.as_mut().unwrap().active = false
+        }),
+        ("disk_full", |state| state.2.is_disk_full = true),
+        ("no_block_nodes", |state| state.1.nodes.clear()),
+        ("node_down", |state| state.1.nodes[1].is_alive = false),
+        ("cache_not_writable", |state| {
+            state.1.nodes[0].tiers[0].writable = false
+        }),
+        ("cache_unreachable", |state| {
+            state.2.cache_unreachable_clients = 1
+        }),
+        ("store_errors", |state| fail_requests(state, 10, 200)),
+        ("operations_failing", |state| state.2.failing_pending = 1),
+    ];
+    for (code, change) in problems {
+        assert_eq!(assess(change), (HealthStatus::Degraded, vec![code]));
+    }
+    let worst = assess(|state| (state.0.leader, state.1.nodes[1].is_alive) = (None, false));
+    assert_eq!(
+        worst,
+        (HealthStatus::Unavailable, vec!["no_leader", "node_down"])
+    );
+}
+
+#[test]
+fn a_dead_store_is_reported_although_another_mount_is_busy() {
+    let mount = |path: &str, recent_ufs_errors, recent_ufs_requests| wire::MountTraffic {
+        path: path.to_owned(),
+        recent_ufs_requests,
+        recent_ufs_errors,
+        ..wire::MountTraffic::default()
+    };
+    let mut summary = summary_from_wire(wire::GetSummaryResponse {
+        mounts: vec![mount("/data", 0, 400), mount("/gone", 12, 12)],
+        ..wire::GetSummaryResponse::default()
+    });
+    // The total is first below the threshold, and then above it.
+    for requests in [412, 12] {
+        let total = &mut summary.recent_usage.ufs[0];
+        (total.errors, total.requests) = (12, requests);
+        let reasons = traffic_reasons(&summary);
+        assert_eq!((reasons.len(), reasons[0].code), (1, "store_errors"));
+        assert_eq!(
+            reasons[0].message,
+            "12 of 12 requests to the store of /gone failed in the last 5 minutes"
+        );
+    }
+}
+
+#[test]
+fn reasons_that_rest_on_reports_name_the_user() {
+    let mut summary = summary_from_wire(wire::GetSummaryResponse {
+        cache_unreachable_clients: 1,
+        top_unreachable_user: Some("ann".to_owned()),
+        mounts: vec![wire::MountTraffic {
+            recent_ufs_requests: 12,
+            recent_ufs_errors: 12,
+            top_error_user: Some("bob".to_owned()),
+            ..wire::MountTraffic::default()
+        }],
+        top_error_user: Some("carol".to_owned()),
+        ..wire::GetSummaryResponse::default()
+    });
+    let reasons = traffic_reasons(&summary);
+    assert!(reasons[0].message.ends_with("(top reporting user: ann)"));
+    assert!(reasons[1].message.ends_with("(top reporting user: bob)"));
+    summary.mounts.clear();
+    summary.recent_usage.ufs[0].errors = 12;
+    assert!(traffic_reasons(&summary)[1].message.ends_with("carol)"));
+}
+
+#[test]
+fn rare_errors_and_retired_nodes_are_healthy() {
+    let healthy = (HealthStatus::Healthy, Vec::new());
+    assert_eq!(assess(|_| ()), healthy);
+    assert_eq!(assess(|state| fail_requests(state, 9, 9)), healthy);
+    assert_eq!(assess(|state| fail_requests(state, 10, 201)), healthy);
+    assert_eq!(assess(|state| state.2.pending = 100), healthy);
+    for (removed, draining) in [(true, false), (false, true)] {
+        let retire = |state: &mut State| {
+            let node = &mut state.1.nodes[1];
+            (node.entry.removed, node.entry.node.draining, node.is_alive) =
+                (removed, draining, false);
+        };
+        assert_eq!(assess(retire), healthy);
+    }
+}

@@ -1,0 +1,122 @@
+//! Join tokens, and rotation of the cluster key from which they are derived.
+
+use std::fmt;
+use std::time::Duration;
+
+use arustio_client::Result;
+use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget, request};
+use arustio_proto::cluster::v1 as wire;
+use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_types::Timestamp;
+
+use crate::Admin;
+
+/// The servers that a join token admits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum JoinRoles {
+    /// Metadata servers, with any other roles. They receive the cluster key.
+    Metadata,
+    /// Block-only nodes. They receive only a certificate.
+    Block,
+    /// Servers with only the S3 role. They can resolve S3 keys, and receive no cluster key.
+    S3,
+    /// Servers with the block role, the S3 role, or both.
+    BlockAndS3,
+    /// All servers.
+    Any,
+}
+
+/// A join token, as returned by [`Admin::create_join_token`]. `Debug` omits the token.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct IssuedJoinToken {
+    /// The token, which is a secret.
+    pub token: String,
+    /// The time at which the token expires.
+    pub expires: Timestamp,
+    /// The address (`host:port`) of a metadata server to join.
+    pub address: String,
+}
+
+impl fmt::Debug for IssuedJoinToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IssuedJoinToken")
+            .field("expires", &self.expires)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The result of [`Admin::rotate_key`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RotatedKey {
+    /// The generation of the new key. The cluster's first key has generation 1.
+    pub generation: u64,
+    /// The number of metadata servers that store the new key.
+    pub members: u64,
+    /// The number of mount credentials that were encrypted with the new key.
+    pub credentials: u64,
+}
+
+impl Admin {
+    /// Creates a token with which any number of servers can join the cluster in `roles` during
+    /// `lifetime`. This method is cancel safe.
+    ///
+    /// # Errors
+    /// Returns `PermissionDenied` unless the caller is an administrator, `InvalidArgument` if
+    /// `lifetime` is zero, and `Unsupported` if the server runs with `--insecure`.
+    pub async fn create_join_token(
+        &self,
+        roles: JoinRoles,
+        lifetime: Duration,
+    ) -> Result<IssuedJoinToken> {
+        let call = self.call(RouteTarget::PreferLeader, RetryPolicy::Always);
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = wire::CreateJoinTokenRequest {
+                metadata: matches!(roles, JoinRoles::Metadata | JoinRoles::Any),
+                block: !matches!(roles, JoinRoles::Metadata | JoinRoles::S3),
+                s3: !matches!(roles, JoinRoles::Metadata | JoinRoles::Block),
+                lifetime: Some(lifetime.into()),
+            };
+            let mut client = ClusterClient::new(channel);
+            client.create_join_token(request(rpc, time_left)).await
+        });
+        let response = response
+            .await
+            .map_err(|failed| failed.into_query_error().during("create a join token"))?
+            .value;
+        Ok(IssuedJoinToken {
+            token: response.token,
+            expires: Timestamp::from_millis(response.expires),
+            address: response.address,
+        })
+    }
+
+    /// Replaces the cluster key on all metadata servers while they keep serving. This revokes all
+    /// join tokens. Access tokens and certificates stay valid.
+    ///
+    /// If the call fails or the future is dropped, the cluster keeps working, but may still accept
+    /// the old key. Call this method again.
+    ///
+    /// # Errors
+    /// Returns `PermissionDenied` unless the caller is an administrator, and `Unavailable` if a
+    /// member does not respond.
+    pub async fn rotate_key(&self) -> Result<RotatedKey> {
+        let call = self.call(RouteTarget::Leader, RetryPolicy::IfNotExecuted);
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = request(wire::RotateKeyRequest {}, time_left);
+            ClusterClient::new(channel).rotate_key(rpc).await
+        });
+        let hint = "it is safe to run `arustio admin rotate-key` again";
+        let response = response
+            .await
+            .map_err(|failed| failed.into_mutation_error(hint).during("rotate the key"))?
+            .value;
+        Ok(RotatedKey {
+            generation: response.generation,
+            members: response.members,
+            credentials: response.credentials,
+        })
+    }
+}

@@ -1,0 +1,423 @@
+//! The paths and entries of tree operations, which can be on the local disk or in the namespace.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use arustio_client::internal::mount_table::{SystemMount, join, system_mounts};
+use arustio_client::{FileSystem, FsError, ListOptions, MountControl, Result, StatOptions};
+use arustio_types::meta::FileStatus;
+use arustio_types::meta::mount::MountEntry;
+use arustio_types::{ErrorKind, FsPath, MountId, Timestamp};
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::local;
+use crate::pattern::Filter;
+
+/// The longest chain of FUSE and overlay mounts that is followed. A `file://` store that is inside a
+/// FUSE mount of the namespace can form a cycle.
+pub(crate) const MAX_MOUNT_CHAIN: usize = 4;
+
+/// The path of a source or target, either on the local disk or in the Arustio namespace. It need
+/// not exist.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum TreePath {
+    /// A path on the local disk.
+    Local(PathBuf),
+    /// A path in the Arustio namespace.
+    Namespace(FsPath),
+}
+
+impl fmt::Display for TreePath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Local(path) => write!(f, "{}", path.display()),
+            Self::Namespace(path) => write!(f, "{path}"),
+        }
+    }
+}
+
+/// The type of a [`TreeEntry`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TreeKind {
+    /// A regular file, or a symbolic link that is not followed.
+    File,
+    /// A directory.
+    Directory,
+    /// A special file such as a pipe or a device. It can be read or written, but is never replaced.
+    Stream,
+}
+
+/// Selects whether a walk follows local symbolic links and enters other mounts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// Follows local symbolic links and enters other mounts.
+    All,
+    /// Enters other mounts, but does not follow symbolic links.
+    NoLinks,
+    /// Neither follows symbolic links nor enters other mounts.
+    SameMount,
+}
+
+impl Scope {
+    /// Returns the scope for walking the source of a copy: other mounts are entered, and symbolic
+    /// links are followed unless `keep_links` is set.
+    pub(crate) fn of_source(keep_links: bool) -> Self {
+        if keep_links { Self::NoLinks } else { Self::All }
+    }
+}
+
+/// The metadata of a file or directory in a local or namespace tree.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct TreeEntry {
+    /// The path relative to the top of the tree. It is empty for the top itself.
+    pub path: String,
+    /// Whether the entry is a file, a directory or a special file.
+    pub kind: TreeKind,
+    /// The size of a file, in bytes.
+    pub size: u64,
+    /// The mtime: when the content last changed.
+    pub modified: Timestamp,
+    /// The permission bits, masked with `0o777`.
+    pub mode: u32,
+    /// The ctime: the last change of content, attributes or name.
+    pub changed: Timestamp,
+    /// Whether the entry is a mount point. For local directories, only walks set this.
+    pub mount_point: bool,
+    /// Whether the path is a local symbolic link that was followed, so that the entry describes the
+    /// link's target.
+    pub followed_link: bool,
+    /// The link's target if the entry is a symbolic link, or `None` otherwise.
+    pub target: Option<String>,
+}
+
+impl TreeEntry {
+    pub(crate) fn from_metadata(path: String, metadata: &std::fs::Metadata) -> Self {
+        let kind = match metadata.file_type() {
+            kind if kind.is_dir() => TreeKind::Directory,
+            kind if kind.is_file() || kind.is_symlink() => TreeKind::File,
+            _ => TreeKind::Stream,
+        };
+        let modified = metadata.mtime() * 1000 + metadata.mtime_nsec() / 1_000_000;
+        Self {
+            path,
+            kind,
+            size: metadata.len(),
+            modified: Timestamp::from_millis(modified),
+            mode: metadata.mode() & 0o777,
+            changed: Timestamp::from_millis(
+                metadata.ctime() * 1000 + metadata.ctime_nsec() / 1_000_000,
+            ),
+            mount_point: false,
+            followed_link: false,
+            target: None,
+        }
+    }
+
+    pub(crate) fn from_status(path: String, status: &FileStatus) -> Self {
+        Self {
+            path,
+            kind: if status.is_dir() {
+                TreeKind::Directory
+            } else {
+                TreeKind::File
+            },
+            size: status.size,
+            modified: status.modified,
+            mode: status.mode & 0o777,
+            changed: status.changed,
+            mount_point: status.mount_point,
+            followed_link: false,
+            target: status.target.clone(),
+        }
+    }
+}
+
+impl TreePath {
+    /// Appends a relative path. An empty one returns this path unchanged.
+    ///
+    /// # Errors
+    /// Returns `InvalidPath` if the result is not a valid namespace path.
+    pub fn join(&self, relative: &str) -> Result<Self> {
+        Ok(match self {
+            _ if relative.is_empty() => self.clone(),
+            Self::Local(path) => Self::Local(path.join(relative)),
+            Self::Namespace(path) => Self::Namespace(path.join_relative(relative)?),
+        })
+    }
+
+    /// Returns the metadata of this path, or `None` if it does not exist. Local symbolic links are
+    /// followed.
+    ///
+    /// # Errors
+    /// Returns any error of the lookup other than `NotFound`.
+    pub async fn stat(&self, fs: &dyn FileSystem) -> Result<Option<TreeEntry>> {
+        match self {
+            Self::Local(path) => match std::fs::metadata(path) {
+                Ok(metadata) => Ok(Some(TreeEntry::from_metadata(String::new(), &metadata))),
+                Err(error) if is_missing(&error) => Ok(None),
+                Err(error) => Err(local::local_error("stat", path, &error)),
+            },
+            Self::Namespace(path) => match fs.stat(path, StatOptions::default()).await {
+                Ok(status) => Ok(Some(TreeEntry::from_status(String::new(), &status))),
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+                Err(error) => Err(error),
+            },
+        }
+    }
+
+    /// Returns a stream of all entries below this directory. Each directory comes before its
+    /// contents, and siblings are sorted bytewise.
+    ///
+    /// A local entry that cannot be read yields an error, and the walk continues. Local symbolic
+    /// links are followed unless `keep_links` is set.
+    pub fn walk(
+        &self,
+        fs: &dyn FileSystem,
+        keep_links: bool,
+    ) -> BoxStream<'static, Result<TreeEntry>> {
+        self.walk_with(fs, Scope::of_source(keep_links), &Filter::default())
+    }
+
+    /// Like [`walk`](Self::walk), but enters only what `scope` allows. Local directories that
+    /// `filter` prunes are returned but not entered.
+    pub(crate) fn walk_with(
+        &self,
+        fs: &dyn FileSystem,
+        scope: Scope,
+        filter: &Filter,
+    ) -> BoxStream<'static, Result<TreeEntry>> {
+        let top = match self {
+            Self::Local(path) => return local::walk(path.clone(), scope, filter.clone()),
+            Self::Namespace(path) => path.clone(),
+        };
+        let options = ListOptions::new()
+            .recursive(true)
+            .skip_mounts(scope == Scope::SameMount);
+        let entries = fs.list(&top, options);
+        entries
+            .map_ok(move |status| {
+                let relative = status.path.relative_to(&top).unwrap_or_default();
+                TreeEntry::from_status(relative.to_owned(), &status)
+            })
+            .boxed()
+    }
+
+    /// Returns the last path component, which is the name that a copy into a directory gets.
+    pub(crate) fn name(&self) -> Result<String> {
+        match self {
+            Self::Namespace(path) => Ok(path.name().unwrap_or_default().to_owned()),
+            Self::Local(path) => {
+                let mut full = path.clone();
+                if full.file_name().is_none() {
+                    // A path that ends in `.` or `..` has a file name only after it is
+                    // canonicalized.
+                    full = std::fs::canonicalize(path)
+                        .map_err(|error| local::local_error("copy", path, &error))?;
+                }
+                match full.file_name().unwrap_or_default().to_str() {
+                    Some(name) => Ok(name.to_owned()),
+                    None => Err(local::not_utf8(path)),
+                }
+            }
+        }
+    }
+}
+
+fn is_missing(error: &std::io::Error) -> bool {
+    error.kind() == std::io::ErrorKind::NotFound
+}
+
+/// Resolves paths to their physical location using the namespace's mounts. Two namespace paths, or
+/// a namespace path and a local one, can refer to the same directory.
+#[derive(Debug, Clone)]
+pub(crate) struct StoreLocator(Vec<MountEntry>);
+
+impl StoreLocator {
+    pub(crate) async fn load(fs: &dyn MountControl) -> Result<Self> {
+        fs.mounts().await.map(Self)
+    }
+
+    /// Returns the namespace's mount points that are strictly below `place`. There are none for a
+    /// local path.
+    pub(crate) fn nested(&self, place: &TreePath) -> Vec<FsPath> {
+        let TreePath::Namespace(top) = place else {
+            return Vec::new();
+        };
+        let paths = self.0.iter().map(|entry| &entry.spec.path);
+        let nested = paths.filter(|path| *path != top && path.starts_with(top));
+        nested.cloned().collect()
+    }
+
+    /// Returns the namespace's mounts that contain `place` or are below it, in path order. There are
+    /// none for a local path.
+    pub(crate) fn serving(&self, place: &TreePath) -> Vec<MountId> {
+        let TreePath::Namespace(top) = place else {
+            return Vec::new();
+        };
+        let is_related = |entry: &&MountEntry| {
+            entry.spec.path.starts_with(top) || top.starts_with(&entry.spec.path)
+        };
+        self.0
+            .iter()
+            .filter(is_related)
+            .map(|entry| entry.id)
+            .collect()
+    }
+
+    /// Returns all mount points strictly below `top`, as paths relative to `top`. This includes
+    /// both namespace mounts and operating system mounts, which look like ordinary directories when
+    /// seen through a `file://` store or a FUSE mount.
+    ///
+    /// If `is_pruned` returns `true` for the path of a FUSE mount, that mount is not queried,
+    /// because the query could hang.
+    pub(crate) fn mount_points(
+        &self,
+        top: &TreePath,
+        is_pruned: impl Fn(&str) -> bool,
+    ) -> Result<HashSet<String>> {
+        let mut points = Vec::new();
+        // Each place appears at a path relative to `top`, behind a number of FUSE mounts.
+        let mut queue = vec![(top.clone(), PathBuf::new(), 0)];
+        while let Some((place, at, chain)) = queue.pop() {
+            let mut stores = vec![(place.clone(), at.clone())];
+            if let TreePath::Namespace(path) = &place {
+                for nested in self.nested(&place) {
+                    let at = at.join(nested.relative_to(path).unwrap_or_default());
+                    points.push(at.clone());
+                    stores.push((TreePath::Namespace(nested), at));
+                }
+            }
+            for (place, at) in stores {
+                let (store, path) = self.locate(&place);
+                if !store.is_empty() {
+                    continue;
+                }
+                for mount in read_mount_table(top)? {
+                    let (at, inside) = if let Ok(inside) = path.strip_prefix(&mount.path) {
+                        (at.clone(), inside)
+                    } else if let Ok(below) = mount.path.strip_prefix(&path) {
+                        points.push(at.join(below));
+                        (at.join(below), Path::new(""))
+                    } else {
+                        continue;
+                    };
+                    if chain < MAX_MOUNT_CHAIN
+                        && !at
+                            .to_str()
+                            .is_some_and(|at| !at.is_empty() && is_pruned(at))
+                        && let Some(shown) = shown_by_fuse(&mount, inside)
+                    {
+                        queue.push((shown, at, chain + 1));
+                    }
+                }
+            }
+        }
+        let text = |point: PathBuf| point.into_os_string().into_string().ok();
+        Ok(points.into_iter().filter_map(text).collect())
+    }
+
+    /// Returns whether the physical location of `inner` is at or below that of `outer`.
+    pub(crate) fn contains(&self, outer: &TreePath, inner: &TreePath) -> bool {
+        let (outer, inner) = (self.locate(outer), self.locate(inner));
+        outer.0 == inner.0 && inner.1.starts_with(&outer.1)
+    }
+
+    /// Returns an identifier of the store that holds `place`, and the path within that store. The
+    /// identifier is empty for the local disk.
+    pub(crate) fn locate(&self, place: &TreePath) -> (String, PathBuf) {
+        let path = match place {
+            TreePath::Local(path) => return (String::new(), resolve_existing_prefix(path)),
+            TreePath::Namespace(path) => path,
+        };
+        let enclosing = self
+            .0
+            .iter()
+            .filter(|entry| path.starts_with(&entry.spec.path));
+        let Some(mount) = enclosing.max_by_key(|entry| entry.spec.path.depth()) else {
+            return ("the namespace".to_owned(), PathBuf::from(path.as_str()));
+        };
+        let relative = path.relative_to(&mount.spec.path).unwrap_or_default();
+        let uri = &mount.spec.uri;
+        if let Some(dir) = uri.strip_prefix("file://") {
+            return (
+                String::new(),
+                resolve_existing_prefix(&Path::new(dir).join(relative)),
+            );
+        }
+        let endpoint = mount.spec.options.get("endpoint");
+        let (scheme, rest) = uri.split_once("://").unwrap_or(("", uri));
+        let store = format!("{scheme} {}", endpoint.map_or("", String::as_str));
+        (store, Path::new("/").join(rest).join(relative))
+    }
+}
+
+/// Returns the namespace path that corresponds to the relative path `inside` within `mount`.
+/// Returns `None` if `mount` is not an Arustio FUSE mount.
+pub(crate) fn shown_by_fuse(mount: &SystemMount, inside: &Path) -> Option<TreePath> {
+    let path = join(&mount.current_namespace_path()?, inside);
+    FsPath::new(path.to_str()?).ok().map(TreePath::Namespace)
+}
+
+/// Reads the operating system's mount table. `place` is only used in the error.
+pub(crate) fn read_mount_table(place: &TreePath) -> Result<Vec<SystemMount>> {
+    system_mounts().map_err(|error| {
+        let message = format!("cannot read /proc/self/mountinfo ({error}); mount /proc first");
+        FsError::new(ErrorKind::Unavailable, message)
+            .during("find the mounts in")
+            .at_text(&place.to_string())
+    })
+}
+
+/// Returns the directories above a relative path, outermost first.
+pub(crate) fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices('/').map(|(end, _)| &path[..end])
+}
+
+/// Returns the absolute form of a local path, with symbolic links resolved in the part that exists.
+fn resolve_existing_prefix(path: &Path) -> PathBuf {
+    let full = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let mut missing = Vec::new();
+    let mut existing = full.as_path();
+    loop {
+        if let Ok(canonical) = std::fs::canonicalize(existing) {
+            return missing
+                .iter()
+                .rev()
+                .fold(canonical, |path, name| path.join(name));
+        }
+        let (Some(name), Some(parent)) = (existing.file_name(), existing.parent()) else {
+            return full;
+        };
+        missing.push(name.to_owned());
+        existing = parent;
+    }
+}
+
+/// Returns whether the relative `path` is strictly below `ancestor`. An empty `ancestor` is the top
+/// directory, which contains every path.
+pub(crate) fn is_below(path: &str, ancestor: &str) -> bool {
+    ancestor.is_empty()
+        || path
+            .strip_prefix(ancestor)
+            .is_some_and(|rest| rest.starts_with('/'))
+}
+
+/// Returns the error for a target that is the source itself or is inside it.
+pub(crate) fn copy_into_itself_error(from: &TreePath, to: &TreePath) -> FsError {
+    let message = format!(
+        "the target {to} is the same as the source or overlaps it; choose a \
+                           target outside the source"
+    );
+    FsError::new(ErrorKind::InvalidArgument, message)
+        .during("copy")
+        .at_text(&from.to_string())
+}
+
+/// Returns an empty walk, for a target that does not exist yet.
+pub(crate) fn empty_walk() -> BoxStream<'static, Result<TreeEntry>> {
+    stream::empty().boxed()
+}
