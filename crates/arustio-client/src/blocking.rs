@@ -34,8 +34,8 @@ use arustio_types::meta::FileStatus;
 
 pub use self::handles::{ReadDir, Reader, Writer};
 use self::runtime::{BlockingRuntime, InRuntime};
-use crate::builder::Builder;
 use crate::client;
+use crate::client::builder::Builder;
 use crate::error::Result;
 
 /// Connects to the metadata service at `host:port`, like [`connect`](crate::connect).

@@ -27,13 +27,13 @@ use tokio::time::Instant;
 
 use crate::block::tokens::CacheAccess;
 use crate::block::{BlockClient, BlockExtent, BlockLease, BlockSelector, NodeWrite};
-use crate::budget::Budget;
 use crate::config::ReadConfig;
 use crate::error::{FsError, Result};
 use crate::metadata::MetadataClient;
-use crate::shared_buffers::SharedBuffers;
-use crate::tasks::ClientTasks;
-use crate::usage_counters::{MountCounters, UsageCounters};
+use crate::runtime::budget::Budget;
+use crate::runtime::shared_buffers::SharedBuffers;
+use crate::runtime::tasks::ClientTasks;
+use crate::telemetry::usage_counters::{MountCounters, UsageCounters};
 use fill::{Filler, Lease};
 use hedge::{HedgeStats, Hedges};
 use selection::NodeSelector;

@@ -3,11 +3,13 @@
 //! Each trait method delegates to the namespace, read or write component and adds the operation name and
 //! path to its errors. The one-call methods in `files` are built on the trait methods.
 
+pub(crate) mod builder;
 mod explain;
 mod files;
 mod markers;
 mod multipart;
 mod s3_keys;
+pub(crate) mod usage_reporter;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,9 +34,11 @@ pub use self::files::ReadDir;
 use crate::block::BlockSelector;
 use crate::cache::BlockCache;
 use crate::cache::hedge::HedgeStats;
+use crate::client::usage_reporter::UsageReporter;
 use crate::effects::EffectRunner;
 use crate::effects::pending::RecoveryScanState;
 use crate::error::{FsError, Result};
+use crate::fs::identity::CallerIdentity;
 use crate::fs::{
     CacheControl, CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader,
     FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions,
@@ -42,16 +46,14 @@ use crate::fs::{
     PendingItem, PendingReport, PinOptions, RecoveryControl, RenameOptions, RenameSummary,
     StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
 };
-use crate::identity::CallerIdentity;
 use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
 use crate::namespace::{NamespaceOps, SyncPolicy};
 use crate::read::{ReadPath, load};
-use crate::tasks::ClientTasks;
-use crate::timing;
+use crate::runtime::tasks::ClientTasks;
+use crate::telemetry::timing;
+use crate::telemetry::usage_counters::UsageCounters;
 use crate::ufs_sync::UfsSync;
-use crate::usage_counters::UsageCounters;
-use crate::usage_reporter::UsageReporter;
 use crate::write::WritePath;
 
 /// The maximum number of files per cache usage query to the block nodes, when `free` evicts files

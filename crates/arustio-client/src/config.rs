@@ -5,6 +5,11 @@
 //! like `8MiB`. Components such as the metadata client or the clock are passed to the builder
 //! instead.
 
+pub(crate) mod client_kind;
+mod setters;
+#[cfg(feature = "user-settings")]
+pub(crate) mod user_settings;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -12,6 +12,7 @@ pub(crate) mod abandoned;
 pub(crate) mod execute;
 pub(crate) mod pending;
 pub(crate) mod recover;
+pub(crate) mod store_retry;
 mod undo;
 mod uploads;
 
@@ -28,14 +29,14 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::cache::BlockCache;
 use crate::config::ClientConfig;
-use crate::entropy::Entropy;
+use crate::effects::store_retry::StoreRetry;
 use crate::error::Result;
 use crate::metadata::MetadataClient;
 pub(crate) use crate::metadata::session::SentRequest;
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
-use crate::store_retry::StoreRetry;
-use crate::tasks::ClientTasks;
+use crate::runtime::entropy::Entropy;
+use crate::runtime::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 use abandoned::{MAX_BACKGROUND_CLEANUPS, sweep_orphans};
 use pending::recover_abandoned_work;
@@ -325,7 +326,7 @@ impl EffectRunner {
         (self.waits.notice)(&format!(
             "waiting for a request on {target} that got no response, at most {seconds} s"
         ));
-        let _phase = crate::timing::waiting();
+        let _phase = crate::telemetry::timing::waiting();
         tokio::time::sleep_until(self.sessions.expires_at(sent)).await;
         recorded
     }
@@ -354,7 +355,7 @@ impl EffectRunner {
                     let wait = blocker
                         .claimable_in
                         .clamp(MIN_QUIESCE_DELAY, MAX_QUIESCE_DELAY);
-                    let _phase = crate::timing::waiting();
+                    let _phase = crate::telemetry::timing::waiting();
                     tokio::time::sleep(wait).await;
                 }
                 outcome => return Ok(outcome),

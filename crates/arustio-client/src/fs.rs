@@ -10,9 +10,11 @@
 
 mod control;
 mod explanation;
+pub(crate) mod identity;
 mod location;
 mod multipart;
 mod options;
+pub(crate) mod s3_keys;
 mod shard;
 
 use std::fmt;

@@ -2,6 +2,9 @@
 //!
 //! Nothing in this module is part of the public API, and any release may change it.
 
+#[cfg(target_os = "linux")]
+pub mod mount_table;
+
 pub use crate::setters;
 pub use crate::ufs_sync::tree::is_not_found;
 
@@ -10,32 +13,27 @@ pub mod block {
 }
 
 pub mod entropy {
-    pub use crate::entropy::*;
+    pub use crate::runtime::entropy::*;
 }
 
 pub mod identity {
-    pub use crate::identity::{decode_grants, invalid_response};
+    pub use crate::fs::identity::{decode_grants, invalid_response};
 }
 
 pub mod metadata {
     pub use crate::metadata::*;
 }
 
-#[cfg(target_os = "linux")]
-pub mod mount_table {
-    pub use crate::mount_table::*;
-}
-
 pub mod shared_buffers {
-    pub use crate::shared_buffers::*;
+    pub use crate::runtime::shared_buffers::*;
 }
 
 #[cfg(feature = "slow-log")]
 pub mod slow_log {
-    pub use crate::slow_log::*;
+    pub use crate::telemetry::slow_log::*;
 }
 
 #[cfg(feature = "user-settings")]
 pub mod user_settings {
-    pub use crate::user_settings::*;
+    pub use crate::config::user_settings::*;
 }

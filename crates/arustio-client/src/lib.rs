@@ -53,41 +53,23 @@
 
 mod block;
 pub mod blocking;
-mod budget;
-mod builder;
 mod cache;
 mod client;
-mod client_kind;
-mod commands;
 pub mod config;
 mod effects;
-mod entropy;
 mod error;
 mod fs;
-mod identity;
 #[doc(hidden)]
 pub mod internal;
 mod metadata;
-#[cfg(target_os = "linux")]
-mod mount_table;
 mod mounts;
 mod namespace;
 #[cfg(feature = "object-store")]
 pub mod object_store;
 mod read;
-mod s3_keys;
-mod setters;
-mod shared_buffers;
-#[cfg(feature = "slow-log")]
-mod slow_log;
-mod store_retry;
-mod tasks;
-mod timing;
+mod runtime;
+mod telemetry;
 mod ufs_sync;
-mod usage_counters;
-mod usage_reporter;
-#[cfg(feature = "user-settings")]
-mod user_settings;
 mod write;
 
 /// The core types that appear in this crate's signatures, such as paths, IDs and file statuses.
@@ -99,15 +81,19 @@ pub use arustio_types::{ByteSize, ErrorKind, FsPath, InvalidHeaders, InvalidPath
 pub use arustio_ufs::PartInfo;
 pub use arustio_ufs::registry::Environment;
 pub use arustio_ufs::uri::UfsUri;
-pub use builder::{Builder, connect};
 pub use bytes::Bytes;
 pub use cache::hedge::HedgeStats;
+pub use client::builder::{Builder, connect};
 pub use client::{Client, ReadDir};
-pub use client_kind::ClientKind;
+pub use config::client_kind::ClientKind;
 pub use config::{ClientConfig, Verify};
 pub use effects::WaitNotifier;
 pub use effects::pending::RecoveryScanState;
 pub use error::{FsError, Result};
+pub use fs::identity::CallerIdentity;
+pub use fs::s3_keys::{
+    IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
+};
 pub use fs::{
     CacheControl, Committed, CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader,
     FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions,
@@ -118,11 +104,7 @@ pub use fs::{
     UploadInfo, UploadOptions, Usage, UsageOptions, WriteStats,
 };
 pub use fs::{CachedRange, Explanation, ReadCost};
-pub use identity::CallerIdentity;
 pub use read::sequential::SequentialReader;
-pub use s3_keys::{
-    IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
-};
 pub use write::sequential::SequentialWriter;
 
 /// Runs the examples of the README as doc tests.

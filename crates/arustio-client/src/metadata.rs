@@ -37,8 +37,8 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 
 use crate::error::{FsError, Result};
-use crate::identity::CallerIdentity;
-use crate::s3_keys::S3KeyControl;
+use crate::fs::identity::CallerIdentity;
+use crate::fs::s3_keys::S3KeyControl;
 pub use remote::RemoteMetadata;
 pub use usage_report::UsageReport;
 

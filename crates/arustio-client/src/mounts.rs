@@ -32,12 +32,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::issued::IssuedSecrets;
-use crate::budget::Budget;
 use crate::config::UfsConfig;
 use crate::error::{FsError, Result};
 use crate::metadata::{MetadataClient, unexpected};
-use crate::tasks::ClientTasks;
-use crate::usage_counters::{MountCounters, NO_MOUNT, UsageCounters};
+use crate::runtime::budget::Budget;
+use crate::runtime::tasks::ClientTasks;
+use crate::telemetry::usage_counters::{MountCounters, NO_MOUNT, UsageCounters};
 
 /// The name of the mount option that holds the store's endpoint URL.
 pub(crate) const ENDPOINT: &str = "endpoint";

@@ -1,8 +1,9 @@
 //! Namespace operations: stat, mkdir, rename, delete, attributes and sync.
 //!
-//! Each mutation runs a command ([`crate::commands`]) and executes the command's effects before it
+//! Each mutation runs a command ([`commands`]) and executes the command's effects before it
 //! returns ([`crate::effects`]).
 
+pub(crate) mod commands;
 pub(crate) mod list;
 mod markers;
 mod mount;
@@ -19,9 +20,7 @@ use arustio_types::{ErrorKind, FsPath, InodeId, SessionId};
 use futures::TryStreamExt as _;
 
 use crate::cache::BlockCache;
-use crate::commands::{CommandRunner, ExecutedCommand};
 use crate::effects::EffectRunner;
-use crate::entropy::Entropy;
 use crate::error::{FsError, Result, not_found};
 use crate::fs::{
     DeleteOptions, DeleteSummary, MkdirOptions, ObjectsMove, RenameOptions, RenameSummary,
@@ -29,6 +28,8 @@ use crate::fs::{
 };
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
+use crate::namespace::commands::{CommandRunner, ExecutedCommand};
+use crate::runtime::entropy::Entropy;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 use crate::ufs_sync::{HeaderCheck, SyncOutcome, UfsSync};
 
@@ -359,7 +360,7 @@ impl NamespaceOps {
     /// Creates a directory and, inside a mount, its marker object in the store.
     ///
     /// Like the other mutations, this must run to completion even if its caller is canceled
-    /// ([`ClientTasks::run_to_completion`](crate::tasks::ClientTasks::run_to_completion)).
+    /// ([`ClientTasks::run_to_completion`](crate::runtime::tasks::ClientTasks::run_to_completion)).
     /// Otherwise the effects that it has recorded would stay pending until this client exits.
     pub(crate) async fn mkdir(
         self: &Arc<Self>,

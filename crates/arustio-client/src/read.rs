@@ -35,7 +35,7 @@ use crate::config::ReadConfig;
 use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
 use crate::namespace::NamespaceOps;
-use crate::tasks::ClientTasks;
+use crate::runtime::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 
 /// Opens files and reads their data from block nodes or from the store.

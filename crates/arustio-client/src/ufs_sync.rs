@@ -47,12 +47,12 @@ use tokio::time::Instant;
 
 use crate::cache::BlockCache;
 use crate::config::SyncConfig;
-use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount};
-use crate::tasks::ClientTasks;
+use crate::runtime::entropy::Entropy;
+use crate::runtime::tasks::ClientTasks;
 use freshness::FreshnessCache;
 use links::LinkChecks;
 pub(crate) use lock::SyncLock;
@@ -580,7 +580,7 @@ impl UfsSync {
                 }
                 SyncLockResult::Busy { retry_in } => {
                     let wait = retry_in.clamp(Duration::from_millis(5), Duration::from_secs(1));
-                    let _phase = crate::timing::waiting();
+                    let _phase = crate::telemetry::timing::waiting();
                     tokio::time::sleep(self.entropy.jitter(wait)).await;
                 }
             }

@@ -34,14 +34,14 @@ use crate::cache::BlockCache;
 use crate::config::{ClientConfig, WriteConfig};
 use crate::effects::abandoned::IntentGuard;
 use crate::effects::{EffectRunner, SentRequest};
-use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 use crate::fs::{CreateOptions, FileWriter, Precondition};
 use crate::metadata::session::Sessions;
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount};
 use crate::namespace::NamespaceOps;
-use crate::tasks::ClientTasks;
+use crate::runtime::entropy::Entropy;
+use crate::runtime::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 use writer::Writer;
 

@@ -152,7 +152,7 @@ impl FramedBlocks {
         request: FrameRequest,
         timeout: Duration,
     ) -> Result<FrameResponse, NodeError> {
-        let _phase = crate::timing::nodes();
+        let _phase = crate::telemetry::timing::nodes();
         let started = Instant::now();
         let deadline = started + timeout;
         let address = endpoint.to_string();

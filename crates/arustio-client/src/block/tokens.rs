@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::error::{FsError, Result};
 use crate::metadata::{IssuedBlockToken, MetadataClient};
-use crate::tasks::ClientTasks;
+use crate::runtime::tasks::ClientTasks;
 
 /// The minimum time between requests for a token after a failure, or after a node has rejected one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

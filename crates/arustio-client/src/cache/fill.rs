@@ -31,10 +31,10 @@ use crate::block::{
     BlockClient, BlockExtent, BlockLease, BlockSelector, BlockWriteResult, LeaseAction, NodeError,
     NodeWrite,
 };
-use crate::budget::Budget;
 use crate::config::ReadConfig;
 use crate::metadata::MetadataClient;
-use crate::tasks::ClientTasks;
+use crate::runtime::budget::Budget;
+use crate::runtime::tasks::ClientTasks;
 
 /// The maximum number of blocks in the queue of eviction hints. These hints tell nodes to evict the
 /// blocks of deleted or replaced files first. A node rejects a request that covers more blocks than

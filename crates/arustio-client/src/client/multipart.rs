@@ -13,7 +13,7 @@ use tracing::Instrument as _;
 use super::Client;
 use crate::error::Result;
 use crate::fs::{Committed, CreateOptions, MultipartControl, UploadInfo, UploadOptions};
-use crate::timing;
+use crate::telemetry::timing;
 
 #[async_trait]
 impl MultipartControl for Client {

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 
 use super::Client;
 use crate::error::Result;
-use crate::s3_keys::{
+use crate::fs::s3_keys::{
     IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
 };
 

@@ -33,10 +33,10 @@ use super::abandoned::Abandoned;
 use super::{
     EffectRunner, RunningGuard, SMALL_REQUEST_DEADLINE, SentRequest, has_attempt_in_doubt, undo,
 };
+use crate::effects::store_retry::StoreRetry;
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
-use crate::store_retry::StoreRetry;
 use rename::RenameParams;
 
 /// The maximum number of effects, such as object moves or deletes, that one command executes

@@ -237,7 +237,7 @@ impl PendingWait {
         if time_left.is_zero() {
             return Err(busy_error(blocker, timeout));
         }
-        let _phase = crate::timing::waiting();
+        let _phase = crate::telemetry::timing::waiting();
         if runner.running.wait(blocker.pending_op, time_left).await {
             return Ok(());
         }

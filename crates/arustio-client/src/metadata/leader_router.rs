@@ -41,8 +41,8 @@ use super::ClusterIdentity;
 use super::request_error::{RequestFailure, ServerError, ServerErrors, clean_message};
 use super::server_directory::ServerDirectory;
 use crate::config::ClientConfig;
-use crate::entropy::Entropy;
 use crate::error::Result as FsResult;
+use crate::runtime::entropy::Entropy;
 
 const RETRY_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(50),
@@ -367,7 +367,7 @@ impl LeaderRouter {
         T: Send,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
     {
-        let _phase = crate::timing::metadata();
+        let _phase = crate::telemetry::timing::metadata();
         let mut state = CallState::new(call);
         loop {
             let cached = self.cached_server(call.target);

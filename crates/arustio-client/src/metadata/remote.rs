@@ -43,11 +43,11 @@ use super::{
     ClusterIdentity, CommandReply, IssuedBlockToken, MetadataClient, PageResponse, UndecodedPage,
 };
 use crate::config::ClientConfig;
-use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
-use crate::identity::{CallerIdentity, decode_identity};
+use crate::fs::identity::{CallerIdentity, decode_identity};
+use crate::fs::s3_keys::S3KeyControl;
 use crate::metadata::epoch::ViewEpochHint;
-use crate::s3_keys::S3KeyControl;
+use crate::runtime::entropy::Entropy;
 
 /// How long the cached cluster view (the list of block nodes) is used before it is refreshed.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(5);

@@ -65,7 +65,7 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
 
     /// Submits one request and waits for its response.
     pub(super) async fn submit(&self, request: Q) -> Result<A> {
-        let _phase = crate::timing::metadata();
+        let _phase = crate::telemetry::timing::metadata();
         loop {
             let (reply_tx, reply_rx) = oneshot::channel();
             let sender = self.enqueue(request.clone(), reply_tx);

@@ -16,8 +16,8 @@ use async_trait::async_trait;
 use super::leader_router::{CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request};
 use super::request_error::RequestFailure;
 use crate::error::Result;
-use crate::identity::invalid_response;
-use crate::s3_keys::{
+use crate::fs::identity::invalid_response;
+use crate::fs::s3_keys::{
     IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
 };
 

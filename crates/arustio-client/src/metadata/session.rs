@@ -24,10 +24,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{ClusterIdentity, CommandReply, MetadataClient, clock_skew, unexpected};
-use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 use crate::fs::LeaseHolder;
-use crate::tasks::ClientTasks;
+use crate::runtime::entropy::Entropy;
+use crate::runtime::tasks::ClientTasks;
 
 /// The timeout for closing a session.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

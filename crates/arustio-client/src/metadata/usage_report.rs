@@ -7,7 +7,7 @@ use arustio_proto::meta::v1 as wire;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::{MountId, NodeId};
 
-use crate::client_kind::ClientKind;
+use crate::config::client_kind::ClientKind;
 
 /// A client's usage since its previous report, and its current state.
 #[derive(Debug, Clone, PartialEq, Eq)]

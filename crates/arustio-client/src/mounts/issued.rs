@@ -19,7 +19,7 @@ use futures::FutureExt as _;
 
 use crate::error::{FsError, Result};
 use crate::metadata::MetadataClient;
-use crate::tasks::ClientTasks;
+use crate::runtime::tasks::ClientTasks;
 
 /// The delay after a failed renewal. The current credential is valid for minutes longer.
 const RETRY_DELAY: Duration = Duration::from_secs(20);

@@ -45,7 +45,7 @@ use super::{NamespaceOps, SyncPolicy};
 use crate::error::{FsError, Result};
 use crate::fs::ListOptions;
 use crate::metadata::UndecodedPage;
-use crate::timing;
+use crate::telemetry::timing;
 use crate::ufs_sync::listing::{DirWalk, WalkScope};
 use crate::ufs_sync::tree::is_not_found;
 use crate::ufs_sync::{SyncDir, SyncLock};

@@ -13,11 +13,11 @@ use arustio_types::{ErrorKind, FsPath, UfsKey};
 use futures::TryStreamExt as _;
 
 use super::{NamespaceOps, SyncPolicy};
-use crate::commands::ExecutedCommand;
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOptions, ListOptions};
 use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
+use crate::namespace::commands::ExecutedCommand;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 
 /// The number of known entries above which a directory is assumed not to become empty through

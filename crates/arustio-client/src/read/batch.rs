@@ -25,8 +25,8 @@ use crate::block::WholeBlock;
 use crate::error::{FsError, Result};
 use crate::namespace::SyncPolicy;
 use crate::read::ReadPath;
-use crate::timing;
-use crate::usage_counters::MountCounters;
+use crate::telemetry::timing;
+use crate::telemetry::usage_counters::MountCounters;
 
 /// The maximum number of batches in flight for one call. With several, the metadata server, the
 /// block nodes and the client work concurrently.

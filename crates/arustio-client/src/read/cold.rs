@@ -38,7 +38,7 @@ use crate::block::{
 };
 use crate::cache::fill::Lease;
 use crate::error::{FsError, Result};
-use crate::timing;
+use crate::telemetry::timing;
 
 /// Data from the store is split at multiples of this many bytes before it is sent to a node.
 pub(super) const FILL_ALIGNMENT: u64 = 256 << 10;

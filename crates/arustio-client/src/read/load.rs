@@ -33,10 +33,10 @@ use tokio_util::task::AbortOnDropHandle;
 use self::file::Loader;
 use super::fetch::Fetcher;
 use super::open_content::{Counters, OpenContent};
-use crate::budget::Budget;
 use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, LoadEvent, LoadOptions, LoadedFile};
 use crate::read::ReadPath;
+use crate::runtime::budget::Budget;
 
 /// The number of files loaded concurrently, enough to hide the time to first byte of small files.
 const FILE_CONCURRENCY: usize = 16;

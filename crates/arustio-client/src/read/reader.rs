@@ -22,7 +22,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{FileReader, OpenOptions, ReadStats};
 use crate::namespace::SyncPolicy;
 use crate::read::ReadPath;
-use crate::timing;
+use crate::telemetry::timing;
 
 /// The maximum number of concurrent store requests for one `read_at` call.
 const GAP_FETCH_CONCURRENCY: usize = 4;

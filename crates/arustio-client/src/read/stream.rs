@@ -22,7 +22,7 @@ use super::fetch::{Fetcher, Piece, StreamState};
 use super::plan::{self, PrefetchWindow};
 use super::reader::Handle;
 use crate::error::Result;
-use crate::timing;
+use crate::telemetry::timing;
 
 /// A byte range of a stream that is being fetched. The channel for its data has no capacity limit,
 /// but never holds more than the size of the range.

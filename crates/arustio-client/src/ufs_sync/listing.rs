@@ -352,7 +352,7 @@ impl<'a> DirWalk<'a> {
             Stage::begin(&self.mounted, options, self.last_dir.clone())
         };
         let stage = self.stage.get_or_insert_with(begin);
-        let _phase = crate::timing::store();
+        let _phase = crate::telemetry::timing::store();
         let page = stage.pages.recv().await.transpose();
         page.map_err(|error| {
             let path = self.path();

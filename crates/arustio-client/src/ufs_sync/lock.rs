@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::metadata::MetadataClient;
-use crate::tasks::ClientTasks;
+use crate::runtime::tasks::ClientTasks;
 
 /// Permission to refresh an entry or a directory from the store, which one client at a time holds.
 /// Dropping it releases the lock in the background.

@@ -11,9 +11,9 @@ use tokio::task::JoinSet;
 
 use super::PendingWrite;
 use super::commit::is_failed_precondition;
-use crate::budget::Budget;
 use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
+use crate::runtime::budget::Budget;
 
 /// A part size that is derived from the file's length is rounded up to a multiple of this many
 /// bytes.
@@ -302,7 +302,7 @@ impl MultipartUpload {
     }
 
     async fn join_one(&mut self) -> Result<()> {
-        let _phase = crate::timing::store();
+        let _phase = crate::telemetry::timing::store();
         match self.parts.join_next().await {
             Some(Ok(sent)) => self.bytes_in_flight -= sent?,
             Some(Err(error)) => {

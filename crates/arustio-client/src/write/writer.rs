@@ -23,7 +23,7 @@ use super::{PendingWrite, take_front};
 use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
 use crate::fs::{Committed, FileWriter, WriteStats};
-use crate::timing;
+use crate::telemetry::timing;
 
 /// Writes smaller than this many bytes are coalesced, so that tiny writes do not add per-buffer
 /// memory overhead.

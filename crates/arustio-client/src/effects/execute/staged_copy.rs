@@ -9,9 +9,9 @@ use arustio_types::{ObjectVersion, UfsKey, WriteId};
 use arustio_ufs::{AbortOptions, Result, UfsError, UfsReadOptions, UfsUploadOptions, Upload};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use crate::budget::Budget;
 use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE};
 use crate::mounts::OpenedMount;
+use crate::runtime::budget::Budget;
 
 /// The maximum size of an object that is copied in one call, in bytes. It is small because all
 /// concurrent copies of a directory rename share the link, and each must meet its deadline.

@@ -11,8 +11,8 @@ use std::time::Duration;
 use arustio_types::Backoff;
 use tokio::time::Instant;
 
-use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
+use crate::runtime::entropy::Entropy;
 
 /// The backoff between retries of a store request. The maximum delay is short, so that an operation
 /// resumes soon after an outage ends.
@@ -65,7 +65,7 @@ impl StoreRetry {
         let delay = self.entropy.jitter(BACKOFF.delay(self.failures));
         self.failures = self.failures.saturating_add(1);
         tracing::debug!(%error, ?delay, "retrying after a store error");
-        let _phase = crate::timing::store();
+        let _phase = crate::telemetry::timing::store();
         tokio::time::sleep(delay.min(time_left)).await;
         true
     }

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cache::BlockCache;
-use crate::client_kind::ClientKind;
+use crate::config::client_kind::ClientKind;
 use crate::metadata::{MetadataClient, UsageReport};
-use crate::usage_counters::UsageCounters;
+use crate::telemetry::usage_counters::UsageCounters;
 
 /// The interval between the reports of a client that has traffic.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

@@ -2,8 +2,8 @@
 
 use arustio_frames::BufferPool;
 
-use crate::budget::Budget;
 use crate::config::ReadConfig;
+use crate::runtime::budget::Budget;
 
 /// The memory for prefetching, for cache fills and for idle buffers. Clients that are built with
 /// clones of one value stay within its limits together. They share no data.

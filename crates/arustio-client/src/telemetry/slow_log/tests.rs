@@ -8,7 +8,7 @@ use tracing::{Instrument as _, Span};
 use tracing_subscriber::prelude::*;
 
 use super::*;
-use crate::timing;
+use crate::telemetry::timing;
 
 /// Runs `work` with a threshold of 100 ms, and returns the log lines and the slow operation count.
 async fn logged(work: impl Future<Output = ()>) -> (Vec<String>, u64) {

@@ -37,7 +37,7 @@ impl Budget {
     /// Reserves `bytes` until the permit is dropped, waiting without a timeout. Waiters are served
     /// in FIFO order. Returns `None` if `bytes` is too large for the semaphore to count.
     pub(crate) async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
-        let _phase = crate::timing::waiting();
+        let _phase = crate::telemetry::timing::waiting();
         Arc::clone(&self.0)
             .acquire_many_owned(kib(bytes)?)
             .await
