@@ -117,7 +117,7 @@ def compare_stream(args):
         for title, local in ("shared memory", True), ("TCP", False):
             names = "arustio bench read", "stream", "read_into", "numpy copy, for reference"
             rates = {name: [] for name in names}
-            command = ["arustio", "bench", "read", path, "--json", "--no-limit"]
+            command = ["arustio", "bench", "read", path, "--json"]
             command += ["--local" if local else "--no-local"]
             for _ in range(args.rounds * (MAPPED_PASSES_PER_ROUND if local else 1)):
                 output = subprocess.check_output(command, env=os.environ | server.env)

@@ -2,26 +2,22 @@
 //! the baseline for small reads.
 //!
 //! Each end runs in its own process, like the servers and clients it is compared with. Both ends
-//! are implemented in `arustio_cli::limit`, which `arustio bench` also uses.
+//! are implemented in [`crate::loopback_tcp`].
 
 use std::io::Write as _;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
-use arustio_cli::baseline;
 use arustio_testkit::processes::Process;
 use clap::Subcommand;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-use crate::load_generator;
+use crate::{load_generator, loopback_tcp};
 
 const TRANSFER_BYTES: usize = 4 << 30;
 /// The number of round trips in a ping-pong measurement.
 const ROUND_TRIPS: usize = 20_000;
-/// An upper bound on the duration of a ping-pong measurement, too large to be reached.
-const MAX_DURATION: Duration = Duration::from_secs(600);
 
 /// The role that a loopback process runs.
 #[derive(Debug, Subcommand)]
@@ -53,15 +49,15 @@ pub(crate) enum Loopback {
 pub(crate) async fn run(role: Loopback) -> Result<()> {
     match role {
         Loopback::Send { streams } => {
-            Ok(baseline::send(listen().await?, streams, TRANSFER_BYTES).await?)
+            Ok(loopback_tcp::send(listen().await?, streams, TRANSFER_BYTES).await?)
         }
         Loopback::Receive { address, streams } => {
-            let rate = baseline::receive(&address, streams, None).await?;
+            let rate = loopback_tcp::receive(&address, streams).await?;
             print_json(&json!({ "rate": rate }))
         }
-        Loopback::Pong => Ok(baseline::pong(listen().await?).await?),
+        Loopback::Pong => Ok(loopback_tcp::pong(listen().await?).await?),
         Loopback::Ping { address } => {
-            let micros = baseline::ping(&address, ROUND_TRIPS, MAX_DURATION).await?;
+            let micros = loopback_tcp::ping(&address, ROUND_TRIPS).await?;
             let median = micros
                 .get(micros.len() / 2)
                 .context("no round trip completed")?;
@@ -104,7 +100,7 @@ async fn spawn_listener(arguments: &[&str]) -> Result<(Process, String)> {
 
 /// Binds a listener and prints its address for the parent process.
 async fn listen() -> Result<TcpListener> {
-    let listener = baseline::listen().await?;
+    let listener = loopback_tcp::listen().await?;
     let mut out = std::io::stdout();
     writeln!(out, "{}", listener.local_addr()?)?;
     out.flush()?;

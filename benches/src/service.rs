@@ -17,11 +17,7 @@ pub(crate) struct Service<'a> {
 impl Service<'_> {
     /// Runs one command with `--json` and returns its result.
     pub(crate) async fn measure(&self, arguments: &[&str]) -> Result<Value> {
-        // The benchmark measures its baseline separately, in other processes, so disable the CLI's
-        // own baseline.
-        let bench = arguments.first() == Some(&"bench");
-        let extra_args: &[&str] = if bench { &["--no-limit"] } else { &[] };
-        let summary = self.cli.run(&[arguments, extra_args].concat()).await?;
+        let summary = self.cli.run(arguments).await?;
         summary.with_context(|| format!("arustio {} printed nothing", arguments.join(" ")))
     }
 

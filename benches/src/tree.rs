@@ -1,5 +1,5 @@
 //! The baseline for the epoch benchmark: reads a local directory with a warm page cache. As in
-//! `arustio bench epoch`, several readers read each file once, in full and in random order.
+//! [`crate::epoch_reader`], several readers read each file once, in full and in random order.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};

@@ -9,6 +9,7 @@ use super::RunOptions;
 use super::transfer::Series;
 use crate::catalog::Benchmark;
 use crate::fixture::Fixture;
+use crate::load_generator::run_helper;
 use crate::report::ReportLine;
 use crate::tree;
 
@@ -46,27 +47,23 @@ pub(crate) async fn measure(fixture: &Fixture, options: RunOptions) -> Result<Ve
     fixture.cli().run(&copy).await?;
     let load = ["fs", "load", "--wait", "/data/tree"];
     fixture.cli().run(&load).await?;
-    let streams = READERS.to_string();
     let command = [
-        "bench",
-        "epoch",
-        "--epochs",
-        "2",
-        "--streams",
-        &streams,
-        "/data/tree",
+        "epoch-reader".to_owned(),
+        fixture.cli().server().to_owned(),
+        "/data/tree".to_owned(),
+        format!("--readers={READERS}"),
     ];
     let mut ours = Series::default();
     let mut baselines = vec![];
     let mut ratios = vec![];
     for _ in 0..options.rounds {
         let baseline = tree::rate(&dir, READERS).await?;
-        let rate = ours.measure(fixture, &command).await?;
+        let rate = ours.record(fixture, run_helper(&command)).await?;
         baselines.push(baseline);
         ratios.push(rate / baseline);
     }
-    let last = fixture.measure(&command).await?;
-    let from_store = last["params"]["ufs_bytes"].as_u64();
+    let last = run_helper(&command).await?;
+    let from_store = last["ufs_bytes"].as_u64();
     ensure!(from_store == Some(0), "some files were not cached: {last}");
     let params = json!({"files": files, "size": FILE_BYTES, "readers": READERS});
     let line = ours.line(Benchmark::Epoch, "second epoch", params)?;

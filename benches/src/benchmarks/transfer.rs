@@ -52,8 +52,17 @@ impl Series {
     /// Runs an `arustio bench` command, records its throughput and CPU cost, and returns bytes per
     /// second.
     pub(super) async fn measure(&mut self, fixture: &Fixture, command: &[&str]) -> Result<f64> {
+        self.record(fixture, fixture.measure(command)).await
+    }
+
+    /// Like [`measure`](Self::measure), for a child process that reports `rate` and `seconds`.
+    pub(super) async fn record(
+        &mut self,
+        fixture: &Fixture,
+        child: impl Future<Output = Result<Value>>,
+    ) -> Result<f64> {
         let before = fixture.cpu_seconds()?;
-        let output = fixture.measure(command).await?;
+        let output = child.await?;
         let rate = number(&output, "rate")?;
         let gibs = rate * number(&output, "seconds")? / f64::from(1 << 30);
         self.costs.push((fixture.cpu_seconds()? - before) / gibs);

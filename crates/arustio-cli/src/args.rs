@@ -23,9 +23,7 @@ use arustio_types::unit::parse_duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
-pub use self::bench::{
-    BenchCommand, BenchEpoch, BenchMeta, BenchMix, BenchRead, BenchWrite, MetaOp,
-};
+pub use self::bench::{BenchCommand, BenchMeta, BenchRead, BenchWrite, MetaOp};
 pub use self::doctor::DoctorArgs;
 pub use self::fuse::{FuseCommand, FuseMountArgs};
 use self::help::examples;
@@ -116,11 +114,8 @@ pub enum CommandGroup {
         #[command(subcommand)]
         verb: AdminCommand,
     },
-    /// Benchmark reads, writes or metadata operations against this machine's baseline
+    /// Benchmark reads, writes or metadata operations
     Bench {
-        /// Skip the baseline measurement, which takes one second
-        #[arg(long, global = true)]
-        no_limit: bool,
         /// The workload to run.
         #[command(subcommand)]
         workload: BenchCommand,

@@ -6,7 +6,6 @@
 #![forbid(unsafe_code)]
 
 pub mod args;
-pub mod baseline;
 mod command;
 mod compat;
 mod config;

@@ -138,9 +138,9 @@ async fn run(mut cli: Cli, slow_log: SlowLog) -> Result<u8, FsError> {
             result = Box::pin(command::admin::run(&cli.global, verb)) => result,
             _ = tokio::signal::ctrl_c() => Ok(EXIT_INTERRUPTED),
         },
-        CommandGroup::Bench { no_limit, workload } => {
+        CommandGroup::Bench { workload } => {
             let connection = Connection::open(&cli.global, config::load(&cli.global)?).await?;
-            let work = command::bench::run(&connection, &cli.global, workload, !no_limit);
+            let work = command::bench::run(&connection, &cli.global, workload);
             interruptible(&connection, work).await
         }
     }

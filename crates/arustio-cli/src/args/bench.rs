@@ -24,14 +24,6 @@ pub enum BenchCommand {
         "arustio bench meta --op create --duration 30s /data/scratch",
     ]))]
     Meta(BenchMeta),
-    /// Measure training epochs, each of which reads every file under a directory in random order
-    #[command(after_help = examples(&["arustio bench epoch --epochs 3 /data/train"]))]
-    Epoch(BenchEpoch),
-    /// Measure a weighted mix of reads, writes and stats on small files
-    #[command(after_help = examples(&[
-        "arustio bench mix --read 90 --write 10 --stat 0 /data/scratch",
-    ]))]
-    Mix(BenchMix),
 }
 
 /// The arguments of `arustio bench read`.
@@ -119,56 +111,6 @@ pub struct BenchMeta {
     #[arg(long)]
     pub count: Option<u64>,
     /// Keep the created directories; by default they are deleted, partly in the background
-    #[arg(long)]
-    pub keep: bool,
-    /// Writable directory to run the benchmark in
-    pub path: OsString,
-}
-
-/// The arguments of `arustio bench epoch`.
-#[derive(Debug, Args)]
-pub struct BenchEpoch {
-    /// Number of concurrent readers, each with one open file
-    #[arg(long, default_value_t = 8)]
-    pub streams: usize,
-    /// Number of epochs; each prints one result line
-    #[arg(long, default_value_t = 2)]
-    pub epochs: u32,
-    /// Always read through sockets, even from a block node on this host
-    #[arg(long)]
-    pub no_local: bool,
-    /// Directory whose files to read, recursively
-    pub path: OsString,
-}
-
-/// The arguments of `arustio bench mix`.
-#[derive(Debug, Args)]
-pub struct BenchMix {
-    /// Relative weight of reading a whole file
-    #[arg(long, default_value_t = 80)]
-    pub read: u32,
-    /// Relative weight of creating or overwriting a file
-    #[arg(long, default_value_t = 15)]
-    pub write: u32,
-    /// Relative weight of a stat of a file
-    #[arg(long, default_value_t = 5)]
-    pub stat: u32,
-    /// Size of each file, at most 64MiB
-    #[arg(long, default_value = "100KiB")]
-    pub size: String,
-    /// Number of files to create beforehand for reads and stats
-    #[arg(long, default_value_t = 100)]
-    pub files: usize,
-    /// Number of concurrent workers, each with one operation in flight
-    #[arg(long, default_value_t = 8)]
-    pub streams: usize,
-    /// How long to run, such as 30s
-    #[arg(long, default_value = "5s")]
-    pub duration: String,
-    /// Write type: THROUGH (store only) or CACHE_THROUGH (store and cache)
-    #[arg(long, default_value = "CACHE_THROUGH")]
-    pub write_type: String,
-    /// Keep the files instead of deleting them afterward
     #[arg(long)]
     pub keep: bool,
     /// Writable directory to run the benchmark in

@@ -5,20 +5,12 @@
 //!
 //! With `--json`, each result is one object with the fields `workload`, `params`, `rate`, `unit`,
 //! `p50_us`, `p99_us`, `p999_us`, `seconds`, `cpu_s` and `peak_rss`. Workloads that count
-//! operations also set `cpu_us_per_op`, which excludes setup. Unless `--no-limit` is given, `limit`
-//! holds the baseline's `name`, `rate` and `ratio`. Fields may be added but are never renamed.
-//!
-//! The baseline is what this machine achieves without Arustio, measured for one second right after
-//! the workload. It is a fair comparison if the servers and the store run on this machine.
-//! Otherwise it is only a reference point, because the network is not measured.
+//! operations also set `cpu_us_per_op`, which excludes setup. Fields may be added but are never
+//! renamed.
 
-mod comparison;
 mod data;
-mod epoch;
 mod meta;
-mod mix;
-pub(crate) mod rate;
-mod scratch;
+mod rate;
 
 use std::time::{Duration, Instant};
 
@@ -27,8 +19,7 @@ use arustio_types::unit::parse_duration;
 use arustio_types::{ByteSize, ErrorKind};
 use serde_json::{Value, json};
 
-use self::comparison::{Baseline, BaselineKind};
-use crate::args::{BenchCommand, BenchEpoch, BenchMeta, BenchMix, BenchRead, BenchWrite, Global};
+use crate::args::{BenchCommand, BenchMeta, BenchRead, BenchWrite, Global};
 use crate::connect::Connection;
 use crate::output::Output;
 use crate::path_args::fs_path;
@@ -48,8 +39,6 @@ struct Measurement {
     cpu: Option<Duration>,
     /// The latency of each request, in microseconds.
     latencies: Vec<u32>,
-    /// The baseline to compare with, or `None` if this result covers only part of a workload.
-    baseline_kind: Option<BaselineKind>,
 }
 
 impl Measurement {
@@ -71,12 +60,7 @@ impl Measurement {
         self.latencies.get(at.min(last)).copied()
     }
 
-    fn show(
-        mut self,
-        out: &mut Output,
-        usage: &ResourceUsage,
-        baseline: Option<&Baseline>,
-    ) -> Result<(), FsError> {
+    fn show(mut self, out: &mut Output, usage: &ResourceUsage) -> Result<(), FsError> {
         self.latencies.sort_unstable();
         if out.is_json() {
             return out.object(&json!({
@@ -91,14 +75,9 @@ impl Measurement {
                 "cpu_s": usage.cpu.as_secs_f64(),
                 "cpu_us_per_op": self.cpu_micros(),
                 "peak_rss": usage.peak_rss,
-                "limit": baseline.map(|limit| limit.json(self.rate())),
             }));
         }
-        out.line(&self.text(usage))?;
-        match baseline {
-            Some(limit) => out.line(&limit.text(self.rate())),
-            None => Ok(()),
-        }
+        out.line(&self.text(usage))
     }
 
     /// Formats the result as one human-readable line.
@@ -129,50 +108,21 @@ impl Measurement {
     }
 }
 
-/// Runs an `arustio bench` workload, prints its results and returns the exit code. With
-/// `with_baseline`, each result is compared with this machine's raw memory or loopback TCP speed.
+/// Runs an `arustio bench` workload, prints its result and returns the exit code.
 pub(crate) async fn run(
     connection: &Connection,
     global: &Global,
     workload: BenchCommand,
-    with_baseline: bool,
 ) -> Result<u8, FsError> {
-    let measurements = measure(connection, workload).await?;
+    let measurement = match workload {
+        BenchCommand::Read(args) => data::read(connection, args.try_into()?).await?,
+        BenchCommand::Write(args) => data::write(connection, args.try_into()?).await?,
+        BenchCommand::Meta(args) => meta::run(connection, args.try_into()?).await?,
+    };
     let mut out = Output::new(global.json);
-    // Read the resource usage now, so that it excludes the baseline measurement.
-    let usage = crate::process::resource_usage();
-    let mut baselines = comparison::Baselines::new(with_baseline);
-    for measurement in measurements {
-        let baseline = match measurement.baseline_kind {
-            Some(baseline_kind) => baselines.get_or_measure(baseline_kind).await?,
-            None => None,
-        };
-        measurement.show(&mut out, &usage, baseline.as_ref())?;
-    }
+    measurement.show(&mut out, &crate::process::resource_usage())?;
     out.flush()?;
     Ok(0)
-}
-
-async fn measure(
-    connection: &Connection,
-    workload: BenchCommand,
-) -> Result<Vec<Measurement>, FsError> {
-    match workload {
-        BenchCommand::Read(args) => {
-            let measurement = data::read(connection, args.try_into()?).await?;
-            Ok(vec![measurement])
-        }
-        BenchCommand::Write(args) => {
-            let measurement = data::write(connection, args.try_into()?).await?;
-            Ok(vec![measurement])
-        }
-        BenchCommand::Meta(args) => {
-            let measurement = meta::run(connection, args.try_into()?).await?;
-            Ok(vec![measurement])
-        }
-        BenchCommand::Epoch(args) => epoch::run(connection, args.try_into()?).await,
-        BenchCommand::Mix(args) => mix::run(connection, args.try_into()?).await,
-    }
 }
 
 impl TryFrom<BenchRead> for data::ReadPlan {
@@ -236,36 +186,6 @@ impl TryFrom<BenchMeta> for meta::Plan {
     }
 }
 
-impl TryFrom<BenchEpoch> for epoch::Plan {
-    type Error = FsError;
-
-    fn try_from(args: BenchEpoch) -> Result<Self, FsError> {
-        Ok(Self {
-            directory: fs_path(&args.path)?,
-            streams: at_least_one(args.streams, "streams")?,
-            epochs: args.epochs,
-            local: !args.no_local,
-        })
-    }
-}
-
-impl TryFrom<BenchMix> for mix::Plan {
-    type Error = FsError;
-
-    fn try_from(args: BenchMix) -> Result<Self, FsError> {
-        Ok(Self {
-            weights: [args.read, args.write, args.stat],
-            bytes: size(&args.size)?,
-            files: at_least_one(args.files, "files")?,
-            streams: at_least_one(args.streams, "streams")?,
-            duration: parse_duration(&args.duration).map_err(invalid)?,
-            write_type: args.write_type.parse().map_err(invalid)?,
-            keep: args.keep,
-            directory: fs_path(&args.path)?,
-        })
-    }
-}
-
 fn invalid(error: impl std::error::Error) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, error.to_string())
 }
@@ -301,7 +221,6 @@ mod tests {
             elapsed: Duration::from_secs(2),
             cpu: Some(Duration::from_millis(1)),
             latencies: (1..=100).collect(),
-            baseline_kind: None,
         };
         assert_eq!(measurement.quantile(0.0), Some(1));
         assert_eq!(measurement.quantile(1.0), Some(100));

@@ -190,23 +190,15 @@ async fn bench(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
 async fn bench_cold_reads_the_store_every_pass_and_no_fill_caches_nothing() {
     let env = env_with_uncached_files().await;
     let total = (10 * MIB).to_string();
-    let read = ["read", "--no-limit", "--no-fill", "/data/d/c"];
+    let read = ["read", "--no-fill", "/data/d/c"];
     for _ in 0..2 {
         let results = bench(&env, &read).await;
         assert_eq!(results[0]["params"]["ufs_bytes"], 5 * MIB, "{results:?}");
-        assert_eq!(results[0]["limit"], Value::Null);
     }
     fs(&env, &["load", "/data/d/c"]).await.ok();
     let results = bench(&env, &read).await;
     assert_eq!(results[0]["params"]["cache_bytes"], 5 * MIB, "{results:?}");
-    let twice = [
-        "read",
-        "--no-limit",
-        "--cold",
-        "--total",
-        &total,
-        "/data/d/c",
-    ];
+    let twice = ["read", "--cold", "--total", &total, "/data/d/c"];
     let results = bench(&env, &twice).await;
     assert_eq!(results[0]["params"]["ufs_bytes"], 10 * MIB, "{results:?}");
     for conflicting in [
@@ -220,60 +212,32 @@ async fn bench_cold_reads_the_store_every_pass_and_no_fill_caches_nothing() {
 }
 
 #[tokio::test]
-async fn every_benchmark_reports_its_baseline() {
+async fn every_benchmark_reports_its_rate_and_removes_its_files() {
     let env = env_with_uncached_files().await;
     fs(&env, &["load", "--wait", "/data"]).await.ok();
     let read = env.run(&["bench", "read", "/data/d/c"]).await.ok();
-    assert!(
-        read.contains("\nbaseline: single-threaded memory copy "),
-        "{read}"
-    );
-    let socket = bench(&env, &["read", "--no-local", "/data/d/c"]).await;
-    let baseline = &socket[0]["limit"];
-    assert_eq!(baseline["name"], "loopback TCP on this machine");
-    assert!(baseline["rate"].as_f64().unwrap() > 0.0 && baseline["ratio"].is_number());
-
-    let epochs = bench(&env, &["epoch", "--streams", "2", "/data"]).await;
-    assert_eq!(epochs.len(), 2);
-    assert_eq!(epochs[1]["params"]["files"], 3);
-    assert_eq!(epochs[1]["params"]["cache_bytes"], 8 * MIB);
-
-    let mix = [
-        "mix",
-        "--duration",
-        "500ms",
-        "--files",
-        "5",
-        "--size",
-        "10KiB",
-        "/data",
-    ];
-    let kinds = bench(&env, &mix).await;
-    let names: Vec<_> = kinds
-        .iter()
-        .map(|kind| kind["workload"].as_str().unwrap())
-        .collect();
-    assert_eq!(names, ["mix read", "mix write", "mix stat", "mix"]);
-    assert!(kinds[3]["rate"].as_f64() > Some(0.0));
-    assert!(kinds[3]["limit"]["ratio"].is_number() && kinds[0]["limit"].is_null());
-    for kind in &kinds {
-        assert!(
-            // A busy machine may complete no operation of a rare kind.
-            kind["p99_us"].is_number() == (kind["rate"].as_f64() > Some(0.0)),
-            "{kind}"
-        );
+    assert!(read.starts_with("read ") && read.contains("B/s"), "{read}");
+    for (arguments, workload) in [
+        (&["read", "--no-local", "/data/d/c"][..], "read"),
+        (&["write", "--size", "10KiB", "/data"], "write"),
+        (
+            &["meta", "--op=create", "--clients=2", "--count=2", "/data"],
+            "create",
+        ),
+    ] {
+        let results = bench(&env, arguments).await;
+        assert_eq!(results.len(), 1, "{results:?}");
+        assert_eq!(results[0]["workload"], workload);
+        assert!(results[0]["rate"].as_f64() > Some(0.0), "{results:?}");
     }
     let listed = fs(&env, &["ls", "/data"]).await.ok();
     assert!(
         !listed.contains("bench-"),
         "the benchmark's files should have been removed: {listed}"
     );
-    let no_operations = [
-        "bench", "mix", "--read", "0", "--write", "0", "--stat", "0", "/data",
-    ];
-    env.run(&no_operations)
+    env.run(&["bench", "meta", "--clients", "0", "/data"])
         .await
-        .fails("InvalidArgument", 2, &["--read"]);
+        .fails("InvalidArgument", 2, &["--clients"]);
 }
 
 /// Returns the value of a server metric. `name` includes the labels.
@@ -301,7 +265,7 @@ async fn block_bytes_are_counted_by_transport_and_direction() {
     assert_eq!(tcp + bytes("unix", "out").await, file_size);
     assert_eq!(bytes("passed", "out").await, 0);
     let read = |flags: &[&'static str]| {
-        let mut args = vec!["read", "--no-limit", "/data/d/c"];
+        let mut args = vec!["read", "/data/d/c"];
         args.extend(flags);
         let env = &env;
         async move { bench(env, &args).await }

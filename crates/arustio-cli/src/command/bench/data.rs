@@ -4,7 +4,6 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arustio_client::internal::block::local::boot_id;
 use arustio_client::{
     CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions, FileReader,
     FileSystem as _, FsError, OpenOptions, ReadStats, StatOptions,
@@ -19,7 +18,7 @@ use rand::{Rng, RngCore, SeedableRng};
 use serde_json::{Value, json};
 
 use super::rate::Schedule;
-use super::{BaselineKind, Measurement, micros_since};
+use super::{Measurement, micros_since};
 use crate::connect::Connection;
 
 /// The parameters of `bench read`.
@@ -91,24 +90,6 @@ impl ReadPlan {
         }
         passes
     }
-}
-
-/// The largest request, in bytes, whose cost is dominated by latency instead of throughput.
-const MAX_SMALL_REQUEST_BYTES: u64 = 64 << 10;
-
-impl ReadPlan {
-    fn baseline_kind(&self, by_descriptor: bool) -> BaselineKind {
-        let (streams, request) = (self.streams, self.request);
-        match (by_descriptor, self.order) {
-            (true, _) => BaselineKind::Memory {
-                request: usize::try_from(request).unwrap_or(usize::MAX),
-            },
-            (false, Order::Random | Order::Offsets) if request <= MAX_SMALL_REQUEST_BYTES => {
-                BaselineKind::Requests { streams, request }
-            }
-            (false, _) => BaselineKind::Loopback { streams },
-        }
-    }
 
     fn params(&self, config: &ClientConfig, totals: &PassTotals) -> Value {
         json!({
@@ -169,10 +150,7 @@ pub(super) async fn read(connection: &Connection, plan: ReadPlan) -> Result<Meas
         fs.close().await?;
         done?;
     }
-    let local = plan.local.unwrap_or(connection.config().local.enabled);
-    let cached = totals.sum(|stats| stats.cache_bytes);
     let params = plan.params(connection.config(), &totals);
-    let by_descriptor = local && cached > 0 && on_this_host(connection.fs(), &plan.path).await;
     Ok(Measurement {
         workload: "read",
         params,
@@ -181,23 +159,7 @@ pub(super) async fn read(connection: &Connection, plan: ReadPlan) -> Result<Meas
         elapsed: totals.elapsed,
         cpu: None,
         latencies: totals.latencies,
-        baseline_kind: Some(plan.baseline_kind(by_descriptor)),
     })
-}
-
-/// Returns `true` if all block nodes that may cache the file are on this host. Returns `false` if
-/// there are no such nodes.
-async fn on_this_host(fs: &Client, path: &FsPath) -> bool {
-    let (Some(local_host), Ok(found)) = (boot_id(), fs.location(path).await) else {
-        return false;
-    };
-    let mut holders = found
-        .nodes
-        .iter()
-        .filter(|share| share.cached_bytes.is_none_or(|bytes| bytes > 0))
-        .peekable();
-    holders.peek().is_some()
-        && holders.all(|share| share.node.data.host.as_ref() == Some(&local_host))
 }
 
 async fn pass(
@@ -434,9 +396,6 @@ pub(super) async fn write(
         elapsed,
         cpu: None,
         latencies: Vec::new(),
-        baseline_kind: Some(BaselineKind::Loopback {
-            streams: plan.streams,
-        }),
     })
 }
 

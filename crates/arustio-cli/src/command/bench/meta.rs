@@ -7,7 +7,8 @@
 use std::time::{Duration, Instant};
 
 use arustio_client::{
-    Client, FileSystem as _, FsError, ListOptions, MkdirOptions, RenameOptions, StatOptions,
+    Client, DeleteOptions, FileSystem as _, FsError, ListOptions, MkdirOptions, RenameOptions,
+    StatOptions,
 };
 use arustio_types::FsPath;
 use futures::future::try_join_all;
@@ -16,7 +17,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use super::{BaselineKind, Measurement, micros_since, scratch};
+use super::{Measurement, micros_since};
 use crate::args::MetaOp;
 use crate::connect::Connection;
 
@@ -55,13 +56,18 @@ impl Plan {
 
 /// Runs `bench meta`: `plan.clients` concurrent loops in a scratch directory, for `plan.duration`.
 pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Measurement, FsError> {
-    scratch::within(
-        connection.fs(),
-        &plan.directory,
-        plan.keep,
-        async |scratch| measure(connection, &plan, scratch).await,
-    )
-    .await
+    let fs = connection.fs();
+    let run_id: u32 = rand::random();
+    let scratch = plan.directory.join(&format!("bench-{run_id:08x}"))?;
+    fs.mkdir(&scratch, MkdirOptions::default()).await?;
+    let result = measure(connection, &plan, &scratch).await;
+    if plan.keep {
+        return result;
+    }
+    let options = DeleteOptions::new().recursive(true).arustio_only(false);
+    let removed = fs.delete(&scratch, options).await;
+    let measurement = result?;
+    removed.map(|_| measurement)
 }
 
 async fn measure(
@@ -103,9 +109,6 @@ async fn measure(
         elapsed,
         cpu: Some(cpu),
         latencies,
-        baseline_kind: Some(BaselineKind::PingPong {
-            streams: plan.clients,
-        }),
     })
 }
 
